@@ -225,7 +225,7 @@ def _changed_model(summary: Summary | None) -> bool:
 
 
 def verify(store: Store, federation: str, workers: int = 1) -> Iterator[Verdict]:
-    """Recompute each round from its cohort, and yield whether the stored model matches byte for byte."""
+    """Recompute each round from its updates, and yield whether the stored model matches byte for byte."""
     settings = read_settings(store, federation)
     newest = newest_model(store, federation) or 0
     for round_ in range(newest):
@@ -262,7 +262,7 @@ def _verify_round(store: Store, settings: FederationSettings, round_: int, worke
     if model_sha256 != stored_sha256 and not is_result(
         open_model(store, settings.name, round_ + 1), planned, model_sha256
     ):
-        return Verdict(round_, "bad", f"the model has SHA-256 {stored_sha256}, its cohort gives {model_sha256}")
+        return Verdict(round_, "bad", f"the model has SHA-256 {stored_sha256}, its updates give {model_sha256}")
     if state_sha256 is not None:
         stored_state = digest(open_state(store, settings.name, round_))
         if stored_state != state_sha256:
@@ -274,7 +274,7 @@ def _verify_round(store: Store, settings: FederationSettings, round_: int, worke
         return Verdict(
             round_,
             "bad",
-            f"{key} differs from the summary recomputed from its cohort, the model and the previous summary",
+            f"{key} differs from the summary recomputed from its updates, the model and the previous summary",
         )
     if settings.secure_aggregation is not None:
         from fedbucket.aggregator.verify_outcome import find_outcome_discrepancy  # needs the extra "secure"

@@ -113,7 +113,7 @@ def commit(store: Store, settings: FederationSettings, cohort: Cohort, workers: 
         planned, model_sha256, _, _ = compute(store, settings, cohort, workers)
         if not is_result(stored_model, planned, model_sha256):
             raise DifferentContent(
-                f"{key} in {store.url} already exists and differs from the result computed from its cohort"
+                f"{key} in {store.url} already exists and differs from the result computed from its updates"
             ) from None
     except SumTooLong as error:  # detected at the end of the single pass, whose output is discarded
         log.warning("%s: round %d is void: %s", settings.name, cohort.round, error)
@@ -363,13 +363,13 @@ def open_member(
                 return update
         return _open_hashed(store, member, alike)
     except (NotFound, VersionMismatch, InvalidTensorFile) as error:
-        raise CohortUnreadable(f"{member.key} is missing or differs from the cohort's record: {error}") from error
+        raise CohortUnreadable(f"{member.key} is missing or differs from its record in cohort.json: {error}") from error
 
 
 def _open_hashed(store: Store, member: StoredUpdate, alike: layout.TensorCache | None) -> WeightFile:
     hashed = HashedObject(store, member.key)
     sha256 = hashed.sha256
     if sha256 != member.sha256:
-        raise CohortUnreadable(f"{member.key} has SHA-256 {sha256}, the cohort recorded {member.sha256}: restore it")
+        raise CohortUnreadable(f"{member.key} has SHA-256 {sha256}, cohort.json records {member.sha256}: restore it")
     source = hashed if hashed.info.forgeable else store
     return open_weights(source, member.key, hashed.info.version, alike=alike)

@@ -21,7 +21,7 @@ from fedbucket.protocol.public import (
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import ObjectInfo, Store
 
-LIMITED = "Limited view: these credentials cannot read rounds/, so other clients and per-round results are not shown."
+LIMITED = "Limited view: these credentials cannot read rounds/, so other sites and per-round results are not shown."
 _DENIED = (AccessDenied, PermissionError)  # listing a file:// bucket raises the operating system's error
 
 

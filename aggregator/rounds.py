@@ -158,7 +158,7 @@ def publish(parent: Parent, federation: str, round_: int, *, is_new: bool = Fals
 
     for_each(invite, inboxes, parent.tickets)
     if failures:
-        raise ExceptionGroup(f"{federation}: round {round_} could not be opened for {len(failures)} clients", failures)
+        raise ExceptionGroup(f"{federation}: round {round_} could not be opened for {len(failures)} sites", failures)
 
 
 def record(parent: Parent, key: keys.Answer) -> None:

@@ -44,9 +44,9 @@ class StrayUploads:
         if not self.expected:
             remedy = "no round is open"
         elif self.client:
-            remedy = f"expected the key {self.expected}"
+            remedy = f"expected the key {self.expected} instead"
         else:
-            remedy = f"expected the key {self.expected}, in the folder of a client on the roster"
+            remedy = f"expected the key {self.expected} in the folder of a site on the roster"
         return f"misnamed upload {names}: {remedy}"
 
 
@@ -85,7 +85,7 @@ def describe_stray_uploads(strays: list[StrayUploads]) -> Iterator[str]:
     """Yield one line for each of the first `MAX_CLIENTS` clients, and one that counts the others."""
     yield from map(str, strays[:MAX_CLIENTS])
     if len(strays) > MAX_CLIENTS:
-        yield f"{len(strays) - MAX_CLIENTS} more clients have misnamed uploads: see `fedbucket status --json`"
+        yield f"{len(strays) - MAX_CLIENTS} more sites have misnamed uploads: see `fedbucket status --json`"
 
 
 class StrayLog:

@@ -230,7 +230,7 @@ def abandon_if_blocked(store: Store, settings: FederationSettings, round_: int, 
         stop = Stop(federation=settings.name, settings_sha256=settings.sha256, missing=tuple(missing))
         with suppress(AlreadyExists):
             store.create(str(keys.Stop(settings.name)), stop.to_bytes())
-            log.warning("%s: too few clients remain without %s", settings.name, ", ".join(missing))
+            log.warning("%s: too few sites remain without %s", settings.name, ", ".join(missing))
 
 
 def departure_reason(store: Store, federation: str, client: str) -> str | None:

@@ -19,7 +19,7 @@ from fedbucket.protocol.records import Finished, Stop
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import ObjectInfo, Store, exists
 
-COPIED = "Limited view: these are the function's copies, as of its last sweep. They have no other client's rounds."
+COPIED = "Limited view: these are the function's copies, as of its last sweep. They have no other site's rounds."
 
 
 def is_copy(store: Store, federation: str) -> bool:

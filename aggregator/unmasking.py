@@ -85,7 +85,7 @@ def send_requests(
 
     for_each(invite, inboxes, at_once)
     if failures:
-        raise ExceptionGroup(f"{settings.name}: round {cohort.round}: {len(failures)} clients were not asked", failures)
+        raise ExceptionGroup(f"{settings.name}: round {cohort.round}: {len(failures)} sites were not asked", failures)
 
 
 def _publish_requests(store: Store, requests: Iterator[UnmaskRequest]) -> None:

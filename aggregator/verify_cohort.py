@@ -29,7 +29,7 @@ def find_discrepancies(store: Store, settings: FederationSettings, cohort: Cohor
     members = [member.client for member in cohort.members]
     unasked = {*members, *cohort.rejected, *cohort.withdrawn, *cohort.absent} - set(asked)
     if unasked:
-        yield f"{key} names clients that the round did not ask: {', '.join(sorted(unasked))}"
+        yield f"{key} names sites that the round did not ask: {', '.join(sorted(unasked))}"
         return
 
     receipts = {}
@@ -47,7 +47,7 @@ def find_discrepancies(store: Store, settings: FederationSettings, cohort: Cohor
     elif cohort.stopped and not is_stopped(store, settings.name):
         yield f"{key} was discarded for a stop request, but {keys.Stop(settings.name)} does not exist"
     elif _recompute_cohort(settings, cohort, asked, receipts) != cohort:
-        yield f"{key} is not the cohort that these receipts give by the rules of [round]"
+        yield f"{key} does not list the updates that these receipts select by the rules of [round]"
     else:
         yield from _find_wrong_receipts(store, settings, cohort, receipts)
 

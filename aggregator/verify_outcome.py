@@ -36,7 +36,7 @@ def find_outcome_discrepancy(store: Store, settings: FederationSettings, cohort:
 
     unmasking = open_unmasking(store, settings, cohort, ReadCache(), by_digest=True)
     if not outcome.void and not unmasking.are_secrets(outcome.secrets):
-        return f"{key} holds mask secrets that do not match the commitments of the cohort's members"
+        return f"{key} holds mask secrets that do not match the commitments of the averaged sites"
 
     answers = read_answers(store, settings, cohort, clients_to_ask(settings, previous_outcome))
     accepted = select_accepted(unmasking, answers)
@@ -45,7 +45,7 @@ def find_outcome_discrepancy(store: Store, settings: FederationSettings, cohort:
     if missing:
         return (
             f"the answers of {', '.join(missing)} are missing, differ from the record in {key}, or are not valid for "
-            "its cohort"
+            "its cohort.json"
         )
     listed_answers = {client: accepted[client] for client in outcome.answers}
     if compute_outcome(unmasking, previous_outcome, listed_answers, outcome.frozen_by) != outcome:

@@ -56,7 +56,7 @@ def _describe_summary(summary: dict[str, Any]) -> str:
         relation = "NOT the same bytes as"
     compared = f"{relation} the run in one process ({summary['embedded_accuracy']:.3f})"
     return (
-        f"parent in {summary['emulated']['parent']}, {summary['rounds']} rounds, "
+        f"coordinator in {summary['emulated']['parent']}, {summary['rounds']} rounds, "
         f"accuracy {summary['federated_accuracy']:.3f}; {compared}; last upload to model {wait:.2f} s (median); took "
         f"{summary['took']:.0f} s"
     )

@@ -31,7 +31,7 @@ def privacy_options(epsilon: float) -> Callable[[Callable[..., None]], Callable[
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         command = click.option("--no-privacy", "epsilon", flag_value=None, type=float, help="No noise at all.")(command)
-        help_text = "ε of each client's data: unit one example, added or removed; δ = 1e-5."
+        help_text = "ε of each site's data: unit one example, added or removed; δ = 1e-5."
         return click.option("--epsilon", type=float, default=epsilon, show_default=True, help=help_text)(command)
 
     return decorate

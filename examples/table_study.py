@@ -22,7 +22,9 @@ _MIN_AUC = 0.85
 
 @click.command()
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), default=Path("runs/table-study"))
-@click.option("--emulators", type=click.Choice(["gcp", "azure"]), help="Run in emulated clouds, with the parent here.")
+@click.option(
+    "--emulators", type=click.Choice(["gcp", "azure"]), help="Run in emulated clouds, with the coordinator here."
+)
 def main(out: Path, emulators: str | None) -> None:
     """Propose a study, run it and score the test file. Exit status 1 if the model is poor."""
     if out.exists():

@@ -140,7 +140,7 @@ def run(
 
     path = Path(federation)
     if not path.exists():
-        raise SettingsError(str(path), [f"is not in {Path.cwd()}: `fedbucket new NAME` writes a federation's folder"])
+        raise SettingsError(str(path), [f"is not in {Path.cwd()}: `fedbucket new NAME` writes a study's folder"])
     if path.is_dir():
         path = path / "federation.toml"
     with own_errors():

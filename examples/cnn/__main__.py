@@ -31,7 +31,7 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
 @privacy_options(epsilon=8.0)
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/cnn"), show_default=True)
 def main(seed: int, epsilon: float | None, out: Path) -> None:
-    """Train a convolutional network on images of digits over ten clients."""
+    """Train a convolutional network on images of digits over ten sites."""
     clients, test = dealt(seed)
     federate(
         Path(__file__).parent,
@@ -41,7 +41,7 @@ def main(seed: int, epsilon: float | None, out: Path) -> None:
         epsilon,
         clients,
         test,
-        "each of the ten clients holds five of the ten classes",
+        "each of the ten sites holds five of the ten classes",
     )
 
 

@@ -20,8 +20,8 @@ LOOP = """\
 Twenty sites train one network on handwritten digits. Each of the 40 rounds is this loop:
 
   1. upload      each site puts its update into the bucket, with noise and a mask
-  2. trigger     each new file triggers the parent's function: there is no server
-  3. average     the parent adds the updates, the masks cancel, and only their mean remains
+  2. trigger     each new file triggers the coordinator's function: there is no server
+  3. average     the coordinator adds the updates, the masks cancel, and only their mean remains
   4. next model  it writes the next model, which triggers the sites again
 
 The sites are artificial and small, with about 67 images each. Larger sites often do better alone.

@@ -13,9 +13,9 @@ CLIENTS = 10
 TEST_SHARE = 0.25
 MEAN_INK = 5  # a typical grey value, from 0 to 16: a public constant, which comes from no client's data
 SPLITS = {
-    "by-class": "each of the ten clients holds five of the ten classes",
+    "by-class": "each of the ten sites holds five of the ten classes",
     "dirichlet": "each class is shared out unevenly, by a Dirichlet distribution with concentration 0.3",
-    "even": "examples are dealt out at random: every client holds all ten classes",
+    "even": "examples are dealt out at random: every site holds all ten classes",
 }
 
 
@@ -45,11 +45,11 @@ def dealt(
 @click.option("--split", type=click.Choice(list(SPLITS)), default="by-class", show_default=True)
 @click.option("--seed", default=0, show_default=True, help="Fixes the split, the initial weights and the batch order.")
 @privacy_options(epsilon=4.0)
-@click.option("--masked", is_flag=True, help="With secure aggregation: the clients share the noise.")
-@click.option("--emulators", type=click.Choice(["gcp", "azure"]), help="Across emulated clouds: the parent's.")
+@click.option("--masked", is_flag=True, help="With secure aggregation: the sites share the noise.")
+@click.option("--emulators", type=click.Choice(["gcp", "azure"]), help="Across emulated clouds: the coordinator's.")
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/digits"), show_default=True)
 def main(split: str, seed: int, epsilon: float | None, masked: bool, emulators: str | None, out: Path) -> None:
-    """Train one model of handwritten digits over ten clients, none of which shows its data."""
+    """Train one model of handwritten digits over ten sites, none of which shows its data."""
     clients, test = dealt(seed, split)
     federate(Path(__file__).parent, out, "demo", seed, epsilon, clients, test, SPLITS[split], emulators, masked=masked)
 

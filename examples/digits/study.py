@@ -19,7 +19,7 @@ def main(seed: int, out: Path) -> None:
     options = ["--simulate", "--no-baselines"]
     for name, value in _SETTINGS.items():
         options += ["--set", f"{name}={value}"]
-    split = "each of 200 clients holds two of the ten classes"
+    split = "each of 200 sites holds two of the ten classes"
     federate(Path(__file__).parent, out, "study", seed, None, clients, test, split, options=options)
 
 

@@ -40,9 +40,9 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
 @privacy_options(epsilon=8.0)
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/images"), show_default=True)
 def main(seed: int, epsilon: float | None, out: Path) -> None:
-    """Train a network of 11 million weights over ten clients."""
+    """Train a network of 11 million weights over ten sites."""
     clients, test = dealt(seed)
-    split = "each of the ten clients holds five of the ten classes"
+    split = "each of the ten sites holds five of the ten classes"
     federate(Path(__file__).parent, out, "images", seed, epsilon, clients, test, split, baseline=BASELINE)
 
 

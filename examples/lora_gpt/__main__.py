@@ -36,7 +36,7 @@ def main(seed: int, epsilon: float | None, out: Path) -> None:
     random = np.random.default_rng(seed)
     clients = {client: write_messages(TRAINED, random) for client in ("north", "south")}
     test = write_messages(TESTED, random)
-    split = "two clients with synthetic messages"
+    split = "two sites with synthetic messages"
     federate(Path(__file__).parent, out, "lora-gpt", seed, epsilon, clients, test, split, options=["--no-baselines"])
 
 

@@ -78,10 +78,10 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
 @privacy_options(epsilon=2.0)
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/lora-text"), show_default=True)
 def main(seed: int, epsilon: float | None, out: Path) -> None:
-    """Train an adapter over four clients, each with another kind of texts."""
+    """Train an adapter over four sites, each with another kind of texts."""
     clients, test = dealt(seed)
     held_out = {client: test.part(np.arange(TESTED) + TESTED * number) for number, client in enumerate(clients)}
-    split = "four clients: opinions on films, on goods, in messages and in the press"
+    split = "four sites: opinions on films, on goods, in messages and in the press"
     federate(
         Path(__file__).parent,
         out,

@@ -41,7 +41,7 @@ def check_round(client: ClientSettings, settings: FederationSettings, round_: in
     if round_ >= settings.total_rounds:
         raise ConsentRefused(
             f"{client.id} agreed to {settings.total_rounds} rounds of {settings.name}, from 0, and round {round_} is "
-            "open; nothing was sent: more rounds need a new federation with a new name"
+            "open; nothing was sent: more rounds need a new study with a new name"
         )
 
 
@@ -83,7 +83,7 @@ def bind_settings(state: Store, client: str, settings: FederationSettings) -> bo
     if stored != expected:
         raise ConsentRefused(
             f"{client} has already taken part with different settings under the name {settings.name!r}; nothing was "
-            "sent: a new federation needs a new name"
+            "sent: a new study needs a new name"
         )
     return is_new
 
@@ -147,10 +147,10 @@ def _privacy_objections(client: ClientSettings, agreement: Agreement, settings: 
     objections += _epsilon_objections(agreement, settings, guarantee, delta)
     objections += _unmasked_objections(agreement, settings, guarantee, delta)
     if budget is None:
-        objections.append("the client's settings have no [budget]: add one to allow privacy spending")
+        objections.append("the site's settings have no [budget]: add one to allow privacy spending")
     elif (budget.unit, budget.adjacency) != (guarantee.unit, guarantee.adjacency):
         objections.append(
-            f"the federation protects one {guarantee.unit} ({guarantee.adjacency}), "
+            f"the study protects one {guarantee.unit} ({guarantee.adjacency}), "
             f"the budget is for one {budget.unit} ({budget.adjacency})"
         )
     return objections
@@ -162,7 +162,7 @@ def _epsilon_objections(
     """Yield an objection unless the federation's ε at the budget's `delta` is within the agreement's limit."""
     limit = agreement.max_epsilon
     if limit is None:
-        yield f"max_epsilon is not set; the federation asks for {promise(settings)}"
+        yield f"max_epsilon is not set; the study asks for {promise(settings)}"
         return
 
     fallback = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
@@ -219,6 +219,6 @@ def list_warnings(client: ClientSettings, settings: FederationSettings) -> list[
     if agreement.key is not None and others:
         warnings.append(
             f"the masking key of {settings.name} also serves {', '.join(others)}: whoever obtains it can unmask this "
-            "client's uploads to all of them. Run `fedbucket keygen` for each federation"
+            "site's uploads to all of them. Run `fedbucket keygen` for each study"
         )
     return warnings

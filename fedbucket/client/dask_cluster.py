@@ -152,7 +152,7 @@ class Cluster:
                 cause = repr(error)
             raise ClusterError(
                 f"{name} gave no result: {cause}. Nothing was sent. Check its scheduler and workers, or remove [dask] "
-                "from client.toml to sum in the client"
+                "from client.toml to sum in the site"
             ) from error
 
 
@@ -170,7 +170,7 @@ def run_task(expected: str, function: Callable[[Item], Result], item: Item) -> R
 
 def _describe_mismatch(worker: str, actual: str, expected: str) -> ClusterError:
     return ClusterError(
-        f"{worker} has {actual}, and the client has {expected}. Nothing was sent: install the same versions on all"
+        f"{worker} has {actual}, and the site has {expected}. Nothing was sent: install the same versions on all"
     )
 
 

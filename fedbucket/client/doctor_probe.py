@@ -85,7 +85,7 @@ def _check_membership(client: Client, membership: Membership) -> Finding:
 
     check = f"membership of {membership.name}"
     name = membership.name
-    todo = "run `fedbucket join`, and send the card to the parent for `fedbucket admit`"
+    todo = "run `fedbucket join`, and send the card to the coordinator for `fedbucket admit`"
     try:
         own_key = verifying_key(read_signing_key(client.state, name))
         parent = client.open_parent(Agreement(federation=name, task="", parent=membership.parent))
@@ -93,7 +93,7 @@ def _check_membership(client: Client, membership: Membership) -> Finding:
     except FedbucketError as error:
         return describe_failure(check, error, todo)
     if members is None or members.id != membership.id or members.signing_keys.get(client.settings.id) != own_key:
-        return Finding(check=check, sound=False, came="the member list lacks this client's signing key", todo=todo)
+        return Finding(check=check, sound=False, came="the member list lacks this site's signing key", todo=todo)
     return Finding(check=check, sound=True, came=f"admitted; fingerprint {members.fingerprint}")
 
 

@@ -18,8 +18,8 @@ from fedbucket.protocol.stores import Store, open_store
 from fedbucket.protocol.stores.urls import in_bucket
 
 _DATA_SUFFIXES = {".csv", ".gz", ".json", ".jsonl", ".npy", ".npz", ".parquet", ".tsv", ".txt", ".zip"}
-_FIX_DATA = "correct `data` in client.toml, or let this client's identity read it"
-_FIX_KEY = "set `key` in the agreement to the private key whose public half is in the federation's settings"
+_FIX_DATA = "correct `data` in client.toml, or let this site's identity read it"
+_FIX_KEY = "set `key` in the agreement to the private key whose public half is in the study's settings"
 
 
 def check_data(settings: ClientSettings, folder: Path) -> Finding:
@@ -99,15 +99,15 @@ def _check_key(client: Client, agreement: Agreement, published: FederationSettin
         return Finding(check=check, sound=False, came=_format_one_line(error), todo=_FIX_KEY)
 
     if published is None:
-        return Finding(check=check, sound=None, came="readable; not compared: the federation's settings were not found")
+        return Finding(check=check, sound=None, came="readable; not compared: the study's settings were not found")
     entry = published.entry(client.settings.id)
     if published.secure_aggregation is None:
-        return Finding(check=check, sound=True, came="readable; the federation does not use secure aggregation")
+        return Finding(check=check, sound=True, came="readable; the study does not use secure aggregation")
     if entry is None or entry.key != public_key:
-        agreed_key = entry.key if entry else "no such client"
-        mismatch = f"its public half is {public_key}, the federation has {agreed_key}"
+        agreed_key = entry.key if entry else "no such site"
+        mismatch = f"its public half is {public_key}, the study has {agreed_key}"
         return Finding(check=check, sound=False, came=mismatch, todo=_FIX_KEY)
-    return Finding(check=check, sound=True, came="matches the public key in the federation's settings")
+    return Finding(check=check, sound=True, came="matches the public key in the study's settings")
 
 
 def _format_one_line(error: Exception) -> str:

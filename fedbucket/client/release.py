@@ -66,7 +66,7 @@ def refuse_shared_state(client: Client, release: keys.Release, data: bytes) -> N
         else:
             owner = layout.layout_of(data).metadata.get("client")
     if owner not in {None, client.settings.id}:
-        message = f"state: {client.state.url} holds the releases of {owner}; give each client its own state"
+        message = f"state: {client.state.url} holds the releases of {owner}; give each site its own state"
         raise SettingsError(client.settings.id, [message])
 
 

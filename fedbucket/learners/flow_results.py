@@ -163,7 +163,7 @@ def _list_notes(settings: FederationSettings, is_counted: bool, is_noised: bool)
 
 def _note_sites(absences: Absences | None, is_counted: bool, is_local: bool) -> Iterator[str]:
     if absences is None:
-        yield "Which sites are missing from a round is known only to the parent."
+        yield "Which sites are missing from a round is known only to the coordinator."
     elif not absences.missed and absences.rounds:
         yield "Every site is in every completed round."
     elif is_counted and not is_local:

@@ -17,6 +17,7 @@ from fedbucket.protocol.weights import layout
 from fedbucket.tables.rows.encoding import Floats
 
 UNCHANGED = "the global model, unchanged"
+# Stored in personalised models, which are recognised by this exact text.
 NOT_COVERED = (
     "NOT covered by differential privacy: this model was personalised on one client's rows without noise. "
     "Protect it like those rows"

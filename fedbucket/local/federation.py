@@ -252,9 +252,9 @@ class LocalFederation:
         try:
             parent_rounds.sweep(self._parent, f"timer:{time.time()}")
         except ExceptionGroup as error:
-            self._record_timer_result("the parent", "; ".join(map(str, error.exceptions)))
+            self._record_timer_result("the coordinator", "; ".join(map(str, error.exceptions)))
         else:
-            self._record_timer_result("the parent", None)
+            self._record_timer_result("the coordinator", None)
         newest = self._parent.models.find_newest(self._store, self._settings.name) or 0
         asked = set(participants(self._store, self._settings, newest))
         for client in self._settings.roster:
@@ -284,7 +284,7 @@ class LocalFederation:
         if not exists(state, release):
             raise RunStopped(
                 f"{client} has finished round {round_} of {name} in another run, and keeps no update to repeat: use "
-                "that run's folder, or give the federation a new name"
+                "that run's folder, or give the study a new name"
             )
         put(self._store, upload, state.read(release, limit=ANY_SIZE))
 
@@ -368,7 +368,7 @@ class LocalFederation:
             if self._deaths > _MAX_DEATHS:
                 raise RunStopped(
                     "worker processes keep dying: either they run out of memory (reduce train.batch_size, or "
-                    "micro_batch in the clients' settings), or the task terminates them"
+                    "micro_batch in the sites' settings), or the task terminates them"
                 ) from error
             return None
         self._deaths = 0

@@ -59,7 +59,7 @@ def refuse_differing_copies(tasks: Mapping[str, Path]) -> None:
         if names:
             raise RunStopped(
                 f"{client}: its copy of the task differs from that of {first} in {series(names)}, which would spoil "
-                "the model. The run did not start. Give all clients the same files"
+                "the model. The run did not start. Give all sites the same files"
             )
 
 

@@ -7,6 +7,7 @@ import time
 from collections.abc import Collection, Sequence
 from typing import TextIO
 
+from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
 
 _REDRAW_SECONDS = 0.1
@@ -71,7 +72,8 @@ class Progress:
 
     def voided(self, round_: int) -> None:
         """Warn of a round that averaged nothing."""
-        self.note(f"warning: round {round_ + 1}/{self._rounds} is void: no update was averaged")
+        notice = Notice("void-round", f"round {round_ + 1}/{self._rounds} is void: no update was averaged")
+        self.note(notice.line)
 
     def step(self, stage: str, done: int, total: int) -> None:
         """Show the progress of a stage after the rounds. Off a terminal, only its start gets a line."""

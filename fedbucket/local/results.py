@@ -116,7 +116,12 @@ def _try_to_write_report(run: RunFolder) -> None:
         write_report(run)
     except Exception as error:  # noqa: BLE001 - a fault in a chart must not cost a finished run its results
         run.report.unlink(missing_ok=True)
-        log.warning("warning: %s was not written (%r). The results are in %s", run.report, error, run.summary)
+        notice = Notice(
+            "report-not-written",
+            f"{run.report} was not written ({error!r}).",
+            detail=f"{run.summary} has the results.",
+        )
+        log.warning("%s", notice.line)
 
 
 def save_best_model(run: RunFolder, federation: str) -> dict[str, Any]:

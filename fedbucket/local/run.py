@@ -188,7 +188,7 @@ def _print_launch_notes(
 def _require_named_state(folder: FederationFolder) -> tuple[ClientSettings, ...]:
     missing = [name for name, client in folder.clients.items() if client.state is None]
     if missing:
-        raise RunStopped(f"--charge-ledgers needs `state` in the settings of every client; {series(missing)} name none")
+        raise RunStopped(f"--charge-ledgers needs `state` in the settings of every site; {series(missing)} name none")
     return tuple(folder.clients.values())
 
 

@@ -49,7 +49,7 @@ class MemoryRun(RunFolder):
         if size > available:
             raise RunStopped(
                 f"models and updates would take {format_size(size)} of memory, and this machine has "
-                f"{format_size(available)}: run without --simulate, or ask fewer clients per round (round.sample)"
+                f"{format_size(available)}: run without --simulate, or ask fewer sites per round (round.sample)"
             )
 
     @property

@@ -94,7 +94,7 @@ def read_counts(parent: Store, settings: FederationSettings) -> Counted:
         if withdrawn:
             why = f"the budget of {withdrawn} cannot afford it"
         else:
-            why = "too few clients answered"
+            why = "too few sites answered"
         raise RunStopped(f"{settings.name}: nothing was counted: {why}")
     model = parent.read(str(keys.Model(settings.name, last)), limit=ANY_SIZE)
     return Counted(layout.load(model), summary.averaged)

@@ -10,21 +10,21 @@ DISCARDING = ("stopped", "abandoned")
 
 REASONS: Mapping[str, str] = {
     "tolerance": "the model changed by less than the agreed tolerance",
-    "patience": "the metrics that clients share had stopped improving",
+    "patience": "the metrics that sites share had stopped improving",
     "void": "three rounds in a row were void",
-    "stopped": "the parent stopped it, and the last round was discarded",
-    "abandoned": "too few clients remained for a quorum, and the last round was discarded",
-    "declined": "a client declined it",
-    "unapproved": "too few clients approved it in time",
+    "stopped": "the coordinator stopped it, and the last round was discarded",
+    "abandoned": "too few sites remained for a quorum, and the last round was discarded",
+    "declined": "a site declined it",
+    "unapproved": "too few sites approved it in time",
 }
 """Why a federation ended before all its rounds were done."""
 
 VOID_REASONS: Mapping[str, str] = {
-    "quorum": "too few clients were accepted",
-    "answers": "too few clients helped to remove the masks of the sum",
-    "shares": "a client sent invalid secret shares, or accused another client of doing so",
-    "norm": "the sum is larger than honest clients can make it: an update is corrupt, and masks hide whose",
-    "stopped": "the parent stopped the federation",
+    "quorum": "too few sites were accepted",
+    "answers": "too few sites helped to remove the masks of the sum",
+    "shares": "a site sent invalid secret shares, or accused another site of doing so",
+    "norm": "the sum is larger than honest sites can make it: an update is corrupt, and masks hide whose",
+    "stopped": "the coordinator stopped the study",
 }
 """Why a round with secure aggregation was void, by a summary's `void_because`."""
 
@@ -139,14 +139,14 @@ class RunOutcome:
             details = "It was stopped in its first round"
         if not self.learned:
             return f"No round was averaged, so nothing was learned: the last model is the first one. {details}."
-        return f"{len(self.never_averaged)} of {len(self.clients)} clients took no part in the model. {details}."
+        return f"{len(self.never_averaged)} of {len(self.clients)} sites took no part in the model. {details}."
 
 
 def ending(rounds: int, reason: str) -> str:
     """Describe the end of a run: after how many rounds and, if it ended early, why."""
     if not rounds:
         if reason == "stopped":
-            return "ended before its first round: the parent stopped it"
+            return "ended before its first round: the coordinator stopped it"
         return f"ended before its first round: {REASONS[reason]}"
     duration = "1 round" if rounds == 1 else f"{rounds} rounds"
     if reason == "rounds":
@@ -156,7 +156,8 @@ def ending(rounds: int, reason: str) -> str:
 
 def _explain_cause(cause: str) -> str:
     if cause in _CAUSES:
-        return f"{cause} ({_CAUSES[cause]})"
+        label = "skipped" if cause == "withdrawn" else cause
+        return f"{label} ({_CAUSES[cause]})"
     return cause
 
 

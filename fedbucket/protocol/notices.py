@@ -98,6 +98,8 @@ WarningCode = Literal[
     "mean-intercept",
     "lossy-export",
     "sampled-baselines",
+    "void-round",
+    "report-not-written",
     "unfinished",
     "abnormal-ending",
     # Read from a summary that has only its text, or a later version's code.

@@ -52,7 +52,7 @@ def test_outcome_names_a_client_that_was_never_averaged():
     federation.instead[("birch", 1)] = lambda: federation.upload("birch", 1, b"garbage")
     outcome = status(federation.run().parent_bucket, "orchard").outcome
     assert (outcome.never_averaged, outcome.learned, outcome.exit_status) == ({"birch": "absent"}, True, 4)
-    assert outcome.warning.startswith("1 of 3 clients took no part in the model. birch: absent")
+    assert outcome.warning.startswith("1 of 3 sites took no part in the model. birch: absent")
 
 
 def test_one_averaged_round_counts_as_participation():

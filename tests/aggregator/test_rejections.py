@@ -126,7 +126,7 @@ REJECTED = {
     ),
     "another round": (update_file(WEIGHTS, "birch", 1), "wrong-round", "round '1', the key '0'"),
     "another spelling of the round": (update_file(WEIGHTS, "birch", 0, round="000000"), "wrong-round", "'000000'"),
-    "another client": (update_file(WEIGHTS, "alder", 0), "wrong-client", "client 'alder', the key 'birch'"),
+    "another site": (update_file(WEIGHTS, "alder", 0), "wrong-client", "client 'alder', the key 'birch'"),
     "another federation": (
         update_file(WEIGHTS, "birch", 0, federation="apiary"),
         "wrong-federation",

@@ -41,7 +41,7 @@ def test_sample_follows_from_public_objects():
     asked = [expected_sample(federation, round_) for round_ in range(ROUNDS)]
     assert [list(federation.summary(round_).averaged) for round_ in range(ROUNDS)] == asked
     assert len({tuple(clients) for clients in asked}) > 1
-    assert federation.clock() < began + DEADLINE, "no round waits for a client that it did not ask"
+    assert federation.clock() < began + DEADLINE, "no round waits for a site that it did not ask"
     for client in SIX[:4]:
         assert [ticket.round for ticket in federation.tickets(client)] == [
             round_ for round_ in range(ROUNDS) if client in asked[round_]
@@ -99,7 +99,7 @@ def test_verify_detects_an_unsampled_client_in_a_cohort():
     federation.parent_bucket.replace(str(keys.Cohort("orchard", 1)), forged.to_bytes())
     bad = [verdict for verdict in verify(federation.parent_bucket, "orchard") if verdict.verdict == "bad"]
     assert [verdict.round for verdict in bad] == [1]
-    assert f"names clients that the round did not ask: {stranger}" in bad[0].detail
+    assert f"names sites that the round did not ask: {stranger}" in bad[0].detail
 
 
 @pytest.mark.lengthy

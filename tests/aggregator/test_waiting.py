@@ -124,7 +124,7 @@ def test_tickets_are_sent_concurrently_and_independently():
 
     settings = federation_settings(["alder", "birch", "cedar", "dogwood"])
     start(store, settings, model_file(settings, 0, FIRST))
-    with pytest.raises(ExceptionGroup, match="for 1 clients") as caught:
+    with pytest.raises(ExceptionGroup, match="for 1 sites") as caught:
         publish(Parent(store, open_inbox, time_limit=0, tickets=4), settings.name, 0)
     assert caught.value.exceptions[0].__notes__ == ["while opening round 0 of orchard for birch"]
     assert sorted(opened_inboxes) == ["gs://alder", "gs://cedar", "gs://dogwood"]

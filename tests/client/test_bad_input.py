@@ -45,7 +45,7 @@ def valid_bytes(read: Callable[[Federation], bytes]) -> bytes:
 def learn(assignment: Assignment, /) -> Learned:
     """Return a zero update, if the model has the task's shapes."""
     if {name: array.shape for name, array in layout.load(assignment.model).items()} != SHAPES:
-        raise TaskError("the task's model() is not the federation's global model")
+        raise TaskError("the task's model() is not the study's global model")
     return Learned({name: np.zeros(array.shape) for name, array in FIRST.items() if array.dtype.kind == "f"})
 
 

@@ -164,7 +164,7 @@ def test_reused_federation_name_is_refused(settings: FederationSettings):
     other = settings.model_copy(update={"rounds": settings.rounds + 1})
     successor = open_first_round(FederationSettings.from_bytes(other.to_bytes(), "federation.json"))
     successor.states["birch"] = federation.states["birch"]
-    with pytest.raises(ConsentRefused, match="a new federation needs a new name"):
+    with pytest.raises(ConsentRefused, match="a new study needs a new name"):
         successor.deliver(TICKET)
     assert not uploaded(successor)
 
@@ -191,7 +191,7 @@ def test_two_clients_cannot_share_a_private_state(withdrawn: bool):
     if withdrawn:
         data = Withdrawal(federation="orchard", round=0, client="alder").to_bytes()
     store_release(federation, str(keys.Release("orchard", 0, withdrawn)), data)
-    with pytest.raises(SettingsError, match="holds the releases of alder; give each client its own state"):
+    with pytest.raises(SettingsError, match="holds the releases of alder; give each site its own state"):
         federation.deliver(TICKET)
     assert not uploaded(federation)
 

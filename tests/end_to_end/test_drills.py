@@ -211,7 +211,7 @@ def test_corrected_study_needs_a_new_name(
     wrong.offline = set(CLIENTS)
     wrong.deliver_all()
     corrected = federation_settings(rounds=2, train={"learning_rate": 0.1})
-    with pytest.raises(DifferentContent, match="a federation cannot be changed: give this one another name"):
+    with pytest.raises(DifferentContent, match="a study cannot be changed: give this one another name"):
         starting.start(wrong.parent_bucket, corrected, wrong.models[0])
     second = start_follow_up(wrong, federation_settings(rounds=2, name="orchard-2"), tmp_path).run()
     assert [second.summary(round_).averaged for round_ in range(2)] == [CLIENTS] * 2

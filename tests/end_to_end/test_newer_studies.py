@@ -97,7 +97,7 @@ def test_start_and_status_name_outdated_parties(tmp_path, monkeypatch):
         parties.run("lyon", "client run client.toml --once")
         parties.run("parent", f"parent run {parties.url} --once")
     for output in (parties.parent("start federation.toml --purpose why"), parties.parent("status --study readmission")):
-        assert "must upgrade first: lyon (0.2.10) and the parent (0.2.10)" in output
+        assert "must upgrade first: lyon (0.2.10) and the coordinator (0.2.10)" in output
         assert "the version of porto is unknown" in output
 
 

@@ -94,4 +94,4 @@ def test_site_effects_must_list_every_client(tmp_path):
     parties = Parties(tmp_path)
     draft = PRIVATE.replace("[table.glm]", '[table.glm]\nversion = 2\nsite_effects = ["pilot"]')
     (tmp_path / "parent" / "federation.toml").write_text(draft)
-    assert "every client (pilot, pilot-2)" in parties.parent("start federation.toml --task table", 1)
+    assert "every site (pilot, pilot-2)" in parties.parent("start federation.toml --task table", 1)

@@ -59,7 +59,7 @@ def start_federation(installed: Installed, bucket: str, **variables: str) -> str
     assert '"name": "trial"' in installed.fedbucket("settings", "federation.toml", **variables)
     options = ("--parent", bucket, "--init", "weights.safetensors", "--verbose")
     output = installed.fedbucket("start", "federation.toml", *options, **variables)
-    assert "the noise in the average" in " ".join(output.split()), "a parent is told how loud the noise will be"
+    assert "the noise in the average" in " ".join(output.split()), "a coordinator is told how loud the noise will be"
     assert "0 rounds, 0 bad" in installed.fedbucket("verify", bucket, **variables)
     pruned = installed.fedbucket("prune", bucket, "--federation", "trial", "--before", "1", "--yes", **variables)
     assert "nothing to remove" in pruned

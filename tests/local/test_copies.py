@@ -77,7 +77,7 @@ def test_forks_give_the_model_of_a_single_process(clinic: Path, tmp_path: Path, 
     mark = tmp_path / "trained"
     inject_into_forks(clinic, mark, statement)
     stderr = start_simulation(clinic).communicate(timeout=PATIENCE)[1]
-    assert mark.exists(), "no client was trained in a copy"
+    assert mark.exists(), "no site was trained in a copy"
     assert model_of(tmp_path / "runs/simulated") == model_of(tmp_path / "runs/clinic"), stderr
 
 

@@ -184,8 +184,8 @@ def check_members(member: Member, settings: FederationSettings, members: Members
     elif (members.consortium, members.id) != (membership.name, membership.id):
         problem = "its member list is of another consortium than the one that was joined"
     elif strangers:
-        problem = f"its roster has clients that are not on the member list: {', '.join(strangers)}"
+        problem = f"its roster has sites that are not on the member list: {', '.join(strangers)}"
     elif members.signing_keys.get(member.id) != verifying_key(read_signing_key(member.state, membership.name)):
         problem = f"its member list has another signing key for {member.id} than the one on its card"
     if problem is not None:
-        raise ConsentRefused(f"{member.id} refuses {settings.name}: {problem}. Nothing was sent; ask the parent")
+        raise ConsentRefused(f"{member.id} refuses {settings.name}: {problem}. Nothing was sent; ask the coordinator")

@@ -32,7 +32,7 @@ def read_signing_key(state: Store, consortium: str) -> Ed25519PrivateKey:
     except (NotFound, ValueError) as error:
         raise ConsentRefused(
             f"{key} in {state.url}: expected the signing key that `fedbucket join` created. Restore it, or join again "
-            "and send the new card to the parent"
+            "and send the new card to the coordinator"
         ) from error
 
 
@@ -56,5 +56,5 @@ def read_masking_key(store: Store, federation: str) -> X25519PrivateKey:
             return private_key
     raise ConsentRefused(
         f"{key} in {store.url} is missing or damaged, and a masking key is never recreated. Nothing was sent: run "
-        "`fedbucket withdraw`, and ask the parent for a new study"
+        "`fedbucket withdraw`, and ask the coordinator for a new study"
     )

@@ -136,7 +136,7 @@ def _list_unless_waiting(member: Member, consortium: str) -> list[str]:
     except StoreError as error:  # across clouds, the member has no credentials before the parent's reply
         if list_studies(member.state, consortium):
             raise
-        message = "%s: not admitted yet: waiting for access to the parent bucket (%s)"
+        message = "%s: not admitted yet: waiting for access to the shared bucket (%s)"
         log.warning(message, consortium, error, extra={"fields": {"event_type": "admission_waiting"}})
         return []
 
@@ -284,7 +284,7 @@ def _send_decision(member: Member, federation: str, decide: Callable[[], Decisio
         _create_once(member.state, state_key, decide().to_bytes())
     decision = Decision.from_bytes(member.state.read(state_key), state_key)
     if decision.client != member.id:
-        raise ConsentRefused(f"{member.state.url} is the private state of {decision.client}: give each client its own")
+        raise ConsentRefused(f"{member.state.url} is the private state of {decision.client}: give each site its own")
     _create_once(parent, upload_key, decision.to_bytes())
     log.info("%s: sent the decision: %s", federation, decision.answer)
     return decision

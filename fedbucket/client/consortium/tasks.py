@@ -86,8 +86,8 @@ def find_task(installed: Installed, settings: FederationSettings) -> str:
         raise ConsentRefused(
             f"{settings.name} needs the task module with SHA-256 {digest}, which is not installed or has changed. The "
             "digest also covers the modules that it imports and, for a folder, all modules and requirements.txt. Get "
-            "these from the parent and review them. Then put them in tasks/ beside client.toml, or upload a package "
-            "that `fedbucket package --task` has built with them"
+            "these from the coordinator and review them. Then put them in tasks/ beside client.toml, or upload a "
+            "package that `fedbucket package --task` has built with them"
         )
 
     if digest:
@@ -96,12 +96,12 @@ def find_task(installed: Installed, settings: FederationSettings) -> str:
         needs_torch = find_kind(settings).needs_torch
     if runs_encoder(settings) and (installed.lacks_encoders or not installed.has_torch):
         raise ConsentRefused(
-            f"{settings.name} runs a pretrained encoder with PyTorch and transformers, which this client lacks: "
+            f"{settings.name} runs a pretrained encoder with PyTorch and transformers, which this site lacks: "
             "install 'fedbucket[encoders]', or add them to a deployment with --encoders of `join` or `package`"
         )
     if needs_torch and not installed.has_torch:
         raise ConsentRefused(
-            f"{settings.name} trains with PyTorch, which this client lacks: install 'fedbucket[client]', or build the "
+            f"{settings.name} trains with PyTorch, which this site lacks: install 'fedbucket[client]', or build the "
             "function with `fedbucket package --task` instead of --tables"
         )
     if digest:

@@ -101,10 +101,12 @@ def _check_opening(settings: FederationSettings, approval: Approval, opening: Op
     if forged:
         problem = f"has decisions or masking keys that were not signed for this study by {', '.join(forged)}"
     elif len(opening.ready) < needed:
-        problem = f"starts the study with {len(opening.ready)} ready clients; expected at least {needed}"
+        problem = f"starts the study with {len(opening.ready)} ready sites; expected at least {needed}"
     elif not can_give_model(settings, (decision.rounds for decision in opening.ready.values())):
         problem = "starts the study although too few of its rounds were approved to give a model"
     elif len(set(opening.masking_keys.values())) < len(opening.masking_keys):
-        problem = "has the same masking key for two clients"
+        problem = "has the same masking key for two sites"
     if problem is not None:
-        raise ConsentRefused(f"{keys.Opening(settings.name)} {problem}. Nothing was sent or charged; ask the parent")
+        raise ConsentRefused(
+            f"{keys.Opening(settings.name)} {problem}. Nothing was sent or charged; ask the coordinator"
+        )

@@ -145,7 +145,7 @@ def describe_uncharged(studies: list[Uncharged]) -> str | None:
     names = ", ".join(study.federation for study in studies)
     return (
         f"the privacy ledger lacks the charges of {names}, in which the "
-        "parent bucket shows this member's part: private state was probably restored from an older backup. Nothing "
+        "shared bucket shows this member's part: private state was probably restored from an older backup. Nothing "
         "is approved or released until `fedbucket privacy restore client.toml` has charged them"
     )
 

@@ -19,7 +19,7 @@ def forecast(
     """Return the number of unpaid rounds, and the ledger's ε after one more round and after all of them."""
     mechanism = mechanism_of(federation, client)
     if mechanism is not None:
-        refuse_other_unit(genesis, f"the federation {federation.name}", mechanism.privacy)
+        refuse_other_unit(genesis, f"the study {federation.name}", mechanism.privacy)
     paid_rounds = {charge.round for charge in charges if charge.settings_sha256 == federation.sha256}
     unpaid_rounds = [round_ for round_ in range(federation.total_rounds) if round_ not in paid_rounds]
     next_round = min(unpaid_rounds, default=0)
@@ -56,7 +56,7 @@ def describe_shortfall(
     return (
         f"the privacy budget of {client.id} covers only {affordable} of the {len(rounds)} remaining rounds: all of "
         f"them would take {client.dataset!r} to ε = {needed:.4g} of {budget.epsilon:g} ({budget.in_words}). "
-        f"{client.id} will skip the rest. Raise budget.epsilon, or ask the parent for a smaller ε"
+        f"{client.id} will skip the rest. Raise budget.epsilon, or ask the coordinator for a smaller ε"
     )
 
 

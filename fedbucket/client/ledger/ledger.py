@@ -224,8 +224,8 @@ class Ledger:
                 )
             if recorded != cohort_sha256:
                 raise SecondCohort(
-                    f"the privacy ledger records that shares were revealed for the cohort {recorded} of round "
-                    f"{round_}; with those for another cohort, {cohort_sha256}, the parent could read single updates"
+                    f"the privacy ledger records that shares were revealed for the set of updates {recorded} of round "
+                    f"{round_}; with those for another set, {cohort_sha256}, the coordinator could read single updates"
                 )
             return recorded
 

@@ -145,7 +145,7 @@ def record_release(ledger: Ledger, release: keys.Release, data: bytes) -> None:
         header = _parse_header(str(release), layout.layout_of(data).metadata)
     except InvalidTensorFile as error:
         raise LedgerError(
-            f"{where} is damaged: {error}; restore it: the client will not make a second release"
+            f"{where} is damaged: {error}; restore it: the site will not make a second release"
         ) from error
     entry = header.entry or ""
     charge = chain.charges.get(entry)
@@ -168,7 +168,7 @@ def refuse_second_release(ledger: Ledger, release: keys.Release, settings_sha256
     if charge is None:
         return
     if charge in chain.pruned:
-        raise LedgerError(f"{where} was pruned, since its round had closed; the parent asks for that round again")
+        raise LedgerError(f"{where} was pruned, since its round had closed; the coordinator asks for that round again")
     may_be_uploaded = charge in chain.released or chain.charges[charge].model_sha256 is None
     # Look for the release after reading the ledger: a release is stored before its digest is recorded.
     if may_be_uploaded and not exists(ledger.state, str(release)):

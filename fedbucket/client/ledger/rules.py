@@ -58,7 +58,7 @@ def refuse_other_release(earlier: Charge, spending: Spending, events: Sequence[C
     subject = f"round {spending.round} of {spending.federation}"
     if not _same_events(earlier.events, events):  # another version of fedbucket calibrated differently
         raise LedgerError(
-            f"{subject} is charged as {earlier.events}, and would be released as {events}; finish the federation with "
+            f"{subject} is charged as {earlier.events}, and would be released as {events}; finish the study with "
             "the version that started it"
         )
     if earlier.model_sha256 is None or spending.model_sha256 is None:
@@ -66,7 +66,7 @@ def refuse_other_release(earlier: Charge, spending: Spending, events: Sequence[C
     if earlier.model_sha256 != spending.model_sha256:
         raise LedgerError(
             f"{subject} is charged for the global model with SHA-256 {earlier.model_sha256}, but now starts from "
-            f"{spending.model_sha256}; nothing is released: the parent has replaced a model"
+            f"{spending.model_sha256}; nothing is released: the coordinator has replaced a model"
         )
 
 

@@ -36,14 +36,14 @@ def check_cohort(party: Party, request: UnmaskRequest, own_body: str | None) -> 
     bodies = {member.client: member.body_sha256 for member in request.members}
     problem = None
     if members != sorted(set(members)) or not set(members) <= set(settings.roster):
-        problem = "its members are not clients of the roster, each once and in order"
+        problem = "its members are not sites of the roster, each once and in order"
     elif len(members) < settings.round.quorum:
         problem = f"it has {len(members)} members, and the quorum is {settings.round.quorum}"
     elif party.client in bodies and bodies[party.client] != own_body:
-        problem = "it holds an update that the client did not upload"
+        problem = "it holds an update that the site did not upload"
     if problem is not None:
         raise ConsentRefused(
-            f"{party.client} refuses to reveal shares for the cohort of round {request.round} of {settings.name}: "
+            f"{party.client} refuses to reveal shares for the cohort.json of round {request.round} of {settings.name}: "
             f"{problem}"
         )
 

@@ -64,8 +64,8 @@ def answer(
         recorded = Unmasked.from_bytes(client.state.read(key), key)
     if recorded != decision:
         raise SecondCohort(
-            f"{client.settings.id} already revealed its shares for another cohort of round {request.round} of "
-            f"{settings.name}; with those for a second one, the parent could read single updates"
+            f"{client.settings.id} already revealed its shares for another set of updates in round {request.round} of "
+            f"{settings.name}; with those for a second one, the coordinator could read single updates"
         )
     return unmask_answer.to_bytes()
 

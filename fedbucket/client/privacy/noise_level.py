@@ -82,8 +82,8 @@ def describe_noise_size(settings: FederationSettings, dimension: int) -> str | N
     if level is None:
         return None
     return (
-        f"On {dimension:,} weights the noise in the average of all {settings.asked} clients has an L2 norm of about "
-        f"{level.noise:.2g} per round; a client's update has a norm of at most {level.signal:.2g}."
+        f"On {dimension:,} weights the noise in the average of all {settings.asked} sites has an L2 norm of about "
+        f"{level.noise:.2g} per round; a site's update has a norm of at most {level.signal:.2g}."
     )
 
 

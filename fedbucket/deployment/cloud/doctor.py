@@ -23,11 +23,11 @@ Wakes = Sequence[tuple[Store, str]]
 _POLL_SECONDS = 0.5
 _MAX_CLOCK_SKEW = 60.0  # seconds; tokens and signatures tolerate a few minutes
 
-_NO_EVENT = "not checked: there is no inbox, or no federation has started"
+_NO_EVENT = "not checked: there is no inbox, or no study has started"
 _UNKNOWN_CAUSE = "the event subscription or the queue is missing, or the function fails"
 _FUNCTION_FAILS = "the event subscription exists, so the function fails or serves another bucket"
 _NOT_DEPLOYED = (
-    "expected a deployment's settings, with `bucket` (a parent's) or `state` (a client's): "
+    "expected a deployment's settings, with `bucket` (a coordinator's) or `state` (a site's): "
     "`terraform output -raw settings > deployed.toml` writes them, then `fedbucket doctor deployed.toml`"
 )
 _SILENT = "fix the triggers first; functions from an older package, or for another bucket, never answer"

@@ -31,8 +31,8 @@ PYTHONS = {"gcp": "3.12", "azure": "3.13"}  # as in infra/modules/functions-*
 _COMMENT = re.compile(r"(^|\s)#.*")
 _OTHER_FILE = re.compile(r"(-r|-c|--requirement|--constraint)|(-e\s*|--editable[\s=]+)?(\.|/|~|file:)")
 _ADVICE = (
-    "Remove or relax these lines. A study's digest covers its task's requirements.txt, so ask the parent for a "
-    "corrected task, or run the client on a machine of your own"
+    "Remove or relax these lines. A study's digest covers its task's requirements.txt, so ask the coordinator for a "
+    "corrected task, or run the site on a machine of your own"
 )
 
 

@@ -76,7 +76,7 @@ def check_parent_card(invitation: Invitation, client: str, known: dict[str, Any]
     source = f"the invitation to {invitation.consortium}"
     if invitation.cloud is None:
         problem = (
-            "has no Terraform card, so cloud functions cannot join: ask the parent for one from `fedbucket invite "
+            "has no Terraform card, so cloud functions cannot join: ask the coordinator for one from `fedbucket invite "
             "--cloud` or `--cloud-card`, or join without --cloud"
         )
         raise SettingsError(source, [problem])
@@ -84,7 +84,7 @@ def check_parent_card(invitation: Invitation, client: str, known: dict[str, Any]
     if card.bucket != invitation.parent:
         raise SettingsError(source, [f"cloud.bucket: expected {invitation.parent}, got {card.bucket}"])
     if card.client not in (None, client):
-        raise SettingsError(source, [f"is the reply to {card.client}: ask the parent for the one to {client}"])
+        raise SettingsError(source, [f"is the reply to {card.client}: ask the coordinator for the one to {client}"])
     content = card.model_dump(mode="json")
     if known and content == known | {"access": None, "client": None}:  # a reply adds only these two fields
         return known

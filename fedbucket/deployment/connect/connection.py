@@ -339,7 +339,7 @@ class Connection:
 
         weights = layout.load(content)
         if not all(np.isfinite(array).all() for array in weights.values()):
-            raise InvalidTensorFile(f"global model {number} of {self.study} is not finite: ask the parent")
+            raise InvalidTensorFile(f"global model {number} of {self.study} is not finite: ask the coordinator")
         negative = [repr(name) for name in list_variances(weights) if (weights[name] < 0).any()]
         if negative:
             self._warn_once(

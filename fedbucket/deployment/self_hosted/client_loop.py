@@ -193,7 +193,7 @@ class Participation:
                     log.error("%s: %s", name, visible(str(error)))
                 self._table_errors[name] = str(error)
             except _PERMANENT_ERRORS as error:
-                log.error("%s: %s\n%s: skipping this federation; fix the error and restart", name, error, name)
+                log.error("%s: %s\n%s: skipping this study; fix the error and restart", name, error, name)
                 del self._active[name]
                 self._refused.add(name)
                 self._note_problem(name, error, delay=None)
@@ -326,7 +326,7 @@ class Participation:
         if newest is None:
             log.info("%s: waiting for the first model in %s", name, parent.url)
         elif is_stopped(parent, name):
-            log.info("%s: the parent has requested a stop; waiting for the final model", name)
+            log.info("%s: the coordinator has requested a stop; waiting for the final model", name)
         elif self._answered_elsewhere(parent, name, newest):
             log.warning(
                 "%s: round %d was already answered, but not from the private state in %s: another machine takes part "
@@ -380,7 +380,7 @@ class Participation:
             try:
                 log.info("%s", self._describe_evaluation(name))
             except FedbucketError as error:
-                log.warning("%s: the per-client evaluation failed: %s", name, error)
+                log.warning("%s: the per-site evaluation failed: %s", name, error)
 
     def _require_ledger(self, agreement: Agreement) -> None:
         """Raise LedgerError, before the first round opens, if the agreement needs a privacy ledger and has none."""

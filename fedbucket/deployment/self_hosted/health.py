@@ -79,7 +79,7 @@ class HealthFolder:
             with replacing(self.path / "health.json", is_private=True) as draft:
                 draft.write_bytes(health.to_bytes())
         except OSError as error:
-            log.debug("the console cannot show this client's health: %s", error)
+            log.debug("the console cannot show this site's health: %s", error)
 
     @contextmanager
     def mark_running(self) -> Iterator[None]:

@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 _TRANSIENT = (StoreUnavailable, VersionMismatch, MemoryError, ConnectionError, TimeoutError)
 _SCAN_PAUSE = 10.0  # the fewest seconds between two scans
 _SCAN_SHARE = 0.01  # the largest share of the time that scans may take
-_INBOX_GROUP = re.compile(r"\b\d+ clients\b")  # in the message of the aggregator's groups of failed inboxes
+_INBOX_GROUP = re.compile(r"\b\d+ sites\b")  # in the message of the aggregator's groups of failed inboxes
 
 
 @dataclass(frozen=True)
@@ -281,6 +281,6 @@ def _report_failures(unfinished: dict[str, list[Failure]]) -> None:
     for name, failures in unfinished.items():
         for failure in failures:
             if failure.is_permanent:
-                log.error("%s: %s; this federation is blocked until that is fixed", name, failure.message)
+                log.error("%s: %s; this study is blocked until that is fixed", name, failure.message)
             else:
                 log.warning("%s: %s; retrying at the next poll", name, failure.message)

@@ -73,7 +73,7 @@ class ArrayTask:
             layout.load(model),
             self.template,
             f"{self.path}: the global model is not that of initial_weights()",
-            "a federation's model cannot change: use the original task, or start a new federation",
+            "a study's model cannot change: use the original task, or start a new study",
         )
 
     def train(self, weights: Weights, source: str, settings: FederationSettings, client: str, round_: int) -> Weights:

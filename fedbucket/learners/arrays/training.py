@@ -109,7 +109,7 @@ class ArrayTraining:
             )
         if is_unchanged(after, before):
             raise TaskError(
-                f"{task.path}: train() changed no weight, so the federation would learn nothing. Return the trained "
+                f"{task.path}: train() changed no weight, so the study would learn nothing. Return the trained "
                 "arrays; nothing was charged"
             )
 
@@ -117,7 +117,7 @@ class ArrayTraining:
         shared_metrics = self._share_metrics(task, after, source, settings)
         notes = []
         if not shared_metrics and settings.stop.patience is not None:
-            notes.append("evaluate() gives no validation metrics, so this client does not count in early stopping")
+            notes.append("evaluate() gives no validation metrics, so this site does not count in early stopping")
         return PreflightResult(notes, {name: array.shape for name, array in before.items()}, None)
 
     def _share_metrics(self, task: ArrayTask, weights: Weights, source: str, settings: FederationSettings) -> Metrics:

@@ -70,7 +70,7 @@ class ExternalKind(TaskKind):
 
     def _refuse_to_train(self) -> TaskError:
         return TaskError(
-            f'{self.settings.name} has trainer = "external": each client\'s own code trains and evaluates it, with '
+            f'{self.settings.name} has trainer = "external": each site\'s own code trains and evaluates it, with '
             "fedbucket.connect() or `fedbucket client fetch` and `client submit`. To try it on this machine, run "
             "`fedbucket emulate`"
         )

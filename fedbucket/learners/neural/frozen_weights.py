@@ -50,7 +50,7 @@ def refuse_other_base(base: Mapping[str, Tensor], expected: str, where: Path | s
     digest = digest_of(base)
     if digest != expected:
         raise TaskError(
-            f"{where} freezes different weights than the federation started with: expected SHA-256 {expected[:16]}…, "
+            f"{where} freezes different weights than the study started with: expected SHA-256 {expected[:16]}…, "
             f"got {digest[:16]}…; model() must load the same base everywhere: the same file, or version of its package"
         )
 
@@ -73,7 +73,7 @@ def refuse_replaced_base(task: Task, module: Module, model: bytes) -> None:
     if replaced_names:
         raise TaskError(
             f"the global model has different values for {visible(replaced_names[0])}, which the task freezes: expected "
-            "only the trainable weights; nothing was learned. Contact the parent's operator"
+            "only the trainable weights; nothing was learned. Contact the coordinator's operator"
         )
 
 

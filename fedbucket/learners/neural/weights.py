@@ -141,8 +141,8 @@ def load_into(module: Module, data: bytes, checks_base: bool = True) -> None:
     if differences:
         lines = "\n".join(f"  {line}" for line in differences)
         raise TaskError(
-            f"the task's model() is not the federation's global model:\n{lines}\na federation's architecture cannot "
-            "change: use the original task, or start a new federation (`fedbucket run`: in another folder, --out)"
+            f"the task's model() is not the study's global model:\n{lines}\na study's architecture cannot "
+            "change: use the original task, or start a new study (`fedbucket run`: in another folder, --out)"
         )
     _copy(arrays, state)
     refresh_buffers(module)

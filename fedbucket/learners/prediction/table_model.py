@@ -271,7 +271,7 @@ class TableModel:
         if not self.is_fitted:
             raise TaskError(
                 f"{source} has no fitted round, so its predictions would mean nothing. "
-                "`fedbucket status` shows how far the federation is"
+                "`fedbucket status` shows how far the study is"
             )
 
     def _score_frame(self, frame: Any, allow_out_of_range: bool) -> Floats:

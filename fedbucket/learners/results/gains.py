@@ -10,7 +10,7 @@ from fedbucket.learners.results.scores import Gain
 from fedbucket.wording import capitalize_first, count, gained, join_first_few
 
 PERSONALIZED_NOTE = (
-    "Personalised: the federated model adapted to the client's training rows by `fedbucket client personalize`. "
+    "Personalised: the federated model adapted to the site's training rows by `fedbucket client personalize`. "
     "It is not covered by differential privacy."
 )
 
@@ -51,13 +51,13 @@ def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
     elif is_tested:
         significance = " (not significantly)"
     if losers:
-        who = count(len(losers), "client does", "clients do")
+        who = count(len(losers), "site does", "sites do")
     else:
-        who = "no client does"
+        who = "no site does"
     if len(gains) == len(clients):
         among = ""
     else:
-        among = f" (of {count(len(gains), 'client')})"
+        among = f" (of {count(len(gains), 'site')})"
     mean = gained(metric, Gain(gain=fmean(gain.gain for gain in gains)))
     if any(entry.best_alone_model for entry in clients):
         local = "the better local model"
@@ -76,16 +76,15 @@ def _describe_losers(gains: Mapping[str, Gain], metric: str) -> str:
     has_intervals = any(gain.low is not None for gain in gains.values())
     if has_intervals:
         winners = sum(1 for gain in gains.values() if gain.low is not None and gain.low > 0)
-        conclusion = (
-            f"{capitalize_first(count(winners, 'client gains', 'clients gain'))} significantly from federation."
-        )
+        sites_gain = capitalize_first(count(winners, "site gains", "sites gain"))
+        conclusion = f"{sites_gain} significantly from the federated model."
     else:
         conclusion = "Significance was not tested."
 
     losers = [client for client, gain in gains.items() if gain.gain < 0]
     losers.sort(key=lambda client: (gains[client].gain, client))
     if not losers:
-        return f"No client does better with its local-only model. {conclusion}"
+        return f"No site does better with its local-only model. {conclusion}"
 
     significant = _count_significant_losses([gains[client] for client in losers])
     if not has_intervals:
@@ -101,5 +100,5 @@ def _describe_losers(gains: Mapping[str, Gain], metric: str) -> str:
     for client in losers:
         without_interval, _, _ = gained(metric, gains[client]).partition(" (")
         labels.append(f"{client} ({without_interval})")
-    who = capitalize_first(count(len(losers), "client does", "clients do"))
+    who = capitalize_first(count(len(losers), "site does", "sites do"))
     return f"{who} better with a local-only model{significance}: {join_first_few(labels)}. {conclusion}"

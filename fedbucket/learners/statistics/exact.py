@@ -26,7 +26,7 @@ from fedbucket.tables.rows.encoding import Floats
 _COMFORTABLE_SIZE = 2**17  # elements of a sum; wide tables get fewer parts to stay near it
 _PARTS_LIMITS = (64, 512)  # five rounds then give five to nine digits
 _EXACT_WIDTH = 1e-7  # relative width of a bracket that counts as one value
-_UNSETTLED = "the rounds that locate it were void, or had different clients"
+_UNSETTLED = "the rounds that locate it were void, or had different sites"
 _LARGEST_TOTAL = 2.0**40  # no honest digit or count is larger
 
 

@@ -13,7 +13,7 @@ from fedbucket.tables.formats import limits
 from fedbucket.tables.rows.parsing import count_rows_in_memory, refuse_too_many_rows
 from fedbucket.wording import SPACE, series
 
-_IN_FUNCTION = "a cloud function has no disk for blocks; run the client as a job (`fedbucket client job`) instead"
+_IN_FUNCTION = "a cloud function has no disk for blocks; run the site as a job (`fedbucket client job`) instead"
 _ALMOST_ALL = 0.995  # a share from which a percentage would be rounded to 100
 
 

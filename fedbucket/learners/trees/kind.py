@@ -23,8 +23,8 @@ from fedbucket.tables.rows.columns import Columns, Split
 RECONSTRUCTION = Notice(
     "reconstruction",
     "Boosted trees have no differential privacy.",
-    "From their exact sums the parent can reconstruct single rows, with inputs and label. Neither secure aggregation "
-    "nor min_rows prevents that.",
+    "From their exact sums the coordinator can reconstruct single rows, with inputs and label. Neither secure "
+    "aggregation nor min_rows prevents that.",
 )
 _VALIDATION_STRIDE = 10  # every tenth row of a baseline is used for early stopping, the same share as in scikit-learn
 

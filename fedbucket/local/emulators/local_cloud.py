@@ -113,7 +113,7 @@ class LocalCloud:
 
             is_stalled = failed_at is not None and time.monotonic() - failed_at > _STALL_SECONDS
             if stops_on_failure and is_stalled:
-                raise RunStopped(f"the error above has halted the federation; the logs are in {self._run.logs}")
+                raise RunStopped(f"the error above has halted the study; the logs are in {self._run.logs}")
             for process in self._processes:
                 if process.ended is not None:
                     raise RunStopped(f"the process of {process.name} has died; the logs are in {self._run.logs}")

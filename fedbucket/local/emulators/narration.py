@@ -54,9 +54,9 @@ class Narrator:
         match key:
             case keys.Ticket() if self._increment("ticket", key.round) == 1:
                 clients = participants(self._parent, self._settings, key.round)
-                return f"clients triggered: {join_first_few(clients, 6)}"
+                return f"sites triggered: {join_first_few(clients, 6)}"
             case keys.UnmaskRequest() if self._increment("request", key.round) == 1:
-                return "clients asked to unmask the sum"
+                return "sites asked to unmask the sum"
             case keys.Answer():
                 return self._describe_ignored(key)
             case keys.Receipt():

@@ -79,7 +79,7 @@ def covered_bytes(data: bytes, seal: str) -> bytes:
 
 def read_invitation(path: Path) -> Invitation:
     """Return the invitation in a file; raises InvalidDocument if it is damaged or another kind of file."""
-    remedy = "Ask the parent for the file that `fedbucket invite` wrote. Nothing was changed"
+    remedy = "Ask the coordinator for the file that `fedbucket invite` wrote. Nothing was changed"
     invitation: Invitation
     invitation, data = _read(path, Invitation, "an invitation", remedy)
     if invitation.checksum != sha256(covered_bytes(data, "checksum")):

@@ -9,18 +9,19 @@ from fedbucket.protocol.settings.tables.cohort import describe_criteria
 
 NO_PRIVACY = "Differential privacy is off: updates and models can leak training data."
 EXACT_SUMS = (
-    "Clients send exact sums over their rows. Exact sums can disclose individuals: in a small group, or by the "
+    "Sites send exact sums over their rows. Exact sums can disclose individuals: in a small group, or by the "
     "difference between two studies."
 )
 NOT_NOISED = "These results come from your own rows, without noise, and are not covered by ε: keep them private."
 SCRATCH_LEDGERS = (
-    "This was charged to scratch ledgers in its own folder, not to the clients' real budgets. All runs on the same "
+    "This was charged to scratch ledgers in its own folder, not to the sites' real budgets. All runs on the same "
     "data add up."
 )
+# The subjects are stored in model 0 and are JSON keys, so their wording is fixed.
 ALWAYS_OUTSIDE = (
-    ("Timing", "when each client answers; faster polling shows it more precisely"),
-    ("Drop-outs and withdrawals", "whether a client takes part in a round"),
-    ("Rejections and their reasons", "what the parent finds wrong with an update"),
+    ("Timing", "when each site answers; faster polling shows it more precisely"),
+    ("Drop-outs and withdrawals", "whether a site takes part in a round"),
+    ("Rejections and their reasons", "what the coordinator finds wrong with an update"),
     (
         "A client's refusals",
         "it stops on a file that is plainly not as agreed, a failing task, dependent rows or too many examples",
@@ -90,7 +91,7 @@ def _list_exceptions(settings: FederationSettings) -> Iterator[tuple[str, str]]:
     if settings.is_external and settings.protects_examples:
         yield "A script that prepares one example from others, repeats it, or publishes it elsewhere", SCRIPT_DUTIES
     if settings.metrics.share == "open":
-        yield "Metrics shared openly", "clients upload them without noise"
+        yield "Metrics shared openly", "sites upload them without noise"
     yield from ALWAYS_OUTSIDE
 
 

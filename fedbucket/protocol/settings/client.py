@@ -231,7 +231,7 @@ class ClientSettings(Document):
         names = Counter(agreement.federation for agreement in self.agreement)
         duplicates = [name for name, count in names.items() if count > 1]
         if duplicates:
-            raise ValueError(f"agreement: expected one per federation, got several for {', '.join(duplicates)}")
+            raise ValueError(f"agreement: expected one per study, got several for {', '.join(duplicates)}")
         if len({membership.name for membership in self.consortium}) < len(self.consortium):
             raise ValueError("consortium: expected every name once")
         studies = [name for name in names if consortium_of(name)]

@@ -49,10 +49,10 @@ def _roster_conflicts(settings: FederationSettings) -> Iterator[str]:
     num_clients = len(settings.client)
     quorum = settings.round.quorum
     if quorum > num_clients:
-        yield f"round.quorum: expected at most {num_clients}, the number of clients, got {quorum}"
+        yield f"round.quorum: expected at most {num_clients}, the number of sites, got {quorum}"
     sample = settings.round.sample
     if sample is not None and not quorum <= sample <= num_clients:
-        yield f"round.sample: expected from {quorum}, the quorum, to {num_clients}, the number of clients, got {sample}"
+        yield f"round.sample: expected from {quorum}, the quorum, to {num_clients}, the number of sites, got {sample}"
 
 
 def _trained_model_conflicts(settings: FederationSettings) -> Iterator[str]:
@@ -61,7 +61,7 @@ def _trained_model_conflicts(settings: FederationSettings) -> Iterator[str]:
     if settings.guarantee:
         if table is not None and table.include:
             yield (
-                f'table.include: a client without included rows cannot train table.model = "{table.model}", and its '
+                f'table.include: a site without included rows cannot train table.model = "{table.model}", and its '
                 f"silence would reveal that. Filter the files, or use {_list_private_sum_models()}"
             )
         training_conflict = settings.guarantee.training_conflict(settings.train)
@@ -174,7 +174,7 @@ def _metrics_conflict(settings: FederationSettings) -> str | None:
         return f'stop.metric: "noised" shares the accuracy only, expected "accuracy", got "{settings.stop.metric}"'
     undeclared = [entry.id for entry in settings.client if entry.validation_examples is None]
     if undeclared:
-        return f'metrics.share: "noised" needs validation_examples of every client; missing for {undeclared}'
+        return f'metrics.share: "noised" needs validation_examples of every site; missing for {undeclared}'
     return None
 
 
@@ -232,4 +232,4 @@ def _key_conflicts(settings: FederationSettings) -> Iterator[str]:
     key_counts = Counter(keys.values())
     duplicates = [client for client, key in keys.items() if key and key_counts[key] > 1]
     if duplicates:
-        yield f"client.key: expected a different key for each client, got the same one for {', '.join(duplicates)}"
+        yield f"client.key: expected a different key for each site, got the same one for {', '.join(duplicates)}"

@@ -13,7 +13,7 @@ Path = tuple[str | int, ...]  # the location of a setting: ("client", 1, "exampl
 _UNKNOWN = "no such field"
 _SECTION = re.compile(r"\s*(\[\[?)\s*([\w.-]+)\s*\]")
 _KEY = re.compile(r"\s*([\w.-]+)\s*=")
-_NO_PRIVACY = """privacy: is missing: every federation must choose a mechanism. To turn differential privacy off:
+_NO_PRIVACY = """privacy: is missing: every study must choose a mechanism. To turn differential privacy off:
 
     [privacy]
     mechanism = "none"

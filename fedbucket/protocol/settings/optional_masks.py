@@ -75,5 +75,5 @@ def warn_of_dropped_masks(reasons: Sequence[str], is_private: bool) -> Notice:
     if is_private:
         effect = "Each site adds the full noise."
     else:
-        effect = "The parent sees each site's own update."
+        effect = "The coordinator sees each site's own update."
     return Notice("masks-dropped", "The proposed secure aggregation is off.", f"{effect} Reason: {'; '.join(reasons)}")

@@ -107,7 +107,7 @@ class Guarantee(Document, ABC):
         Args:
             weights: how the strategy weights clients; None for a strategy without weights.
         """
-        return f"{self.mechanism} does not bound a client's update, which masks need"
+        return f"{self.mechanism} does not bound a site's update, which masks need"
 
     def masked_bound(self, train: TrainSettings, rounds: int, num_examples: int, dimension: int) -> float:
         """Return the L2 norm to which a client that adds all of its noise clips the noised difference, to mask it.
@@ -115,11 +115,11 @@ class Guarantee(Document, ABC):
         Args:
             dimension: the number of weights. With 1, the result is the bound on each single weight.
         """
-        raise ValueError(f"{self.mechanism} does not bound a client's noised update")
+        raise ValueError(f"{self.mechanism} does not bound a site's noised update")
 
     def update_bound(self, train: TrainSettings) -> float:
         """Return the public bound on the L2 norm of a client's difference; raises ValueError if there is none."""
-        raise ValueError(f"{self.mechanism} does not bound a client's update")
+        raise ValueError(f"{self.mechanism} does not bound a site's update")
 
     @abstractmethod
     def sensitivity(self, train: TrainSettings, num_examples: int) -> float:
@@ -214,7 +214,7 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
     def training_conflict(self, train: TrainSettings) -> str | None:
         if self.unit == "client":
             if self.adjacency == "add-or-remove":
-                return 'privacy.adjacency: unit "client" replaces all of a client\'s data: expected "replace-one"'
+                return 'privacy.adjacency: unit "client" replaces all of a site\'s data: expected "replace-one"'
             return None
 
         is_plain_sgd = train.optimizer == "sgd" and not train.momentum and not train.proximal_mu

@@ -44,14 +44,14 @@ class SecureAggregation(Document):
             yield f"secure_aggregation.threshold: expected at most {quorum}, the quorum, got {t}"
         elif 2 * t <= clients + f:
             yield (
-                f"secure_aggregation.threshold: {clients} clients of which {f} may collude need more than "
+                f"secure_aggregation.threshold: {clients} sites of which {f} may collude need more than "
                 f"{(clients + f) // 2}, or two cohorts of one round could be unmasked, got {t}: raise round.quorum, or "
                 "lower secure_aggregation.colluding"
             )
         elif noises < _MIN_NOISES:
             yield (
-                f"round.quorum: with {quorum} of {clients} clients and {f} colluding, a sum may hold the updates of "
-                f"{max(0, noises)} honest clients; expected a quorum that leaves at least {_MIN_NOISES}"
+                f"round.quorum: with {quorum} of {clients} sites and {f} colluding, a sum may hold the updates of "
+                f"{max(0, noises)} honest sites; expected a quorum that leaves at least {_MIN_NOISES}"
             )
 
 

@@ -191,8 +191,8 @@ def plot_rounds(run: Run) -> list[Figure]:
 
     notes = ["Measured on the common test set."]
     if not run.tested:
-        caption += ", as clients shared it"
-        notes = ["Measured by the clients on their own rows. The mean is weighted by their declared examples."]
+        caption += ", as sites shared it"
+        notes = ["Measured by the sites on their own rows. The mean is weighted by their declared examples."]
     elif any(_has_interval(result) for result in run.results.values()):
         notes.append(
             f"Bars at the right are 95{SPACE}% confidence intervals of each baseline's difference from the federated "

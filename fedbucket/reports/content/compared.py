@@ -207,11 +207,11 @@ def notes(found: Compared) -> Sequence[str]:
         if entry.run.purpose and not entry.run.finished:
             lines.append(f"{run_name}: has not finished")
     if any(entry.errors for entry in found.runs.values()):
-        lines.append("± is one standard error of a model's own evaluation on the clients' held-out rows.")
+        lines.append("± is one standard error of a model's own evaluation on the sites' held-out rows.")
     if set(found.settings) == {"train.seed"} and found.metrics:
         lines.append(_describe_seed_spread(found))
     if any(entry.run.by_client and not entry.run.results for entry in found.runs.values()):
-        lines.append("Without a common test set, metrics are means over the clients' held-out rows.")
+        lines.append("Without a common test set, metrics are means over the sites' held-out rows.")
     if any(entry.gains for entry in found.runs.values()):
         lines.append(
             "Gains have 95 % intervals over the test rows, which are the same (accuracy: in points). They do not "
@@ -220,7 +220,7 @@ def notes(found: Compared) -> Sequence[str]:
     elif found.metrics:
         lines.append("No gains: the runs were not evaluated on the same test rows.")
     if any(entry.spent and not entry.spent.agreed for entry in found.runs.values()):
-        lines.append("ε is that of the client which spent most.")
+        lines.append("ε is that of the site which spent most.")
     return lines
 
 

@@ -70,7 +70,7 @@ def figures(run: Run) -> list[tuple[str, str]]:
     rows = []
     if update_counts:
         rows.append(("updates masked", f"{median(update_counts):g} of {len(run.clients)}"))
-        rows.append(("clients that unmasked the sum", f"{median(unmasker_counts):g} of {len(run.clients)}"))
+        rows.append(("sites that unmasked the sum", f"{median(unmasker_counts):g} of {len(run.clients)}"))
     if unmasking_seconds:
         rows.append(("time to unmask", duration(median(unmasking_seconds))))
     rows.append(("rounds with a fault", str(faulty_rounds or "none")))
@@ -88,7 +88,7 @@ def _name_clients(clients: Sequence[str], roster: Sequence[str]) -> str:
     if not clients:
         return "nobody"
     if not missing:
-        return all_of(len(roster), "client")
+        return all_of(len(roster), "site")
     if len(missing) < len(clients):
         return f"all but {join_first_few(missing)}"
     return join_first_few(clients)

@@ -125,7 +125,7 @@ def describe_protocol(run: Run, settings: FederationSettings | None, summary: Ma
     if run.bucket_only:
         yield f"Each site kept its records and shared {shared}{masked}."
     else:
-        yield f"The federation ran on one machine, where each site contributed {shared}{masked}."
+        yield f"The study ran on one machine, where each site contributed {shared}{masked}."
     if run.shares_metrics_openly:
         outside = ", outside the privacy guarantee" if run.private else ""
         yield f"The sites also shared their own metrics of each round without noise{outside}."

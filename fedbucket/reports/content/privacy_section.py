@@ -15,12 +15,12 @@ from fedbucket.reports.content.round_findings import incidents
 from fedbucket.reports.content.run_summary import StatedPrivacy
 from fedbucket.wording import all_of, count, format_compact, group_digits, join_first_few, series
 
-UNITS = {"example": "one example", "person": "one person", "client": "one client"}
+UNITS = {"example": "one example", "person": "one person", "client": "one site"}
 CHANGES = {
-    ("example", "add-or-remove"): "Adding or removing one example (say, one patient's row) of one client",
-    ("example", "replace-one"): "Replacing one example (say, one patient's row) of one client by another",
-    ("person", "add-or-remove"): "Adding or removing all rows of one person at one client",
-    ("person", "replace-one"): "Replacing all rows of one person at one client by those of another",
+    ("example", "add-or-remove"): "Adding or removing one example (say, one patient's row) of one site",
+    ("example", "replace-one"): "Replacing one example (say, one patient's row) of one site by another",
+    ("person", "add-or-remove"): "Adding or removing all rows of one person at one site",
+    ("person", "replace-one"): "Replacing all rows of one person at one site by those of another",
 }
 _NOTHING_LEFT = "0.000"
 
@@ -104,7 +104,7 @@ def _explain_guarantee(privacy: StatedPrivacy) -> str:
     change = CHANGES.get((privacy.unit, str(privacy.adjacency)))
     if change is None:
         subject = "the whole data set" if privacy.unit == "client" else "one example"
-        change = f"Changing {subject} of one client"
+        change = f"Changing {subject} of one site"
 
     bound = "exp(ε)"
     if privacy.epsilon <= WEAK_EPSILON:
@@ -114,7 +114,7 @@ def _explain_guarantee(privacy: StatedPrivacy) -> str:
 
     meaning = f"{change} changes the chance of whatever is seen in its updates by a factor of at most {bound}."
     if privacy.sample:
-        meaning += " Which clients a round asks is public, so that the draw hides nobody: ε is that of all rounds."
+        meaning += " Which sites a round asks is public, so that the draw hides nobody: ε is that of all rounds."
     return meaning
 
 
@@ -160,7 +160,7 @@ def _describe_spending(run: Run, ledgers: list[SpentBudget]) -> str:
     """Return one sentence on all ledgers."""
     if not ledgers:
         if run.bucket_only:
-            return "What each client has spent is in its own ledger."
+            return "What each site has spent is in its own ledger."
         return "No ledger was recorded."
     ascending = sorted(ledgers, key=lambda ledger: float(ledger.spent))
     low = _format_spent_epsilon(ascending[0], run.stated_privacy)
@@ -171,8 +171,8 @@ def _describe_spending(run: Run, ledgers: list[SpentBudget]) -> str:
         if exhausted:
             verb = "has" if len(exhausted) == 1 else "have"
             remark = f" {join_first_few(exhausted)} {verb} nothing left."
-        return f"Clients have spent from {low} to {high}.{remark}"
-    who = "The client" if len(ledgers) == 1 else "Each client"
+        return f"Sites have spent from {low} to {high}.{remark}"
+    who = "The site" if len(ledgers) == 1 else "Each site"
     if len(exhausted) == len(ledgers):
         return f"{who} has spent its whole budget: {low}."
     remainders = {ledger.left for ledger in ledgers}
@@ -209,7 +209,7 @@ def _list_outside(run: Run) -> list[tuple[str, str]]:
             effect = "leaves only the larger ε"
         else:
             effect = "can reveal single updates, at the same ε"
-        exceptions.append((f"More than {count(tolerated, 'client')} colluding, lying or wrong", effect))
+        exceptions.append((f"More than {count(tolerated, 'site')} colluding, lying or wrong", effect))
     if run.by_client or run.tested:
         exceptions.append(("Exact figures on test and held-out rows", "computed from the data itself, without noise"))
     return exceptions
@@ -229,7 +229,7 @@ def _describe_observed_exceptions(run: Run) -> dict[str, str]:
         rejection_text = f"{count(counts['rejection'], 'rejection')} ({join_first_few(sorted(codes))})"
     return {
         "Metrics shared openly": _describe_shared_metrics(run),
-        "Timing": "when each client answered",
+        "Timing": "when each site answered",
         "Drop-outs and withdrawals": f"{dropout_text} in this run",
         "Rejections and their reasons": rejection_text,
     }
@@ -247,7 +247,7 @@ def _describe_shared_metrics(run: Run) -> str:
                 rounds.add(round_.number)
     if not metrics:
         return "none in this run"
-    return f"{join_first_few(sorted(metrics))}, by {count(len(clients), 'client')} in {count(len(rounds), 'round')}"
+    return f"{join_first_few(sorted(metrics))}, by {count(len(clients), 'site')} in {count(len(rounds), 'round')}"
 
 
 def _merge_identical(ledgers: list[SpentBudget]) -> list[SpentBudget]:
@@ -256,5 +256,5 @@ def _merge_identical(ledgers: list[SpentBudget]) -> list[SpentBudget]:
     for ledger in ledgers:
         groups.setdefault(replace(ledger, client=""), []).append(ledger.client)
     if len(groups) == 1 and len(ledgers) > 1:
-        return [replace(ledgers[0], client=all_of(len(ledgers), "client"))]
+        return [replace(ledgers[0], client=all_of(len(ledgers), "site"))]
     return [replace(figures, client=series(clients)) for figures, clients in groups.items()]

@@ -181,7 +181,7 @@ def _list_comparison_context(run: Run, findings: StudyResult, comparison: StudyR
     was_measured = findings.exhibits or findings.answer or comparison.answer
     if run.trained and not run.is_unfitted and not was_measured:
         if run.bucket_only:
-            yield "The parent’s bucket holds no test set."
+            yield "The coordinator’s bucket holds no test set."
         else:
             yield "The run had no common test set."
     if findings.answer and comparison.answer:
@@ -198,7 +198,7 @@ def _list_run_warnings(run: Run, has_flow: bool) -> Iterator[Notice]:
         yield Notice("missing-sites", f"{capitalize_first('; '.join(run.not_taking_part))}.")
     if run.private and run.shares_metrics_openly:
         yield Notice(
-            "open-metrics", 'Clients also shared metrics without noise, outside the guarantee: metrics.share = "open".'
+            "open-metrics", 'Sites also shared metrics without noise, outside the guarantee: metrics.share = "open".'
         )
 
 

@@ -17,7 +17,7 @@ def rounds_reading(run: Run) -> str:
     if complete_rounds < len(run.rounds):
         subject = f"{complete_rounds or 'None'} of {count(len(run.rounds), 'round')}"
     updates = "updates" if clients > 1 else "update"
-    text = f"{subject} averaged the {updates} of {all_of(clients, 'client')}"
+    text = f"{subject} averaged the {updates} of {all_of(clients, 'site')}"
 
     gaps = _list_gaps(run)
     if gaps:
@@ -76,5 +76,5 @@ def costs(run: Run) -> list[tuple[str, str]]:
     if round_bytes:
         rows.append(("transferred", size(sum(round_bytes))))
     if bytes_per_client:
-        rows.append(("per client and round", size(median(bytes_per_client))))
+        rows.append(("per site and round", size(median(bytes_per_client))))
     return rows

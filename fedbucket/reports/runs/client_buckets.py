@@ -71,8 +71,8 @@ def select_federation(names: Sequence[str], wanted: str | None, source: str, how
     if len(matches) == 1:
         return matches[0]
     if matches:
-        raise SettingsError(source, [f"name one federation {how}; it has {', '.join(matches)}"])
-    expected = wanted or "a federation or a study"
+        raise SettingsError(source, [f"name one study {how}; it has {', '.join(matches)}"])
+    expected = wanted or "a study"
     available = ", ".join(names) or "none"
     raise SettingsError(source, [f"expected {expected}; it has {available}"])
 

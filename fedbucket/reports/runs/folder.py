@@ -242,7 +242,7 @@ def _require_consent(folder: Path, settings: FederationSettings, clients: Mappin
         except ConsentRefused as error:
             refusals.append(str(error))
     if refusals:
-        raise ConsentRefused("\n".join([*refusals, f"each client's agreement is in its file in {folder}"]))
+        raise ConsentRefused("\n".join([*refusals, f"each site's agreement is in its file in {folder}"]))
 
 
 def _pin_settings(client: ClientSettings, settings: FederationSettings) -> ClientSettings:

@@ -38,7 +38,7 @@ def lock_run(run: RunFolder) -> Iterator[None]:
             finally:
                 release_downloads(run)
     except Timeout as error:
-        raise RunStopped(f"{run.path}: another process runs this federation; wait for it, or end it") from error
+        raise RunStopped(f"{run.path}: another process runs this study; wait for it, or end it") from error
 
 
 def is_interrupted(run: RunFolder) -> bool:

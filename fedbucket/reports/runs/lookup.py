@@ -31,7 +31,7 @@ def run_path(run: str, holding: Sequence[str] = ("buckets", "summary.json")) -> 
         if any((path / part).exists() for part in holding):
             return path.resolve()
         if (path / "environment.sh").is_file() and not (path / "buckets").exists():
-            remedy = f"while it runs, source {path / 'environment.sh'}, and give the bucket's URL or a client's file"
+            remedy = f"while it runs, source {path / 'environment.sh'}, and give the bucket's URL or a site's file"
             raise SettingsError(run, [f"`fedbucket emulate` saves this run only when it ends: {remedy}"])
 
     # `fedbucket statistics` keeps each of its studies in a subfolder of the federation's run.
@@ -87,15 +87,15 @@ def parent_bucket(run: str, federation: str | None) -> tuple[PrunableStore, str]
         if federation:
             advice = f"{federation} was not found"
         else:
-            advice = "name the federation with --study"
+            advice = "name the study with --study"
         advice += " (a study goes by CONSORTIUM.STUDY)"
         raise AccessDenied(f"{error}\nThe bucket cannot be listed with these credentials: {advice}") from error
     matches = [name for name in folders if matches_name(name, federation)]
     if len(matches) > 1:
-        raise SettingsError(run, [f"holds the federations {', '.join(matches)}: name one with --study"])
+        raise SettingsError(run, [f"holds the studies {', '.join(matches)}: name one with --study"])
     if not matches:
         available = ", ".join(folders) or "none. `fedbucket start` publishes one"
-        raise SettingsError(run, [f"expected {federation or 'a federation'} in its parent bucket, found {available}"])
+        raise SettingsError(run, [f"expected {federation or 'a federation'} in its shared bucket, found {available}"])
     return store, matches[0]
 
 

@@ -181,7 +181,7 @@ class Run:
         """Return the path of the run's task or, for a table model in a bucket, its schema."""
         summary = self._recorded.fields
         if summary.settings.get("trainer"):
-            raise TaskError(f"{self.place} was trained by the clients' own code: load weights() into your model")
+            raise TaskError(f"{self.place} was trained by the sites' own code: load weights() into your model")
         table = summary.settings.get("table")
         if table and "task" not in summary.model_fields_set:
             return validate(Table, table, self.place)

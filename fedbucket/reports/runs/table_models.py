@@ -160,5 +160,5 @@ def _build_model(data: bytes, source: str, settings: FederationSettings | None, 
     model = replace(model, federation=metadata.get("federation"))
     if FINAL in metadata or "round" not in metadata:
         return model
-    unfinished = f"This is model {metadata['round']} of the federation and not its final model."
+    unfinished = f"This is model {metadata['round']} of the study and not its final model."
     return replace(model, notices=(Notice("unfinished", unfinished), *model.notices))

@@ -239,7 +239,7 @@ def _warn_of_functions(source: str, settings: FederationSettings) -> list[Notice
     if count_rows(source) <= row_limit:
         return []
     detail = f"A function holds at most {row_limit:,} rows of this study's columns."
-    remedy = "Unless your client already runs as a job, deploy one with `fedbucket join --job IMAGE`."
+    remedy = "Unless your site already runs as a job, deploy one with `fedbucket join --job IMAGE`."
     return [Notice("in-memory", "The table is too large for a cloud function.", detail, remedy)]
 
 

@@ -14,7 +14,7 @@ Topic = Literal["unchecked-data", "partial", "no-privacy"]
 
 ASK_FOR_BUDGET = "Total ε to grant for this unit, over all studies"
 ASK_FOR_FINGERPRINT = (
-    "The member list is new. Ask the other members, not the parent, for the fingerprint that `fedbucket approve "
+    "The member list is new. Ask the other members, not the coordinator, for the fingerprint that `fedbucket approve "
     "--show` prints for them"
 )
 ASK_TO_REQUIRE_PRIVACY = (

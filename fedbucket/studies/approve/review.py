@@ -268,7 +268,7 @@ def _check_terms(
 
     require_version(member.state, settings.name)
     if members is None:
-        raise ConsentRefused("the member list that the study names was not published: ask the parent")
+        raise ConsentRefused("the member list that the study names was not published: ask the coordinator")
     check_members(member, settings, members)
     check_mechanism(member, settings)
     objection = describe_other_person(select_table(member.client.settings, settings), settings)

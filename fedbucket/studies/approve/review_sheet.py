@@ -20,8 +20,7 @@ _ANNEX = ("Columns", "Settings", "Labels")
 _DRAFT = Notice(
     "draft",
     "This study has not been proposed.",
-    "Its clients, quorum and secure aggregation are chosen then, and each member gets a final sheet with its own "
-    "budget.",
+    "Its sites, quorum and secure aggregation are chosen then, and each member gets a final sheet with its own budget.",
 )
 Sections = Mapping[str, Sequence[str | Notice]]
 

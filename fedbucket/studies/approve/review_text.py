@@ -41,7 +41,7 @@ def list_sections(review: Review, brief: bool = False) -> dict[str, list[str]]:
     settings = review.settings
     assert settings.study is not None, "only a study is reviewed"
     sections = {
-        "Purpose": [f"“{settings.study.purpose}” (the parent's words)"],
+        "Purpose": [f"“{settings.study.purpose}” (the coordinator's words)"],
         "Parties": list(_describe_parties(review, brief)),
         **describe_study(settings, brief),
         "Changes": _describe_changes(review, brief),
@@ -63,7 +63,7 @@ def _describe_data(review: Review, brief: bool) -> list[str]:
     if checks.data == "unfit":
         lines.append(_OFFER_ANOTHER.format(name=review.table.label or "NAME"))
         if review.table.label is None:
-            lines[-1] += " The parent then proposes the study again, with `start --table NAME`."
+            lines[-1] += " The coordinator then proposes the study again, with `start --table NAME`."
     return lines
 
 
@@ -172,7 +172,7 @@ def _describe_parties(review: Review, brief: bool) -> Iterator[str]:
     roster = sorted(settings.roster, key=lambda client: client != review.client)  # this member first
     clients = [f"{client} ({settings.declared(client).examples})" for client in roster]
     most_names = SHEET_NAMES // 2 if brief else sys.maxsize
-    yield f"Clients, with their declared {units}: {join_first_few(clients, most_names)}."
+    yield f"Sites, with their declared {units}: {join_first_few(clients, most_names)}."
     coordinator = describe_coordinator(settings.study.coordinator if settings.study else None)
     yield f"{coordinator} It receives the updates in {review.parent}. Every member can read the models."
     if members is None:

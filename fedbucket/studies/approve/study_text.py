@@ -37,14 +37,14 @@ def describe_study(settings: FederationSettings, brief: bool) -> dict[str, list[
 def describe_coordinator(organisation: str | None) -> str:
     """Return who coordinates, in the parent's own words."""
     if organisation is None:
-        return "The coordinating organisation (the parent) has not given its name: ask for it."
-    return f"Coordinating organisation (the parent): “{organisation}”."
+        return "The coordinating organisation has not given its name: ask for it."
+    return f"Coordinating organisation: “{organisation}”."
 
 
 def _describe_model(settings: FederationSettings) -> Iterator[str]:
     digest = settings.study.task_sha256 if settings.study else None
     model = kind_of(settings).describe().model
-    quorum = f"{settings.round.quorum} of {len(settings.client)} clients"
+    quorum = f"{settings.round.quorum} of {len(settings.client)} sites"
     yield f"{model}. Rounds: {settings.total_rounds}. Quorum: {quorum}."
     if digest:
         yield f"It runs the custom task with SHA-256 {digest}."
@@ -91,14 +91,14 @@ def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
         yield f"Differential privacy: {statement.guarantee}."
         yield _explain_epsilon(settings.guarantee, can_cost_both_totals(settings))
     if secure is None:
-        yield "Secure aggregation is off: the parent sees each client's own update."
+        yield "Secure aggregation is off: the coordinator sees each site's own update."
     else:
         yield (
-            "Secure aggregation is on: the parent sees only sums of updates, provided that at most "
-            f"{secure.colluding} of the clients collude with it."
+            "Secure aggregation is on: the coordinator sees only sums of updates, provided that at most "
+            f"{secure.colluding} of the sites collude with it."
         )
         if settings.guarantee is not None and not settings.shares_noise:
-            yield "Each client adds all of its noise, so ε is the same if secure aggregation fails."
+            yield "Each site adds all of its noise, so ε is the same if secure aggregation fails."
     yield from kind_of(settings).describe().disclosures
     if settings.uses_sums and settings.table is not None and settings.table.method > 1:
         protection = "within ε" if settings.guarantee else "without noise"
@@ -129,8 +129,8 @@ def _explain_epsilon(guarantee: Guarantee, has_both_totals: bool) -> str:
 
 def _describe_retention(settings: FederationSettings) -> Iterator[str]:
     yield (
-        "The parent keeps the updates until it deletes them: no time limit is enforced, so agree on one. The parent "
-        "and every member can keep the models and results indefinitely."
+        "The coordinator keeps the updates until it deletes them: no time limit is enforced, so agree on one. The "
+        "coordinator and every member can keep the models and results indefinitely."
     )
     text = "A member keeps its decision and ledger permanently, and a copy of its updates until it prunes them."
     if settings.secure_aggregation:
@@ -164,7 +164,7 @@ def _describe_labels(settings: FederationSettings) -> Iterator[str]:
     table = settings.table
     if table is None or table == table.without_labels():
         return
-    yield "These are the parent's words for the results. They affect no computation, and may be wrong."
+    yield "These are the coordinator's words for the results. They affect no computation, and may be wrong."
     if table.noun is not None:
         yield f"One row is called “{table.noun}”."
     for name, column in table.columns.items():

@@ -57,7 +57,7 @@ def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
     guarantee = settings.guarantee
     if settings.sha256 != study.settings_sha256 or guarantee is None or settings.entry(member.id) is None:
         raise LedgerError(
-            f"the parent published other settings for {study.federation} than those that {member.id} signed "
+            f"the coordinator published other settings for {study.federation} than those that {member.id} signed "
             f"({study.settings_sha256}), so its cost is unknown. Restore a newer backup, or treat the budget as spent"
         )
     dataset = _find_paying_ledger(member, settings)

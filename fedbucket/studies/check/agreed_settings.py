@@ -46,7 +46,7 @@ def _is_path(text: str) -> bool:
 def _read_named_file(name: str, client: ClientSettings) -> FederationSettings:
     path = Path(name)
     if not path.is_file():
-        raise SettingsError(name, ["expected a federation.toml or a federation's name; no such file exists"])
+        raise SettingsError(name, ["expected a federation.toml or a study's name; no such file exists"])
     settings = read_federation(path)
     if client.consortium and client.agreement_on(settings.name) is None:
         return settings  # a draft, which nobody has agreed to yet
@@ -106,7 +106,7 @@ def _read_nearby(path: Path, agreement: Agreement) -> FederationSettings:
     if agreement.parent:
         cause = f"it has not started in {agreement.parent}: expected"
     else:
-        cause = "parent: is missing: expected the parent's bucket there, or"
+        cause = "parent: is missing: expected the coordinator's bucket there, or"
     problem = f"{cause} the agreed settings in {candidates[0]} or {candidates[1]}, or --study with their file"
     raise SettingsError(str(path), [f"agreement on {agreement.federation}: {problem}"])
 

@@ -82,7 +82,7 @@ def run_preflight(
     if task is None or task == BUILT_IN["statistics"]:
         return None
     if settings.entry(client.id) is None:
-        return Preflight("not run", [f"{settings.name} does not list {client.id} as a client"])
+        return Preflight("not run", [f"{settings.name} does not list {client.id} as a site"])
     main = main_module(task)
     if not main.is_file():
         return Preflight("not run", [f"{main}: no such file; expected the task that the agreement names"])

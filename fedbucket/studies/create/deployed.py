@@ -27,7 +27,7 @@ def deployed_federation(path: Path, cards: Path) -> Path:
         raise SettingsError(str(path), ["already exists; expected a new folder"])
     inboxes = {card.stem: _read_inbox(card) for card in sorted(cards.glob("*.json"))}
     if not inboxes:
-        raise SettingsError(str(cards), ["expected the clients' cards, each under the client's id: hospital-a.json"])
+        raise SettingsError(str(cards), ["expected the sites' cards, each under the site's id: hospital-a.json"])
     clients = "\n".join(_format_entry(client, inbox) for client, inbox in inboxes.items())
     text = fill("federation.toml", name=path.name, quorum=str(min(_QUORUM, len(inboxes))), clients=clients)
     validate(FederationSettings, tomllib.loads(text), str(cards))
@@ -44,7 +44,7 @@ def _read_inbox(card: Path) -> str | None:
         client = fields.get("client", card.stem)
         bucket = None if inbox is None else str(inbox["bucket"])
     except (ValueError, LookupError, TypeError, AttributeError) as error:
-        problem = "expected a client's card, which `terraform output -json cards` prints in the client's folder"
+        problem = "expected a site's card, which `terraform output -json cards` prints in the site's folder"
         raise SettingsError(str(card), [problem]) from error
     if client != card.stem:
         raise SettingsError(str(card), [f"is the card of {client}: rename the file to {client}.json"])
@@ -53,7 +53,7 @@ def _read_inbox(card: Path) -> str | None:
 
 def _format_entry(client: str, inbox: str | None) -> str:
     lines = ["[[client]]", f"id = {json.dumps(client)}"]
-    lines.append("examples = 100          # ask the client: its weight in the average; at least its rows to train on")
+    lines.append("examples = 100          # ask the site: its weight in the average; at least its rows to train on")
     if inbox:
         lines.append(f"inbox = {json.dumps(inbox)}")
     return "\n".join(lines) + "\n"

@@ -28,12 +28,12 @@ DEFAULT_CLIP_NORM = 1.0
 _FEDERATION = """\
 # What the parties agree on. Every setting: docs/reference/settings.md.
 name = "{name}"
-trainer = "{trainer}"    # each client trains with its own code, starting from {initial}
+trainer = "{trainer}"    # each site trains with its own code, starting from {initial}
 rounds = {rounds}
 
 [round]
 quorum = {quorum}              # accepted updates that a round needs once its deadline has passed
-deadline = "2h"         # a round closes earlier, once every client has answered
+deadline = "2h"         # a round closes earlier, once every site has answered
 """
 _EQUAL_WEIGHTS = """\
 [strategy]
@@ -58,7 +58,7 @@ task = "{trainer}"
 mechanisms = ["{mechanism}"]
 """
 _BUDGET = """
-[budget]                            # what may be spent on these data, over all federations together
+[budget]                            # what may be spent on these data, over all studies together
 unit = "{unit}"
 adjacency = "{adjacency}"
 epsilon = {epsilon}
@@ -135,7 +135,7 @@ def _choose_masks(request: ExternalRequest) -> bool:
     if request.masked is None:
         return can_mask and request.epsilon is not None
     if request.masked and not can_mask:
-        raise SettingsError("secure aggregation", [f"needs {FEWEST_MASKED} clients, got {len(request.examples)}"])
+        raise SettingsError("secure aggregation", [f"needs {FEWEST_MASKED} sites, got {len(request.examples)}"])
     return request.masked
 
 
@@ -196,7 +196,7 @@ def _format_federation(name: str, request: ExternalRequest, public_keys: Mapping
     if request.share_metrics:
         sections.append(_OPEN_METRICS)
     if public_keys:
-        sections.append("[secure_aggregation]    # the parent sees only the total of all clients\n")
+        sections.append("[secure_aggregation]    # the coordinator sees only the total of all sites\n")
     for client, examples in request.examples.items():
         key = f'key = "{public_keys[client]}"\n' if public_keys else ""
         sections.append(f'[[client]]\nid = "{client}"\nexamples = {examples}\n{key}')
@@ -219,5 +219,5 @@ def _format_client(settings: FederationSettings, client: str) -> str:
     if unmasked_epsilon is not None:
         text += f"max_epsilon_if_masks_fail = {float(math.ceil(unmasked_epsilon))}\n"
     if settings.secure_aggregation is not None:
-        text += f'key = "{client}.key"                  # for secure aggregation, in this federation only\n'
+        text += f'key = "{client}.key"                  # for secure aggregation, in this study only\n'
     return text

@@ -116,5 +116,5 @@ def send(kind: str, records: dict[str, Any], source: str) -> Any:
         app = client_app()
         return app(message, context).content
     except KeyError as error:
-        place = "INITIAL_NODE_CONFIG" if kind == "get_parameters" else "the client's `data`"
+        place = "INITIAL_NODE_CONFIG" if kind == "get_parameters" else "the site's `data`"
         raise LookupError(f"{error}: if it is a setting, add it to TRAIN_CONFIG, RUN_CONFIG or {place}") from error

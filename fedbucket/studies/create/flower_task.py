@@ -49,6 +49,6 @@ def train(model: torch.nn.Module, source: str, round_: int) -> None:
     try:
         reply = app(Message(content=content, metadata=metadata), context)
     except KeyError as error:
-        remedy = "if it is a setting, add it to TRAIN_CONFIG, RUN_CONFIG or the client's `data`"
+        remedy = "if it is a setting, add it to TRAIN_CONFIG, RUN_CONFIG or the site's `data`"
         raise LookupError(f"{error}: {remedy}") from error
     model.load_state_dict(reply.content["arrays"].to_torch_state_dict())

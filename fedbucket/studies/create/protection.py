@@ -33,7 +33,7 @@ def format_privacy(epsilon: float | None, unit: str, mechanism: str = MECHANISM)
 
 def format_masks(is_optional: bool, fallback_quorum: int | None) -> str:
     """Return the `[secure_aggregation]` section."""
-    text = "\n[secure_aggregation]    # the parent sees only the total of all clients\n"
+    text = "\n[secure_aggregation]    # the coordinator sees only the total of all sites\n"
     if not is_optional:
         return text
     text += "optional = true         # gives way, with a warning, to a conflicting --set or to too few members\n"
@@ -66,7 +66,7 @@ def format_client(settings: FederationSettings, client: str, data: str) -> str:
             unmasked=repr(limit_unmasked_epsilon(settings)),
         )
     if settings.secure_aggregation is not None:
-        text += f'key = "{client}.key"                # for secure aggregation, in this federation only\n'
+        text += f'key = "{client}.key"                # for secure aggregation, in this study only\n'
     return text
 
 

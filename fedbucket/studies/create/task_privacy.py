@@ -15,7 +15,7 @@ FULL_BATCH_SECTIONS = """\
 [train]                 # one step per round, on the mean of the examples' clipped gradients
 learning_rate = 1.0
 {more_training}
-[strategy]              # the parent's optimizer; tune its learning rate, and not the one above
+[strategy]              # the coordinator's optimizer; tune its learning rate, and not the one above
 name = "fedadam"
 learning_rate = {rate}
 beta_1 = 0.8
@@ -28,10 +28,10 @@ optimizer = "sgd"
 learning_rate = {rate}
 local_epochs = 1
 
-{privacy}sampling_probability = {probability}   # the share of a client's examples in each step
+{privacy}sampling_probability = {probability}   # the share of a site's examples in each step
 """
 _BUDGET = """\
-[budget]                            # what may be spent on these data, over all federations together
+[budget]                            # what may be spent on these data, over all studies together
 unit = "example"
 adjacency = "add-or-remove"
 epsilon = {epsilon}
@@ -63,14 +63,16 @@ def protect_task(
     terms = f'mechanisms = ["{private.mechanism}"]\nmax_epsilon = {epsilon}'
     if epsilon_if_masks_fail(settings) is not None:
         limit = limit_unmasked_epsilon(settings)
-        terms += f"\nmax_epsilon_if_masks_fail = {limit}    # the most if the parent ever saw this client's own updates"
+        terms += (
+            f"\nmax_epsilon_if_masks_fail = {limit}    # the most if the coordinator ever saw this site's own updates"
+        )
 
     private_texts = {"federation.toml": federation}
     budget = _BUDGET.format(epsilon=epsilon)
     for client in settings.roster:
         client_terms = terms
         if public_keys:
-            client_terms += f'\nkey = "{client}.key"              # for secure aggregation, in this federation only'
+            client_terms += f'\nkey = "{client}.key"              # for secure aggregation, in this study only'
         file_name = f"clients/{client}.toml"
         text = texts[file_name].replace("[[agreement]]", budget + "[[agreement]]")
         private_texts[file_name] = text.replace('mechanisms = ["none"]', client_terms)

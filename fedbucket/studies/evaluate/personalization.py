@@ -139,7 +139,7 @@ def read_newest_model(client: ClientSettings, store: Store, name: str) -> tuple[
 def require_usable(client: ClientSettings, settings: FederationSettings, has_learned: bool) -> None:
     """Raise FedbucketError unless the client is on the roster, and there is a trained model."""
     if client.id not in settings.roster:
-        raise SettingsError(client.id, [f"expected a client of {settings.name}: {', '.join(settings.roster)}"])
+        raise SettingsError(client.id, [f"expected a site of {settings.name}: {', '.join(settings.roster)}"])
     if not has_learned:
         raise NotFound(f"{settings.name} has no trained model yet: `fedbucket status` shows how far it is")
 

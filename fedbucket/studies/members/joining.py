@@ -189,7 +189,8 @@ def add_membership(draft: Draft, invitation: Invitation, *, relayed: bool = Fals
         if (joined.id, joined.parent) != (invitation.id, invitation.parent):
             problem = (
                 f"has joined {name} in {joined.parent}, and this invitation is for another consortium or bucket under "
-                "that name. Ask the parent why; to accept it, delete that [[consortium]] section. Nothing was changed"
+                "that name. Ask the coordinator why; to accept it, delete that [[consortium]] section. Nothing was "
+                "changed"
             )
             raise SettingsError(str(draft.path), [problem])
         return draft

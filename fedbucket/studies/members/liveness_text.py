@@ -96,10 +96,10 @@ def describe_age(presence: Presence) -> str:
 
 def format_presences(liveness: Liveness) -> Iterator[str]:
     """Yield each party's last heartbeat and version, or a single line if these are the same for all parties."""
-    parties = [*liveness.members.items(), ("the parent", liveness.parent)]
+    parties = [*liveness.members.items(), ("the coordinator", liveness.parent)]
     texts = {name: _describe_presence(presence) for name, presence in parties}
     if len(set(texts.values())) == 1:
-        yield f"Last seen ({join_first_few(list(texts), most=8)}): {texts['the parent']}"
+        yield f"Last seen ({join_first_few(list(texts), most=8)}): {texts['the coordinator']}"
         return
     width = max(map(len, texts))
     yield "Last seen:"
@@ -112,7 +112,7 @@ def list_liveness_warnings(liveness: Liveness, is_waiting: bool = True) -> list[
     Args:
         is_waiting: whether the study has not opened yet.
     """
-    parties = [*liveness.members.items(), ("the parent", liveness.parent)]
+    parties = [*liveness.members.items(), ("the coordinator", liveness.parent)]
     needs = f"The study needs fedbucket {liveness.required_version}"
     outdated = [f"{name} ({party.version})" for name, party in parties if liveness.is_too_old(party)]
     unknown = [name for name, party in parties if liveness.may_be_too_old(party)]

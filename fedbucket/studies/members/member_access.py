@@ -28,7 +28,9 @@ def open_member(path: Path) -> Member:
     """Return the member of a client.toml, without its key store: do not relay or train with it."""
     client = _open_client(path)
     if not client.settings.consortium:
-        raise SettingsError(str(path), ["consortium: is missing: run `fedbucket join` with the parent's invitation"])
+        raise SettingsError(
+            str(path), ["consortium: is missing: run `fedbucket join` with the coordinator's invitation"]
+        )
     if client.settings.approvals is None:
         raise SettingsError(str(path), ["approvals: is missing: a member of a consortium needs a bucket for it"])
     folder = path.resolve().parent
@@ -145,8 +147,8 @@ def _awaits_encoder(member: Member, study: str) -> bool:
 def describe_relay(not_sent: str | None) -> str:
     """Return a sentence for the result of `relay_decision`."""
     if not_sent:
-        return f"The parent has not been informed yet: {not_sent}."
-    return "The parent has been informed."
+        return f"The coordinator has not been informed yet: {not_sent}."
+    return "The coordinator has been informed."
 
 
 def _open_client(path: Path) -> Client:

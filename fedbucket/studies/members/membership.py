@@ -19,7 +19,7 @@ def draft_consortium(store: Store, name: str, random_bytes: Callable[[int], byte
     """
     check_identifier(name)
     if exists(store, str(keys.Settings(name))):
-        raise SettingsError("--name", [f"{name} is a stand-alone federation in {store.url}: choose another name"])
+        raise SettingsError("--name", [f"{name} is a stand-alone study in {store.url}: choose another name"])
     return read_members(store, name) or Members(consortium=name, id=random_bytes(32).hex(), members=())
 
 

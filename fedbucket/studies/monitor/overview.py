@@ -216,7 +216,7 @@ def _read_agreed_federation(
         paid_rounds = [charge.round for charge in charges if charge.federation == name]
         warning = None
         if study.state == "running" and settings is not None and settings.guarantee is not None:
-            refuse_other_unit(genesis, f"the federation {name}", settings.guarantee)
+            refuse_other_unit(genesis, f"the study {name}", settings.guarantee)
             first_unpaid = max(paid_rounds, default=-1) + 1
             next_round = max(study.round or 0, first_unpaid)
             warning = describe_shortfall(client, settings, genesis, charges, next_round)

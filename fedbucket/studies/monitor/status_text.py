@@ -11,7 +11,7 @@ from fedbucket.reports.content.decisions import describe_standing, list_exceptio
 from fedbucket.studies.members.liveness_text import format_presences, list_liveness_warnings
 from fedbucket.wording import duration, join_first_few
 
-_STOPPING = "A stop was requested: clients start no new release, and the final model follows."
+_STOPPING = "A stop was requested: sites send no new update, and the final model follows."
 _AWAITED = {"decision": "decision", "heartbeat": "next sign of life", "update": "update", "shares": "unmasking shares"}
 OVERDUE = 120  # seconds after which the parent's next step is overdue: twice the longest pause of `parent run`
 
@@ -31,12 +31,12 @@ def describe_blockers(found: inspection.Status) -> Iterator[str]:
     if found.parent_due is None:
         return
     if found.parent_due < OVERDUE:
-        yield "The parent takes the next step."
+        yield "The coordinator takes the next step."
     else:
         yield (
-            f"The parent is overdue: its next step has been due for {format_wait(found.parent_due)}. Check that "
-            "`fedbucket parent run` or the parent's functions are running. Functions notice a deadline at their next "
-            "timer."
+            f"The coordinator is overdue: its next step has been due for {format_wait(found.parent_due)}. Check that "
+            "`fedbucket parent run` or the coordinator's functions are running. Functions notice a deadline at their "
+            "next timer."
         )
 
 

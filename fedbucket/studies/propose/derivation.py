@@ -98,7 +98,7 @@ def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettin
     if after <= before or noises(derived) <= noises(earlier):
         return
     yield (
-        f"The noise is now shared by {noises(derived)} clients instead of {noises(earlier)}, so each adds less. The "
+        f"The noise is now shared by {noises(derived)} sites instead of {noises(earlier)}, so each adds less. The "
         f"guarantee stays ε = {guarantee.epsilon:g} ({guarantee.in_words}) while secure aggregation holds; only the "
         "fallback is weaker. That is normal when a consortium grows."
     )

@@ -74,7 +74,7 @@ def suit_older_parties(
     Args:
         chosen: the paths of the settings that the coordinator has set.
     """
-    parties = {**liveness.members, "the parent": liveness.parent}
+    parties = {**liveness.members, "the coordinator": liveness.parent}
     outdated = {name: str(party.version) for name, party in parties.items() if liveness.is_too_old(party)}
     if not outdated:
         return settings, []

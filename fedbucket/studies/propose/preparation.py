@@ -262,7 +262,7 @@ def _add_model(prepared: PreparedStudy, request: StudyRequest, file: Path | None
             raise RequestError(
                 "task", "is missing: a task computes the initial weights, unless they are given", related=["init"]
             )
-        remedy = "Pass --task to check that clients can train it."
+        remedy = "Pass --task to check that sites can train it."
         prepared = prepared.with_notices(
             [Notice("unchecked-weights", f"{init} was not checked against a task.", remedy=remedy)]
         )

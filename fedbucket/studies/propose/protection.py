@@ -90,12 +90,12 @@ def _weaker_masks(earlier: FederationSettings, derived: FederationSettings) -> I
     after = derived.secure_aggregation
     is_per_site = derived.table is not None and derived.table.per_site  # a per-site study has a warning of its own
     if before is not None and after is None and not is_per_site:
-        yield "secure aggregation is off, so the parent sees each client's own update"
+        yield "secure aggregation is off, so the coordinator sees each site's own update"
     if before is not None and after is not None:
         if after.colluding < before.colluding:
-            yield f"secure aggregation tolerates {after.colluding} colluding clients instead of {before.colluding}"
+            yield f"secure aggregation tolerates {after.colluding} colluding sites instead of {before.colluding}"
         if not derived.shares_noise and noises(derived) < noises(earlier):
-            yield f"a readable sum may hold {noises(derived)} honest clients instead of {noises(earlier)}"
+            yield f"a readable sum may hold {noises(derived)} honest sites instead of {noises(earlier)}"
 
 
 def _weaker_fallback(

@@ -108,7 +108,7 @@ def choose_quorum(content: Mapping[str, Any], source: str, quorums: Quorums, *, 
         )
         raise SettingsError(source, [problem]) from refusal
     if is_too_small:
-        reason = "it needs at least 3 clients"
+        reason = "it needs at least 3 sites"
     else:
         reason = "; ".join(refusal.problems)
     return StudyPlan(plan.settings, (*plan.notes, _NO_MASKS + reason))
@@ -172,9 +172,9 @@ def _note_changed_quorum(content: Mapping[str, Any], settings: FederationSetting
     if earlier_quorum in (None, settings.round.quorum):
         return StudyPlan(settings)
     if len(settings.client) == 1:
-        roster = "1 client"
+        roster = "1 site"
     else:
-        roster = f"{len(settings.client)} clients"
+        roster = f"{len(settings.client)} sites"
     if settings.secure_aggregation:
         roster += " with secure aggregation"
     note = f"round.quorum is {settings.round.quorum} instead of {earlier_quorum}, to suit {roster}"

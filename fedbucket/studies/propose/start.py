@@ -97,10 +97,10 @@ def describe_absences(settings: FederationSettings) -> str:
     """Return how many clients a round can do without, and what happens beyond that."""
     quorum = settings.round.quorum
     asked = settings.asked
-    absent = f"{asked - quorum} of {asked} clients may be absent from a round (quorum {quorum})"
+    absent = f"{asked - quorum} of {asked} sites may be absent from a round (quorum {quorum})"
     if settings.study is None:
         return f"{absent}; otherwise the round is void."
-    approvals = "Every client" if settings.secure_aggregation else "A quorum"
+    approvals = "Every site" if settings.secure_aggregation else "A quorum"
     return (
         f"{absent}; otherwise the round waits, for up to {settings.study.wait / DAY:.3g} days. {approvals} must "
         "approve before anyone is charged."
@@ -190,6 +190,6 @@ def start(store: Store, settings: FederationSettings, model: bytes) -> list[str]
     except DifferentContent as error:
         raise DifferentContent(
             f"{error}: {settings.name} was started with {describe_differences(store, settings)}; "
-            "a federation cannot be changed: give this one another name"
+            "a study cannot be changed: give this one another name"
         ) from error
     return [str(keys.Settings(settings.name)), str(keys.Model(settings.name, 0))]

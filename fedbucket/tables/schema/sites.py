@@ -151,7 +151,7 @@ class Sites:
     def list_doubts(self, name: str, kind: str) -> Iterator[str]:
         """Yield why a column that is proposed as `kind` may be misread."""
         for detection, local_name in self._locate(name):
-            where = f"in {column_heading(name)} of the client of {self._label(detection)}"
+            where = f"in {column_heading(name)} of the client.toml of {self._label(detection)}"
             if local_name in detection.ambiguous:
                 reason, setting, guess = detection.ambiguous[local_name]
                 yield f"{reason}: confirm `{setting} = {toml_value(guess)}` {where}"

@@ -18,34 +18,36 @@ from fedbucket.tables.blocks.scratch import delete_abandoned, scratch_root
 from fedbucket.ui.cli.signals import unwinding_on_signals
 
 SUMMARIES: Mapping[str, Mapping[str, str]] = {
-    "Set up a federation and run it on this machine": {
+    "Start here": {
         "new": "Create a study: a prediction, regression, survival analysis or validation.",
+        "run": "Run a study and all its sites on this machine.",
+        "report": "Write the HTML report of a run.",
+        "predict": "Score the rows of a table with a trained table model.",
+    },
+    "Prepare a study on this machine": {
         "settings": "Print the full settings and their SHA-256.",
         "statistics": "Compute histograms, ranges and a baseline table.",
-        "run": "Run a federation and all its clients on this machine.",
-        "emulate": "Run a federation in a local cloud, and print each event.",
+        "emulate": "Run a study in a local cloud, and print each event.",
         "bridge flower": "Wrap a Flower ClientApp as a task.",
     },
     "Use the results": {
-        "predict": "Score the rows of a table with a trained table model.",
-        "report": "Write the HTML report of a run.",
         "compare": "Compare the settings, results and ε of several runs.",
         "export": "Export results for a paper or a tracker, or the model.",
         "verify": "Recompute every round and compare the models.",
     },
-    "Coordinate a federation (parent)": {
+    "Coordinate a study": {
         "invite": "Create a consortium and write its invitation.",
         "admit": "Admit members to a consortium, or remove them.",
         "sheet": "Write the approval sheet of a draft, for an ethics board.",
-        "start": "Start a federation, or propose a study to a consortium.",
+        "start": "Start a study, or propose it to a consortium.",
         "status": "Show who has approved or answered, and who holds up the round.",
-        "watch": "Follow clients, metrics and ε until the run ends.",
-        "studies": "List federations and studies with their state and result.",
-        "stop": "End a running federation early.",
+        "watch": "Follow sites, metrics and ε until the run ends.",
+        "studies": "List studies with their state and result.",
+        "stop": "End a running study early.",
         "parent run": "Run the aggregator without cloud functions.",
         "prune": "Delete the updates of closed rounds, and a consortium's old heartbeats.",
     },
-    "Take part in a federation (client)": {
+    "Take part in a study as a site": {
         "join": "Join a consortium and write your card.",
         "extract": "Make a table from your own database.",
         "offer": "Offer a further table to a consortium, or list your tables.",
@@ -53,14 +55,14 @@ SUMMARIES: Mapping[str, Mapping[str, str]] = {
         "console": "Propose, approve, follow and use studies in a browser.",
         "approve": "Review a consortium's study, and approve or decline it.",
         "withdraw": "Leave a study that you approved.",
-        "keygen": "Generate a client's key for secure aggregation.",
-        "client run": "Take part in all agreed federations from this machine.",
+        "keygen": "Generate a site's key for secure aggregation.",
+        "client run": "Take part in all agreed studies from this machine.",
         "client fetch": "Wait for the next global model, and write it to a file.",
         "client submit": "Upload the weights that your own code has trained.",
         "client job": "Answer rounds as a container job, while a study progresses.",
         "client evaluate": "Evaluate the global model on your held-out rows.",
         "client personalize": "Adapt the global model to your own rows.",
-        "client prune": "Delete the client's copies of old updates, embeddings and checkpoints.",
+        "client prune": "Delete the site's copies of old updates, embeddings and checkpoints.",
     },
     "Manage differential privacy": {
         "privacy open": "Create the privacy ledger of a data set.",
@@ -86,8 +88,8 @@ COMMANDS: Mapping[str, str] = {name: module for commands in ROLES.values() for n
 
 GROUPS: Mapping[str, str] = {
     "bridge": "Wrap code written for another framework as a task.",
-    "client": "Take part in federations as one client.",
-    "parent": "Coordinate federations without cloud functions.",
+    "client": "Take part in studies as one site.",
+    "parent": "Coordinate studies without cloud functions.",
     "privacy": "Manage privacy ledgers, calibrate noise and audit a mechanism.",
 }
 _COMMAND_FOLDERS = ("study", "output", "consortium", "client", "privacy", "operate")
@@ -193,7 +195,15 @@ def find_nearest_commands(before: str, typed: str) -> list[str]:
 def main(context: click.Context) -> None:
     """Serverless federated learning with differential privacy.
 
-    Start with `fedbucket new NAME`, then `fedbucket run NAME/federation.toml`.
+    Try a private study on this machine, with one table per site:
+
+    \b
+      fedbucket new study --from a.csv b.csv c.csv --target COLUMN
+      fedbucket run study/federation.toml
+
+    Without tables, `fedbucket new study --epsilon 4` writes a private PyTorch example.
+
+    Commands and settings call a site "client", the coordinator "parent", and a study "federation".
     """
     atexit.register(gc.freeze)  # skips a slow last garbage collection of PyTorch's objects
     if sys.platform == "win32":

@@ -37,7 +37,7 @@ def study_option(help: str, **attributes: Any) -> Callable[[_Function], _Functio
     return click.option("--study", "--federation", "federation", cls=Renamed, help=help, **attributes)
 
 
-STUDY = study_option("The study or federation, if there are several.")
+STUDY = study_option("The study, if there are several.")
 
 
 class NamingCommand(click.Command):

@@ -45,10 +45,10 @@ def describe_client(party: Party, member: Member | None, studies: Sequence[Study
     if member is not None and not is_running:
         memberships = member.client.settings.consortium
         if any(is_deployed(member, membership.name) for membership in memberships):
-            return _describe_remote_client(Line("Our client runs in the cloud."), member, studies)
+            return _describe_remote_client(Line("Our site runs in the cloud."), member, studies)
     if health is None:
         advice = " Unless it runs elsewhere, start `fedbucket client run`."
-        return _describe_remote_client(Line("Our client has not run here.", advice, tone="warn"), member, studies)
+        return _describe_remote_client(Line("Our site has not run here.", advice, tone="warn"), member, studies)
 
     now = time.time()
     is_requested = folder.is_retry_requested()
@@ -70,17 +70,17 @@ def _describe_process(health: Health, is_running: bool, now: float) -> Line:
     else:
         poll = f" Last poll {_format_span(now - health.polled_at)} ago."
     if is_running and health.problems:
-        return Line("Our client is running, but has failed.", poll, tone="warn")
+        return Line("Our site is running, but has failed.", poll, tone="warn")
     if is_running:
-        return Line("Our client is running.", poll, tone="good")
+        return Line("Our site is running.", poll, tone="good")
     is_recent = health.polled_at is not None and now - health.polled_at < _RECENT_POLL
     schedule = "Unless it runs on a schedule, start" if is_recent else "Start"
-    return Line("Our client is not running.", f"{poll} {schedule} `fedbucket client run`.", tone="warn")
+    return Line("Our site is not running.", f"{poll} {schedule} `fedbucket client run`.", tone="warn")
 
 
 def _describe_attempt(problem: Problem, health: Health, now: float, is_running: bool, is_requested: bool) -> str:
     if not is_running:
-        return "Next attempt: when the client starts."
+        return "Next attempt: when the site starts."
     if is_requested:
         return "Next attempt: requested. Reload this page for the outcome."
     if problem.retry_at is None:

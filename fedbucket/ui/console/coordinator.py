@@ -46,7 +46,7 @@ def stop(name: str) -> str:
             return render("stop.html", name=name, question=ask_to_stop(name))
         access_error = stop_federation(store, name, party.source)
     outcome = describe_ending(store, name) or "The final model follows at the aggregator's next sweep."
-    paragraphs = ["Clients start no new release.", outcome]
+    paragraphs = ["Sites send no new update.", outcome]
     if access_error:
         paragraphs.append(f"The final model could not be committed from here: {access_error}")
     return render_notice(f"Stop of {name} requested", *paragraphs, name=name)

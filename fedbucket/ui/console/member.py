@@ -64,7 +64,7 @@ def retry() -> Response:
     """Ask the client on this machine to try again at once."""
     folder = open_health(current_party())
     if not folder.is_running():
-        raise ConsentRefused("Our client is not running on this machine: start `fedbucket client run`.")
+        raise ConsentRefused("Our site is not running on this machine: start `fedbucket client run`.")
     folder.request_retry()
     return redirect(url_for("member.overview"), 303)
 
@@ -95,7 +95,7 @@ def fingerprint(name: str) -> str:
     member, settings = _open_study(name)
     members = review_study(member, settings, None).members
     if members is None:
-        raise ConsentRefused("the member list that the study names was not published: ask the parent")
+        raise ConsentRefused("the member list that the study names was not published: ask the coordinator")
     return render("fingerprint.html", name=name, members=members)
 
 

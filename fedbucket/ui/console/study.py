@@ -167,7 +167,7 @@ def _describe_progress(view: View) -> list[str]:
     if view.status.last_void:
         lines.append(f"The last round was void: {view.status.last_void}")
     if view.privacy:
-        lines.append(f"A client that answered every round has spent {view.privacy}.")
+        lines.append(f"A site that answered every round has spent {view.privacy}.")
     if view.left is not None:
         lines.append(f"About {duration(view.left)} left at the current pace.")
     return lines

@@ -50,7 +50,7 @@ def assert_refused(consortium, settings, match):
 
 FORGERIES = {
     "a swapped key": lambda ready: ready | {"birch": ready["birch"].model_copy(update={"masking_key": new_key()[1]})},
-    "a key signed by the parent": lambda ready: (
+    "a key signed by the coordinator": lambda ready: (
         ready | {"birch": signed(ready["birch"], PARENT_KEY, masking_key=new_key()[1])}
     ),
     "another member's decision": lambda ready: ready | {"birch": ready["cedar"]},
@@ -102,7 +102,7 @@ def test_a_study_that_starts_without_an_approval_gets_nothing():
     assert all(keys.is_heartbeat(info.key) for info in consortium.bucket.list(f"{NAME}/updates/alder/"))
 
 
-@pytest.mark.parametrize("source", ["another study", "another client"])
+@pytest.mark.parametrize("source", ["another study", "another site"])
 def test_a_replayed_approval_is_refused(source):
     consortium = Consortium()
     first = consortium.start("first", **MASKED)

@@ -269,7 +269,7 @@ def test_parent_package_runs_in_a_clean_environment(cloud: str, version: str, tm
     assert '"sweep done"' in log
     assert exists(parent, str(keys.Model("trial", 1)))
     missing = subprocess.run([python, "-c", "import torch"], capture_output=True)
-    assert missing.returncode != 0, "the parent's requirements bring torch"
+    assert missing.returncode != 0, "the coordinator's requirements bring torch"
 
 
 @pytest.mark.slow

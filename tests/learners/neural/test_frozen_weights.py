@@ -78,9 +78,7 @@ def test_client_with_another_base_is_refused(tmp_path: Path):
     first = initial_model(task(tmp_path, frozen_encoder_source()), settings)
     write_data(tmp_path / "own.npz")
     write_task(tmp_path, frozen_encoder_source(1.001))
-    with pytest.raises(
-        TaskError, match=r"freezes different weights than the federation started with: expected SHA-256"
-    ):
+    with pytest.raises(TaskError, match=r"freezes different weights than the study started with: expected SHA-256"):
         learning(tmp_path, settings)(assigned(settings, first))
 
 

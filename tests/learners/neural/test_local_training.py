@@ -388,9 +388,7 @@ def test_changed_model_is_refused(tmp_path: Path):
     write_data(tmp_path / "own.npz")
     first = initial_model(task(tmp_path), federation_settings())
     write_task(tmp_path, "def model(): return torch.nn.Linear(2, 4)")
-    with pytest.raises(
-        TaskError, match=r"weight: expected \(3, 2\), model\(\) has \(4, 2\)\n.* start a new federation"
-    ):
+    with pytest.raises(TaskError, match=r"weight: expected \(3, 2\), model\(\) has \(4, 2\)\n.* start a new study"):
         learning(tmp_path, federation_settings())(assigned(federation_settings(), first))
 
 

@@ -125,7 +125,7 @@ def test_tied_weights_are_written_under_both_names():
 )
 def test_mismatched_model_is_refused_and_unchanged(module: Module, differences: list[str]):
     before = state(module)
-    with pytest.raises(TaskError, match="not the federation's global model") as caught:
+    with pytest.raises(TaskError, match="not the study's global model") as caught:
         load_into(module, module_file(Sequential(Linear(2, 3)), {}))
     assert all(line in str(caught.value) for line in differences)
     assert_same(state(module), before)

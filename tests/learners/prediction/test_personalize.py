@@ -156,5 +156,5 @@ def test_losers_are_counted_before_and_after_personalisation():
 
     text = who_loses([client("a", -0.05), client("b", -0.01), client("c", 0.09)], "accuracy")
     before, after = " ".join(text.split()).split("With ")
-    assert "three clients do better" in before
-    assert all(fact in after for fact in ("two clients do", "one of them significantly", "+1.0"))
+    assert "three sites do better" in before
+    assert all(fact in after for fact in ("two sites do", "one of them significantly", "+1.0"))

@@ -173,7 +173,7 @@ FEDERATION_MISTAKES: list[tuple[str, Any, str]] = [
     ("round", 3, "an object"),
     ("round.quorum", MISSING, "is missing"),
     ("round.quorum", 0, "greater than or equal to 1"),
-    ("round.quorum", 3, "at most 2, the number of clients"),
+    ("round.quorum", 3, "at most 2, the number of sites"),
     ("round.deadline", MISSING, "is missing"),
     ("round.deadline", "2 weeks", DURATION),
     ("round.deadline", "2", DURATION),
@@ -388,7 +388,7 @@ def test_parent_settings_come_from_the_environment() -> None:
     assert settings.time_limit == 540
     assert settings.workers == 1
     assert [type(identity) for identity in settings.identity] == [GoogleInAzure, AzureInGoogle]
-    with pytest.raises(SettingsError, match=r"FEDBUCKET_PARENT: expected the text of a parent\.toml"):
+    with pytest.raises(SettingsError, match=r"FEDBUCKET_PARENT: expected the text of a coordinator\.toml"):
         parent_from_environment({"FEDBUCKET_CLIENT": CLIENT})
     with pytest.raises(SettingsError, match=r"identity\[0\]\.trust: expected one of 'gcp-to-azure', 'azure-to-gcp'"):
         parent_from_environment({"FEDBUCKET_PARENT": PARENT.replace("gcp-to-azure", "both-ways")})
@@ -489,7 +489,7 @@ def test_a_metric_that_is_not_shared_cannot_stop_a_federation() -> None:
 
 @pytest.mark.parametrize("sample", [1, 3])
 def test_sample_lies_between_quorum_and_roster_size(sample: int) -> None:
-    expected = rf"round\.sample: expected from 2, the quorum, to 2, the number of clients, got {sample}"
+    expected = rf"round\.sample: expected from 2, the quorum, to 2, the number of sites, got {sample}"
     with pytest.raises(SettingsError, match=expected):
         federation(**{"round.quorum": 2, "round.sample": sample})
 

@@ -110,9 +110,9 @@ def test_copied_bucket_with_meaningless_times_has_a_page() -> None:
 
 def test_page_shows_and_labels_shared_metrics() -> None:
     text = page_of(run_with_incidents()).text
-    assert "by round, as clients shared it" in text
+    assert "by round, as sites shared it" in text
     assert "weighted by their declared examples" in text
-    assert "Source The parent’s bucket alone." in text
+    assert "Source The coordinator’s bucket alone." in text
     rows = {row[0]: row for row in page_of(run_with_incidents()).rows}
     assert rows["round"][2:4] == ["shared AUC", "shared accuracy"]
     assert rows["0"][2:4] == ["0.500", "78.1 %"]
@@ -120,7 +120,7 @@ def test_page_shows_and_labels_shared_metrics() -> None:
 
 def test_page_without_metrics_explains_the_missing_test_set() -> None:
     text = page_of(Federation().run()).text
-    assert "The parent’s bucket holds no test set." in text
+    assert "The coordinator’s bucket holds no test set." in text
     assert "had no common test set" not in text
 
 
@@ -128,8 +128,8 @@ def test_private_page_states_the_agreement_not_the_spending() -> None:
     federation = Federation(federation_settings(rounds=2, privacy=PRIVATE)).run()
     text = page_of(federation).text
     assert "ε = 8 and δ = 1e-5 for replacing all data of one site" in text
-    assert "What each client has spent is in its own ledger" in text
-    assert "the noise in the average of all 3 clients has an L2 norm of about" in text
+    assert "What each site has spent is in its own ledger" in text
+    assert "the noise in the average of all 3 sites has an L2 norm of about" in text
     assert "An agreement is not a proof" in text
 
 

@@ -22,10 +22,10 @@ def test_the_page_names_both_epsilons_wherever_it_names_one() -> None:
     assert "ε = 2 and δ = 1e-5 for adding or removing one example at one site ( ε = 4.2 if secure" in spaced_text
     assert "spent its whole budget" not in text
     assert (
-        f"Each client has spent ε = 1.999 {unit}; if secure aggregation fails, ε = 4.1 {unit}; "
+        f"Each site has spent ε = 1.999 {unit}; if secure aggregation fails, ε = 4.1 {unit}; "
         "0.001 of its budget is left" in text
     )
-    assert "More than one client colluding, lying or wrong" in text
+    assert "More than one site colluding, lying or wrong" in text
 
 
 def test_faults_are_listed_by_round_and_client() -> None:

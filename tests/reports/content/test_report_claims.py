@@ -18,7 +18,7 @@ def first_screen(text: str) -> str:
 
 def test_insignificant_gains_are_marked() -> None:
     text = page(level()).text
-    assert "One client does better with a local-only model (not significantly): client-10 (−0.1)." in text
+    assert "One site does better with a local-only model (not significantly): client-10 (−0.1)." in text
     assert "No clients gain significantly" in text
 
 
@@ -34,18 +34,18 @@ def test_largest_losses_are_named_first() -> None:
     alone = {client: 0.94 + 0.002 * index for index, client in enumerate(names(10))}
     scores = compared({"accuracy": 0.931}, {"accuracy": alone}, {"accuracy": 0.95}, {"accuracy": 0.1})
     text = changed(plain(), **scores).text
-    assert "Ten clients do better with a local-only model (four of them significantly): client-10 (−2.7)," in text
+    assert "Ten sites do better with a local-only model (four of them significantly): client-10 (−2.7)," in text
 
 
 def test_run_without_a_complete_round_says_so() -> None:
     summary, rounds = plain()
     rounds = [line | {"cohort": names(10)[1:]} for line in rounds]
-    assert "None of 40 rounds averaged the updates of all ten clients." in first_screen(page((summary, rounds)).text)
+    assert "None of 40 rounds averaged the updates of all ten sites." in first_screen(page((summary, rounds)).text)
 
 
 def test_the_first_screen_says_who_took_part_and_what_went_wrong() -> None:
     assert (
-        "35 of 40 rounds averaged the updates of all ten clients; three void rounds (7 and 12–13), one absence, "
+        "35 of 40 rounds averaged the updates of all ten sites; three void rounds (7 and 12–13), one absence, "
         "one skipped round, one rejection and one update left out." in first_screen(page(private()).text)
     )
 
@@ -73,14 +73,14 @@ def test_the_factor_of_the_guarantee_is_never_rounded_down(epsilon: float, facto
 
 
 def test_exhausted_budget_is_stated() -> None:
-    assert "Each client has spent its whole budget: ε = 4 (unit" in (
+    assert "Each site has spent its whole budget: ε = 4 (unit" in (
         changed(private(), privacy=make_privacy(names(10), spent=(3.9999,))).text
     )
 
 
 def test_clients_with_exhausted_budgets_are_named() -> None:
     text = changed(private(), privacy=make_privacy(names(3), spent=(4.0, 2.0, 1.0))).text
-    assert "Clients have spent from ε = 1 (unit: one example, add-or-remove; δ = 1e-5) to ε = 4" in text
+    assert "Sites have spent from ε = 1 (unit: one example, add-or-remove; δ = 1e-5) to ε = 4" in text
     assert "client-01 has nothing left." in text
 
 

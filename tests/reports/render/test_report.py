@@ -167,7 +167,7 @@ def test_axis_zooms_to_the_relevant_values() -> None:
 
 def test_the_header_says_how_the_data_are_split_and_how_it_ended() -> None:
     text = page(plain()).text
-    assert "Each client holds five of the ten classes." in text
+    assert "Each site holds five of the ten classes." in text
     assert "Finished: all 40 rounds are done, in 41.2 s." in text
 
 
@@ -175,7 +175,7 @@ def test_the_header_says_how_the_data_are_split_and_how_it_ended() -> None:
     ("reason", "words"),
     [
         ("tolerance", "the model changed by less than the agreed tolerance"),
-        ("patience", "the metrics that clients share had stopped improving"),
+        ("patience", "the metrics that sites share had stopped improving"),
         ("void", "three rounds in a row were void"),
         ("something new", "something new"),
     ],
@@ -207,7 +207,7 @@ def test_the_budget_is_printed_with_unit_adjacency_and_delta() -> None:
 
 def test_identical_ledgers_share_one_row() -> None:
     rows = [row for row in page(private()).rows if row[-1] == "1e-5"]
-    assert rows == [["all ten clients", "3.991", "0.009", "4.000", "1e-5"]]
+    assert rows == [["all ten sites", "3.991", "0.009", "4.000", "1e-5"]]
 
 
 def test_different_ledgers_get_separate_rows() -> None:
@@ -220,13 +220,13 @@ def test_different_ledgers_get_separate_rows() -> None:
 
 def test_spent_is_rounded_up_and_left_down() -> None:
     report = changed(private(), privacy=make_privacy(names(10), spent=(3.9911,)))
-    assert ["all ten clients", "3.992", "0.008", "4.000", "1e-5"] in report.rows
+    assert ["all ten sites", "3.992", "0.008", "4.000", "1e-5"] in report.rows
 
 
 def test_page_lists_what_the_guarantee_does_not_cover() -> None:
     text = page(private()).text
     for outside in (
-        "Metrics shared openly accuracy, by two clients in 40 rounds",
+        "Metrics shared openly accuracy, by two sites in 40 rounds",
         "Timing",
         "Drop-outs and withdrawals one absence and one skipped round in this run",
         "Rejections and their reasons one rejection (non-finite)",
@@ -254,13 +254,13 @@ def test_the_meaning_of_the_guarantee_fits_its_unit() -> None:
     privacy = make_privacy(names(10)) | {"unit": "client", "adjacency": "replace-one"}
     text = changed(private(), privacy=privacy).text
     assert "ε = 4 and δ = 1e-5 for replacing all data of one site" in text
-    assert "Changing the whole data set of one client changes the chance of whatever is seen" in text
+    assert "Changing the whole data set of one site changes the chance of whatever is seen" in text
     assert "by a factor of at most 55, plus 1 in 100 000" in text
     assert "one example" not in text
 
 
 def test_client_sampling_claims_no_amplification() -> None:
-    sentence = "Which clients a round asks is public, so that the draw hides nobody: ε is that of all rounds."
+    sentence = "Which sites a round asks is public, so that the draw hides nobody: ε is that of all rounds."
     assert sentence in changed(private(), privacy=make_privacy(names(10)) | {"sample": 3}).text
     assert sentence not in page(private()).text
 
@@ -296,7 +296,7 @@ def test_a_round_without_a_score_leaves_a_gap_in_the_curve() -> None:
 
 def test_clients_that_lose_are_named_first() -> None:
     report = page(regression())
-    assert "local-only model (significantly): valley (−0.07). Two clients gain significantly" in report.text
+    assert "local-only model (significantly): valley (−0.07). Two sites gain significantly" in report.text
     assert [row[0] for row in report.rows if row[0] in {"north", "south", "valley"}][:3] == ["valley", "north", "south"]
 
 
@@ -337,7 +337,7 @@ def test_crowded_timeline_names_steps_and_slowest_clients() -> None:
     places = [float(y) for y in re.findall(r'y="([\d.]+)" class="name end">', report.source)]
     assert len(places) == 4
     assert min(low - high for high, low in pairwise(places)) > 12  # px, the height of a letter
-    assert re.search(r"A round of median length; slowest: (client-\d+ 0.22 s, ){2}client-\d+ 0.22 s", report.text)
+    assert re.search(r"A round of median length; slowest: (site-\d+ 0.22 s, ){2}site-\d+ 0.22 s", report.text)
 
 
 def test_tooltips_match_the_table() -> None:
@@ -445,5 +445,5 @@ def test_running_study_shows_its_metrics_so_far() -> None:
     report = changed(plain(), finished=None, source="parent bucket", **UNSCORED)
     assert "Not finished: 40 rounds so far" in report.text
     assert "the baselines follow once the run has finished" in report.text
-    assert "as clients shared it" not in report.text
+    assert "as sites shared it" not in report.text
     assert any((figure["aria-label"] or "").startswith("accuracy by round") for figure in report.figures)

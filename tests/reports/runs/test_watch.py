@@ -144,7 +144,7 @@ def test_without_a_terminal_prints_once_or_refuses(tmp_path: Path, monkeypatch: 
         bucket.create(key, data)
     assert said("watch", bucket.url) == "orchard: finished after 3 rounds\n"
     assert "expected a run's folder" in said("watch", "nothing", status=1)
-    assert "expected a federation in its parent bucket" in said("watch", (tmp_path / "empty").as_uri(), status=1)
+    assert "expected a study in its shared bucket" in said("watch", (tmp_path / "empty").as_uri(), status=1)
 
 
 def test_live_page_is_local_and_polls_until_finished() -> None:

@@ -132,7 +132,7 @@ def test_an_interrupted_restoration_is_completed_by_a_second_one(entry):
 
 
 @pytest.mark.parametrize("privacy", [PRIVATE, {"mechanism": "none"}], ids=["private", "exact"])
-@pytest.mark.parametrize("is_deleted", [False, True], ids=["kept", "then deleted by the parent"])
+@pytest.mark.parametrize("is_deleted", [False, True], ids=["kept", "then deleted by the coordinator"])
 def test_a_withdrawal_survives_a_backup_from_before_it(privacy, is_deleted):
     consortium = Consortium()
     settings = consortium.start(quorum=2, privacy=privacy)

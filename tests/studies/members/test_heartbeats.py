@@ -220,7 +220,7 @@ def test_a_new_consortium_says_that_no_sign_of_life_has_come_yet(tmp_path):
     parties.admit("lyon", "genoa")
     assert "found none. `fedbucket start` publishes one" in parties.parent("status", status=1)
     assert "Last seen no member has sent a sign of life yet" in parties.parent("start federation.toml --purpose why")
-    assert "Last seen (genoa, lyon and the parent): no sign of life yet" in parties.parent("status")
+    assert "Last seen (genoa, lyon and the coordinator): no sign of life yet" in parties.parent("status")
     parties.run("lyon", "client run client.toml --once")
     second = parties.parent("start federation.toml --purpose why --name second")
     assert "Last seen no sign of life yet from genoa; lyon within the last hour" in second

@@ -63,4 +63,4 @@ def test_stopped_parent_is_overdue_and_no_client_is_blamed(unhandled):
     report = status(consortium, settings)
     assert report.blocking is None
     assert report.parent_due == DAY
-    assert "The parent is overdue" in status_table(report)
+    assert "The coordinator is overdue" in status_table(report)

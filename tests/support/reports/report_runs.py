@@ -16,7 +16,7 @@ from fedbucket.reports.render.page import render
 Json = dict[str, Any]
 VOID_ELEMENTS = {"meta", "br", "hr", "img", "link", "input"}
 UNSCORED: Json = {"metrics": {"federated": None, "pooled": None, "alone": {}}, "gains": {}, "by_client": {}}
-SPLIT = "each client holds five of the ten classes"
+SPLIT = "each site holds five of the ten classes"
 DP = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "adjacency": "add-or-remove"}
 
 

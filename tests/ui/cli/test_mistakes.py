@@ -137,7 +137,7 @@ def test_centring_on_the_local_mean_is_refused(clinic: Path, said: Said) -> None
     output = said("run", "clinic/federation.toml")
     assert "removing one row from" in output
     assert "hospital-a.csv changes the values of other rows" in output
-    assert "Use constants that all clients agree on; nothing was charged" in output
+    assert "Use constants that all sites agree on; nothing was charged" in output
     assert not [path for path in Path("runs/clinic/private").rglob("*") if path.is_file()]
 
 
@@ -300,7 +300,7 @@ def test_nan_input_names_the_client_and_column(clinic: Path, said: Said) -> None
     assert re.search(
         r"hospital-b: the inputs of data\(\) hold NaN or infinity in \d+ of 1\d\d examples: .* column 3", output
     )
-    first_line = "1 of 3 clients took no part in the model. hospital-b: rejected: non-finite"
+    first_line = "1 of 3 sites took no part in the model. hospital-b: rejected: non-finite"
     assert output.index(first_line) < output.index("Report runs/clinic")
     assert first_line in said("status", "clinic", status=4)
     assert first_line in Path("runs/clinic/report.html").read_text().partition("<h2")[0]
@@ -622,7 +622,7 @@ def test_unfinished_run_has_a_partial_report(clinic: Path, said: Said) -> None:
     parent = Path("runs/clinic/buckets/parent").resolve().as_uri()
     said("start", "clinic/federation.toml", "--parent", parent, "--task", "clinic/task.py", status=0)
     output = said("report", "clinic", status=0)
-    assert "the run has not finished: the page shows what its parent bucket holds so far" in output
+    assert "the run has not finished: the page shows what its shared bucket holds so far" in output
     assert "Not finished: no round has closed yet" in Path("runs/clinic/report.html").read_text()
 
 

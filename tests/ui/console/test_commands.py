@@ -32,7 +32,7 @@ def test_client_run_serves_the_console_until_it_ends(folders, monkeypatch, capsy
 
 
 def test_a_wrong_source_or_combination_is_refused(folders):
-    assert "expected the URL of a parent bucket or a client.toml" in run("console", "nothing").output
+    assert "expected the URL of a shared bucket or a client.toml" in run("console", "nothing").output
     assert run("client", "run", folders.file("alder"), "--console", "--once").exit_code == 2
     assert run("client", "run", folders.file("alder"), "--console-port", "8000").exit_code == 2
 

@@ -90,4 +90,4 @@ def test_a_field_and_a_setting_that_differ_are_refused(folders, coordinator):
 def test_a_study_needs_a_member_and_may_have_only_one(folders, coordinator):
     folders.start()
     assert "tick at least one" in text(coordinator.post("derive", **FORM | {"included": []}))
-    assert re.search(r"to suit 1 client\b", text(coordinator.post("derive", **FORM | {"included": ["alder"]})))
+    assert re.search(r"to suit 1 site\b", text(coordinator.post("derive", **FORM | {"included": ["alder"]})))

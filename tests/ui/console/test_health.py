@@ -60,9 +60,9 @@ def test_missing_table_is_shown_locally_and_soon_retried(folders, alder, coordin
     assert not any(b"rows.csv" in content for content in list_files(folders.root / "parent").values())
     assert has_answered(folders)
     assert sum(pauses[3:-1]) <= 3
-    assert "Our client is running. Last poll" in pages["afterwards"]
+    assert "Our site is running. Last poll" in pages["afterwards"]
     assert "retrying" not in caplog.text  # such a line at every poll would bury the error
-    assert "Our client is not running" in text(alder.overview())
+    assert "Our site is not running" in text(alder.overview())
 
 
 def test_a_table_that_is_still_being_written_is_not_read(folders, rows, monkeypatch):

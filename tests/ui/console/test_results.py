@@ -133,4 +133,4 @@ def test_the_score_pages_say_that_a_study_ended_early(alder, tmp_path):
     run("stop", "--parent", folders.bucket.url, "--yes")
     stopped = Visitor(folders.file("alder"))
     for page in (stopped.get("score"), stopped.post("score/case", input0="1")):
-        assert re.search("ended early: the parent stopped it.* is unfinished and was never evaluated", text(page))
+        assert re.search("ended early: the coordinator stopped it.* is unfinished and was never evaluated", text(page))

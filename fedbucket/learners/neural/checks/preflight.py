@@ -153,7 +153,7 @@ def check_own_training(task: Task, source: str, settings: FederationSettings) ->
         task.train(module, source, 0)
     if digest_weights() == before:
         raise TaskError(
-            f"{task.path}: train() changed no weight of the model, so the federation would learn nothing. Train "
+            f"{task.path}: train() changed no weight of the model, so the study would learn nothing. Train "
             "`model` in place, or copy the result into it with load_state_dict(); nothing was charged"
         )
     if settings.guarantee:

@@ -81,7 +81,7 @@ def _describe(task: Task, source: str, moved: Moved) -> Notice | None:
         "dependent-rows",
         f"{task.path}: removing one row from {source} changes the values of other rows that data() gives.",
         'It does if they are standardised by their own mean or largest value: unit "example" then protects nobody.',
-        "Use constants that all clients agree on.",
+        "Use constants that all sites agree on.",
     )
 
 

@@ -42,7 +42,7 @@ class RegressionEntry(ModelEntry):
         if sites and table.survival and settings.guarantee is None:
             yield f"{setting}: without privacy, Cox's model is stratified by site already: remove it"
         elif sites == AUTO or (sites and sorted(sites) != settings.roster):
-            yield f"{setting}: expected the id of every client ({', '.join(settings.roster)}), the reference first"
+            yield f"{setting}: expected the id of every site ({', '.join(settings.roster)}), the reference first"
         if settings.guarantee is not None:
             yield from _find_privacy_conflicts(settings, table)
 

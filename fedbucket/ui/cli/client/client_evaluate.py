@@ -29,14 +29,14 @@ from fedbucket.wording import label, metric
 
 @click.command(name="evaluate")
 @click.argument("client", type=FILE)
-@study_option(help="A federation or study  [default: all agreed, and all finished studies]")
+@study_option(help="A study  [default: all agreed, and all finished studies]")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def command(client: Path, federation: str | None, as_json: bool) -> None:
     """Evaluate the global model on your held-out rows.
 
     CLIENT is a member's client.toml, or one with `parent` in every agreement. The newest global model is compared with
-    local-only models, trained now, and with a constant prediction. A regression or survival model is scored on the
-    rows that it was fitted on. Nothing is sent. The results have no noise, so keep them private.
+    local-only models, trained now, and with a constant prediction. A regression or survival model is scored on the rows
+    that it was fitted on. Nothing is sent. The results have no noise, so keep them private.
     """
     with plain_errors(), show_reading(sys.stderr):
         settings = read_client(client)
@@ -87,7 +87,7 @@ def evaluate(settings: ClientSettings, folder: Path, federation: str) -> ClientE
     agreement = settings.agreement_on(federation)
     if agreement is None or agreement.parent is None:
         raise SettingsError(
-            settings.id, [f"agreement on {federation}: expected one with `parent`, the parent's bucket"]
+            settings.id, [f"agreement on {federation}: expected one with `parent`, the coordinator's bucket"]
         )
     return _evaluate_in(open_store(agreement.parent, settings.identity), settings, folder, federation)
 

@@ -49,7 +49,7 @@ class _Federation(NamedTuple):
 
 @click.command(name="personalize")
 @click.argument("client", type=FILE)
-@study_option(help="A federation or study, if CLIENT has several.")
+@study_option(help="A study, if CLIENT has several.")
 @click.option(
     "--run", metavar="RUN", help="A local run's folder  [default: runs/NAME, for an agreement without `parent`]"
 )
@@ -151,7 +151,7 @@ def _describe(federation: str, personalized: Personalization, out: Path) -> str:
         lines += table([head, *rows])
         lines.append("")
     else:
-        lines.append("not evaluated: the client has no held-out rows")
+        lines.append("not evaluated: the site has no held-out rows")
 
     if personalized.refitted:
         lines += wrap(personalized.refit_note)

@@ -26,12 +26,12 @@ from fedbucket.wording import ranges, size
 @click.argument("client", type=FILE)
 @click.option("--yes", is_flag=True, help="Skip the confirmation.")
 def command(client: Path, yes: bool) -> None:
-    """Delete the client's copies of old updates, embeddings and checkpoints.
+    """Delete the site's copies of old updates, embeddings and checkpoints.
 
     CLIENT is a client.toml with `state`, and with `parent` in every agreement. The copies (releases) of closed rounds
-    are marked as pruned in the privacy ledger and then deleted. The ledger and each federation's newest release are
-    kept. A relayed member's study is pruned once it has ended. Embeddings and checkpoints are deleted for every
-    federation that has ended, or that the client has left. Rerun to resume after an interruption.
+    are marked as pruned in the privacy ledger and then deleted. The ledger and each study's newest release are kept. A
+    relayed member's study is pruned once it has ended. Embeddings and checkpoints are deleted for every study that has
+    ended, or that the site has left. Rerun to resume after an interruption.
     """
     with plain_errors():
         settings = read_client(client)

@@ -64,20 +64,19 @@ def command(
     console_port: int = 0,
     console_origin: str | None = None,
 ) -> None:
-    """Take part in all agreed federations from this machine.
+    """Take part in all agreed studies from this machine.
 
     CLIENT is a client.toml with `state`, and with `parent` in every agreement. Only outbound connections are made. When
-    a federation ends, its model is saved in OUT/FEDERATION and, without --once, evaluated. Rerun to resume after an
-    interruption. A member of a consortium keeps polling for new studies, unless --once or --until is given. A
-    changed CLIENT applies from the next poll.
+    a study ends, its model is saved in OUT/FEDERATION and, without --once, evaluated. Rerun to resume after an
+    interruption. A member of a consortium keeps polling for new studies, unless --once or --until is given. A changed
+    CLIENT applies from the next poll.
 
-    Exits with 0 when all federations have finished, 1 if one was refused or ended without a usable model, 4 if all of
-    the client's rounds in one were rejected or skipped, 130 after Ctrl-C and 143 after SIGTERM. With
-    --once, also exits with 1 on failure, 4 if the last round was skipped or not averaged, and 75 if SIGTERM
-    paused training at a checkpoint.
+    Exits with 0 when all studies have finished, 1 if one was refused or ended without a usable model, 4 if all of the
+    site's rounds in one were rejected or skipped, 130 after Ctrl-C and 143 after SIGTERM. With --once, also exits with
+    1 on failure, 4 if the last round was skipped or not averaged, and 75 if SIGTERM paused training at a checkpoint.
     """
     if console and once:
-        raise click.UsageError("expected --once or --console: the console ends with the client")
+        raise click.UsageError("expected --once or --console: the console ends with the site")
     if (console_port or console_origin) and not console:
         raise click.UsageError("--console-port and --console-origin need --console")
     logging.basicConfig(format="%(asctime)s %(message)s")
@@ -123,7 +122,7 @@ def _run(watched: WatchedFile, data: Path, once: bool, every: int | None, out: P
     settings = read_client(client)
     folder = client.resolve().parent
     if not settings.agreement and not settings.consortium:
-        raise SettingsError(str(client), ["agreement: expected at least one: a federation to take part in"])
+        raise SettingsError(str(client), ["agreement: expected at least one: a study to take part in"])
     tasks = {agreement.task for agreement in settings.agreement} - {*BUILT_IN, EXTERNAL}
     if any(task_needs_torch(folder / task) for task in tasks):
         require_extra("client")

@@ -20,7 +20,7 @@ from fedbucket.ui.cli.terminal import FILE, plain_errors
 
 @click.command(name="admit")
 @click.argument("cards", type=FILE, nargs=-1, metavar="[CARD]...")
-@click.option("--parent", metavar="URL", help="The parent bucket  [default: the one that `invite --cloud` created]")
+@click.option("--parent", metavar="URL", help="The shared bucket  [default: the one that `invite --cloud` created]")
 @click.option("--consortium", metavar="NAME", help="The consortium, if the bucket holds several.")
 @click.option("--replace", "replaced", multiple=True, metavar="ID", help="Accept a new signing key for this member.")
 @click.option("--remove", "removed", multiple=True, metavar="ID", help="Remove this member from future studies.")
@@ -44,8 +44,8 @@ def command(
     """Admit members to a consortium, or remove them.
 
     Each CARD is a file that `fedbucket join` wrote. Verifies all cards, publishes the next member list and prints its
-    fingerprint. A member's newer card updates its declared examples and its inbox. Studies that have started keep
-    their members. Without arguments, prints the current list.
+    fingerprint. A member's newer card updates its declared examples and its inbox. Studies that have started keep their
+    members. Without arguments, prints the current list.
 
     After `invite --cloud`, also updates the permissions in the Terraform root, and once that is applied, writes a reply
     for each member in the other cloud.

@@ -72,7 +72,9 @@ def _parse_epsilon(value: str) -> float:
 @click.argument("client", type=FILE)
 @STUDY_ARGUMENT
 @click.option("--show", is_flag=True, help="Print the full review and write the sheet, without deciding.")
-@click.option("--decline", type=click.Choice(get_args(DeclineCode)), help="Refuse. The parent learns only this code.")
+@click.option(
+    "--decline", type=click.Choice(get_args(DeclineCode)), help="Refuse. The coordinator learns only this code."
+)
 @click.option("--yes", is_flag=True, help="Skip the final confirmation, and the one about a study without DP.")
 @click.option("--fingerprint", help="The member list's fingerprint, as the other members see it.")
 @click.option("--partial", is_flag=True, help="Approve although the budget pays for only the first rounds.")
@@ -116,9 +118,9 @@ def command(
 ) -> None:
     """Review a consortium's study, and approve or decline it.
 
-    CLIENT is a member's client.toml. The study defaults to the only one that awaits you. Prints a summary, and
-    with --show everything. An approval holds for the reviewed table, and reserves the study's privacy cost until the
-    study ends, you withdraw, or the approval expires. Exits with 1 if no decision was recorded, except with --show.
+    CLIENT is a member's client.toml. The study defaults to the only one that awaits you. Prints a summary, and with
+    --show everything. An approval holds for the reviewed table, and reserves the study's privacy cost until the study
+    ends, you withdraw, or the approval expires. Exits with 1 if no decision was recorded, except with --show.
     """
     _check_options(click.get_current_context().params)
     can_ask = is_interactive() and not as_json

@@ -66,7 +66,7 @@ def write_root(root: Root, record: Record, draft: Draft, invitation: Invitation,
     root.write(record, variables)
     root.write_card(record.consortium, card)
     draft.write()
-    click.echo(visible(f"The parent's {describe_identity(card)} may create and read tickets in your inbox."))
+    click.echo(visible(f"The coordinator's {describe_identity(card)} may create and read tickets in your inbox."))
     if record.cloud == "azure" and card["azure"]:
         click.echo(
             "If that is not your tenant, you get no inbox, and the apply registers an application for your functions. "
@@ -97,9 +97,9 @@ def list_next_steps(root: Root, record: Record, card: Card, out: Path, client: s
     """Yield a member's next steps after its deployment."""
     parent = root.read_card(record.consortium) or {}
     if parent.get("access") is None:
-        yield f"\nSend {out} to the parent. Every member will see your id and {card.member.examples} declared examples."
+        yield f"\nSend {out} to the coordinator. All members see your id and {card.member.examples} declared examples."
         if parent.get(record.cloud) is None:
-            yield "The parent is in the other cloud, and will send a reply. Then run `fedbucket join REPLY --apply`."
+            yield "The coordinator is in the other cloud, and will reply. Then run `fedbucket join REPLY --apply`."
     if card.member.inbox is None:
         yield "You have no inbox, so each step of a round waits for your timer."
     yield f"Decide on each study with `fedbucket approve {client}`."

@@ -33,11 +33,11 @@ from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
 
 @click.command(name="invite")
 @click.argument("federation", type=FILE, required=False)
-@click.option("--parent", metavar="URL", help="The parent bucket, unless --cloud creates it.")
+@click.option("--parent", metavar="URL", help="The shared bucket, unless --cloud creates it.")
 @click.option("--name", required=True, metavar="CONSORTIUM", help="The consortium's name.")
 @click.option("--coordinator", metavar="NAME", help="Your organisation, which members' approval sheets name.")
 @click.option("--endpoint", metavar="URL", help="The S3 endpoint that members use  [default: $AWS_ENDPOINT_URL]")
-@click.option("--cloud-card", type=FILE, help="The parent's Terraform card, for members with cloud functions.")
+@click.option("--cloud-card", type=FILE, help="The coordinator's Terraform card, for members with cloud functions.")
 @click.option("--out", type=click.Path(dir_okay=False, path_type=Path), help="[default: CONSORTIUM.invitation.json]")
 @click.option("--yes", is_flag=True, help="Include a table's schema without asking.")
 @with_cloud_options(*PLACEMENT, LIBRARIES, *TERRAFORM)
@@ -56,7 +56,8 @@ def command(
 
     FEDERATION is a draft federation.toml. Its schema and privacy section go into the invitation, so that members can
     check their data. The invitation holds no secrets, and one file serves all members. Running the command again keeps
-    the consortium and its members. With --cloud, first writes a Terraform root for the parent's bucket and functions.
+    the consortium and its members. With --cloud, first writes a Terraform root for the coordinator's bucket and
+    functions.
     """
     with plain_errors():
         draft = _read_draft(federation, yes) if federation else {}
@@ -69,7 +70,7 @@ def command(
                 return
             parent = str(cloud["bucket"])
         elif deployment != CloudOptions():
-            raise click.UsageError("Terraform creates the parent bucket: give either --parent or the cloud options")
+            raise click.UsageError("Terraform creates the shared bucket: give either --parent or the cloud options")
 
         store = open_store(parent)
         members = name_coordinator(draft_consortium(store, name, os.urandom), coordinator)
@@ -95,7 +96,7 @@ def _deploy(root: Root, name: str, deployment: CloudOptions, finishing: str) -> 
     """Write the parent's Terraform root, and return its card; None until it is applied."""
     record = deployment.choose_record(root, "parent", name)
     if record is None:
-        raise click.UsageError("give the parent bucket with --parent, or create one with --cloud")
+        raise click.UsageError("give the shared bucket with --parent, or create one with --cloud")
     if not deployment.finish:
         _write_root(root, record, deployment)
     if not deployment.apply_root(root, finishing):
@@ -104,7 +105,7 @@ def _deploy(root: Root, name: str, deployment: CloudOptions, finishing: str) -> 
     root.write_record(record.model_copy(update={"bucket": card["bucket"]}))
     with replacing(root.folder / "parent.toml") as file:  # for `fedbucket doctor`
         file.write_bytes(settings.encode())
-    click.echo(f"The parent bucket is {card['bucket']}.")
+    click.echo(f"The shared bucket is {card['bucket']}.")
     return dict(card)
 
 

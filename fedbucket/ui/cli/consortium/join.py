@@ -124,13 +124,13 @@ def command(
 ) -> None:
     """Join a consortium and write your card.
 
-    INVITE is the parent's invitation. Checks your data against its draft schema, and creates client.toml, private
+    INVITE is the coordinator's invitation. Checks your data against its draft schema, and creates client.toml, private
     state, the privacy ledger and a signing key. Nothing is sent, and no study is approved. An existing client.toml
     keeps its ledger, budget and agreements, and each of its consortiums keeps its table. Run the command again for a
     new card after your table has grown, and `fedbucket offer` for a further table.
 
-    With --cloud, writes a Terraform root for functions and buckets. Later runs update it: for the parent's reply, which
-    is given as INVITE, a new --task, --encoders, or a new version of fedbucket.
+    With --cloud, writes a Terraform root for functions and buckets. Later runs update it: for the coordinator's reply,
+    which is given as INVITE, a new --task, --encoders, or a new version of fedbucket.
     """
     with plain_errors("secure"), show_reading(sys.stderr):
         invitation = read_invitation(invite)
@@ -276,9 +276,9 @@ def _next_steps(draft: Draft, invitation: Invitation, card: Card, out: Path) -> 
         if agreement.parent is None:
             problem = f"`client run` fails on the agreement on {agreement.federation}: add `parent`, or delete it"
             yield Notice("incomplete-agreement", problem).line
-    yield f"\nSend {out} to the parent. Every member will see your id and {card.member.examples} declared examples."
+    yield f"\nSend {out} to the coordinator. All members see your id and {card.member.examples} declared examples."
     if invitation.parent.startswith("s3://"):
-        yield f"Ask the parent for your access key to {invitation.parent}, and set:"
+        yield f"Ask the coordinator for your access key to {invitation.parent}, and set:"
         location = {"AWS_ENDPOINT_URL": invitation.endpoint, "AWS_DEFAULT_REGION": invitation.region}
         yield from (f"  export {name}={shlex.quote(value)}" for name, value in location.items() if value)
         yield "  export AWS_ACCESS_KEY_ID=… AWS_SECRET_ACCESS_KEY=…"

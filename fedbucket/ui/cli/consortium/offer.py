@@ -62,9 +62,9 @@ def command(
 ) -> None:
     """Offer a further table to a consortium, or list your tables.
 
-    CLIENT is a member's client.toml, to which the table is added. The parent gets a signed offer with the table's name
-    and a declared size, which ε does not cover. It can then propose studies with `start --table NAME`, and each still
-    needs your approval. Run the command again to declare another size. Without options, it lists your tables.
+    CLIENT is a member's client.toml, to which the table is added. The coordinator gets a signed offer with the table's
+    name and a declared size, which ε does not cover. It can then propose studies with `start --table NAME`, and each
+    still needs your approval. Run the command again to declare another size. Without options, it lists your tables.
     """
     is_described = any([data, person, same_persons, examples, persons, new_ledger, budget, dataset])
     if label is None and (is_described or retract):
@@ -151,13 +151,13 @@ def _finish(client: Path, draft: Draft, consortium: str, has_root: bool) -> None
     notices = [Notice("table-changed", text) for text in list_stopped_studies(member, draft.settings)]
     echo_lines(format_notices(notices))
     if has_root:
-        step = "Deploy it with `fedbucket join INVITATION --apply`. Your functions then inform the parent."
+        step = "Deploy it with `fedbucket join INVITATION --apply`. Your functions then inform the coordinator."
     elif is_deployed(member, consortium):
-        step = "Deploy it to your functions, which then inform the parent."
+        step = "Deploy it to your functions, which then inform the coordinator."
     else:
         try:
             send_offers(member, consortium)
-            step = "The parent has been informed."
+            step = "The coordinator has been informed."
         except (FedbucketError, OSError) as error:
-            step = f"The parent has not been informed yet: `fedbucket client run` retries ({error})."
+            step = f"The coordinator has not been informed yet: `fedbucket client run` retries ({error})."
     echo_lines(wrap(f"Wrote {draft.path}. {step}"))

@@ -46,15 +46,15 @@ class _Overview:
 @click.argument("source", metavar="(CLIENT | --parent URL)")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def command(source: str, as_json: bool) -> None:
-    """List federations and studies with their state and result.
+    """List studies with their state and result.
 
-    CLIENT is a client.toml, and URL a parent bucket. For a client, it adds its own decisions, its rejected
-    updates, the privacy budget spent, reserved and left, how many more studies like the newest it allows, and any
-    running federation that it cannot finish. Exits with 1 if a federation cannot be read.
+    CLIENT is a client.toml, and URL a shared bucket. For a site, it adds its own decisions, its rejected updates, the
+    privacy budget spent, reserved and left, how many more studies like the newest it allows, and any running study that
+    it cannot finish. Exits with 1 if a study cannot be read.
     """
     is_bucket = "://" in source
     if not is_bucket and not Path(source).is_file():
-        raise click.UsageError(f"expected the URL of a parent bucket or a client.toml, got {source!r}")
+        raise click.UsageError(f"expected the URL of a shared bucket or a client.toml, got {source!r}")
     with plain_errors():
         if is_bucket:
             overview = _Overview(list_bucket_studies(open_store(source)))
@@ -102,7 +102,7 @@ def _describe(overview: _Overview, source: str) -> Iterator[str]:
     if overview.studies:
         yield from _format_table(overview.studies)
     else:
-        yield f"{source} has no federations"
+        yield f"{source} has no studies"
     for balance, further_studies in overview.budgets:
         yield "\n  ".join(_describe_budget(balance, further_studies))
     uncovered_studies = describe_without_dp(overview.without_dp or [])
@@ -122,7 +122,7 @@ def _describe_budget(balance: Balance, further_studies: FurtherStudies | None) -
 
 def _format_table(studies: Sequence[Study]) -> Iterator[str]:
     names = [study.federation for study in studies]
-    name_width = max(len(text) for text in ["federation", *names])
+    name_width = max(len(text) for text in ["study", *names])
     decisions = [study.decision for study in studies if study.decision]
     decision_width = max(len(text) for text in ["your decision", *decisions])
 
@@ -132,7 +132,7 @@ def _format_table(studies: Sequence[Study]) -> Iterator[str]:
             cells.append(decision.ljust(decision_width))
         return "  ".join([*cells, outcome]).rstrip()
 
-    yield format_row("federation", "state", "rounds", "your decision", "result")
+    yield format_row("study", "state", "rounds", "your decision", "result")
     for study in studies:
         rounds = f"{study.round}/{study.rounds}" if study.rounds else "-"
         yield format_row(study.federation, study.state, rounds, study.decision or "", _describe_outcome(study))

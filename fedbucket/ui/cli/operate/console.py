@@ -31,7 +31,7 @@ def command(source: str, port: int, no_browser: bool, origin: str | None, until_
     acts with your permissions and keeps no state. Whoever has its link can decide in your organisation's name.
     """
     if "://" not in source and not (source.endswith(".toml") and Path(source).is_file()):
-        raise click.UsageError(f"expected the URL of a parent bucket or a client.toml, got {source!r}")
+        raise click.UsageError(f"expected the URL of a shared bucket or a client.toml, got {source!r}")
     with plain_errors("console"):
         from fedbucket.ui.console.server import serve_console  # imports Flask
 

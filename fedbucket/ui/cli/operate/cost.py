@@ -35,15 +35,15 @@ from fedbucket.ui.cli.terminal import FILE, plain_errors
     shown="--parent-cloud",
     type=click.Choice(["gcp", "azure"]),
     default="gcp",
-    help="The parent's cloud, if RUN does not record it.",
+    help="The coordinator's cloud, if RUN does not record it.",
 )
 @click.option(
     "--clients",
     type=click.Choice(["gcp", "azure"]),
     default="gcp",
-    help="The clients' cloud, if no inbox URL shows it.",
+    help="The sites' cloud, if no inbox URL shows it.",
 )
-@click.option("--job", type=click.Choice(["cpu", "gpu"]), help="Clients train in container jobs, not in functions.")
+@click.option("--job", type=click.Choice(["cpu", "gpu"]), help="Sites train in container jobs, not in functions.")
 @click.option(
     "--job-every",
     type=click.IntRange(min=1),
@@ -64,8 +64,8 @@ def command(
 ) -> None:
     """Estimate the cloud cost of a round and of an idle month.
 
-    RUN is a run's folder or its name under runs/. The figures are for its average round.
-    A bucket does not record compute time, so its estimate leaves that out.
+    RUN is a run's folder or its name under runs/. The figures are for its average round. A bucket does not record
+    compute time, so its estimate leaves that out.
     """
     if job_every is not None and job is None:
         raise click.UsageError("--job-every needs --job cpu or --job gpu")

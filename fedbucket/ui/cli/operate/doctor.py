@@ -28,9 +28,9 @@ _VERDICTS = {True: "ok", False: "WRONG", None: "?"}
 def command(settings: Path | None, here: bool, wait: int, as_json: bool) -> None:
     """Diagnose a deployment.
 
-    SETTINGS are those of a parent's or a client's functions: `terraform output -raw settings > deployed.toml`. The
+    SETTINGS are those of a coordinator's or a site's functions: `terraform output -raw settings > deployed.toml`. The
     functions are probed through their buckets. They test the permissions that they need and those that they must not
-    have, conditional writes, and a client's training data and masking key. Only small objects named `probe-…` are left
+    have, conditional writes, and a site's training data and masking key. Only small objects named `probe-…` are left
     behind. Exits with 1 if a check fails.
     """
     with plain_errors():

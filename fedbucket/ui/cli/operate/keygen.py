@@ -11,10 +11,10 @@ from fedbucket.ui.cli.terminal import plain_errors
 @click.command(name="keygen")
 @click.argument("path", type=click.Path(path_type=Path))
 def command(path: Path) -> None:
-    """Generate a client's key for secure aggregation.
+    """Generate a site's key for secure aggregation.
 
     The private key is written to PATH, a new file that only its owner can read. Set it as `key` in the [[agreement]].
-    The public key is printed, for the client's entry in federation.toml. Use a key for one federation and destroy it
+    The public key is printed, for the site's entry in federation.toml. Use a key for one study and destroy it
     afterwards.
     """
     with plain_errors("secure"):

@@ -25,21 +25,21 @@ from fedbucket.ui.cli.terminal import FILE, TASK, plain_errors
 @click.option(
     "--libraries",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Azure client: the folder written by deploy/azure-libraries.sh.",
+    help="Azure site: the folder written by deploy/azure-libraries.sh.",
 )
 @click.option(
     "--parent-libraries",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Azure parent: the folder written by deploy/azure-libraries.sh --parent.",
+    help="Azure coordinator: the folder written by deploy/azure-libraries.sh --parent.",
 )
 @click.option(
     "--requirements",
     type=FILE,
-    help="Google Cloud client: a requirements file for the task's other imports.",
+    help="Google Cloud site: a requirements file for the task's other imports.",
 )
 @click.option("--task", "tasks", type=TASK, multiple=True, help="A task's file or folder, or `table`. Repeatable.")
-@click.option("--tables", is_flag=True, help="Build a client for the table studies that need no PyTorch.")
-@click.option("--encoders", is_flag=True, help="Build a client that runs pretrained encoders, for images and text.")
+@click.option("--tables", is_flag=True, help="Build a site for the table studies that need no PyTorch.")
+@click.option("--encoders", is_flag=True, help="Build a site that runs pretrained encoders, for images and text.")
 def command(
     cloud: str,
     out: Path,
@@ -53,19 +53,19 @@ def command(
     """Build the cloud functions as deployable zips.
 
     Writes CLOUD-parent.zip and, with --task, --tables or --encoders, CLOUD-client.zip. Agreements name a packaged task
-    by its file or folder name. Its own modules are included. A client with only NumPy tasks gets no PyTorch. Builds are
-    reproducible. An Azure client needs --libraries, because Azure's remote build is limited to one minute.
+    by its file or folder name. Its own modules are included. A site with only NumPy tasks gets no PyTorch. Builds are
+    reproducible. An Azure site needs --libraries, because Azure's remote build is limited to one minute.
     """
     if tables and (tasks or requirements or encoders):
         raise click.UsageError(
-            "--tables builds a client without PyTorch: leave out --task, --requirements and --encoders"
+            "--tables builds a site without PyTorch: leave out --task, --requirements and --encoders"
         )
     builds_client = bool(tasks or tables or encoders)
     if libraries and (cloud != "azure" or not builds_client):
-        raise click.UsageError("--libraries are for a client in Azure: expected azure, and a --task or --tables")
+        raise click.UsageError("--libraries are for a site in Azure: expected azure, and a --task or --tables")
     if requirements and (cloud != "gcp" or not (tasks or encoders)):
         raise click.UsageError(
-            "--requirements are for a client in Google Cloud: expected gcp, and a --task; for Azure hand them to "
+            "--requirements are for a site in Google Cloud: expected gcp, and a --task; for Azure hand them to "
             "deploy/azure-libraries.sh"
         )
     if parent_libraries and cloud != "azure":
@@ -109,5 +109,5 @@ def _report_azure_client(client: Path, tasks: tuple[Path, ...], libraries: Path 
     else:
         echo_notice(Notice("cloud-setup", excess))
     if not (libraries / "pyarrow").is_dir():
-        problem = f"{libraries} lacks pyarrow, so this client cannot read Parquet."
+        problem = f"{libraries} lacks pyarrow, so this site cannot read Parquet."
         echo_notice(Notice("cloud-setup", problem, remedy="Run deploy/azure-libraries.sh again."))

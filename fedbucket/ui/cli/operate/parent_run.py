@@ -30,14 +30,13 @@ from fedbucket.ui.cli.terminal import UNTIL, plain_errors
 def command(parent: str, once: bool, every: int | None, until: str | None = None) -> None:
     """Run the aggregator without cloud functions.
 
-    URL is a parent bucket, for example on S3-compatible storage, or a parent.toml. Each poll records new
-    updates, closes the rounds that are ready and aggregates them. It can run beside cloud functions, and it resumes
-    after an interruption. With a consortium in the bucket it keeps polling for new studies, unless --once or --until
-    is given.
+    URL is a shared bucket, for example on S3-compatible storage, or a parent.toml. Each poll records new updates,
+    closes the rounds that are ready and aggregates them. It can run beside cloud functions, and it resumes after an
+    interruption. With a consortium in the bucket it keeps polling for new studies, unless --once or --until is given.
 
-    Exits with 0 when every federation in the bucket has finished, and with 1 when all unfinished ones are blocked by
-    errors that a retry cannot fix. With --once, exits with 1 if anything failed. A federation that ended badly gives
-    the exit status of `fedbucket status`: 1, or 4 if a client was never averaged.
+    Exits with 0 when every study in the bucket has finished, and with 1 when all unfinished ones are blocked by errors
+    that a retry cannot fix. With --once, exits with 1 if anything failed. A study that ended badly gives the exit
+    status of `fedbucket status`: 1, or 4 if a site was never averaged.
     """
     logging.basicConfig(format="%(asctime)s %(message)s")
     logging.getLogger("fedbucket").setLevel(logging.INFO)

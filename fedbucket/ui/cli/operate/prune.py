@@ -21,17 +21,16 @@ from fedbucket.wording import count, ranges, size
 
 @click.command(name="prune", cls=NamingCommand)
 @PARENT
-@study_option("The study or federation. Without it, only old heartbeats are deleted.")
+@study_option("The study. Without it, only old heartbeats are deleted.")
 @click.option("--before", type=click.IntRange(min=1), metavar="ROUND", help="Prune only rounds below this one.")
 @click.option("--keep", type=click.IntRange(min=1), metavar="NUMBER", help="Keep this many of the latest rounds.")
 @click.option("--yes", is_flag=True, help="Skip the confirmation.")
 def command(parent: str, federation: str | None, before: int | None, keep: int | None, yes: bool) -> None:
     """Delete the updates of closed rounds, and a consortium's old heartbeats.
 
-    URL is a parent bucket, or a run folder. Models, cohorts, summaries and receipts are kept, and so is
-    each client's newest update until the run finishes. Deletions are recorded first in rounds/R/pruned.json. `fedbucket
-    verify` then reports the round as "pruned", because its model cannot be recomputed. Rerun to resume after an
-    interruption.
+    URL is a shared bucket, or a run folder. The models and the rounds' records are kept, and so is each site's newest
+    update until the run finishes. Deletions are recorded first in rounds/R/pruned.json. `fedbucket verify` then reports
+    the round as "pruned", because its model cannot be recomputed. Rerun to resume after an interruption.
     """
     if federation is None and (before, keep) != (None, None):
         raise click.UsageError("name the study to prune with --study NAME")
@@ -39,7 +38,7 @@ def command(parent: str, federation: str | None, before: int | None, keep: int |
         raise click.UsageError("pass either --before ROUND or --keep NUMBER to select the rounds to prune")
     with plain_errors():
         if is_client_file(parent):
-            raise click.UsageError("--parent: expected a parent bucket; a client runs `fedbucket client prune`")
+            raise click.UsageError("--parent: expected a shared bucket; a site runs `fedbucket client prune`")
         if federation is not None:
             store, name = parent_bucket(parent, federation)
             if before is None:

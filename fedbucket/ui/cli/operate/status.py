@@ -34,8 +34,8 @@ from fedbucket.ui.cli.terminal import plain_errors
 def command(run: str, federation: str | None, as_json: bool) -> None:
     """Show who has approved or answered, and who holds up the round.
 
-    RUN is a run folder, its name under runs/, or a client.toml. For a finished run, the
-    exit status is that of `fedbucket run`.
+    RUN is a run folder, its name under runs/, or a client.toml. For a finished run, the exit status is that of
+    `fedbucket run`.
     """
     with plain_errors():
         store, name = parent_bucket(run, federation)

@@ -18,14 +18,14 @@ _PENDING = (
 @STUDY
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def command(parent: str, federation: str | None, yes: bool) -> None:
-    """End a running federation early.
+    """End a running study early.
 
-    Clients start no new release, the open round is discarded, and the last
-    aggregated model becomes the final one. A round whose cohort is already frozen is completed first. Budget that was
-    spent stays spent, and a stopped federation cannot be resumed.
+    Sites send no new update, the open round is discarded, and the last aggregated model becomes the final one. A round
+    that has already closed is completed first. Budget that was spent stays spent, and a stopped study cannot be
+    resumed.
     """
     if "://" not in parent:
-        raise click.UsageError("--parent: expected the URL of a parent bucket; for a folder, file:///…")
+        raise click.UsageError("--parent: expected the URL of a shared bucket; for a folder, file:///…")
     with plain_errors(after="rerun the command to complete the stop"):
         store, name = parent_bucket(parent, federation)
         ending = describe_ending(store, name)
@@ -37,7 +37,7 @@ def command(parent: str, federation: str | None, yes: bool) -> None:
                 raise click.UsageError("stopping cannot be undone: confirm it with --yes")
             click.confirm(ask_to_stop(name), abort=True)
         access_error = stop_federation(store, name, parent)
-        click.echo(f"{name}: stop requested. Clients start no new release.")
+        click.echo(f"{name}: stop requested. Sites send no new update.")
         if access_error:
             click.echo(f"The final model could not be committed from here: {access_error}", err=True)
         ending = describe_ending(store, name)

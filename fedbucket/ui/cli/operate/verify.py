@@ -30,14 +30,16 @@ from fedbucket.ui.cli.terminal import plain_errors
 def command(run: str, federation: str | None, as_json: bool) -> None:
     """Recompute every round and compare the models.
 
-    RUN is a run folder or its name under runs/. Admission, cohort and model of each round
-    are recomputed from the clients' uploads. Exits with 1 if any differ. A round whose updates were deleted by
-    `fedbucket prune` is reported as "pruned" and does not fail.
+    RUN is a run folder or its name under runs/. The receipts, the choice of updates and the model of each round are
+    recomputed from the sites' uploads. Exits with 1 if any differ. A round whose updates were deleted by `fedbucket
+    prune` is reported as "pruned" and does not fail.
     """
     with plain_errors():
         store, name = parent_bucket(run, federation)
         if not can_read_rounds(store, name) or (is_client_file(run) and is_copy(store, name)):
-            raise AccessDenied(f"{name} cannot be verified from here: only the parent can read all updates and rounds/")
+            raise AccessDenied(
+                f"{name} cannot be verified from here: only the coordinator can read all updates and rounds/"
+            )
         verdicts = []
         for verdict in chain(inspection.verify(store, name), _verify_model_file(run, store, name)):
             verdicts.append(verdict)

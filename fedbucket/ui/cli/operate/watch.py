@@ -33,11 +33,10 @@ _CURVE_ROUNDS = 40  # rounds that a curve has room for
 @click.option("--once", is_flag=True, help="Print once and exit.")
 @click.option("--web", is_flag=True, help="Serve a live report page on localhost.")
 def command(run: str, federation: str | None, once: bool, web: bool) -> None:
-    """Follow clients, metrics and ε until the run ends.
+    """Follow sites, metrics and ε until the run ends.
 
-    RUN is a run folder, its name under runs/, or a client.toml. Ctrl-C exits without
-    stopping the run. Prints once if output is not a terminal. For a finished run, the exit status is that of
-    `fedbucket run`.
+    RUN is a run folder, its name under runs/, or a client.toml. Ctrl-C exits without stopping the run. Prints once if
+    output is not a terminal. For a finished run, the exit status is that of `fedbucket run`.
     """
     if once and web:
         raise click.UsageError("expected --once or --web: the page is served until Ctrl-C")
@@ -80,7 +79,7 @@ def in_words(view: View, by_state: bool = False) -> str:
     """Return the view as lines: the round and its clients, then each metric's curve, ε, and the time left."""
     lines = [status_table(view.status, by_state), *_format_curves(view.metrics)]
     if view.privacy:
-        lines.append(f"privacy: a client that answered every round has spent {view.privacy}")
+        lines.append(f"privacy: a site that answered every round has spent {view.privacy}")
     if view.interrupted:
         lines.append("interrupted: `fedbucket run` resumes it")
     elif view.left is not None:

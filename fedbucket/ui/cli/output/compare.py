@@ -14,7 +14,7 @@ from fedbucket.ui.cli.terminal import format_readable_json, plain_errors
 
 @click.command(name="compare", cls=NamingCommand)
 @click.argument("run", nargs=-1, required=True, metavar="(RUN... | --parent URL)")
-@study_option(multiple=True, help="A federation or study to compare, of one RUN. Repeatable.")
+@study_option(multiple=True, help="A study to compare, of one RUN. Repeatable.")
 @click.option(
     "--page", type=click.Path(dir_okay=False, path_type=Path), help="Also write an HTML page with the curves."
 )
@@ -22,8 +22,8 @@ from fedbucket.ui.cli.terminal import format_readable_json, plain_errors
 def command(run: tuple[str, ...], page: Path | None, as_json: bool, federation: tuple[str, ...] = ()) -> None:
     """Compare the settings, results and ε of several runs.
 
-    Each RUN is a run folder, its name under runs/, or a client.toml. To compare studies of
-    one bucket, give one RUN and name each with --study. Gains are relative to the first run.
+    Each RUN is a run folder, its name under runs/, or a client.toml. To compare studies of one bucket, give one RUN and
+    name each with --study. Gains are relative to the first run.
     """
     with plain_errors("report" if page else None):
         if federation and len(run) > 1:

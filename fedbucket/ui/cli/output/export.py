@@ -66,12 +66,11 @@ def command(
     RUN is a run folder, its name under runs/, or a client.toml. `--to docx` writes the answer, tables, figures and
     methods for Word, and --out may then be a .docx file. `--to svg` writes the figures.
 
-    `--to csv`, `json`, `tensorboard` and `mlflow` have the settings, all metrics with every digit, each client's spent
-    ε and the model. Rerun them to add newer rounds.
+    `--to csv`, `json`, `tensorboard` and `mlflow` have the settings, all metrics with every digit, each site's spent ε
+    and the model. Rerun them to add newer rounds.
 
-    `--to onnx` writes model.onnx, which takes the table's raw columns. RUN may then be a model file, and --out
-    an .onnx file. `--to peft` writes the adapter of a Hugging Face model. `--to xgboost` writes boosted trees as
-    model.json.
+    `--to onnx` writes model.onnx, which takes the table's raw columns. RUN may then be a model file, and --out an .onnx
+    file. `--to peft` writes the adapter of a Hugging Face model. `--to xgboost` writes boosted trees as model.json.
     """
     if follow and form in ("docx", "svg", "onnx", "peft", "xgboost"):
         raise click.UsageError(f"--follow cannot be combined with --to {form}")

@@ -62,14 +62,14 @@ def command(
 ) -> None:
     """Score the rows of a table with a trained table model.
 
-    MODEL is a run, a model file or its folder, or a client.toml. TABLE is a file, folder or URL and needs
-    no target column. The output is CSV with one row per input row, in order: `prediction`, and `probability_<class>`
-    for each class. Unknown categories and values outside the model's range are counted on standard error. A table of 20
-    rows or more is refused if most of a column is outside that range, which usually means another unit.
+    MODEL is a run, a model file or its folder, or a client.toml. TABLE is a file, folder or URL and needs no target
+    column. The output is CSV with one row per input row, in order: `prediction`, and `probability_<class>` for each
+    class. Unknown categories and values outside the model's range are counted on standard error. A table of 20 rows or
+    more is refused if most of a column is outside that range, which usually means another unit.
 
     A survival model gives `hazard_ratio`, or `risk` with --horizon. A Cox model takes the baseline hazard from the data
-    of --client, and a model with site effects takes that site's. A model of images also takes a folder of
-    images as TABLE, and the output then starts with each file's path.
+    of --client, and a model with site effects takes that site's. A model of images also takes a folder of images as
+    TABLE, and the output then starts with each file's path.
     """
     with plain_errors(after="no predictions were written"), show_reading(sys.stderr), ExitStack() as stack:
         try:

@@ -20,8 +20,8 @@ from fedbucket.ui.cli.terminal import plain_errors
 def command(run: str, federation: str | None, out: Path | None, as_json: bool) -> None:
     """Write the HTML report of a run.
 
-    RUN is a run folder, its name under runs/, or a client.toml. It prints the answer and its warnings. A
-    bucket's report has no baselines and no client's ledger.
+    RUN is a run folder, its name under runs/, or a client.toml. It prints the answer and its warnings. A bucket's
+    report has no baselines and no site's ledger.
     """
     with plain_errors(None if as_json else "report"):
         if not is_bucket(run):
@@ -30,7 +30,7 @@ def command(run: str, federation: str | None, out: Path | None, as_json: bool) -
             raise click.UsageError("for a bucket name the page with --out FILE.html, or use --json")
         records = recorded(run, federation)
         if not records.finished:
-            click.echo("the run has not finished: the page shows what its parent bucket holds so far", err=True)
+            click.echo("the run has not finished: the page shows what its shared bucket holds so far", err=True)
         if as_json or out is None:
             click.echo(json.dumps({"summary": records.summary, "rounds": records.rounds}, indent=2))
         else:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @click.command(name="audit")
 @click.argument("federation", type=FILE)
-@click.option("--client", metavar="ID", help="Client to audit  [default: the first of the roster]")
+@click.option("--client", metavar="ID", help="Site to audit  [default: the first of the roster]")
 @click.option(
     "--trials",
     type=click.IntRange(min=100),
@@ -39,9 +39,9 @@ def command(federation: Path, client: str | None, trials: int, confidence: float
     """Test a privacy claim empirically.
 
     Sends canaries through one round of FEDERATION (a federation.toml), with secure aggregation if configured, and
-    computes a lower bound on ε. For unit example, it also trains on neighbouring data sets from adversarial weights.
-    A table model is audited in every kind of round. Exits with 1 if a bound exceeds the claimed ε. An audit can refute
-    a claim but never prove it.
+    computes a lower bound on ε. For unit example, it also trains on neighbouring data sets from adversarial weights. A
+    table model is audited in every kind of round. Exits with 1 if a bound exceeds the claimed ε. An audit can refute a
+    claim but never prove it.
     """
     with plain_errors():
         settings = read_federation(federation)

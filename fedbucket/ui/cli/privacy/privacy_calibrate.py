@@ -33,15 +33,15 @@ _LARGE_EPSILON = 10  # above, the guarantee says little: an attacker's odds may 
 @click.option("--learning-rate", type=float, help="Unit example: learning rate.")
 @click.option("--theta", type=float, default=DEFAULT_THETA, show_default=True, help="θ, the rate of reversion.")
 @click.option("--time", type=float, default=DEFAULT_TIME, show_default=True, help="t, how long the process runs.")
-@click.option("--clients", type=click.IntRange(min=1), help="With secure aggregation or DP-SGD: number of clients.")
+@click.option("--clients", type=click.IntRange(min=1), help="With secure aggregation or DP-SGD: number of sites.")
 @click.option("--quorum", type=click.IntRange(min=1), help="With secure aggregation: the quorum; all, if left out.")
 @click.option(
-    "--colluding", type=click.IntRange(min=0), default=1, show_default=True, help="Maximum number of colluding clients."
+    "--colluding", type=click.IntRange(min=0), default=1, show_default=True, help="Maximum number of colluding sites."
 )
 @click.option(
     "--sampling-probability",
     type=click.FloatRange(0, 1, min_open=True),
-    help="Calibrate DP-SGD, with this share of a client's examples in each step.",
+    help="Calibrate DP-SGD, with this share of a site's examples in each step.",
 )
 @click.option("--local-epochs", type=click.IntRange(min=1), help="DP-SGD: epochs per round.  [default: 1]")
 @click.option("--weights", type=click.IntRange(min=1), help="DP-SGD: number of trained weights.")
@@ -66,9 +66,9 @@ def command(
 ) -> None:
     """Compute the noise needed for a given ε and δ.
 
-    Prints the noise parameters (z, σ, a, s) and the ε after each round. Unit client replaces one client's whole data
-    set: Δ = 2C. Unit example adds or removes one example, with one full-batch step per round: Δ = ηC/n. With --clients,
-    also prints each client's share of the noise under secure aggregation, for several quorums.
+    Prints the noise parameters (z, σ, a, s) and the ε after each round. `--unit client` replaces one site's whole data
+    set: Δ = 2C. `--unit example` adds or removes one example, with one full-batch step per round: Δ = ηC/n. With
+    --clients, also prints each site's share of the noise under secure aggregation, for several quorums.
 
     With --sampling-probability it calibrates DP-SGD, for --clients with --examples each. Add --weights and the
     --learning-rate of plain SGD to be warned of noise that would swamp the model.
@@ -222,7 +222,7 @@ def _warn_of_weakness(total_epsilon: float, delta: float, examples: int | None) 
 
 def _describe_share(share: dict[str, Any], unit: str) -> str:
     return (
-        f"  {share['quorum']} of {share['clients']} clients, {share['colluding']} colluding: {share['noises']} noises "
+        f"  {share['quorum']} of {share['clients']} sites, {share['colluding']} colluding: {share['noises']} noises "
         f"in every sum, each {share['share']:.3g} of it; threshold {share['threshold']}; if secure aggregation fails, "
         f"ε = {share['epsilon_if_masks_fail']:.4g} ({unit})"
     )

@@ -35,7 +35,7 @@ from fedbucket.ui.cli.terminal import FILE, plain_errors
 
 @click.command(name="ledger")
 @click.argument("client", type=FILE)
-@click.option("--run", "run", metavar="RUN", help="Read the client's ledger in this local run.")
+@click.option("--run", "run", metavar="RUN", help="Read the site's ledger in this local run.")
 @study_option(metavar="NAME|FILE", help="Forecast the spending of this study, or of this federation.toml.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def command(client: Path, run: str | None, federation: str | None, as_json: bool) -> None:
@@ -43,7 +43,7 @@ def command(client: Path, run: str | None, federation: str | None, as_json: bool
 
     CLIENT is a client.toml. Budget that approved studies have reserved, and ledgers of other units, are shown too, as
     are the studies without differential privacy, which no ε covers. With --study, also shows the ε after one more round
-    of that federation and at its end.
+    of that study and at its end.
     """
     with plain_errors():
         settings = read_client(client)
@@ -195,4 +195,4 @@ def _describe_fallback_epsilon(ledger: dict[str, Any], figure: str) -> list[str]
 def _compare_with_budget(epsilon: float, ledger: dict[str, Any]) -> str:
     if epsilon <= ledger["epsilon_budget"]:
         return "within the budget"
-    return "beyond the budget: the client would skip rounds"
+    return "beyond the budget: the site would skip rounds"

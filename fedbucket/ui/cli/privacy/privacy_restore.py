@@ -18,7 +18,7 @@ from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
 def command(client: Path, yes: bool, approver: str | None) -> None:
     """Charge the studies that a restored ledger has lost.
 
-    CLIENT is a member's client.toml. Its ledgers are compared with its own decisions and updates in the parent bucket.
+    CLIENT is a member's client.toml. Its ledgers are compared with its own decisions and updates in the shared bucket.
     Each study with missing charges is charged its whole approved cost, even beyond the budget, and the member withdraws
     from it. A relayed member restores what its function has found.
     """

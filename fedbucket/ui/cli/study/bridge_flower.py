@@ -32,6 +32,6 @@ def command(app: str, out: Path) -> None:
         with out.open("x", encoding="utf-8") as file:  # never overwrites a task that may have been edited
             file.write(task)
         click.echo(
-            f'{out}\n\nnext: name it in each client.toml, with the node config of that client:\ntask = "../{out.name}"'
+            f'{out}\n\nnext: name it in each client.toml, with the node config of that site:\ntask = "../{out.name}"'
         )
         click.echo('data = "partition-id=0 num-partitions=2"')

@@ -46,16 +46,16 @@ _FIX_PASSES = 2  # correcting the encoding can reveal more columns to correct
 
 @click.command(name="check")
 @click.argument("client", type=FILE)
-@study_option(metavar="NAME|FILE", help="The federation's or study's name, or its federation.toml.")
+@study_option(metavar="NAME|FILE", help="The study's name, or its federation.toml.")
 @click.option("--table", metavar="NAME", help="Which of your tables  [default: the one that answers the study]")
 @click.option("--fix", is_flag=True, help="Write the detected [file] section into CLIENT, then check again.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def command(client: Path, federation: str | None, as_json: bool, fix: bool = False, table: str | None = None) -> None:
     """Check your data and the task before training.
 
-    CLIENT is a client.toml, or a federation.toml for all of its clients in clients/. A table is checked against the
+    CLIENT is a client.toml, or a federation.toml for all of its sites in clients/. A table is checked against the
     agreed [table] schema, and a PyTorch or NumPy task gets the preflight of `run`. The settings are read from the
-    parent bucket, or, before the start, from federation.toml beside or above CLIENT. In a consortium, the default is
+    shared bucket, or, before the start, from federation.toml beside or above CLIENT. In a consortium, the default is
     the newest study. Nothing is sent. The output is computed without noise, so keep it private. Exits with 1 if a check
     fails.
     """
@@ -89,7 +89,7 @@ def _check_federation(path: Path, fix: bool) -> tuple[dict[str, Any], list[str]]
     settings = read_federation(path)
     _refuse_script_study(settings)
     if not (path.resolve().parent / "clients").is_dir():
-        advice = "expected the clients' files in clients/ beside it. To check your own: fedbucket check client.toml"
+        advice = "expected the sites' files in clients/ beside it. To check your own: fedbucket check client.toml"
         raise SettingsError(str(path), [f"{advice} --study {path}"])
     reports = []
     lines = []
@@ -104,9 +104,9 @@ def _check_federation(path: Path, fix: bool) -> tuple[dict[str, Any], list[str]]
         lines += [f"{client}:", indent(text, "  ")]
 
     unfit = [report["client"] for report in reports if not report["fits"]]
-    verdict = f"every client is ready for {settings.name}"
+    verdict = f"every site is ready for {settings.name}"
     if unfit:
-        verdict = f"{len(unfit)} of {len(reports)} clients failed the check: {join_first_few(unfit)}"
+        verdict = f"{len(unfit)} of {len(reports)} sites failed the check: {join_first_few(unfit)}"
     return {"federation": settings.name, "fits": not unfit, "clients": reports}, [*lines, NOT_NOISED, verdict]
 
 

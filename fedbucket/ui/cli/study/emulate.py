@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from fedbucket.local.emulators.local_cloud import LocalCloud
 
 _CLOUDS = {"gcp": "Google Cloud, under functions-framework", "azure": "Azure, under the Azure Functions runtime"}
-_UNFINISHED = "the federation had not finished. Its folder keeps what was uploaded, but an emulated run cannot resume"
+_UNFINISHED = "the study had not finished. Its folder keeps what was uploaded, but an emulated run cannot resume"
 
 
 @click.command(name="emulate")
@@ -34,16 +34,16 @@ _UNFINISHED = "the federation had not finished. Its folder keeps what was upload
 @click.option("--cloud", type=click.Choice(list(_CLOUDS)), default="gcp", show_default=True, help="The cloud.")
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Run folder  [default: runs/NAME]")
 @INIT
-@click.option("--until-finished", is_flag=True, help="For a task or a table: exit when the federation has ended.")
+@click.option("--until-finished", is_flag=True, help="For a task or a table: exit when the study has ended.")
 def command(
     federation: Path, cloud: Literal["gcp", "azure"], out: Path | None, init: Path | None, until_finished: bool
 ) -> None:
-    """Run a federation in a local cloud, and print each event.
+    """Run a study in a local cloud, and print each event.
 
-    FEDERATION is a federation.toml, with the clients' settings in clients/ beside it. A storage emulator's events
-    trigger the same functions that you would deploy. For a task or a table, the clients are functions too. With
-    trainer = "external", it waits for your scripts. Everything listens on 127.0.0.1 and needs no credentials, so other
-    users of this machine can reach the buckets.
+    FEDERATION is a federation.toml, with the sites' settings in clients/ beside it. A storage emulator's events trigger
+    the same functions that you would deploy. For a task or a table, the sites are functions too. With trainer =
+    "external", it waits for your scripts. Everything listens on 127.0.0.1 and needs no credentials, so other users of
+    this machine can reach the buckets.
 
     It runs until Ctrl-C. The run folder then serves `report` and `verify`, and an earlier emulated run in it moves to
     earlier-N. Exits as `fedbucket run` does, and with 130 if it was stopped before the end.

@@ -132,7 +132,7 @@ _WITHOUT_TABLES = [
         ["--deployed", "cards"],
         type=click.Path(exists=True, file_okay=False, path_type=Path),
         metavar="CARDS",
-        help="Write deployment settings from a folder of client cards (ID.json).",
+        help="Write deployment settings from a folder of site cards (ID.json).",
     ),
 ]
 _SECTIONS = {
@@ -182,8 +182,8 @@ def command(
     """Create a study: a prediction, regression, survival analysis or validation.
 
     The folder NAME is ready to run. The tables behind --from are read on this machine to propose a schema. Only a table
-    that is divided among sites is copied. For a baseline table (Table 1) or a cohort count, follow
-    with `fedbucket statistics`.
+    that is divided among sites is copied. For a baseline table (Table 1) or a cohort count, follow with `fedbucket
+    statistics`.
     """
     choice = _KINDS.choose(options, model)
     if epsilon is not None and (no_privacy or not math.isfinite(epsilon)):
@@ -222,7 +222,7 @@ def command(
             echo_lines(format_table_study(path / "federation.toml", request, prepared.trial, prepared))
         elif cards is not None:
             settings_file = deployed_federation(path, cards)
-            echo_lines([f"Created {settings_file}", "next: review and edit it, then send it to the clients"])
+            echo_lines([f"Created {settings_file}", "next: review and edit it, then send it to the sites"])
         else:
             task_template = TEMPLATES[template] if template else None
             new_federation(

@@ -32,13 +32,13 @@ _CANNOT_RESUME = "its models were in memory and are lost, and a simulation canno
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Run folder  [default: runs/NAME]")
 @INIT
 @click.option("--chaos", type=int, metavar="SEED", help="Inject duplicate, late and reordered events, and failures.")
-@click.option("--simulate", is_flag=True, help="Keep the buckets in memory: for studies with many small clients.")
+@click.option("--simulate", is_flag=True, help="Keep the buckets in memory: for studies with many small sites.")
 @click.option(
     "--emulators",
     type=click.Choice(["gcp", "azure"]),
     is_flag=False,
     flag_value="gcp",
-    help="Run across emulated clouds, with the parent in gcp (default) or azure.",
+    help="Run across emulated clouds, with the coordinator in gcp (default) or azure.",
 )
 @click.option("--no-baselines", is_flag=True, help="Skip the local-only and pooled baselines.")
 @click.option(
@@ -50,7 +50,7 @@ _CANNOT_RESUME = "its models were in memory and are lost, and a simulation canno
 )
 @click.option("--rounds", type=click.IntRange(1), metavar="N", help="The same as --set rounds=N.")
 @click.option("--seeds", type=click.IntRange(2), metavar="N", help="Run with seeds 0 to N − 1 and compare the results.")
-@click.option("--charge-ledgers", is_flag=True, help="Charge the ledger in each client's `state`, not a scratch one.")
+@click.option("--charge-ledgers", is_flag=True, help="Charge the ledger in each site's `state`, not a scratch one.")
 @click.option("--verbose", is_flag=True, help="Print every table, the methods, and what ε does not cover.")
 @click.option("--json", "as_json", is_flag=True, help="Print only JSON: summary.json, or the comparison of seeds.")
 def command(
@@ -68,14 +68,14 @@ def command(
     charge_ledgers: bool = False,
     verbose: bool = False,
 ) -> None:
-    """Run a federation and all its clients on this machine.
+    """Run a study and all its sites on this machine.
 
-    FEDERATION is a federation.toml, with the clients' settings in clients/ beside it. Rerun the command to resume an
+    FEDERATION is a federation.toml, with the sites' settings in clients/ beside it. Rerun the command to resume an
     interrupted run. A run with --simulate keeps only its results and cannot resume. A run with --set gets its own
     folder.
 
-    Exits with 0 if the run finished and every client contributed to some round, with 4 if some client never did, and
-    with 1 after an error or three void rounds in a row.
+    Exits with 0 if the run finished and every site contributed to some round, with 4 if some site never did, and with 1
+    after an error or three void rounds in a row.
     """
     if charge_ledgers and (simulate or seeds or emulators):
         raise click.UsageError("--charge-ledgers cannot be combined with --simulate, --seeds or --emulators")

@@ -22,8 +22,8 @@ _GROUP_DIGITS = 5
 def command(federation: Path, fingerprints: bool) -> None:
     """Print the full settings and their SHA-256.
 
-    FEDERATION is a federation.toml. The output is what the parent publishes, with all defaults filled in. The SHA-256,
-    which clients pin as settings_sha256 in client.toml, goes to standard error, after the fallback ε if secure
+    FEDERATION is a federation.toml. The output is what the coordinator publishes, with all defaults filled in. The
+    SHA-256, which sites pin as settings_sha256 in client.toml, goes to standard error, after the fallback ε if secure
     aggregation is on.
     """
     with plain_errors():

@@ -48,7 +48,7 @@ _NO_MODEL = (
 
 _KINDS = RequestOptions(lambda request_class: request_class.study_options, {})
 _PUBLISHING = [
-    click.Option(["--parent"], required=True, metavar="URL", help="The parent bucket."),
+    click.Option(["--parent"], required=True, metavar="URL", help="The shared bucket."),
     click.Option(
         ["--task"],
         type=TASK,
@@ -116,14 +116,14 @@ def command(
     event_rate: float | None = None,
     **options: Any,
 ) -> None:
-    """Start a federation, or propose a study to a consortium.
+    """Start a study, or propose it to a consortium.
 
     FEDERATION is a federation.toml. Prints what becomes public and the privacy guarantee, checks that the bucket
     supports conditional writes, and publishes the settings and global model 0, which opens the first round. Running it
-    again changes nothing: a started federation is immutable.
+    again changes nothing: a started study is immutable.
 
-    With --purpose, --from or --validate it is a study: its roster is the consortium's member list, and it starts when
-    the members have approved it.
+    With --purpose, --from or --validate the study is proposed to a consortium. Its sites are then the members, and it
+    starts when they have approved it.
     """
     choice = _KINDS.choose(options)
     if event_rate is not None and math.isnan(event_rate):

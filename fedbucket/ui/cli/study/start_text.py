@@ -61,7 +61,7 @@ def describe_duration(settings: FederationSettings) -> str:
 def _explain_duration(settings: FederationSettings) -> str:
     return (
         f"The duration counts from the first round, and assumes {count(_count_steps(settings), 'step')} of "
-        f"{LONGEST_PAUSE} s and the jobs' default schedule. A client under cron, or a job before fedbucket 0.4.0, "
+        f"{LONGEST_PAUSE} s and the jobs' default schedule. A site under cron, or a job before fedbucket 0.4.0, "
         "waits for its schedule at every step."
     )
 
@@ -86,7 +86,7 @@ def format_proposal(verb: str, prepared: PreparedStudy) -> Iterator[str]:
     """Yield what the study is, who takes part, its privacy and the notices."""
     settings = prepared.settings
     liveness = prepared.liveness
-    role = "Clients" if settings.study is None else "Members"
+    role = "Sites" if settings.study is None else "Members"
     table = ""
     if settings.study and settings.study.table:
         table = f", each with its table {settings.study.table!r}"
@@ -104,7 +104,7 @@ def format_proposal(verb: str, prepared: PreparedStudy) -> Iterator[str]:
 def format_digests(settings: FederationSettings, members: Members | None, task: TaskFiles | None) -> Iterator[str]:
     """Yield the digests that the other parties pin or compare."""
     if members is None or settings.study is None:
-        yield "Each client pins this in its client.toml:"
+        yield "Each site pins this in its client.toml:"
         yield f'settings_sha256 = "{settings.sha256}"'
         return
     yield f"Member list fingerprint: {members.fingerprint}"

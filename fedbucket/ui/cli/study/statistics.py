@@ -24,8 +24,7 @@ from fedbucket.wording import count
     "--epsilon",
     type=float,
     default=STATISTICS_EPSILON,
-    help=f"ε of these counts, in the federation's unit.  "
-    f"[default: {STATISTICS_EPSILON:g}, with --counts {COUNTS_EPSILON}]",
+    help=f"ε of these counts, in the study's unit.  [default: {STATISTICS_EPSILON:g}, with --counts {COUNTS_EPSILON}]",
 )
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Run folder  [default: runs/NAME]")
 @click.option("--json", "as_json", is_flag=True, help="Print only JSON on standard output.")
@@ -51,10 +50,10 @@ def command(
 ) -> None:
     """Compute histograms, ranges and a baseline table.
 
-    FEDERATION is a federation.toml with a [table]. Its clients run on this machine, and the counts are charged to their
+    FEDERATION is a federation.toml with a [table]. Its sites run on this machine, and the counts are charged to their
     privacy ledgers. Ranges and levels listed as `learned` are replaced in FEDERATION by differentially private ones.
-    Agreed values are kept. A federation without privacy gets an exact table, with standard deviations. With --parent,
-    prints what a study of `start --statistics` has released, and charges nothing.
+    Agreed values are kept. A study without privacy gets an exact table, with standard deviations. With --parent, prints
+    what a study of `start --statistics` has released, and charges nothing.
     """
     context = click.get_current_context()
     _check_options(context.params)

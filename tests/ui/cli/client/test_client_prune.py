@@ -61,7 +61,7 @@ def test_prune_removes_and_records_only_closed_releases(federation: Private) -> 
     assert pruned(federation) == []
     assert contents(state) == after
     federation.deliver_all()
-    assert len(federation.models) == 5, "the federation goes on to its end"
+    assert len(federation.models) == 5, "the study goes on to its end"
 
 
 def test_the_newest_release_stays_though_its_round_has_closed(federation: Private) -> None:

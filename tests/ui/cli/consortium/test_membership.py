@@ -144,7 +144,7 @@ def test_a_damaged_invitation_or_card_changes_nothing(parties, damage):
     for path in (parties.invitation, parties.card("lyon")):
         path.write_text(DAMAGES[damage](path.read_text()))
     before = parties.files()
-    assert "Ask the parent" in parties.join("basel", status=1)
+    assert "Ask the coordinator" in parties.join("basel", status=1)
     assert "Ask the member" in parties.parent(f"admit {parties.card('genoa')} {parties.card('lyon')}", 1)
     assert parties.files() == before
 

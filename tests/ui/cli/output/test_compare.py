@@ -50,7 +50,7 @@ def test_held_out_rows_replace_a_missing_test_set() -> None:
     gain = runs["two"]["gains_over_the_first"]["accuracy"]
     assert gain["gain"] == pytest.approx(0.1)
     assert 0.05 < gain["low"] < 0.1 < gain["high"] < 0.15
-    assert "the clients' held-out rows" in said("compare", "one", "two")
+    assert "the sites' held-out rows" in said("compare", "one", "two")
 
 
 def test_epsilon_is_shown_with_unit_and_delta() -> None:

@@ -36,7 +36,7 @@ def test_one_failing_client_fails_the_check_and_hides_no_other(federation):
     assert result.exit_code == 1
     fits = {client["client"]: client["fits"] for client in json.loads(result.stdout)["clients"]}
     assert fits == {"hospital-a": False, "hospital-b": False, "hospital-c": True}
-    assert "2 of 3 clients failed" in check(federation).output
+    assert "2 of 3 sites failed" in check(federation).output
 
 
 def test_missing_client_files_suggest_a_single_check(federation):

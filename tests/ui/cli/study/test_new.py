@@ -37,9 +37,9 @@ def test_a_client_without_an_inbox_has_none_in_the_settings(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("card", "message"),
     [
-        ("<html>Sign in</html>", "expected a client's card"),
-        ('{"bucket": "gs://parent"}', "expected a client's card"),
-        ("[]", "expected a client's card"),
+        ("<html>Sign in</html>", "expected a site's card"),
+        ('{"bucket": "gs://parent"}', "expected a site's card"),
+        ("[]", "expected a site's card"),
         ('{"inbox": null, "client": "clinic-b"}', "is the card of clinic-b: rename the file to clinic-b.json"),
     ],
 )
@@ -61,4 +61,4 @@ def test_card_cannot_inject_settings(tmp_path: Path) -> None:
 
 
 def test_folder_without_cards_is_refused(tmp_path: Path) -> None:
-    assert "expected the clients' cards" in new(tmp_path, tmp_path).output
+    assert "expected the sites' cards" in new(tmp_path, tmp_path).output

@@ -108,7 +108,7 @@ def test_derived_study_includes_new_members_and_rows(parties):
     parties.parent(FIRST)
     write_table(parties.root / "lyon/rows.csv", 0, rows=400)
     parties.admit("porto", "lyon")
-    assert "1 of 4 clients may be absent" in parties.parent(f"{NEXT} --verbose")
+    assert "1 of 4 sites may be absent" in parties.parent(f"{NEXT} --verbose")
     first = study(parties)
     derived = study(parties, "next")
     assert derived.roster == ["basel", "genoa", "lyon", "porto"]

@@ -170,7 +170,7 @@ def test_statistics_refuse_a_locked_run(said: Said) -> None:
     said("new", "loans", "--model", "logistic", "--from", write("north", 300))
     Path("runs/loans").mkdir(parents=True)
     with lock_run(RunFolder(Path("runs/loans").resolve())):
-        assert "another process runs this federation" in said("statistics", "loans/federation.toml", status=1)
+        assert "another process runs this study" in said("statistics", "loans/federation.toml", status=1)
 
 
 def test_statistics_take_any_name_of_a_column(said: Said) -> None:
@@ -273,11 +273,11 @@ def test_statistics_inherit_secure_aggregation(said: Said) -> None:
     said("new", "loans", "--model", "logistic", "--from", *files)
     path = Path("loans/federation.toml")
     report = json.loads(said("statistics", path, "--json"))
-    assert report["error"] < np.sqrt(4 * 4 * 2) * 3.73, "clients share the noise"
+    assert report["error"] < np.sqrt(4 * 4 * 2) * 3.73, "sites share the noise"
     assert report["columns"]["outcome"]["counts"]["good"] == pytest.approx(300, abs=200)
     (run,) = Path("runs/loans").glob("loans-counts-*")
     updates = list(run.rglob("updates/*/*.safetensors"))
-    assert len(updates) == 4 * 4, "four clients, four rounds"
+    assert len(updates) == 4 * 4, "four sites, four rounds"
     assert all(b'"masked"' in update.read_bytes() for update in updates)
 
 
