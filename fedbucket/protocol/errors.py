@@ -55,6 +55,14 @@ class FedbucketError(Exception):
             print(error)
     """
 
+    def __reduce__(self) -> tuple[object, ...]:
+        """Support copying and process pools, also for subclasses whose constructor does not take the message."""
+        return _restore_error, (type(self), self.args), vars(self)
+
+
+def _restore_error(error_type: type[FedbucketError], args: tuple[object, ...]) -> FedbucketError:
+    return error_type.__new__(error_type, *args)
+
 
 class SettingsError(FedbucketError):
     """Invalid settings.
