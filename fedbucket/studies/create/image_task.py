@@ -65,8 +65,10 @@ def read_folder(folder: Path) -> tuple[np.ndarray, np.ndarray]:
             continue
         if subfolder.name not in LABELS:
             raise ValueError(f"{subfolder} is not one of the classes {LABELS}: rename it, or add it to LABELS")
-        for file in sorted(subfolder.rglob("[!.]*")):
-            if file.suffix.lower() in (".png", ".jpg", ".jpeg"):
+        for file in sorted(subfolder.rglob("*")):
+            # Hidden folders, such as .ipynb_checkpoints, hold copies. A copy would make its image count twice.
+            is_hidden = any(part.startswith(".") for part in file.relative_to(subfolder).parts)
+            if not is_hidden and file.suffix.lower() in (".png", ".jpg", ".jpeg"):
                 images.append(read_image(file))
                 labels.append(LABELS.index(subfolder.name))
     pixels = np.array(images).clip(0, 255).round().astype(np.uint8)
