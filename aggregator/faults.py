@@ -16,7 +16,7 @@ _MAX_FAULTY = 10  # the largest set of faulty clients that is searched (2^10 bra
 Dispute = tuple[str, str]
 
 
-def excluded(outcome: Outcome | None, colluding: int) -> frozenset[str]:
+def list_excluded_clients(outcome: Outcome | None, colluding: int) -> frozenset[str]:
     """Return the clients whose updates and answers are ignored after a round with this outcome.
 
     Args:
@@ -45,7 +45,7 @@ def add_faults(
         faulty: clients whose shares do not reconstruct the secret that they committed to.
         silent: clients that were asked for an update or for shares, and gave no valid answer.
     """
-    left_out = excluded(outcome, colluding)
+    left_out = list_excluded_clients(outcome, colluding)
     still_asked_but_silent = set(silent) - left_out
     earlier_disputes = set(outcome.disputes)
     cleared = set()

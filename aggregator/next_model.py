@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from fedbucket.aggregator.faults import excluded
+from fedbucket.aggregator.faults import list_excluded_clients
 from fedbucket.aggregator.hashed import HashedObject
 from fedbucket.aggregator.solved_model import SolvedModel, add_sums, solve
 from fedbucket.aggregator.strategies.decision import AggregationPlan, CohortMember, Inputs, decide
@@ -252,7 +252,7 @@ def _metadata(
     if settings.round.sample is not None:
         metadata[BEFORE] = digest(model)
     if settings.secure_aggregation:
-        excluded_clients = excluded(outcome, settings.secure_aggregation.colluding)
+        excluded_clients = list_excluded_clients(outcome, settings.secure_aggregation.colluding)
         if excluded_clients:
             metadata[DISPUTED] = ",".join(sorted(excluded_clients))
     return metadata

@@ -28,17 +28,17 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.heartbeats import HeartbeatSender
 from fedbucket.protocol.consortium.records import list_member_lists, list_studies
 from fedbucket.protocol.documents import find
-from fedbucket.protocol.endings import ending
+from fedbucket.protocol.endings import describe_run_end
 from fedbucket.protocol.errors import AlreadyExists, NotFound
 from fedbucket.protocol.listing import list_keys
 from fedbucket.protocol.public import (
-    disputed,
     final_reason,
     is_stopped,
     keep_stored_buffers,
     newest_model,
     open_model,
     participants,
+    read_disputed_clients,
     read_settings,
 )
 from fedbucket.protocol.recent import ModelFinder, list_models_near
@@ -185,7 +185,7 @@ def record(parent: Parent, key: keys.Answer) -> None:
         log.warning("%s: %s was not asked in this round", key, key.client)
         return
 
-    receipt = validate_answer(parent.store, settings, entry, key, model, disputed(model), parent.workers)
+    receipt = validate_answer(parent.store, settings, entry, key, model, read_disputed_clients(model), parent.workers)
     if receipt.code is not None:
         log.warning("%s: rejected, %s: %s", key, receipt.code, receipt.detail)
     with suppress(AlreadyExists):  # the first receipt wins
@@ -274,7 +274,13 @@ def _log_ending(finished: Finished) -> None:
         level = logging.WARNING
     else:
         level = logging.INFO
-    log.log(level, "%s: %s", finished.federation, ending(finished.round, finished.reason), extra={"fields": fields})
+    log.log(
+        level,
+        "%s: %s",
+        finished.federation,
+        describe_run_end(finished.round, finished.reason),
+        extra={"fields": fields},
+    )
 
 
 def _publish_rejections(store: Store, cohort: Cohort) -> None:

@@ -16,7 +16,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from fedbucket.protocol.masking.binding import Binding
-from fedbucket.protocol.masking.cohorts import absent, cohort_sha256
+from fedbucket.protocol.masking.cohorts import cohort_sha256, list_absent
 from fedbucket.protocol.masking.numbers import BODY, threshold
 from fedbucket.protocol.masking.shamir import combine
 from fedbucket.protocol.records import Cohort, Dealt, Shares, UnmaskAnswer, UnmaskRequest
@@ -102,7 +102,7 @@ class Unmasking:
 
     @cached_property
     def _absent(self) -> list[str]:
-        return absent(self.settings.roster, self.members)
+        return list_absent(self.settings.roster, self.members)
 
     @cached_property
     def _cohort_sha256(self) -> str:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 
-from fedbucket.aggregator.faults import add_faults, disputes_of, excluded
+from fedbucket.aggregator.faults import add_faults, disputes_of, list_excluded_clients
 from fedbucket.aggregator.frozen import Frozen, find_frozen, freeze_record
 from fedbucket.aggregator.next_model import open_member, read_last_outcome
 from fedbucket.aggregator.parallel import collect_failures, for_each
@@ -227,7 +227,7 @@ def outcome_without_quorum(
 
 def clients_to_ask(settings: FederationSettings, before: Outcome | None) -> list[str]:
     """Return the clients whose answers count after a round with the outcome `before`."""
-    left_out = excluded(before, secure_aggregation(settings).colluding)
+    left_out = list_excluded_clients(before, secure_aggregation(settings).colluding)
     return [client for client in settings.roster if client not in left_out]
 
 

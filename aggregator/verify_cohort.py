@@ -13,7 +13,14 @@ from fedbucket.aggregator.receipts import validate_answer
 from fedbucket.aggregator.studies import list_departed
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import find
-from fedbucket.protocol.public import disputed, final_reason, is_stopped, newest_model, open_model, participants
+from fedbucket.protocol.public import (
+    final_reason,
+    is_stopped,
+    newest_model,
+    open_model,
+    participants,
+    read_disputed_clients,
+)
 from fedbucket.protocol.records import Cohort, Finished, Receipt
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store, exists
@@ -115,7 +122,9 @@ def _find_wrong_receipts(
             continue
 
         entry = settings.declared(client)
-        new_receipts = [validate_answer(store, settings, entry, key, model, disputed(model)) for key in answers]
+        new_receipts = [
+            validate_answer(store, settings, entry, key, model, read_disputed_clients(model)) for key in answers
+        ]
         if not any(_receipts_agree(receipt, new_receipt) for new_receipt in new_receipts):
             recorded = _describe_receipt(receipt)
             recomputed = _describe_receipt(new_receipts[0])

@@ -121,10 +121,10 @@ def _adapter() -> ModuleType:
 
 
 def _messages(random: np.random.Generator, rows: int) -> tuple[Tensor, Tensor]:
-    from fedbucket.studies.create.templates import texts  # the other systems do not need fedbucket
+    from fedbucket.studies.create.templates import make_texts  # the other systems do not need fedbucket
 
     task = _adapter()
-    content = texts(random, rows, client=3).decode()
+    content = make_texts(random, rows, client=3).decode()
     messages = list(csv.DictReader(StringIO(content)))
     tokenizer = task.AutoTokenizer.from_pretrained(task.ENCODER)
     tokens = tokenizer(

@@ -84,10 +84,10 @@ def __getattr__(name: str) -> Any:
     """Import a public name on first use, so that `import fedbucket` stays fast."""
     if name not in _LAZY:
         return get_released_attribute(__name__, name)
-    from fedbucket.extras import own_errors
+    from fedbucket.extras import wrap_user_errors
 
     extra = "sklearn" if name in _NEED_SKLEARN else None
-    with own_errors(extra):
+    with wrap_user_errors(extra):
         return resolve_name(_LAZY[name])
 
 
@@ -132,7 +132,7 @@ def run(
         run = fedbucket.run("study", changes={"privacy.epsilon": 2.0})
         print(run.summary["metrics"]["federated"])
     """
-    from fedbucket.extras import own_errors, require_extra
+    from fedbucket.extras import require_extra, wrap_user_errors
     from fedbucket.learners.kinds import kind_of
     from fedbucket.protocol.errors import SettingsError  # imported here, so that `import fedbucket` is fast
     from fedbucket.reports.runs.folder import read_folder
@@ -143,7 +143,7 @@ def run(
         raise SettingsError(str(path), [f"is not in {Path.cwd()}: `fedbucket new NAME` writes a study's folder"])
     if path.is_dir():
         path = path / "federation.toml"
-    with own_errors():
+    with wrap_user_errors():
         study = read_folder(path, changes)
         kind = study.kind if tasks is None else kind_of(study.settings, tasks)
         require_extra(kind.run_extra)
@@ -182,13 +182,13 @@ def connect(client: str | Path = "client.toml", study: str | None = None, *, qui
             client.final_model().load_into(model)
     """
     from fedbucket.deployment.connect.connection import Connection
-    from fedbucket.extras import own_errors
+    from fedbucket.extras import wrap_user_errors
 
     def show_progress(line: str) -> None:
         if not quiet:
             print(line, file=sys.stderr)
 
-    with own_errors():
+    with wrap_user_errors():
         return Connection(Path(client), study, show_progress)
 
 
@@ -232,11 +232,11 @@ def load(path: str | Path, task: "Source | None" = None) -> Any:
         model = fedbucket.load("runs/study/model.safetensors")
         model.predict(pandas.read_csv("new-patients.csv"))
     """
-    from fedbucket.extras import own_errors
+    from fedbucket.extras import wrap_user_errors
     from fedbucket.reports.runs.loading import load_model
     from fedbucket.reports.runs.table_models import read_file_model
 
-    with own_errors():
+    with wrap_user_errors():
         if task is None:
             return read_file_model(Path(path))
         return load_model(Path(path).read_bytes(), str(path), task)

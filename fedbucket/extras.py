@@ -32,7 +32,7 @@ _LIBRARIES: Mapping[str, Sequence[str]] = {
 
 
 @contextmanager
-def own_errors(extra: str | None = None) -> Iterator[None]:
+def wrap_user_errors(extra: str | None = None) -> Iterator[None]:
     """Re-raise the errors that a user can fix as FedbucketError, with a message that states what to do.
 
     Args:

@@ -65,7 +65,7 @@ def format_points(difference: float) -> str:
     return f"{sign}{abs(100 * difference):.1f}"
 
 
-def gained(metric_name: str, gain: Difference) -> str:
+def format_gain(metric_name: str, gain: Difference) -> str:
     """Format a gain with its 95 % interval, accuracies in percentage points: +6.6 (2.1 to 11.0)."""
     values = [value for value in (gain.gain, gain.low, gain.high) if value is not None]
     if not any(values):
@@ -88,11 +88,11 @@ def gained(metric_name: str, gain: Difference) -> str:
 def better_or_worse(metric_name: str, gain: Difference) -> str:
     """Return a gain with its direction in words: better by 6.6 (2.1 to 11.0), or worse by 1.9 (−0.1 to 3.9)."""
     if gain.gain >= 0:
-        return f"better by {gained(metric_name, gain).lstrip('+')}"
+        return f"better by {format_gain(metric_name, gain).lstrip('+')}"
     low = None if gain.high is None else -gain.high
     high = None if gain.low is None else -gain.low
     loss = SimpleNamespace(gain=-gain.gain, low=low, high=high)
-    return f"worse by {gained(metric_name, loss).lstrip('+')}"
+    return f"worse by {format_gain(metric_name, loss).lstrip('+')}"
 
 
 def model_label(model: str, constant: str = "constant") -> str:

@@ -1,8 +1,8 @@
-"""FedAdagrad: v ← v + Δ² (Reddi et al. 2021; the rest is `server_optimizers.adaptive`)."""
+"""FedAdagrad: v ← v + Δ² (Reddi et al. 2021; `make_adaptive_optimizer` has the other steps)."""
 
 from fedbucket.aggregator.strategies.decision import AggregationPlan, Inputs
 from fedbucket.aggregator.strategies.mean import stepped_mean
-from fedbucket.aggregator.strategies.server_optimizers import Optimizer, adaptive
+from fedbucket.aggregator.strategies.server_optimizers import Optimizer, make_adaptive_optimizer
 from fedbucket.aggregator.strategies.stripes import Values
 from fedbucket.protocol.settings import FedAdagrad
 from fedbucket.protocol.weights.file import WeightFile
@@ -19,4 +19,4 @@ def optimizer(strategy: FedAdagrad, model: WeightFile, before: WeightFile | None
     def update_second_moment(v: Values, squared_delta: Values) -> Values:
         return v + squared_delta
 
-    return adaptive(strategy, update_second_moment, model, before)
+    return make_adaptive_optimizer(strategy, update_second_moment, model, before)

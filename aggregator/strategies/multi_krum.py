@@ -39,7 +39,7 @@ def decide(strategy: MultiKrum, inputs: Inputs) -> AggregationPlan:
     members = inputs.members
     select = strategy.select or len(members) - strategy.byzantine
     norms = [member.record.unmasked_norm for member in members]
-    indices = nearest(inputs.model, inputs.files, norms, strategy.byzantine, select, inputs.workers)
+    indices = select_nearest(inputs.model, inputs.files, norms, strategy.byzantine, select, inputs.workers)
     chosen = [members[index] for index in indices]
     left_out = tuple(member.record.client for member in members if member not in chosen)
     if strategy.weights == "examples":
@@ -49,7 +49,7 @@ def decide(strategy: MultiKrum, inputs: Inputs) -> AggregationPlan:
     return AggregationPlan(mean_of(weighted_updates), left_out)
 
 
-def nearest(
+def select_nearest(
     model: WeightFile,
     members: Sequence[WeightFile],
     norms: Sequence[float],

@@ -88,7 +88,7 @@ class Optimizer:
         return len(self.first)
 
 
-def adaptive(
+def make_adaptive_optimizer(
     strategy: FedAdaptive | FedAdagrad,
     second: Callable[[Values, Values], Values],
     model: WeightFile,

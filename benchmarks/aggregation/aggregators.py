@@ -43,7 +43,7 @@ class Sink:
 def fedbucket(task: Task) -> Prepared:
     """Prepare fedbucket's aggregation, from an in-memory store whose reads are copies to the next model's file."""
     from fedbucket.aggregator.strategies.mean import mean_of
-    from fedbucket.aggregator.strategies.multi_krum import nearest
+    from fedbucket.aggregator.strategies.multi_krum import select_nearest
     from fedbucket.aggregator.strategies.robust import median_of, trimmed_mean_of
     from fedbucket.aggregator.strategies.stripes import model_header, write_data
     from fedbucket.protocol.stores.memory import MemoryStore
@@ -79,7 +79,7 @@ def fedbucket(task: Task) -> Prepared:
             case _:
                 # `record` has the norms from the pass that it makes over every update anyway.
                 norms = [float(task.parameters) ** 0.5] * clients
-                selected = nearest(model, files, norms, byzantine, clients - byzantine, task.threads)
+                selected = select_nearest(model, files, norms, byzantine, clients - byzantine, task.threads)
                 rule = mean_of([(files[index], 1) for index in selected])
         sink = Sink(model.layout.size)
         sink.write(model_header(model, {}))

@@ -22,7 +22,7 @@ from fedbucket.local.emulators.placement import Cloud, Placement
 from fedbucket.local.emulators.preparation import prepare_run
 from fedbucket.local.emulators.run_folder import EmulatedRun, claim_folder
 from fedbucket.local.emulators.storage import list_variables, running_storage
-from fedbucket.local.emulators.watch import Watch
+from fedbucket.local.emulators.watch import BucketRecorder
 from fedbucket.local.progress import Progress
 from fedbucket.protocol import keys
 from fedbucket.protocol.settings import FederationSettings
@@ -66,7 +66,7 @@ def measure(case: Case, scratch: Path) -> dict[str, Any]:
     settings = placement.settings()
     rounds = range(_WARM_UP_ROUNDS, min(_WARM_UP_ROUNDS + case.rounds, settings.total_rounds))
     last_model = str(keys.Model(settings.name, rounds.stop))
-    watch = Watch(placement.parent_bucket.partition("://")[2], Progress(None, 0), lambda _: settings.roster)
+    watch = BucketRecorder(placement.parent_bucket.partition("://")[2], Progress(None, 0), lambda _: settings.roster)
     run = EmulatedRun(scratch / "run")
     parent_requests: list[Request] = []
     client_requests: list[Request] = []
@@ -103,7 +103,7 @@ def measure(case: Case, scratch: Path) -> dict[str, Any]:
     }
 
 
-def _require_all_answers(case: Case, settings: FederationSettings, rounds: range, watch: Watch) -> None:
+def _require_all_answers(case: Case, settings: FederationSettings, rounds: range, watch: BucketRecorder) -> None:
     """Exit unless every client took part in every round. A skipped round would look fast."""
     for number in rounds:
         answers = [str(keys.Answer(settings.name, client, number)) for client in settings.roster]

@@ -7,7 +7,7 @@ from typing import Any
 from markupsafe import Markup
 
 from benchmarks.pictures import Plot, format_exponent, format_share, picture
-from fedbucket.reports.figures.svg import spread, text
+from fedbucket.reports.figures.svg import spread_labels, text
 
 _MARGINS = 180  # the total height above and below the panels
 _ROW_HEIGHT = 410
@@ -79,7 +79,7 @@ def _panel(left: float, top: float, name: str, about: dict[str, Any], rows: list
 
 
 def _levels(plot: Plot, rows: list[_Row]) -> list[Markup]:
-    places = spread([plot.y(row["mean"]) for row in rows], 17)
+    places = spread_labels([plot.y(row["mean"]) for row in rows], 17)
     parts = [plot.level(row["mean"], "third") for row in rows]
     for row, y in zip(rows, places, strict=True):
         label = f"{format_share(row['mean'])} {_LEVELS[row['curve']]}"

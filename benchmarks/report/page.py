@@ -18,7 +18,7 @@ from fedbucket.learners.results.scores import ConstantScores, Scores
 from fedbucket.local.comparison import Comparison, in_summary
 from fedbucket.protocol.records import Summary
 from fedbucket.protocol.settings import FederationSettings, validate
-from fedbucket.reports.content.lines import Span, moved, privacy_of, round_line
+from fedbucket.reports.content.lines import Span, count_transferred_bytes, privacy_of, round_line
 from fedbucket.reports.render.page import render
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ def _line(settings: FederationSettings, round_: int) -> dict[str, Any]:
         finished=None,
     )
     accuracy = 0.9 - 0.5 / (round_ + 1)
-    traffic = moved(_MODEL_BYTES, [_MODEL_BYTES] * len(present))
+    traffic = count_transferred_bytes(_MODEL_BYTES, [_MODEL_BYTES] * len(present))
     return round_line(summary, _scores(accuracy).metrics, traffic, spans, None)
 
 

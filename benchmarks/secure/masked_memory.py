@@ -27,7 +27,7 @@ from fedbucket.aggregator.rounds import Parent
 from fedbucket.client.masking.answer import answer_for
 from fedbucket.client.masking.party import Party
 from fedbucket.client.masking.private_key import public_line
-from fedbucket.client.masking.upload import deal
+from fedbucket.client.masking.upload import deal_shares
 from fedbucket.client.privacy.noise import system_bytes
 from fedbucket.protocol import keys
 from fedbucket.protocol.masking.binding import Binding
@@ -72,7 +72,7 @@ def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, abs
         party = parties[client]
         pairs = [0 if other == client else party.pair_secret(other) for other in settings.roster]
         self_secret = int.from_bytes(system_bytes(31))
-        rows, commitments = deal(party, [self_secret, *pairs], system_bytes)
+        rows, commitments = deal_shares(party, [self_secret, *pairs], system_bytes)
         sealed = [party.seal(other, row, _BODY_DIGEST) for other, row in zip(settings.roster, rows, strict=True)]
         update = str(keys.Answer(_NAME, client, 0))
         _write_sparse(bucket, update, header, {"commit": commitments.tobytes(), "sealed": b"".join(sealed)})

@@ -28,7 +28,7 @@ from fedbucket.learners.evaluation.figures import Evaluation
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.learners.results.intervals import Estimate
 from fedbucket.learners.statistics.baseline import baseline_table
-from fedbucket.learners.statistics.estimates import counting
+from fedbucket.learners.statistics.estimates import plan_statistics_study
 from fedbucket.learners.sums.learner import State, Total, run_in_memory, study_of
 from fedbucket.protocol.settings import Category, FederationSettings, Numeric, Table, validate
 from fedbucket.protocol.settings.reading import read_federation
@@ -160,7 +160,8 @@ def tabulate_repeatedly(settings: FederationSettings, rows: Columns, runs: int, 
     normals = np.random.default_rng(seed).standard_normal
     with_means = Baseline(by=table.target if len(table.classes) == 2 else None)
     studies = [
-        counting(settings, settings.guarantee.epsilon, baseline, table.method) for baseline in (None, with_means)
+        plan_statistics_study(settings, settings.guarantee.epsilon, baseline, table.method)
+        for baseline in (None, with_means)
     ]
     for run in range(runs):
         study = studies[run % 2]

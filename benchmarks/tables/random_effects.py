@@ -14,7 +14,7 @@ import numpy as np
 from scipy.special import expit, logit
 
 from benchmarks.printing import publish
-from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.results.pooling import pool
 
 _MEAN_EFFECT = np.log(0.6)
@@ -40,7 +40,7 @@ def draw_estimates(design: str, sites: int, tau: float, generator: np.random.Gen
         if cells.all():  # an empty cell of the 2 × 2 table means separation
             log_odds_ratio = np.log(cells) @ [1, -1, -1, 1]
             standard_error = np.sqrt((1 / cells).sum())  # Woolf's formula
-            estimates.append(around(log_odds_ratio, standard_error))
+            estimates.append(estimate_from_sd(log_odds_ratio, standard_error))
     return estimates
 
 

@@ -15,7 +15,7 @@ import numpy as np
 from benchmarks.printing import publish
 from fedbucket.learners.regression.cox import concordance
 from fedbucket.learners.regression.model import RegressionModel
-from fedbucket.learners.sums.learner import Study, Total
+from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.protocol.privacy.guarantee import gaussian_mu
 from fedbucket.protocol.settings import Table, validate
@@ -108,7 +108,7 @@ def fit_sites(
 ) -> RegressionModel:
     """Return the model of a whole study. `noise_sd` is that of a total that spent the whole budget."""
     units = round(sum(rows.weights.sum() for rows in sites))
-    learner = learner_for(Study(table, rounds, units, noise_sd))
+    learner = learner_for(StudyParameters(table, rounds, units, noise_sd))
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
         sd = learner.study.noise_at(planned.share)

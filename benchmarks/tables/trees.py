@@ -14,7 +14,7 @@ import numpy as np
 from sklearn.ensemble import HistGradientBoostingClassifier
 from threadpoolctl import threadpool_limits
 
-from fedbucket.learners.sums.learner import Study
+from fedbucket.learners.sums.learner import StudyParameters
 from fedbucket.learners.trees.kind import TreesKind
 from fedbucket.protocol.sums import Total
 from fedbucket.tables.rows.columns import join_columns, read_split
@@ -49,7 +49,7 @@ def measure(files: list[Path]) -> tuple[float, float, float]:
     reading = time.process_time() - start
 
     rows = join_columns([split.training for split in splits])
-    learner = TreesKind.make_learner(Study(table, TreesKind.default_rounds, len(rows), 0.0))
+    learner = TreesKind.make_learner(StudyParameters(table, TreesKind.default_rounds, len(rows), 0.0))
     state = learner.initial_state()
     summing = 0.0
     for round_, planned in enumerate(learner.plan):

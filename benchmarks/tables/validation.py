@@ -24,9 +24,9 @@ from statsmodels.duration.survfunc import SurvfuncRight
 
 from benchmarks.printing import publish
 from fedbucket.learners.regression.cox import concordance
-from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.results.pooling import pool
-from fedbucket.learners.sums.learner import Study
+from fedbucket.learners.sums.learner import StudyParameters
 from fedbucket.learners.sums.per_site import read_sites
 from fedbucket.learners.validation.kind import ValidationKind
 from fedbucket.learners.validation.learner import ValidationLearner
@@ -62,7 +62,7 @@ def run_study(
 ) -> dict[str, Findings]:
     """Return the findings of all rows, of each site and of each group, from a study in memory."""
     site_sd = 1 / gaussian_mu(epsilon, 1e-5) if epsilon else 0.0
-    study = Study(table, 1, sum(map(len, sites.values())), site_sd * math.sqrt(len(sites)), tuple(sites))
+    study = StudyParameters(table, 1, sum(map(len, sites.values())), site_sd * math.sqrt(len(sites)), tuple(sites))
     learner = ValidationKind.build_learner(study)
     reader = ValidationLearner(study)
     state = learner.initial_state()
@@ -163,7 +163,7 @@ def cover_random_effects(sites: int, spread: float, runs: int) -> float:
     for _ in range(runs):
         errors = generator.uniform(0.05, 0.3, sites)
         values = generator.normal(0, np.hypot(errors, spread))
-        estimates = [around(value, error) for value, error in zip(values, errors, strict=True)]
+        estimates = [estimate_from_sd(value, error) for value, error in zip(values, errors, strict=True)]
         pooled = pool(estimates, "identity")
         if pooled is not None and _contains(pooled.mean, 0.0):
             covered += 1

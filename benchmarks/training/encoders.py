@@ -21,7 +21,7 @@ from fedbucket.learners.encoder.head import Head
 from fedbucket.learners.encoder.kind import EncoderKind
 from fedbucket.learners.encoder.proposal import DEFAULT_ENCODERS
 from fedbucket.learners.evaluation.table_metrics import measure
-from fedbucket.learners.sums.learner import Study, run_in_memory
+from fedbucket.learners.sums.learner import StudyParameters, run_in_memory
 from fedbucket.protocol.privacy.guarantee import gaussian_mu
 from fedbucket.protocol.settings import Table, validate
 from fedbucket.protocol.settings.tables.encoder import ENCODER_FILES
@@ -61,7 +61,7 @@ def fit_and_measure(
     if noise_sd is None:
         head = fit_baseline(table, training)
     else:
-        learner = EncoderKind.build_learner(Study(table, EncoderKind.default_rounds, len(training), noise_sd))
+        learner = EncoderKind.build_learner(StudyParameters(table, EncoderKind.default_rounds, len(training), noise_sd))
         state = run_in_memory(learner, Split(training, rows.take(slice(0))), generator.standard_normal)
         head = Head.from_state(table, state)
     assert head is not None, "there are rows"

@@ -15,7 +15,7 @@ import click
 from benchmarks.printing import publish
 from fedbucket.local.comparison import Comparison
 from fedbucket.reports.runs.folder import RunFolder
-from fedbucket.reports.runs.lookup import recorded
+from fedbucket.reports.runs.lookup import read_recorded_run
 
 _MODELS = ("alone", "federated", "personalized")
 
@@ -77,7 +77,7 @@ def main(runs: tuple[Path, ...], metric: str, out: Path | None) -> None:
             comparison = Comparison.from_bytes(path.read_bytes(), str(path))
         if comparison is None or not comparison.personalized:
             raise click.ClickException(f"{run} has no personalised models: run it with baselines")
-        by_name[recorded(str(run)).summary["name"]].append(comparison)
+        by_name[read_recorded_run(str(run)).summary["name"]].append(comparison)
     publish({name: summarize(comparisons, metric) for name, comparisons in by_name.items()}, out)
 
 

@@ -9,7 +9,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.errors import AlreadyExists, ConsentRefused, NotFound
 from fedbucket.protocol.privacy.guarantee import if_masks_fail
-from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail, promise
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail, format_promised_epsilon
 from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings, Guarantee
 from fedbucket.protocol.settings.sampling import compute_sampled_epsilon, list_false_claims
 from fedbucket.protocol.stores import Store, exists
@@ -28,7 +28,7 @@ def check(client: ClientSettings, federation: str, settings: FederationSettings)
     Raises:
         ConsentRefused: the federation is outside what was agreed; every objection is listed.
     """
-    agreement = agreed(client, federation)
+    agreement = require_agreement(client, federation)
     objections = _list_objections(client, agreement, settings)
     if objections:
         lines = "\n".join(f"  {objection}" for objection in objections)
@@ -45,7 +45,7 @@ def check_round(client: ClientSettings, settings: FederationSettings, round_: in
         )
 
 
-def agreed(client: ClientSettings, federation: str) -> Agreement:
+def require_agreement(client: ClientSettings, federation: str) -> Agreement:
     """Return the client's agreement on `federation`; raises ConsentRefused if there is none."""
     agreement = client.agreement_on(federation)
     if agreement is None:
@@ -162,7 +162,7 @@ def _epsilon_objections(
     """Yield an objection unless the federation's ε at the budget's `delta` is within the agreement's limit."""
     limit = agreement.max_epsilon
     if limit is None:
-        yield f"max_epsilon is not set; the study asks for {promise(settings)}"
+        yield f"max_epsilon is not set; the study asks for {format_promised_epsilon(settings)}"
         return
 
     fallback = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
@@ -211,10 +211,12 @@ def _unmasked_objections(
 
 def list_warnings(client: ClientSettings, settings: FederationSettings) -> list[str]:
     """Return the risks that an agreement accepts without naming them."""
-    agreement = agreed(client, settings.name)
+    agreement = require_agreement(client, settings.name)
     warnings = []
     if agreement.max_epsilon_if_masks_fail is None and epsilon_if_masks_fail(settings) is not None:
-        warnings.append(f"{settings.name} has {promise(settings)}: limit the second with max_epsilon_if_masks_fail")
+        warnings.append(
+            f"{settings.name} has {format_promised_epsilon(settings)}: limit the second with max_epsilon_if_masks_fail"
+        )
     others = [other.federation for other in client.agreement if other is not agreement and other.key == agreement.key]
     if agreement.key is not None and others:
         warnings.append(

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from fedbucket.client.assignment import Learn
 from fedbucket.client.checkpoints import Pace
 from fedbucket.client.ledger.entries import Entries
-from fedbucket.client.privacy.noise import Source, system_bytes
+from fedbucket.client.privacy.noise import NoiseSource, system_bytes
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.recent import ModelFinder
@@ -79,7 +79,7 @@ class Client:
     inbox: Store | None
     state: Store
     learn: Learn
-    normals: Source
+    normals: NoiseSource
     time_limit: float
     pace: Pace
     open_key: "Callable[[Agreement], X25519PrivateKey]" = no_key

@@ -7,7 +7,7 @@ from fedbucket.protocol.errors import SettingsError
 _VERIFIED_DEVICE = "cpu"
 
 
-def unshown(device: str) -> str | None:
+def find_unverified_device(device: str) -> str | None:
     """Return the type of `device`, such as "cuda", if the guarantee per example is unverified on it; otherwise None.
 
     The guarantee assumes that the rounding of a row's gradient depends only on the row, its slot and the shapes

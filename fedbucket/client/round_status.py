@@ -4,7 +4,7 @@ import logging
 
 from fedbucket.client.context import Client
 from fedbucket.protocol import keys
-from fedbucket.protocol.public import disputed, final_reason, open_model, participants
+from fedbucket.protocol.public import final_reason, open_model, participants, read_disputed_clients
 from fedbucket.protocol.recent import find_newest_model_from
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store, any_exists, exists
@@ -58,7 +58,7 @@ def has_answered(client: Client, parent: Store, federation: str, round_: int, *,
 
 def is_excluded(client: Client, parent: Store, federation: str, round_: int) -> bool:
     """Return whether the parent excludes this client's updates, in which case training would waste budget."""
-    if client.settings.id not in disputed(open_model(parent, federation, round_)):
+    if client.settings.id not in read_disputed_clients(open_model(parent, federation, round_)):
         return False
     log.warning(
         "%s: round %d: %s is excluded after a secure aggregation dispute; it does not train and spends no privacy "

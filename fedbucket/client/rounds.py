@@ -74,7 +74,7 @@ def train(
         TrainingPaused: the time is nearly up; the next invocation resumes from the saved checkpoint.
     """
     started_at = client.pace.clock() if begun is None else begun
-    client, parent = client.begin_step(consent.agreed(client.settings, federation))
+    client, parent = client.begin_step(consent.require_agreement(client.settings, federation))
     settings = read_settings(parent, federation)
     agreement = consent.check(client.settings, federation, settings)
     if not is_round_open(client, parent, settings, round_):
@@ -120,7 +120,7 @@ def unmask(client: Client, federation: str, round_: int) -> keys.UnmaskAnswer | 
     """
     from fedbucket.client.masking.unmasking import answer  # imported lazily: needs the extra "secure"
 
-    client, parent = client.begin_step(consent.agreed(client.settings, federation))
+    client, parent = client.begin_step(consent.require_agreement(client.settings, federation))
     request_key = keys.UnmaskRequest(federation, client.settings.id, round_)
     answer_key = keys.UnmaskAnswer(federation, client.settings.id, round_)
     if find_newest_model_from(parent, federation, round_) != round_ or exists(parent, str(answer_key)):

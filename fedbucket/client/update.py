@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from fedbucket.client.ledger.ledger import ENTRY
 from fedbucket.client.ledger.round_account import RoundAccount
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.weights import layout
@@ -32,7 +32,7 @@ class Learned:
         tied: for tied weights, maps each further name of a tensor to its name in `difference`.
         weights: the local weights, instead of `difference`, if neither DP nor secure aggregation needs a difference.
         unshown: the device type that computed a release with unit "example", if the guarantee has not been verified on
-            it (`client.device.unshown`).
+            it (`client.device.find_unverified_device`).
         is_sum: whether `difference` is a bounded sum (`protocol.sums`), which is uploaded as it is.
     """
 
@@ -47,7 +47,7 @@ class Learned:
 
 def update_file(
     client: str,
-    normals: Source,
+    normals: NoiseSource,
     account: RoundAccount | None,
     federation: str,
     round_: int,

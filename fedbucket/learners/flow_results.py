@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from fedbucket.learners.results.flow import AFTER_INCLUSION, can_occur, list_columns, name_reason
-from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.results.rounding import format_percent
 from fedbucket.learners.results.stored_tables import Cell, ResultTable
 from fedbucket.protocol.absences import ABSENCES, Absences, purpose_of
@@ -181,7 +181,7 @@ def _describe_loss(
             losses[fate] = count
     lost_rows = sum(count.value for count in losses.values())
     noise_sd = math.hypot(*(count.error for count in losses.values()))
-    total = around(lost_rows, noise_sd)
+    total = estimate_from_sd(lost_rows, noise_sd)
     included_rows = total.value + counts["used"].value
     lower_bound, _ = total.ends
     if lower_bound <= max(_MAX_LEFT_OUT_SHARE * included_rows, 0.5):

@@ -17,7 +17,7 @@ from fedbucket.learners.personalization import Indices, Personalized
 from fedbucket.learners.prediction.table_model import Predictor
 from fedbucket.learners.ranks import Ranks
 from fedbucket.learners.results.scores import ConstantScores, Scores
-from fedbucket.learners.sums.min_rows import Cell
+from fedbucket.learners.sums.min_rows import CountedRows
 from fedbucket.protocol.errors import TaskError, TooFewRows
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.records import Metrics
@@ -143,7 +143,7 @@ class Site(ABC, Generic[Model]):
         """Return how many rows an exact sum covers; None if the site uploads trained weights."""
         return None
 
-    def list_cells(self) -> list[Cell]:
+    def list_cells(self) -> list[CountedRows]:
         """Return the cells of an exact sum, as `min_rows.list_cells` does; none if the site uploads trained weights."""
         return []
 

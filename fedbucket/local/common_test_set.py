@@ -3,7 +3,7 @@
 from fedbucket.client.data import data_source
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Table
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.runs.downloads import lease_downloads
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 from fedbucket.tables.checks.fitness import assess
@@ -35,11 +35,11 @@ def refuse_unfit_test(federation: FederationFolder, run: RunFolder, table: Table
     try:
         fitness = assess(source, table.model_copy(update={"person": None}))
     except TaskError as error:
-        raise TaskError(visible(f"{where}, test: {error}")) from error
+        raise TaskError(escape_invisible(f"{where}, test: {error}")) from error
     if not fitness.problems:
         return
     lines = [f"{where}, test: {source} would be misread. Declare how it is written in local.toml:"]
     lines += [f"  {problem}" for problem in fitness.problems if "client.toml" not in problem]
     if fitness.proposed is not None:
         lines += ["", format_declaration(fitness.proposed)]
-    raise TaskError(visible("\n".join(lines)))
+    raise TaskError(escape_invisible("\n".join(lines)))

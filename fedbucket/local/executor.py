@@ -24,7 +24,7 @@ _OVERHEAD_BYTES = 2**28  # per worker: its share of torch, and the activations o
 
 
 @dataclass(frozen=True)
-class Outcome:
+class JobResult:
     """The result of a job, as a worker returns it.
 
     Errors are text, because not every exception can be sent between processes.
@@ -69,7 +69,7 @@ class Executor(AbstractContextManager["Executor"], ABC):
         """Limit the number of processes to what fits into memory. No job may be running."""
 
     @abstractmethod
-    def submit(self, method: str, *arguments: Any) -> Future[Outcome]:
+    def submit(self, method: str, *arguments: Any) -> Future[JobResult]:
         """Schedule `workers.Worker.attempt(method, *arguments)`. The future raises BrokenProcessPool if it crashes."""
 
     def work(self) -> None:
@@ -84,7 +84,7 @@ class Executor(AbstractContextManager["Executor"], ABC):
         return value_of(self.submit(method, *arguments))
 
 
-def value_of(future: Future[Outcome]) -> Any:
+def value_of(future: Future[JobResult]) -> Any:
     """Return what a job returned; raises RunStopped if it failed, or its worker process died."""
     try:
         outcome = future.result()

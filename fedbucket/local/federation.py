@@ -23,7 +23,7 @@ from fedbucket.client.consent import bind_settings
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.local.delivery import MAX_ATTEMPTS, Delivery, Queue
 from fedbucket.local.disk_limit import DiskLimit
-from fedbucket.local.executor import Executor, Outcome, cores
+from fedbucket.local.executor import Executor, JobResult, cores
 from fedbucket.local.notifying_store import NotifyingStore
 from fedbucket.local.preflight import check_clients
 from fedbucket.local.progress import Progress
@@ -79,8 +79,8 @@ class LocalFederation:
         self._disk_limit = DiskLimit(run, self._settings.name, federation.clients, federation.local.keep_bytes)
         self._journal = Journal(run.rounds, run.parent, self._settings, time.time())
         # Each running job has the event that triggered it or, if a timer did, the client's id.
-        self._client_jobs: dict[Future[Outcome], Delivery[ObjectCreated] | str] = {}
-        self._evaluation_jobs: dict[Future[Outcome], int] = {}
+        self._client_jobs: dict[Future[JobResult], Delivery[ObjectCreated] | str] = {}
+        self._evaluation_jobs: dict[Future[JobResult], int] = {}
         self._answers: defaultdict[int, set[str]] = defaultdict(set)
         self._timer_due = 0.0
         self._timer_failures: Counter[str] = Counter()  # consecutive failures
@@ -314,7 +314,7 @@ class LocalFederation:
             else:
                 self._on_client_done(future)
 
-    def _on_evaluation_done(self, future: Future[Outcome]) -> None:
+    def _on_evaluation_done(self, future: Future[JobResult]) -> None:
         round_ = self._evaluation_jobs.pop(future)
         outcome = self._collect_outcome(future)
         if outcome is None:
@@ -325,7 +325,7 @@ class LocalFederation:
         self._journal.span(round_, "evaluate", None, outcome.started, outcome.ended)
         self._close_round(round_, outcome.value)
 
-    def _on_client_done(self, future: Future[Outcome]) -> None:
+    def _on_client_done(self, future: Future[JobResult]) -> None:
         delivery = self._client_jobs.pop(future)
         outcome = self._collect_outcome(future)
         if outcome is not None:
@@ -339,7 +339,7 @@ class LocalFederation:
         elif delivery.failing == "after":
             self._queue.retry(delivery, time.monotonic())
 
-    def _process_outcome(self, outcome: Outcome) -> None:
+    def _process_outcome(self, outcome: JobResult) -> None:
         for key in outcome.created:
             self._on_created(_PARENT, key)
             match keys.parse(key):
@@ -359,7 +359,7 @@ class LocalFederation:
         if self._timer_failures[party] >= MAX_ATTEMPTS:
             raise RunStopped(f"the timer of {party}: {MAX_ATTEMPTS} attempts failed: {error}")
 
-    def _collect_outcome(self, future: Future[Outcome]) -> Outcome | None:
+    def _collect_outcome(self, future: Future[JobResult]) -> JobResult | None:
         """Return the job's outcome; None if its worker died."""
         try:
             outcome = future.result()

@@ -20,13 +20,13 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.local.executor import Outcome, deferring_interrupts, die_with_parent
+from fedbucket.local.executor import JobResult, deferring_interrupts, die_with_parent
 from fedbucket.local.simulation import MemoryRun
 from fedbucket.local.workers import Worker
 from fedbucket.protocol.stores import ANY_SIZE
 from fedbucket.reports.runs.folder import FederationFolder
 
-Job = tuple[Future[Outcome], tuple[Any, ...]]  # the arguments are those of `Worker.answer`, the client first
+Job = tuple[Future[JobResult], tuple[Any, ...]]  # the arguments are those of `Worker.answer`, the client first
 
 
 def can_fork(federation: FederationFolder) -> bool:

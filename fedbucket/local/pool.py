@@ -21,7 +21,7 @@ from typing import Any, cast
 from fedbucket.local import workers
 from fedbucket.local.executor import (
     Executor,
-    Outcome,
+    JobResult,
     count_fitting_workers,
     count_useful_workers,
     deferring_interrupts,
@@ -78,7 +78,7 @@ class Pool(Executor):
             self.size = size
             self._executor = None
 
-    def submit(self, method: str, *arguments: Any) -> Future[Outcome]:
+    def submit(self, method: str, *arguments: Any) -> Future[JobResult]:
         """Run a job in a worker process.
 
         The future raises BrokenProcessPool if the worker died. The next call then starts half as many workers, because

@@ -9,7 +9,7 @@ from typing import Any
 
 from fedbucket.aggregator.inspection import outcome
 from fedbucket.client import consent
-from fedbucket.client.device import unshown
+from fedbucket.client.device import find_unverified_device
 from fedbucket.client.ledger.holdout_rules import find_true_bound
 from fedbucket.client.ledger.ledger import Ledger, events_of
 from fedbucket.client.ledger.open_metrics import describe_open_metrics, list_open_metrics
@@ -31,7 +31,7 @@ from fedbucket.protocol.settings import Budget, FederationSettings
 from fedbucket.protocol.stores import ANY_SIZE, Store
 from fedbucket.protocol.task_files import is_task, read_task_files
 from fedbucket.protocol.weights import layout
-from fedbucket.reports.content.lines import day, measure_extent
+from fedbucket.reports.content.lines import format_utc_date, measure_extent
 from fedbucket.reports.content.run_summary import (
     BestModel,
     LedgerTotals,
@@ -178,7 +178,7 @@ def _check_tasks(federation: FederationFolder, pool: Executor) -> tuple[Notice, 
     by_size = sorted(settings.roster, key=lambda client: settings.declared(client).examples)
     largest_client = {}
     for client in by_size:
-        task = consent.agreed(federation.clients[client], settings.name).task
+        task = consent.require_agreement(federation.clients[client], settings.name).task
         if task not in BUILT_IN:
             largest_client[task] = client
 
@@ -202,7 +202,7 @@ def _describe_run(federation: FederationFolder, run: RunFolder, finished: Finish
     """Return a summary with the run's settings, times, ledgers and task, but without its results."""
     settings = federation.settings
     summary = start_run_summary(settings, finished.round, finished)
-    summary.date = day(run.parent.stat(str(keys.Finished(settings.name))).created)
+    summary.date = format_utc_date(run.parent.stat(str(keys.Finished(settings.name))).created)
     summary.seconds = seconds
     summary.data_split = federation.local.split
     summary.privacy.update(read_ledgers(federation, run))
@@ -232,7 +232,7 @@ def _add_task(summary: RunSummary, federation: FederationFolder, run: RunFolder)
     that was given as functions may have no file.
     """
     first_client = federation.clients[federation.settings.roster[0]]
-    agreement = consent.agreed(first_client, federation.settings.name)
+    agreement = consent.require_agreement(first_client, federation.settings.name)
     path = task_file(federation.client_folder, agreement.task)
     if agreement.task in BUILT_IN:
         summary.task = run.summary.name
@@ -261,7 +261,9 @@ def read_ledgers(federation: FederationFolder, run: RunFolder) -> dict[str, Any]
         if settings.budget is not None:
             ledgers[client] = _read_totals(run.state(client), settings.dataset, settings.budget).to_dict()
     dimension = layout.count_floating(layout.load(run.model.read_bytes()))
-    devices = {client: unshown(federation.clients[client].device) for client in federation.settings.roster}
+    devices = {
+        client: find_unverified_device(federation.clients[client].device) for client in federation.settings.roster
+    }
     return {
         "by_client": ledgers,
         "ledgers": "named" if run.named_state else "scratch",

@@ -6,7 +6,7 @@ from typing import Any
 from fedbucket.client import consent
 from fedbucket.client.data import client_source
 from fedbucket.learners.flow_results import describe_flow, read_absences
-from fedbucket.learners.results.intervals import around
+from fedbucket.learners.results.intervals import estimate_from_sd
 from fedbucket.reports.runs.downloads import lease_downloads
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 from fedbucket.tables.rows.columns import read_split
@@ -16,7 +16,7 @@ def count_local_rows(federation: FederationFolder, run: RunFolder, round_: int) 
     """Return `row_flow` and `tables`, counted in the clients' files; nothing unless all use the built-in table task."""
     settings = federation.settings
     counts = Counter[str]()
-    tasks = {consent.agreed(client, settings.name).task for client in federation.clients.values()}
+    tasks = {consent.require_agreement(client, settings.name).task for client in federation.clients.values()}
     if settings.table is None or settings.uses_sums or tasks != {"table"}:
         return {}
     for client in federation.clients.values():
@@ -25,6 +25,6 @@ def count_local_rows(federation: FederationFolder, run: RunFolder, round_: int) 
         used = min(len(split.training), settings.declared(client.id).examples)
         counts.update(split.left_out._asdict())
         counts.update(undeclared=len(split.training) - used, used=used, held_out=len(split.held_out))
-    exact_counts = {category: around(count, 0.0) for category, count in counts.items()}
+    exact_counts = {category: estimate_from_sd(count, 0.0) for category, count in counts.items()}
     absences = read_absences(run.parent, settings, (), round_)
     return describe_flow(settings, exact_counts, absences, is_local=True)

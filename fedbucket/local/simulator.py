@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any
 
 from fedbucket.learners.kind import Functions
-from fedbucket.local.executor import Executor, Outcome, cores, count_fitting_workers, count_useful_workers
+from fedbucket.local.executor import Executor, JobResult, cores, count_fitting_workers, count_useful_workers
 from fedbucket.local.forked_clients import Fork, Job, can_fork, forking
 from fedbucket.local.learner import LocalSites
 from fedbucket.local.simulation import MemoryRun
@@ -57,8 +57,8 @@ class Simulator(Executor):
         if self._forkable_run is not None:
             self._processes = count_fitting_workers(self._processes, model, base)
 
-    def submit(self, method: str, *arguments: Any) -> Future[Outcome]:
-        future: Future[Outcome] = Future()
+    def submit(self, method: str, *arguments: Any) -> Future[JobResult]:
+        future: Future[JobResult] = Future()
         if self._forkable_run is not None and method == "answer":
             self._jobs.append((future, arguments))
         elif self._forkable_run is not None and method in _EVALUATIONS:
@@ -113,7 +113,7 @@ class Simulator(Executor):
             future.set_result(self._worker.attempt("answer", *arguments))
         self._seconds_per_client.append((_user_seconds() - started) / len(jobs))
 
-    def _evaluate(self, method: str, *arguments: Any) -> Outcome:
+    def _evaluate(self, method: str, *arguments: Any) -> JobResult:
         """Run an evaluation on several threads: no client trains meanwhile."""
         before = self._learner.kind.get_threads()
         self._learner.kind.set_threads(max(before, min(cores(), _MAX_THREADS)))

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TextIO
 
 from fedbucket.aggregator.next_model import read_summary
-from fedbucket.learners.statistics.estimates import Counting, agreed, count_error, counting
+from fedbucket.learners.statistics.estimates import Counting, apply_private_ranges, count_error, plan_statistics_study
 from fedbucket.learners.statistics.published import read_statistics
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.learner import State
@@ -34,7 +34,7 @@ from fedbucket.reports.runs.folder import FederationFolder, LocalSettings, RunFo
 from fedbucket.reports.runs.journal import read_rounds
 from fedbucket.reports.runs.lock import lock_run
 from fedbucket.reports.runs.site_notices import list_site_notices
-from fedbucket.studies.create.section import replaced
+from fedbucket.studies.create.section import replace_learned_columns
 from fedbucket.tables.formats.normalising import match_name
 
 BASELINE_CSV = "baseline.csv"
@@ -131,7 +131,7 @@ def describe(
     home = (out or Path("runs") / folder.settings.name).resolve()
     study = _plan_study(folder.settings, epsilon, baseline, home, per_site=per_site, only_counts=only_counts)
     counted = count(folder, home, study.settings, show)
-    table = study.table if only_counts else agreed(study, counted.state)
+    table = study.table if only_counts else apply_private_ranges(study, counted.state)
     scratch = [name for name, client in folder.clients.items() if client.state is None and study.guarantee]
     run = RunFolder(home / study.settings.name)
     content = _build_content(run.parent, study, table)
@@ -139,7 +139,7 @@ def describe(
     recorded = _record_local_run(run, study, content, folder.local)
     page = _write_result(recorded, home)
     if table != study.table:
-        federation.write_text(replaced(federation.read_text(encoding="utf-8"), table), encoding="utf-8")
+        federation.write_text(replace_learned_columns(federation.read_text(encoding="utf-8"), table), encoding="utf-8")
     return Statistics(content, recorded, page, run.path)
 
 
@@ -157,11 +157,11 @@ def _plan_study(
     def has_started(study: Counting) -> bool:
         return (home / study.settings.name).exists()
 
-    first_method = counting(settings, epsilon, baseline, method=1)
+    first_method = plan_statistics_study(settings, epsilon, baseline, method=1)
     suits_first_method = first_method.guarantee is not None and not per_site and not only_counts
     if suits_first_method and has_started(first_method):
         return first_method
-    plan = partial(counting, settings, epsilon, baseline, per_site=per_site, only_counts=only_counts)
+    plan = partial(plan_statistics_study, settings, epsilon, baseline, per_site=per_site, only_counts=only_counts)
     earlier_method = plan(separates_missing=False)
     if has_started(earlier_method):
         return earlier_method
@@ -171,7 +171,7 @@ def _plan_study(
 def forecast(federation: Path, epsilon: float, baseline: Baseline | None, per_site: bool) -> Forecast:
     """Return the margins that `describe` would give. No rows are read, and nothing is charged."""
     settings = read_folder(federation).settings
-    study = counting(settings, epsilon, _match_groups(baseline, settings), per_site=per_site)
+    study = plan_statistics_study(settings, epsilon, _match_groups(baseline, settings), per_site=per_site)
     return forecast_study(study.settings)
 
 

@@ -17,7 +17,7 @@ from fedbucket.client.privacy.noise import system_normals
 from fedbucket.client.rounds import Client
 from fedbucket.deployment.runtime.client_side import open_key
 from fedbucket.extras import OUT_OF_MEMORY
-from fedbucket.local.executor import Outcome, die_with_parent
+from fedbucket.local.executor import JobResult, die_with_parent
 from fedbucket.local.learner import LocalSites
 from fedbucket.local.notifying_store import NotifyingStore
 from fedbucket.local.progress import log_beside_the_line
@@ -49,13 +49,13 @@ class Worker:
         self._contents = ContentCache()  # one for all clients, so that its memory does not grow with their number
         self._clients = {name: self._build_client(client) for name, client in federation.clients.items()}
 
-    def attempt(self, method: str, *arguments: Any) -> Outcome:
+    def attempt(self, method: str, *arguments: Any) -> JobResult:
         """Call `answer` or a method of the learner, and return its result or its error."""
         self._created = []
         started = time.time()
 
-        def outcome(value: Any = None, error: str | None = None, permanent: bool = False) -> Outcome:
-            return Outcome(self._created, started, time.time(), value, error, permanent)
+        def outcome(value: Any = None, error: str | None = None, permanent: bool = False) -> JobResult:
+            return JobResult(self._created, started, time.time(), value, error, permanent)
 
         if method == "answer":
             function = self.answer
@@ -124,7 +124,7 @@ def initialize(federation: FederationFolder, run: RunFolder, environment: dict[s
     _worker.learner.kind.set_threads(1)
 
 
-def attempt(method: str, *arguments: Any) -> Outcome:
+def attempt(method: str, *arguments: Any) -> JobResult:
     """Call `method` of this process's worker."""
     if _worker is None:
         raise RuntimeError("initialize() has not run in this process")

@@ -9,7 +9,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from fedbucket.protocol import strict_json
 from fedbucket.protocol.errors import InvalidDocument, NotFound
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 
 if TYPE_CHECKING:
     from fedbucket.protocol.stores import Store
@@ -79,7 +79,7 @@ class Document(BaseModel):
                 raise InvalidDocument(
                     f"{source}: {count} mistakes: this is not the expected kind of document"
                 ) from None
-            raise InvalidDocument(f"{source}: " + "; ".join(problems(error, content))) from error
+            raise InvalidDocument(f"{source}: " + "; ".join(describe_problems(error, content))) from error
 
 
 _Kind = TypeVar("_Kind", bound=Document)
@@ -105,7 +105,7 @@ def find(store: "Store", key: str, kind: type[_Kind]) -> _Kind | None:
         return None
 
 
-def problems(error: ValidationError, content: Any) -> list[str]:
+def describe_problems(error: ValidationError, content: Any) -> list[str]:
     """Return one line per problem in `content`: the field, what was expected and what was found."""
     lines = []
     for problem in error.errors(include_url=False):
@@ -178,7 +178,7 @@ def _expectation(problem: Mapping[str, Any]) -> str:
 
 
 def _quote(value: Any) -> str:
-    text = visible(json.dumps(value, default=str, ensure_ascii=False))
+    text = escape_invisible(json.dumps(value, default=str, ensure_ascii=False))
     if len(text) <= _MAX_QUOTED:
         return text
     return text[: _MAX_QUOTED - 3] + "…"

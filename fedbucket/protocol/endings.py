@@ -142,7 +142,7 @@ class RunOutcome:
         return f"{len(self.never_averaged)} of {len(self.clients)} sites took no part in the model. {details}."
 
 
-def ending(rounds: int, reason: str) -> str:
+def describe_run_end(rounds: int, reason: str) -> str:
     """Describe the end of a run: after how many rounds and, if it ended early, why."""
     if not rounds:
         if reason == "stopped":

@@ -85,7 +85,7 @@ def participants(store: Store, settings: FederationSettings, round_: int) -> lis
         digest = settings.sha256  # model 0 must not choose its own clients
     else:
         digest = model.layout.metadata.get(BEFORE, "")
-    eligible = tuple(client for client in clients if client not in disputed(model))
+    eligible = tuple(client for client in clients if client not in read_disputed_clients(model))
     return list(_draw_sample(eligible, sample, seed=f"{digest}/{round_}"))
 
 
@@ -95,7 +95,7 @@ def _draw_sample(clients: tuple[str, ...], sample: int, seed: str) -> tuple[str,
     return tuple(sorted(by_hash[:sample]))
 
 
-def disputed(model: WeightFile) -> list[str]:
+def read_disputed_clients(model: WeightFile) -> list[str]:
     """Return the clients that take no part in the round of this model, after a dispute about masks."""
     clients = model.layout.metadata.get(DISPUTED)
     return clients.split(",") if clients else []

@@ -23,7 +23,7 @@ def loads(data: bytes) -> Any:
     return _parse_strictly(text, partial(json.loads, text, **_HOOKS))
 
 
-def first(text: str, start: int) -> tuple[Any, int]:
+def parse_first_value(text: str, start: int) -> tuple[Any, int]:
     """Parse the value at `start`, and return it and its end. What follows is ignored. Raises as `loads`."""
     return _parse_strictly(text, partial(json.JSONDecoder(**_HOOKS).raw_decode, text, start))
 

@@ -31,6 +31,6 @@ def is_visible(text: str) -> bool:
     return (text.isascii() and text.isprintable()) or _INVISIBLE.search(text) is None
 
 
-def visible(text: str) -> str:
+def escape_invisible(text: str) -> str:
     """Return `text` with each invisible or bidirectional control character written as a `\\u` escape."""
     return _INVISIBLE.sub(lambda match: f"\\u{ord(match[0]):04x}", text)

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import pytest
 
-from fedbucket.aggregator.faults import Dispute, add_faults, disputes_of, excluded, smallest_cover
+from fedbucket.aggregator.faults import Dispute, add_faults, disputes_of, list_excluded_clients, smallest_cover
 from fedbucket.protocol.records import Outcome
 
 NO_FAULTS = Outcome(
@@ -68,7 +68,7 @@ class Game:
 
     def _void_outcomes(self, before: Outcome, absences: int) -> Iterator[tuple[Outcome, int]]:
         """Yield each possible void outcome of the next round, with the number of absences left."""
-        left_out = excluded(before, len(self.liars))
+        left_out = list_excluded_clients(before, len(self.liars))
         active = [client for client in self.clients if client not in left_out]
         liars = [client for client in active if client in self.liars]
         honest = [client for client in active if client not in self.liars]

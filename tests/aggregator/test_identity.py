@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from fedbucket.aggregator.strategies import fedadam, mean, multi_krum, robust, stripes
 from fedbucket.aggregator.strategies.mean import mean_of
-from fedbucket.aggregator.strategies.multi_krum import nearest
+from fedbucket.aggregator.strategies.multi_krum import select_nearest
 from fedbucket.aggregator.strategies.robust import median_of, trimmed_mean_of
 from fedbucket.aggregator.strategies.stripes import Rule, write_data
 from fedbucket.protocol.settings import FedAdaptive
@@ -184,7 +184,7 @@ def apply_rules(case: Case, store: Store, random: Random, small: bool = True) ->
             write_data(model, rule, data.extend, random.choice([1, 2, 3]), state.extend)
             outputs[name] = bytes(data), bytes(state)
         if len(files) >= 5:
-            chosen = nearest(model, files, [1.0] * len(files), 1, len(files) - 1, random.choice([1, 2]))
+            chosen = select_nearest(model, files, [1.0] * len(files), 1, len(files) - 1, random.choice([1, 2]))
             outputs["multi-krum"] = bytes(chosen), b""
     return outputs
 

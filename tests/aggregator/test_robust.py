@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from fedbucket.aggregator.strategies import multi_krum as krum_module
 from fedbucket.aggregator.strategies import robust as robust_module
-from fedbucket.aggregator.strategies.multi_krum import nearest
+from fedbucket.aggregator.strategies.multi_krum import select_nearest
 from fedbucket.aggregator.strategies.robust import median_of, trimmed_mean_of
 from fedbucket.aggregator.strategies.stripes import Rule
 from fedbucket.protocol.weights import layout
@@ -121,7 +121,7 @@ def krum_selection(
     members: Sequence[Arrays], byzantine: int, select: int, model: Arrays = MODEL, workers: int = 1
 ) -> list[int]:
     norms = [float(np.linalg.norm(arrays["w"].astype(np.float64) - model["w"])) for arrays in members]
-    return nearest(opened(file_of(model, {})), files_of(members), norms, byzantine, select, workers)
+    return select_nearest(opened(file_of(model, {})), files_of(members), norms, byzantine, select, workers)
 
 
 def test_krum_by_hand():

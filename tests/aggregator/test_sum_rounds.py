@@ -21,7 +21,7 @@ from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.sums.plans import learner_of, unused_settings
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import ConsentRefused, DifferentContent, SettingsError
-from fedbucket.protocol.masking.numbers import noises, sum_fixed_point
+from fedbucket.protocol.masking.numbers import count_honest_clients, sum_fixed_point
 from fedbucket.protocol.privacy.guarantee import gaussian_mu
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.public import newest_model, open_model
@@ -180,7 +180,7 @@ def test_masked_totals_have_the_expected_noise(tmp_path, monkeypatch):
     splits = [read_split(file, settings.table) for file in federation.files.values()]
     for round_, (planned, charge) in enumerate(zip(learner.plan, charges_of(federation, "a"), strict=True)):
         exact = sum(learner.row_sum(round_, federation.state(round_), split) for split in splits)
-        client_sd = charge.events[0].noise_multiplier / math.sqrt(noises(settings))
+        client_sd = charge.events[0].noise_multiplier / math.sqrt(count_honest_clients(settings))
         assert np.std(totals[round_].values - exact) == pytest.approx(
             client_sd * 3**0.5, rel=4 / math.sqrt(2 * planned.size)
         )

@@ -23,7 +23,7 @@ from fedbucket.studies.approve.local_checks import LocalChecks
 from fedbucket.studies.monitor import overview
 from fedbucket.studies.propose.preparation import PreparedStudy
 from fedbucket.ui.cli.consortium import approve
-from fedbucket.ui.cli.output.compare import in_words
+from fedbucket.ui.cli.output.compare import format_comparison
 from fedbucket.ui.cli.output.results import results_in_words
 from fedbucket.ui.cli.study.start_text import format_proposal
 from fedbucket.ui.console import member as member_pages
@@ -75,7 +75,7 @@ def outputs(grove):
             "start": "\n".join(format_proposal("Proposed", PreparedStudy(settings, tuple(NOTICES), None))),
             "run": results_in_words(RunFolder(grove.root), summary),
             "report": read_page(page.render(summary, rounds)),
-            "compare": in_words(compare(dict.fromkeys("ab", Recorded(summary, rounds, {})))),
+            "compare": format_comparison(compare(dict.fromkeys("ab", Recorded(summary, rounds, {})))),
             "word": "\n".join(paragraph.text for paragraph in word.paragraphs),
         }
     return {name: flatten(text) for name, text in texts.items()}

@@ -12,7 +12,7 @@ from fedbucket.client.assignment import Assignment
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.site import SiteAccess
-from fedbucket.learners.sums.learner import Study, run_in_memory
+from fedbucket.learners.sums.learner import StudyParameters, run_in_memory
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.protocol.consortium.invitations import Invitation
 from fedbucket.protocol.errors import PrivacyError, SettingsError
@@ -88,7 +88,7 @@ def test_unsafe_column_settings_are_refused(column):
 
 
 def test_a_row_that_cannot_be_computed_counts_as_zero(monkeypatch):
-    learner = learner_for(Study(table_of({"age": NUMERIC}), 2, 100, 1.0))
+    learner = learner_for(StudyParameters(table_of({"age": NUMERIC}), 2, 100, 1.0))
     rows = made_up_rows(learner.study.table, 21, np.random.default_rng(0))
     sum_rows = learner.sum_rows
     others = rows.take(np.arange(21) != 13)

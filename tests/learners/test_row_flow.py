@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from fedbucket.learners.sums.learner import Study, Total, run_in_memory
+from fedbucket.learners.sums.learner import StudyParameters, Total, run_in_memory
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.learners.sums.row_flow import read_flow
 from fedbucket.protocol.privacy.guarantee import gaussian_mu
@@ -24,7 +24,7 @@ LINES = {"excluded": "{},10,1,1", "without_outcome": "{},50,1,", "incomplete": "
 def learner_of(model, noise_sd, **more):
     content, rounds = MODELS[model]
     table = table_of(INPUTS, method=2, include={"age": {"at_least": 18.0}}, **content, **more)
-    return learner_for(Study(table, rounds, 400, noise_sd))
+    return learner_for(StudyParameters(table, rounds, 400, noise_sd))
 
 
 def read_with_extra_lines(tmp_path, learner, lines, per_person=False):

@@ -4,7 +4,7 @@ import unicodedata
 
 import pytest
 
-from fedbucket.protocol.visible import is_visible, visible
+from fedbucket.protocol.visible import escape_invisible, is_visible
 
 
 @pytest.mark.parametrize(
@@ -17,7 +17,7 @@ from fedbucket.protocol.visible import is_visible, visible
 )
 def test_invisible_character_is_escaped(character: str) -> None:
     assert not is_visible(f"a{character}b")
-    assert visible(f"a{character}b") == f"a\\u{ord(character):04x}b"
+    assert escape_invisible(f"a{character}b") == f"a\\u{ord(character):04x}b"
 
 
 def test_all_bidirectional_controls_are_detected() -> None:
@@ -29,4 +29,4 @@ def test_all_bidirectional_controls_are_detected() -> None:
 def test_letters_of_any_language_stay_as_they_are() -> None:
     for text in ("accuracy", "précision", "точность", "精度", "דיוק", "a line\n\tand another", "ε = 4; Δ·z ≤ 1 – “so”"):
         assert is_visible(text)
-        assert visible(text) == text
+        assert escape_invisible(text) == text

@@ -20,7 +20,7 @@ CLIENT = "study/clients/a.toml"
 _MESSY = "dose route weight ward admitted country"
 _SURVIVAL = "--time days --event outcome=ill --group route"
 _SCORE = 'link = "logit"\nintercept = -2.6\n[coefficients]\ndose = 0.11\n'
-_MOST_POLLS = 60
+_MAX_POLLS = 60
 _STRATEGIES = {
     "fedavgm": "",
     "fedadam": "--set strategy.learning_rate=0.1",
@@ -153,12 +153,12 @@ def python_api(transcript):
 
 
 def poll_until_finished(transcript, parent, study_folder, poll_clients):
-    for _ in range(_MOST_POLLS):
+    for _ in range(_MAX_POLLS):
         transcript.run(f"parent run --parent {parent} --once")
         poll_clients()
         if Path(study_folder, "finished.json").exists():
             return
-    raise RuntimeError(f"{study_folder} did not finish in {_MOST_POLLS} polls")
+    raise RuntimeError(f"{study_folder} did not finish in {_MAX_POLLS} polls")
 
 
 def submit_weights(round_):

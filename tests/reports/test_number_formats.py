@@ -1,11 +1,11 @@
 """Numbers that rounding would make misleading."""
 
 from fedbucket.learners.results.scores import Gain
-from fedbucket.wording import gained, metric
+from fedbucket.wording import format_gain, metric
 
 
 def test_the_ends_of_a_narrow_interval_differ():
-    assert gained("auc", Gain(gain=0.5, low=0.498, high=0.502)) == "+0.500 (0.498 to 0.502)"
+    assert format_gain("auc", Gain(gain=0.5, low=0.498, high=0.502)) == "+0.500 (0.498 to 0.502)"
 
 
 def test_a_calibration_error_that_is_rounding_error_is_zero():

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from fedbucket.aggregator.faults import excluded
+from fedbucket.aggregator.faults import list_excluded_clients
 from fedbucket.aggregator.inspection import status, verify
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import sha256
@@ -104,7 +104,7 @@ def _models_follow_from_their_cohorts(world: World, cohorts: list[Cohort]) -> No
         if world.scenario.masked:
             outcome = unmasking.outcome(world, round_)
             forgiven += outcome.forgiven
-            left_out = excluded(outcome, colluding=0)
+            left_out = list_excluded_clients(outcome, colluding=0)
             if left_out:
                 extra_metadata = {"disputed": ",".join(sorted(left_out))}
 

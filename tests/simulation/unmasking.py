@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypeVar
 
-from fedbucket.aggregator.faults import excluded
+from fedbucket.aggregator.faults import list_excluded_clients
 from fedbucket.client.ledger.chain import Charge, UnmaskedCohort
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import Document
@@ -187,7 +187,9 @@ def _outcome_is_legal(world: World, cohort: Cohort, decision: Outcome) -> None:
     if not blamed <= at_fault or not all(at_fault & set(dispute) for dispute in disputes):
         raise Violation("nobody is blamed who did as agreed", f"round {cohort.round}: {sorted(blamed)}, {disputes}")
     if not blamed and not disputes:
-        _abandonment_was_justified(world, cohort.round, set(world.scenario.clients) - excluded(previous, colluding=0))
+        _abandonment_was_justified(
+            world, cohort.round, set(world.scenario.clients) - list_excluded_clients(previous, colluding=0)
+        )
 
 
 def _abandonment_was_justified(world: World, round_: int, asked: set[str]) -> None:

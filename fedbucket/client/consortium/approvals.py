@@ -9,7 +9,7 @@ from fedbucket.protocol.consortium.records import DeclineCode, Departure, Depart
 from fedbucket.protocol.documents import Document, find
 from fedbucket.protocol.errors import ConsentRefused, InvalidDocument
 from fedbucket.protocol.listing import list_keys
-from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu, in_words
+from fedbucket.protocol.privacy.guarantee import format_guarantee, gaussian_epsilon, gaussian_mu
 from fedbucket.protocol.privacy.promise import state_total_epsilon
 from fedbucket.protocol.settings import Budget, Count, FederationName, FederationSettings, Identifier, Sha256
 from fedbucket.protocol.settings.sampling import compute_sampled_epsilon, list_false_claims
@@ -165,9 +165,9 @@ def _check_fallback(member: Member, settings: FederationSettings) -> None:
     if unmasked > limit:
         raise ConsentRefused(
             f"if secure aggregation fails, {settings.name} has ε = {unmasked:.4g} "
-            f"({in_words(guarantee.unit, guarantee.adjacency, delta)}), and {member.id} accepts at most {limit:g} "
-            "(`max_epsilon_if_masks_fail` in [[consortium]] of client.toml). Nothing was sent: decline the study with "
-            "the code `privacy`, or change that setting"
+            f"({format_guarantee(guarantee.unit, guarantee.adjacency, delta)}), and {member.id} accepts at most "
+            f"{limit:g} (`max_epsilon_if_masks_fail` in [[consortium]] of client.toml). Nothing was sent: decline the "
+            f"study with the code `privacy`, or change that setting"
         )
 
 

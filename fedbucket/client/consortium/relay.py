@@ -35,7 +35,7 @@ from fedbucket.client.rounds import Client
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import Decision, DeclineCode, Departure, Opening, list_studies
 from fedbucket.protocol.documents import find
-from fedbucket.protocol.endings import ending
+from fedbucket.protocol.endings import describe_run_end
 from fedbucket.protocol.errors import (
     AccessDenied,
     AlreadyExists,
@@ -248,7 +248,12 @@ def close_if_finished(member: Member, federation: str) -> bool:
         copy_status(member, federation)
         copy_ending(member, finished, federation)
         fields = {"event_type": "study_closed", "federation": federation, "reason": finished.reason}
-        log.info("%s: study closed: %s", federation, ending(finished.round, finished.reason), extra={"fields": fields})
+        log.info(
+            "%s: study closed: %s",
+            federation,
+            describe_run_end(finished.round, finished.reason),
+            extra={"fields": fields},
+        )
     _create_once(member.state, str(keys.Closed(federation)), finished.to_bytes())
     clean_up(member)
     return True

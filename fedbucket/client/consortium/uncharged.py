@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from fedbucket.client.consortium.bindings import BoundTable
 from fedbucket.client.context import Client
 from fedbucket.client.ledger.chain import Chain
-from fedbucket.client.ledger.entries import Snapshot
+from fedbucket.client.ledger.entries import LedgerSnapshot
 from fedbucket.client.ledger.ledger import ENTRY, list_chains, read_chains
 from fedbucket.client.ledger.without_dp import record_without_dp
 from fedbucket.client.table_choice import find_table_name
@@ -174,7 +174,7 @@ def _list_uploads(parent: Store, consortium: str, client: str) -> dict[str, tupl
 def _drop_known_studies(client: Client, uploads: dict[str, tuple[int, ...]]) -> dict[str, tuple[int, ...]]:
     """Return the uploads without the studies that are free, or that the ledgers covered when they were last seen."""
     try:
-        recorded = _summarise_chains(list_chains(client.state, Snapshot(client.entries)))
+        recorded = _summarise_chains(list_chains(client.state, LedgerSnapshot(client.entries)))
     except LedgerError:  # the ledger may have been repaired since
         return uploads
     remaining = {}

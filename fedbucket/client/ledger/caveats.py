@@ -1,7 +1,7 @@
 """Describe the disclosures that a ledger's ε does not cover, reusing the listings of the client's last step."""
 
 from fedbucket.client.ledger.chain import Chain
-from fedbucket.client.ledger.entries import CopiedSettings, Entries, Snapshot
+from fedbucket.client.ledger.entries import CopiedSettings, Entries, LedgerSnapshot
 from fedbucket.client.ledger.holdout_rules import compute_true_bound
 from fedbucket.client.ledger.open_metrics import describe_open_metrics, select_open_metrics, shares_open_metrics
 from fedbucket.client.ledger.releases import list_newest_headers
@@ -12,7 +12,7 @@ from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.stores import Store, exists
 
 
-def describe_caveats(state: Store, snapshot: Snapshot, chain: Chain, delta: float) -> list[str]:
+def describe_caveats(state: Store, snapshot: LedgerSnapshot, chain: Chain, delta: float) -> list[str]:
     """Return the caveats of a ledger in `snapshot`. Only a newly charged federation causes requests."""
     entries = snapshot.entries
     dataset = chain.genesis.dataset
@@ -57,7 +57,7 @@ def _read_copied_settings(state: Store, entries: Entries, chain: Chain) -> dict[
     return copies
 
 
-def _list_note_keys(snapshot: Snapshot) -> set[str]:
+def _list_note_keys(snapshot: LedgerSnapshot) -> set[str]:
     note_keys: set[str] = set()
     for prefix, folder in snapshot.folders.items():
         if prefix.endswith(".notes/"):

@@ -51,7 +51,7 @@ def charge_for(spending: Spending, previous: str) -> Charge:
         round=spending.round,
         model_sha256=spending.model_sha256,
         mechanism=spending.mechanism,
-        events=tuple(map(charged, spending.events)),
+        events=tuple(map(to_stored_event, spending.events)),
         held_out=spending.held_out,
         person=spending.person,
     )
@@ -94,7 +94,7 @@ def events_of(charges: Iterable[Charge]) -> list[PrivacyEvent]:
     return events
 
 
-def charged(event: PrivacyEvent) -> Charged:
+def to_stored_event(event: PrivacyEvent) -> Charged:
     """Convert an event of the accountant to the form that the ledger stores."""
     match event:
         case GaussianRelease(multiplier, shared_by):

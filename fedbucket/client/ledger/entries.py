@@ -130,7 +130,7 @@ class Entries:
         self.add(key, version, self._state.read(key, version))
 
 
-class Snapshot:
+class LedgerSnapshot:
     """All ledgers at one listing, with the entries that this step has appended since.
 
     It starts from what the process last saw, which is good enough only for an early check. Call `refresh` before

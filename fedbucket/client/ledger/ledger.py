@@ -21,8 +21,8 @@ from fedbucket.client.ledger.chain import (
     UnmaskedCohort,
     read_chain,
 )
-from fedbucket.client.ledger.charges import Spending, charge_for, charged, events_of, reservation_for
-from fedbucket.client.ledger.entries import Entries, Folder, Snapshot, is_extension
+from fedbucket.client.ledger.charges import Spending, charge_for, events_of, reservation_for, to_stored_event
+from fedbucket.client.ledger.entries import Entries, Folder, LedgerSnapshot, is_extension
 from fedbucket.client.ledger.rules import (
     check_budget,
     check_next_charge,
@@ -37,7 +37,16 @@ from fedbucket.protocol.errors import AlreadyExists, InvalidDocument, LedgerErro
 from fedbucket.protocol.settings import Budget
 from fedbucket.protocol.stores import Store
 
-__all__ = ["ENTRY", "Ledger", "Spending", "charge_for", "charged", "events_of", "read_chains", "refuse_other_unit"]
+__all__ = [
+    "ENTRY",
+    "Ledger",
+    "Spending",
+    "charge_for",
+    "events_of",
+    "read_chains",
+    "refuse_other_unit",
+    "to_stored_event",
+]
 
 ENTRY = "ledger"  # the metadata field of a release that holds the SHA-256 of its charge
 
@@ -54,7 +63,7 @@ class Ledger:
     """
 
     def __init__(
-        self, state: Store, dataset: str, entries: Entries | None = None, snapshot: Snapshot | None = None
+        self, state: Store, dataset: str, entries: Entries | None = None, snapshot: LedgerSnapshot | None = None
     ) -> None:
         self.state = state
         self.entries = entries or Entries(state)
@@ -296,7 +305,7 @@ class Ledger:
         """Return the new entry that would charge `spending`, or the hash of the existing one."""
         refuse_other_unit(chain.genesis, "the budget", budget)
         refuse_other_person(chain, spending)
-        events = tuple(map(charged, spending.events))
+        events = tuple(map(to_stored_event, spending.events))
         charge_sha256 = chain.charge_of(spending.settings_sha256, spending.round)
         if charge_sha256 is not None:
             refuse_other_release(chain.charges[charge_sha256], spending, events)
@@ -322,12 +331,12 @@ class Ledger:
 
 def read_chains(state: Store, entries: Entries) -> list[Chain]:
     """Return every ledger in a private state; raises LedgerError if one is damaged."""
-    snapshot = Snapshot(entries)
+    snapshot = LedgerSnapshot(entries)
     snapshot.refresh()
     return list_chains(state, snapshot)
 
 
-def list_chains(state: Store, snapshot: Snapshot) -> list[Chain]:
+def list_chains(state: Store, snapshot: LedgerSnapshot) -> list[Chain]:
     """Return every ledger in a snapshot; raises LedgerError if one is damaged."""
     datasets = []
     for folder in snapshot.folders.values():

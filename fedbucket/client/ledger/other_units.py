@@ -5,7 +5,7 @@ from fedbucket.client.ledger.ledger import Ledger, events_of
 from fedbucket.client.privacy.accounting import epsilon
 from fedbucket.protocol import keys
 from fedbucket.protocol.listing import list_keys
-from fedbucket.protocol.privacy.guarantee import in_words
+from fedbucket.protocol.privacy.guarantee import format_guarantee
 from fedbucket.protocol.settings import Budget
 from fedbucket.protocol.stores import Store
 
@@ -25,7 +25,7 @@ def describe_other_unit_spending(state: Store, budget: Budget) -> list[str]:
             continue
 
         spent = epsilon(events_of(chain.charges.values()), budget.delta)
-        terms = in_words(genesis.unit, genesis.adjacency, budget.delta)
+        terms = format_guarantee(genesis.unit, genesis.adjacency, budget.delta)
         line = f"{dataset}: spent ε = {spent:.4g} ({terms})"
         true_bound = find_true_bound(state, chain, budget.delta)
         if true_bound:

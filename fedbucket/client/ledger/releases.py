@@ -13,7 +13,7 @@ from itertools import groupby
 from typing import NamedTuple
 
 from fedbucket.client.ledger.chain import RESTORED
-from fedbucket.client.ledger.entries import Entries, ReleaseHeader, Snapshot
+from fedbucket.client.ledger.entries import Entries, LedgerSnapshot, ReleaseHeader
 from fedbucket.client.ledger.ledger import ENTRY, Ledger, list_chains
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import sha256
@@ -45,10 +45,10 @@ def check_releases(state: Store, entries: Entries | None = None) -> None:
     snapshot_checked_ledgers(state, entries or Entries(state))
 
 
-def snapshot_checked_ledgers(state: Store, entries: Entries) -> Snapshot:
+def snapshot_checked_ledgers(state: Store, entries: Entries) -> LedgerSnapshot:
     """Return a fresh snapshot of all ledgers, after the check of `check_releases`."""
     witnesses = list_release_witnesses(state, entries)
-    snapshot = Snapshot(entries)
+    snapshot = LedgerSnapshot(entries)
     snapshot.refresh()  # after the releases, so that a concurrent release's charge is always seen
     require_charged_releases(state, snapshot, witnesses)
     return snapshot
@@ -74,7 +74,7 @@ def list_newest_headers(state: Store, entries: Entries) -> list[ReleaseHeader]:
     return headers
 
 
-def require_charged_releases(state: Store, snapshot: Snapshot, witnesses: Sequence[Witness]) -> None:
+def require_charged_releases(state: Store, snapshot: LedgerSnapshot, witnesses: Sequence[Witness]) -> None:
     """Raise LedgerError if the charge of a release is missing, and was not restored."""
     try:
         require_entries(snapshot, witnesses)
@@ -83,7 +83,7 @@ def require_charged_releases(state: Store, snapshot: Snapshot, witnesses: Sequen
         require_entries(snapshot, [witness for witness in witnesses if witness.key not in restored])
 
 
-def require_entries(snapshot: Snapshot, witnesses: Sequence[Witness]) -> None:
+def require_entries(snapshot: LedgerSnapshot, witnesses: Sequence[Witness]) -> None:
     """Raise LedgerError if a witness names an entry that is in no ledger."""
     for witness in witnesses:
         if not snapshot.has_entry(witness.entry):
@@ -106,7 +106,7 @@ def check_uploads(entries: Entries, parent: Store, federation: str, client: str)
     of date. Uploads that other tools made for the client name no entry, and are skipped.
     """
     witnesses = list_upload_witnesses(parent, federation, client)
-    snapshot = Snapshot(entries)
+    snapshot = LedgerSnapshot(entries)
     snapshot.refresh()
     require_entries(snapshot, witnesses)
 
@@ -178,7 +178,7 @@ def refuse_second_release(ledger: Ledger, release: keys.Release, settings_sha256
         )
 
 
-def _list_restored(state: Store, snapshot: Snapshot) -> set[str]:
+def _list_restored(state: Store, snapshot: LedgerSnapshot) -> set[str]:
     """Return the keys of the releases whose lost charges were restored; none if a ledger is damaged."""
     try:
         chains = list_chains(state, snapshot)

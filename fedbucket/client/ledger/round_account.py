@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from fedbucket.client.ledger.chain import Chain
-from fedbucket.client.ledger.entries import Entries, Snapshot
+from fedbucket.client.ledger.entries import Entries, LedgerSnapshot
 from fedbucket.client.ledger.ledger import Ledger, Spending
 from fedbucket.client.ledger.releases import (
     Witness,
@@ -20,7 +20,7 @@ from fedbucket.client.ledger.releases import (
 from fedbucket.client.ledger.totals import NO_COST, compose_costs
 from fedbucket.client.privacy.accounting import epsilon
 from fedbucket.client.privacy.mechanisms import Mechanism
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.table_choice import list_same_persons
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import BudgetExceeded, LedgerError
@@ -97,7 +97,7 @@ class RoundAccount:
             "epsilon_federation": compose_costs([cost], delta),
         }
 
-    def accuracy(self, correct: int, normals: Source) -> float:
+    def accuracy(self, correct: int, normals: NoiseSource) -> float:
         """Return the noised accuracy. Its privacy cost is part of the round's charge."""
         return self.mechanism.release_accuracy(correct, normals)
 
@@ -118,8 +118,8 @@ class RoundAccount:
         refuse_second_release(self._ledger, keys.Release(self.settings.name, self.round), self.settings.sha256)
 
     @cached_property
-    def _snapshot(self) -> Snapshot:
-        return Snapshot(self.entries or Entries(self.state))
+    def _snapshot(self) -> LedgerSnapshot:
+        return LedgerSnapshot(self.entries or Entries(self.state))
 
     @cached_property
     def _ledger(self) -> Ledger:

@@ -8,14 +8,14 @@ from collections.abc import Sequence
 
 from fedbucket.client.masking.party import Party
 from fedbucket.protocol.errors import ConsentRefused
-from fedbucket.protocol.masking.cohorts import absent, cohort_sha256
+from fedbucket.protocol.masking.cohorts import cohort_sha256, list_absent
 from fedbucket.protocol.masking.numbers import HASH_BYTES, SHARE_BYTES
 from fedbucket.protocol.records import Dealt, Shares, UnmaskAnswer, UnmaskRequest
 
 
 def answer_for(party: Party, request: UnmaskRequest) -> UnmaskAnswer:
     """Return the shares that `party` reveals for the cohort of `request`. The result is deterministic."""
-    absent_clients = absent(party.settings.roster, [member.client for member in request.members])
+    absent_clients = list_absent(party.settings.roster, [member.client for member in request.members])
     return UnmaskAnswer(
         federation=request.federation,
         round=request.round,

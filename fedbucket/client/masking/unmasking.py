@@ -4,7 +4,7 @@ from contextlib import suppress
 from functools import partial
 
 from fedbucket.client.context import Client
-from fedbucket.client.ledger.entries import Snapshot
+from fedbucket.client.ledger.entries import LedgerSnapshot
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.ledger.releases import snapshot_checked_ledgers
 from fedbucket.client.masking.answer import answer_for, check_cohort
@@ -98,7 +98,7 @@ def _read_fresh_ledger(client: Client, settings: FederationSettings) -> Ledger:
     if settings.guarantee is not None:
         snapshot = snapshot_checked_ledgers(client.state, client.entries)
     else:
-        snapshot = Snapshot(client.entries)
+        snapshot = LedgerSnapshot(client.entries)
         snapshot.refresh()
     return Ledger(client.state, name, client.entries, snapshot)
 

@@ -62,7 +62,7 @@ def masked_file(
         add_mask(words, PAIR, pair_secret, first=0, sign=sign)
         secrets.append(pair_secret)
 
-    rows, commitments = deal(party, secrets, random_bytes)
+    rows, commitments = deal_shares(party, secrets, random_bytes)
     body_hash = hashlib.sha256(words.data)
     body_hash.update(commitments.data)
     body_sha256 = body_hash.hexdigest()
@@ -118,7 +118,9 @@ def _words(
     return words
 
 
-def deal(party: Party, secrets: Sequence[int], random_bytes: RandomBytes) -> tuple[list[bytes], NDArray[np.uint8]]:
+def deal_shares(
+    party: Party, secrets: Sequence[int], random_bytes: RandomBytes
+) -> tuple[list[bytes], NDArray[np.uint8]]:
     """Return each client's row of shares, and the commitments to all shares and secrets.
 
     Args:

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from fedbucket.protocol.privacy.checks import count, inside_unit_interval, positive, probability
+from fedbucket.protocol.privacy.checks import count, inside_unit_interval, require_positive, require_probability
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon
 from fedbucket.protocol.privacy.sampled_loss import OVERFLOW as OVERFLOW
 from fedbucket.protocol.privacy.sampled_loss import SAFETY_FACTOR as SAFETY_FACTOR
@@ -34,7 +34,7 @@ class GaussianRelease:
     shared_by: int = 1
 
     def __post_init__(self) -> None:
-        positive("noise_multiplier", self.noise_multiplier)
+        require_positive("noise_multiplier", self.noise_multiplier)
         count("shared_by", self.shared_by)
 
     @property
@@ -66,8 +66,8 @@ class SampledSteps:
     shared_by: int = 1
 
     def __post_init__(self) -> None:
-        probability("sampling_probability", self.sampling_probability)
-        positive("noise_multiplier", self.noise_multiplier)
+        require_probability("sampling_probability", self.sampling_probability)
+        require_positive("noise_multiplier", self.noise_multiplier)
         count("steps", self.steps)
         count("shared_by", self.shared_by)
 
@@ -82,7 +82,7 @@ PrivacyEvent = GaussianRelease | SampledSteps
 
 def compose(multipliers: Iterable[float]) -> float:
     """Return μ = √(Σ 1/z²) of Gaussian releases with these z, 0 for none; raises ValueError for z ≤ 0."""
-    mus = [1 / positive("noise_multiplier", multiplier) for multiplier in multipliers]
+    mus = [1 / require_positive("noise_multiplier", multiplier) for multiplier in multipliers]
     return math.hypot(*mus)
 
 

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.protocol.privacy.checks import positive
+from fedbucket.protocol.privacy.checks import require_positive
 
 # Rounding in the norm, the quotient and the product adds up to less than 2⁻⁴⁵ of the norm (NumPy sums pairwise). Aiming
 # slightly lower makes "at most the clip norm" hold for the actual float64 values.
@@ -37,7 +37,7 @@ def clip_l2(difference: Mapping[str, NDArray[Any]], clip_norm: float) -> Clipped
     Raises:
         ValueError: `clip_norm` is not a finite number above 0.
     """
-    target = positive("clip_norm", clip_norm) * _SAFETY_FACTOR
+    target = require_positive("clip_norm", clip_norm) * _SAFETY_FACTOR
     arrays = {name: np.array(tensor, dtype=np.float64) for name, tensor in difference.items()}
     peak = _peak(arrays)
     if not math.isfinite(peak):

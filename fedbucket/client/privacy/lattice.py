@@ -19,8 +19,8 @@ from collections.abc import Mapping
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.client.privacy.noise import Source
-from fedbucket.protocol.privacy.checks import count, positive
+from fedbucket.client.privacy.noise import NoiseSource
+from fedbucket.protocol.privacy.checks import count, require_positive
 
 _BITS = 30  # g√d stays far below the noise up to 10⁹ parameters; with 10 bits it is twice the noise at 10⁶
 _BLOCK_ELEMENTS = 1 << 14  # 128 KiB of float64: a block and its temporaries stay in the L2 cache
@@ -30,7 +30,7 @@ _SMALLEST_SD = 2.0**-900
 _LARGEST_SD = 2.0**900
 
 
-def release(difference: NDArray[np.float64], noise_sd: float, normals: Source) -> NDArray[np.float64]:
+def release(difference: NDArray[np.float64], noise_sd: float, normals: NoiseSource) -> NDArray[np.float64]:
     """Return `difference` plus Gaussian noise, both on the lattice.
 
     Args:
@@ -59,7 +59,7 @@ def release(difference: NDArray[np.float64], noise_sd: float, normals: Source) -
 
 
 def release_tensors(
-    difference: Mapping[str, NDArray[np.float64]], noise_sd: float, normals: Source
+    difference: Mapping[str, NDArray[np.float64]], noise_sd: float, normals: NoiseSource
 ) -> dict[str, NDArray[np.float64]]:
     """Apply `release` to every tensor, keeping names and shapes; raises as `release` does."""
     noised_tensors = {}
@@ -71,7 +71,7 @@ def release_tensors(
 
 def lattice_step(noise_sd: float) -> float:
     """Return g, the power of two in (noise_sd·2⁻³¹, noise_sd·2⁻³⁰]; raises ValueError outside 2⁻⁹⁰⁰ … 2⁹⁰⁰."""
-    if not _SMALLEST_SD <= positive("noise_sd", noise_sd) <= _LARGEST_SD:
+    if not _SMALLEST_SD <= require_positive("noise_sd", noise_sd) <= _LARGEST_SD:
         raise ValueError(f"noise_sd: expected a number from 2⁻⁹⁰⁰ to 2⁹⁰⁰, got {noise_sd!r}")
     _, exponent = math.frexp(noise_sd)  # noise_sd = m·2^exponent with ½ ≤ m < 1
     return math.ldexp(1.0, exponent - 1 - _BITS)
@@ -105,7 +105,7 @@ def padded_sensitivity(sensitivity: float, noise_multiplier: float, dimension: i
     Raises:
         ValueError: a number is out of range, or z and d are so large that 2z√d reaches 2³⁰.
     """
-    multiplier = positive("noise_multiplier", noise_multiplier)
+    multiplier = require_positive("noise_multiplier", noise_multiplier)
     root_dimension = math.sqrt(count("dimension", dimension))
     relative_slack = 2 * multiplier * root_dimension / 2.0**_BITS
     if relative_slack >= 1:
@@ -113,7 +113,7 @@ def padded_sensitivity(sensitivity: float, noise_multiplier: float, dimension: i
             f"noise_multiplier and dimension: expected 2·z·√d below 2^{_BITS}, got z = {noise_multiplier!r} at "
             f"d = {dimension!r}"
         )
-    return positive("sensitivity", sensitivity) / (1 - relative_slack)
+    return require_positive("sensitivity", sensitivity) / (1 - relative_slack)
 
 
 def _truncate_to_steps(block: NDArray[np.float64], step: float) -> NDArray[np.int64]:

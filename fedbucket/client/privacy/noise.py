@@ -17,7 +17,7 @@ LARGEST_NORMAL = 12.0  # an upper bound on the magnitude of `system_normals`
 _SPARE_BITS = 11  # of a 64-bit word, beyond the 53 that a float64 holds
 
 
-class Source(Protocol):
+class NoiseSource(Protocol):
     """A source of independent draws from one distribution."""
 
     def __call__(self, count: int, /) -> NDArray[np.float64]:

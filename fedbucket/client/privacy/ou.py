@@ -19,7 +19,7 @@ import math
 from dataclasses import dataclass
 from typing import Literal
 
-from fedbucket.protocol.privacy.checks import count, non_negative, one_of, positive
+from fedbucket.protocol.privacy.checks import count, non_negative, one_of, require_positive
 
 Debias = Literal["exact", "none", "optimal"]
 
@@ -47,7 +47,7 @@ class OrnsteinUhlenbeck:
 
     def __post_init__(self) -> None:
         _checked_exponent(self.theta, self.time)
-        positive("sigma", self.sigma)
+        require_positive("sigma", self.sigma)
 
     @property
     def contraction(self) -> float:
@@ -66,7 +66,7 @@ class OrnsteinUhlenbeck:
 
     def noise_multiplier(self, sensitivity: float) -> float:
         """Return z = s/(aΔ), where `sensitivity` is Δ, the L2 sensitivity of u."""
-        return self.debiased_sd / positive("sensitivity", sensitivity)
+        return self.debiased_sd / require_positive("sensitivity", sensitivity)
 
 
 def calibrate(
@@ -83,7 +83,7 @@ def calibrate(
     Raises:
         ValueError: a parameter is out of its range or not finite.
     """
-    debiased_sd = positive("noise_multiplier", noise_multiplier) * positive("sensitivity", sensitivity)
+    debiased_sd = require_positive("noise_multiplier", noise_multiplier) * require_positive("sensitivity", sensitivity)
     _checked_exponent(theta, time)
     return OrnsteinUhlenbeck(theta, time, debiased_sd / _growth(theta, time))
 
@@ -112,7 +112,7 @@ def release_scale(
         ValueError: an unknown choice, or a number out of its range.
     """
     one_of("debias", debias, ("exact", "none", "optimal"))
-    signal = positive("update_bound", update_bound) * math.sqrt(count("clients", clients))
+    signal = require_positive("update_bound", update_bound) * math.sqrt(count("clients", clients))
     noise = mechanism.debiased_sd * math.sqrt(count("dimension", dimension))
     factors = {"exact": 1.0, "none": mechanism.contraction, "optimal": 1 / (1 + (noise / signal) ** 2)}
     return factors[debias]
@@ -120,7 +120,7 @@ def release_scale(
 
 def _checked_exponent(theta: float, time: float) -> float:
     """Validate θ and t, and return 2θt; raises ValueError."""
-    exponent = 2 * non_negative("theta", theta) * positive("time", time)
+    exponent = 2 * non_negative("theta", theta) * require_positive("time", time)
     if exponent > _MAX_EXPONENT:
         raise ValueError(f"theta and time: expected 2·theta·time of at most {_MAX_EXPONENT:g}, got {exponent:g}")
     return exponent

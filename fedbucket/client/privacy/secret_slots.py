@@ -16,8 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.client.privacy.accounting import OVERFLOW
-from fedbucket.client.privacy.noise import Source
-from fedbucket.protocol.privacy.checks import count, probability
+from fedbucket.client.privacy.noise import NoiseSource
+from fedbucket.protocol.privacy.checks import count, require_probability
 
 HOLE = -1  # marks a slot that is padding
 # Vectorised kernels process this many rows together. A remainder could take another code path, with other rounding.
@@ -33,7 +33,7 @@ def enough_slots(declared_examples: int, sampling_probability: float = 1.0) -> i
     A sample has more rows than slots with a probability of at most `accounting.OVERFLOW`, and never without sampling.
     """
     num_examples = count("declared_examples", declared_examples)
-    rate = probability("sampling_probability", sampling_probability)
+    rate = require_probability("sampling_probability", sampling_probability)
     num_rows = num_examples
     if rate < 1:
         num_rows = _bound_sample_size(num_examples, rate)
@@ -51,7 +51,7 @@ def _bound_sample_size(num_examples: int, rate: float) -> int:
     return bisect_left(range(num_examples), x=True, key=is_enough)
 
 
-def random_slots(rows: int, slots: int, uniforms: Source) -> Slots:
+def random_slots(rows: int, slots: int, uniforms: NoiseSource) -> Slots:
     """Return a uniformly random assignment of rows to slots. With more rows than slots, every slot is padding.
 
     Args:
@@ -64,7 +64,7 @@ def random_slots(rows: int, slots: int, uniforms: Source) -> Slots:
     return np.where(permutation < num_assigned, permutation, HOLE)
 
 
-def draw_round_slots(rows: int, declared_examples: int, share: float, uniforms: Source) -> Slots:
+def draw_round_slots(rows: int, declared_examples: int, share: float, uniforms: NoiseSource) -> Slots:
     """Return the slots of a one-step round: of all rows, or of a fresh Poisson sample if `share` is below 1.
 
     The number of slots and of draws depends only on the declared examples. The slots hold the rows' own numbers, so a
@@ -81,7 +81,7 @@ def draw_round_slots(rows: int, declared_examples: int, share: float, uniforms: 
     return slots
 
 
-def rounding(slots: int, dimension: int) -> float:
+def rounding_margin(slots: int, dimension: int) -> float:
     """Return the relative margin below C to which gradients are clipped, so that the bound survives rounding.
 
     A float64 sum of S vectors of norm at most C has an error below (S + 8)·2⁻⁵³·SC in any order of summation, and so

@@ -25,7 +25,7 @@ _STRIPPED = re.compile(re.escape(PLACE) + r"(torch/lib|pyarrow)/[^/]+\.so[.\d]*"
 _ELF64 = b"\x7fELF\x02\x01"  # little-endian
 
 
-def libraries(folder: Path, *, needs_torch: bool = True, is_idle: bool = False) -> Iterator[tuple[str, Path]]:
+def list_library_files(folder: Path, *, needs_torch: bool = True, is_idle: bool = False) -> Iterator[tuple[str, Path]]:
     """Yield (name in the zip, file) for each needed file in a folder that `pip install --target` has filled.
 
     Args:

@@ -75,7 +75,7 @@ LEFT_OUT = (
 )
 
 
-class Party(Document):
+class PartyCost(Document):
     """Memory of a party's functions in GiB, and the dollars that it pays in any month."""
 
     gib: Quantity
@@ -111,8 +111,8 @@ class Cloud(Document):
     vcpu_second: Dollars
     gib_second: Dollars
     firing: Quantity
-    parent: Party
-    client: Party
+    parent: PartyCost
+    client: PartyCost
     job: JobPrices | None = None
 
     def requests(self, counts: Counts) -> float:
@@ -120,7 +120,7 @@ class Cloud(Document):
         writes = counts.get("create", 0) + counts["list"]
         return (self.write * writes + self.read * counts["read"]) / 1000
 
-    def seconds(self, party: Party, seconds: float) -> float:
+    def seconds(self, party: PartyCost, seconds: float) -> float:
         """Return the cost in dollars of running a party's function for `seconds`."""
         return seconds * (self.vcpu_second + party.gib * self.gib_second)
 
@@ -200,7 +200,7 @@ def estimate_idle_month(
     """Yield the cost items of a month in which all federations have finished, for the parent and for one client."""
     for payer, cloud_name in (("parent", parent), ("client", clients)):
         cloud: Cloud = getattr(prices, cloud_name)
-        party: Party = getattr(cloud, payer)
+        party: PartyCost = getattr(cloud, payer)
         if payer == "client" and job is not None:  # the job's schedule replaces the functions' timer
             job_prices, per_second = prices.price_job(cloud_name, job)
             starts = _MINUTES_PER_MONTH / (job.every_minutes or job_prices.every_minutes)

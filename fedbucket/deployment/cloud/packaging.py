@@ -5,7 +5,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from zipfile import ZIP_DEFLATED, ZIP_STORED, ZipFile, ZipInfo
 
-from fedbucket.deployment.cloud.azure_libraries import PLACE, ROOM, libraries, strip_symbols
+from fedbucket.deployment.cloud.azure_libraries import PLACE, ROOM, list_library_files, strip_symbols
 from fedbucket.deployment.cloud.requirements import (
     PIN_FILES,
     Variant,
@@ -73,7 +73,7 @@ def package(
     """
     parent_entries: list[_Entry] = list(_files(cloud, "parent"))
     if parent_libraries is not None:
-        parent_entries += libraries(parent_libraries, needs_torch=False)
+        parent_entries += list_library_files(parent_libraries, needs_torch=False)
     zips = {out / f"{cloud}-parent.zip": parent_entries}
 
     read_tasks(tasks)  # raises for a path that is not a task
@@ -91,7 +91,7 @@ def package(
     if tasks or tables or encoders:
         client_entries: list[_Entry] = [*_files(cloud, "client", PIN_FILES[variant]), *_task_entries(tasks)]
         if brought:
-            client_entries += libraries(brought, needs_torch=variant != "tables", is_idle=is_idle)
+            client_entries += list_library_files(brought, needs_torch=variant != "tables", is_idle=is_idle)
         zips[client_zip] = client_entries
 
     for path, entries in zips.items():
@@ -116,7 +116,7 @@ def choose_variant(tasks: Sequence[Path], *, tables: bool = False, encoders: boo
     return "tables"
 
 
-def unpacked(path: Path) -> tuple[int, bool]:
+def measure_unpacked(path: Path) -> tuple[int, bool]:
     """Return a package's unpacked size in bytes, and whether it bundles libraries."""
     with ZipFile(path) as zip_:
         files = zip_.infolist()
@@ -127,7 +127,7 @@ def unpacked(path: Path) -> tuple[int, bool]:
 
 def describe_excess(path: Path) -> str | None:
     """Return why a client's package does not fit into an instance of Azure's functions; None if it fits."""
-    size, _ = unpacked(path)
+    size, _ = measure_unpacked(path)
     if size <= ROOM:
         return None
     with ZipFile(path) as zip_:

@@ -35,7 +35,7 @@ _STEM_LENGTH = 12  # characters of an Azure name, which may have 20, before its 
 
 
 @dataclass(frozen=True)
-class Placement:
+class DeploymentTarget:
     """Where a party deploys, and who is involved. None or empty keeps what the root has."""
 
     account: str | None = None
@@ -49,7 +49,7 @@ class Placement:
 def merge_variables(
     record: Record,
     existing: Mapping[str, Any],
-    placement: Placement,
+    placement: DeploymentTarget,
     party: str,
     random_bytes: Callable[[int], bytes],
     may_hold_storage: Callable[[], bool] = lambda: True,
@@ -92,7 +92,7 @@ def merge_variables(
     return variables | _timer_variables(record, existing, placement)
 
 
-def _timer_variables(record: Record, existing: Mapping[str, Any], placement: Placement) -> dict[str, str]:
+def _timer_variables(record: Record, existing: Mapping[str, Any], placement: DeploymentTarget) -> dict[str, str]:
     """Return the timer's region if one is given. A root that stays in its region is not checked again."""
     if placement.timer_region:
         if record.cloud != "gcp":

@@ -18,7 +18,7 @@ import numpy as np
 from fedbucket.aggregator.public_view import public_outcome
 from fedbucket.client import rounds
 from fedbucket.client.assignment import Assignment, Learn
-from fedbucket.client.consent import agreed
+from fedbucket.client.consent import require_agreement
 from fedbucket.client.context import Client
 from fedbucket.client.round_status import has_answered, is_round_open
 from fedbucket.client.update import Learned
@@ -32,7 +32,7 @@ from fedbucket.deployment.self_hosted.polling import SHORTEST_PAUSE, Pacing, Wat
 from fedbucket.learners.tasks.tensor_roles import list_variances
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import find, sha256
-from fedbucket.protocol.endings import AS_INTENDED, ending
+from fedbucket.protocol.endings import AS_INTENDED, describe_run_end
 from fedbucket.protocol.errors import (
     BudgetExceeded,
     InvalidTensorFile,
@@ -48,7 +48,7 @@ from fedbucket.protocol.records import Best, Finished
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import ANY_SIZE, Store, exists
 from fedbucket.protocol.stores.urls import EMULATED_BUCKET
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.protocol.weights import layout
 from fedbucket.wording import join_first_few
 
@@ -79,7 +79,7 @@ class Connection:
         self._file = WatchedFile(path.absolute())
         self._participant = Participant(path)
         self.study = self._participant.choose_study(study)
-        self._report: Callable[[str], None] = lambda line: report(visible(f"{self.study}: {line}"))
+        self._report: Callable[[str], None] = lambda line: report(escape_invisible(f"{self.study}: {line}"))
         self._finished: Finished | None = None
         self._submitted_round: int | None = None
         self._missed_round: int | None = None
@@ -236,7 +236,7 @@ class Connection:
     def _warn_once(self, code: Code, message: str) -> None:
         if message not in self._warnings:
             self._warnings.add(message)
-            self._warn(code, visible(message))
+            self._warn(code, escape_invisible(message))
 
     @property
     def _parent(self) -> Store:
@@ -294,13 +294,13 @@ class Connection:
             client = self._prepare()
             return None if client is None else self._sweep(client)
         except StoreUnavailable as error:
-            log.warning("%s: %s; trying again", self.study, visible(str(error)))
+            log.warning("%s: %s; trying again", self.study, escape_invisible(str(error)))
             return None
 
     def _sweep(self, client: Client) -> int | None:
         # First, so that the sweep has checked any round that is returned.
         number = client.models.find_newest(self._parent, self.study)
-        answer = rounds.sweep_federation(client, agreed(client.settings, self.study))
+        answer = rounds.sweep_federation(client, require_agreement(client.settings, self.study))
         if isinstance(answer, keys.UnmaskAnswer):
             self._report(f"{self._name_round(answer.round)}: answered the request to unmask the sum")
         elif answer is not None and answer.withdrawn:
@@ -361,10 +361,10 @@ class Connection:
         reason = self._finished.reason
         outcome = public_outcome(self._parent, self.settings, last, reason, [self.id])
         if outcome.exit_status != AS_INTENDED:
-            raise RunStopped(f"{self.study}: {ending(last, reason)}. {outcome.warning or ''}".strip())
+            raise RunStopped(f"{self.study}: {describe_run_end(last, reason)}. {outcome.warning or ''}".strip())
         if outcome.warning:
             self._warn("abnormal-ending", outcome.warning)
-        self._report(ending(last, reason))
+        self._report(describe_run_end(last, reason))
 
     def _name_round(self, number: int) -> str:
         return f"round {number + 1}/{self.settings.total_rounds}"

@@ -12,8 +12,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.client.assignment import Assignment
-from fedbucket.client.privacy.noise import Source
-from fedbucket.client.privacy.secret_slots import HOLE, Slots, draw_round_slots, rounding
+from fedbucket.client.privacy.noise import NoiseSource
+from fedbucket.client.privacy.secret_slots import HOLE, Slots, draw_round_slots, rounding_margin
 from fedbucket.client.update import Learned
 from fedbucket.deployment.connect.gradient_function import GradientFunction, Gradients
 from fedbucket.deployment.connect.gradient_probe import probing
@@ -29,7 +29,7 @@ DEFAULT_BATCH_SIZE = 64
 
 
 def take_step(
-    assignment: Assignment, gradients: Gradients, examples: Any, like: Any, batch_size: int, uniforms: Source
+    assignment: Assignment, gradients: Gradients, examples: Any, like: Any, batch_size: int, uniforms: NoiseSource
 ) -> Learned:
     """Return u = −η/(qn) · Σ clip(gradient, C) over the round's sample, before noise. See `Round.submit_gradients`."""
     settings = assignment.settings
@@ -89,14 +89,14 @@ def count_examples(columns: Arrays, declared: int) -> int:
 
 
 def sum_clipped(
-    function: GradientFunction, weights: Arrays, columns: Arrays, slots: Slots, clip_norm: float, uniforms: Source
+    function: GradientFunction, weights: Arrays, columns: Arrays, slots: Slots, clip_norm: float, uniforms: NoiseSource
 ) -> NDArray[np.float64]:
     """Return the flat sum of the clipped gradients of the examples in `slots`. One that is not finite counts as 0."""
     batch_size = function.batch_size
     padding = -len(slots) % batch_size  # up to a whole number of batches
     slots = np.pad(slots, (0, padding), constant_values=HOLE)
     dimension = sum(weights[name].size for name in function.trained)
-    max_norm = clip_norm * (1 - rounding(len(slots), dimension))
+    max_norm = clip_norm * (1 - rounding_margin(len(slots), dimension))
     total = np.zeros(dimension)
     non_finite = 0
     for rows in slots.reshape(-1, batch_size):

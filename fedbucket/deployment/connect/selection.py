@@ -40,7 +40,7 @@ class Participant:
         """Return the parent bucket of a study or a stand-alone federation."""
         if self._member is not None and keys.consortium_of(study):
             return self._member.open_parent(study)
-        return self.client.open_parent(consent.agreed(self.client.settings, study))
+        return self.client.open_parent(consent.require_agreement(self.client.settings, study))
 
     def choose_study(self, wanted: str | None) -> str:
         """Return the full name of the wanted study, or else of the only unfinished one, or else of the last to end.

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fedbucket.client.assignment import Assignment
-from fedbucket.client.consent import agreed
+from fedbucket.client.consent import require_agreement
 from fedbucket.client.update import Learned
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.kinds import kind_of
@@ -59,7 +59,7 @@ def load_encoder(access: SiteAccess, settings: FederationSettings) -> None:
 
 def open_agreed_site(settings: FederationSettings, access: SiteAccess) -> Site[Any]:
     """Return the site for the task in the client's agreement; raises ConsentRefused if there is none."""
-    agreement = agreed(access.client, settings.name)
+    agreement = require_agreement(access.client, settings.name)
     return open_site(settings, access, task_file(access.folder, agreement.task))
 
 

@@ -10,9 +10,9 @@ from fedbucket.aggregator.public_view import public_outcome
 from fedbucket.client.assignment import Assignment, Learn
 from fedbucket.client.attempts import has_failed, is_attempt_running
 from fedbucket.client.blocks import ClientBlocks
-from fedbucket.client.consent import agreed
+from fedbucket.client.consent import require_agreement
 from fedbucket.client.ledger.caveats import describe_caveats
-from fedbucket.client.ledger.entries import Snapshot
+from fedbucket.client.ledger.entries import LedgerSnapshot
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.ledger.releases import list_newest_headers
 from fedbucket.client.ledger.totals import count_events
@@ -29,7 +29,7 @@ from fedbucket.deployment.self_hosted.retention import erase_working_files
 from fedbucket.learners.kinds import kind_of
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import find
-from fedbucket.protocol.endings import AS_INTENDED, FAILED, NOT_AVERAGED, PAUSED, ending
+from fedbucket.protocol.endings import AS_INTENDED, FAILED, NOT_AVERAGED, PAUSED, describe_run_end
 from fedbucket.protocol.errors import (
     ConsentRefused,
     FedbucketError,
@@ -45,7 +45,7 @@ from fedbucket.protocol.records import Finished, Ticket
 from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings
 from fedbucket.protocol.settings.external import EXTERNAL
 from fedbucket.protocol.stores import Store, exists
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 
 log = logging.getLogger(__name__)
 
@@ -152,7 +152,7 @@ class Participation:
     def evaluate_ended(self) -> None:
         """Log the evaluation of each finished federation's model on this client's data."""
         for name in self._ended:
-            parent = self._client.open_parent(agreed(self.settings, name))
+            parent = self._client.open_parent(require_agreement(self.settings, name))
             settings = read_settings(parent, name)
             if kind_of(settings).holds_out_rows:
                 self._evaluate(name)
@@ -190,7 +190,7 @@ class Participation:
                 succeeded = False
                 self._note_problem(name, error, delay=0)
                 if self._table_errors.get(name) != str(error):
-                    log.error("%s: %s", name, visible(str(error)))
+                    log.error("%s: %s", name, escape_invisible(str(error)))
                 self._table_errors[name] = str(error)
             except _PERMANENT_ERRORS as error:
                 log.error("%s: %s\n%s: skipping this study; fix the error and restart", name, error, name)
@@ -316,7 +316,7 @@ class Participation:
         settings = read_settings(parent, name)
         outcome = public_outcome(parent, settings, finished.round, finished.reason, [self._client.settings.id])
         fields = {"event_type": "federation_ended"} | finished.model_dump(include={"federation", "round", "reason"})
-        log.info("%s: %s", name, ending(finished.round, finished.reason), extra={"fields": fields})
+        log.info("%s: %s", name, describe_run_end(finished.round, finished.reason), extra={"fields": fields})
         if outcome.warning:
             log.error("%s: %s", name, outcome.warning)
         self._outcome_status = max(self._outcome_status, outcome.exit_status)
@@ -336,7 +336,7 @@ class Participation:
                 self._client.state.url,
                 self._client.settings.id,
             )
-        elif agreed(self._client.settings, name).task == EXTERNAL:
+        elif require_agreement(self._client.settings, name).task == EXTERNAL:
             log.info("%s: your own code trains it, with fedbucket.connect() or `fedbucket client submit`", name)
         else:
             return
@@ -400,7 +400,7 @@ def describe_spending(client: Client, settings: FederationSettings, *, after_upd
     if budget is None or settings.guarantee is None:
         return ""
     dataset = client.settings.dataset
-    snapshot = Snapshot(client.entries)
+    snapshot = LedgerSnapshot(client.entries)
     if not after_update:
         snapshot.refresh()
         list_newest_headers(client.state, client.entries)

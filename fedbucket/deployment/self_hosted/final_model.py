@@ -13,7 +13,7 @@ from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.records import Best, Finished
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.protocol.stores import ANY_SIZE, Store
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.content.reader import read_findings
 from fedbucket.reports.render.text import one_line
 
@@ -28,26 +28,40 @@ def save_final_model(client: ClientSettings, folder: Path, parent: Store, finish
     Raises:
         StoreUnavailable: a later attempt may succeed.
     """
+    model_name = "final model"
     key = str(keys.Model(federation, finished.round))
     try:
         settings = read_settings(parent, federation)
         consent.check(client, federation, settings)
-        if kind_of(settings).has_model:
-            _save_final(settings, folder / federation, parent, finished)
-            _save_best(folder / federation, parent, federation)
+        if not kind_of(settings).has_model:
+            return
+        study_folder = _choose_folder(folder / federation, finished)
+        _save_final(settings, study_folder, parent, finished)
+
+        model_name = "best model"
+        key = str(keys.Best(federation))
+        best = find(parent, key, Best)
+        if best is not None:
+            key = str(keys.Model(federation, best.round))
+            _save_best(study_folder, parent, federation, best)
     except StoreUnavailable:
         raise
     except (FedbucketError, OSError) as error:
         where = f"it is {key} in {parent.url}"
         if isinstance(error, OSError):
             where += "; name another folder with --out"
-        log.warning("%s: the final model was not saved: %s; %s", federation, visible(str(error)), where)
+        log.warning("%s: the %s was not saved: %s; %s", federation, model_name, escape_invisible(str(error)), where)
 
 
-def _save_best(folder: Path, parent: Store, federation: str) -> None:
-    best = find(parent, str(keys.Best(federation)), Best)
-    if best is None:
-        return
+def _choose_folder(folder: Path, finished: Finished) -> Path:
+    """Return `folder`, or a subfolder if it has the model of an earlier federation with the same name."""
+    path = folder / "model.safetensors"
+    if path.is_file() and sha256(path.read_bytes()) != finished.sha256:
+        return folder / finished.sha256[:12]
+    return folder
+
+
+def _save_best(folder: Path, parent: Store, federation: str, best: Best) -> None:
     data = parent.read(str(keys.Model(federation, best.round)), limit=ANY_SIZE)
     path = folder / "best.safetensors"
     if path.is_file() and path.read_bytes() != data:  # keep the model of an earlier federation with this name
@@ -63,8 +77,6 @@ def _save_final(settings: FederationSettings, folder: Path, parent: Store, finis
     digest = finished.sha256
     key = str(keys.Model(settings.name, finished.round))
     path = folder / "model.safetensors"
-    if path.is_file() and sha256(path.read_bytes()) != digest:  # keep that of an earlier federation with this name
-        path = folder / digest[:12] / path.name
     if path.is_file():
         data = path.read_bytes()
     else:

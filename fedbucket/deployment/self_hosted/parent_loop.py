@@ -12,10 +12,10 @@ from fedbucket.aggregator.rounds import Parent
 from fedbucket.aggregator.stray_uploads import StrayLog
 from fedbucket.aggregator.studies import open_study
 from fedbucket.deployment.self_hosted.polling import Pacing
-from fedbucket.extras import own_errors
+from fedbucket.extras import wrap_user_errors
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import list_member_lists, list_studies
-from fedbucket.protocol.endings import AS_INTENDED, RunOutcome, ending
+from fedbucket.protocol.endings import AS_INTENDED, RunOutcome, describe_run_end
 from fedbucket.protocol.errors import FedbucketError, SettingsError, StoreUnavailable, VersionMismatch
 from fedbucket.protocol.public import final_reason, list_federations, newest_model, open_model, read_settings
 from fedbucket.protocol.stores import Store, exists
@@ -178,10 +178,10 @@ def report_federations(store: Store, names: Collection[str]) -> int:
 
 def _describe_failure(outcome: RunOutcome) -> str:
     if not outcome.warning:
-        return ending(outcome.rounds, outcome.reason)
+        return describe_run_end(outcome.rounds, outcome.reason)
     if outcome.rounds:
         return outcome.warning
-    return f"{ending(outcome.rounds, outcome.reason)}. {outcome.warning}"
+    return f"{describe_run_end(outcome.rounds, outcome.reason)}. {outcome.warning}"
 
 
 def _poll(parent: Parent, cache: _PollCache) -> dict[str, list[Failure]]:
@@ -258,7 +258,7 @@ def _describe_error(error: Exception) -> str:
     """Return the error's class and text; for a missing library, the command that installs it."""
     if isinstance(error, ModuleNotFoundError):
         try:
-            with own_errors():
+            with wrap_user_errors():
                 raise error
         except (FedbucketError, ModuleNotFoundError) as explained:
             return str(explained)

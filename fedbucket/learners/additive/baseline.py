@@ -7,7 +7,7 @@ import numpy as np
 from fedbucket.learners.additive.learner import AdditiveLearner
 from fedbucket.learners.additive.model import AdditiveModel
 from fedbucket.learners.additive.state import AdditiveState
-from fedbucket.learners.sums.learner import Study, Total
+from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.sums import FIT
 from fedbucket.tables.rows.columns import Columns, Split
@@ -24,7 +24,7 @@ def fit_without_noise(table: Table, rows: Columns) -> AdditiveModel:
 def fit_sites_without_noise(table: Table, sites: Mapping[str, Columns]) -> AdditiveModel:
     """Return the model fitted to convergence on all sites' rows, with site effects if the table has them."""
     total_rows = max(sum(map(len, sites.values())), 1)
-    learner = AdditiveLearner(Study(table, _MAX_ROUNDS, total_rows, noise_sd=0.0, sites=tuple(sites)))
+    learner = AdditiveLearner(StudyParameters(table, _MAX_ROUNDS, total_rows, noise_sd=0.0, sites=tuple(sites)))
     splits = {site: Split(training=rows, held_out=rows.take(slice(0))) for site, rows in sites.items()}
 
     state = learner.initial_state()

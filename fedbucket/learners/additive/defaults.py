@@ -6,7 +6,7 @@ The constants were chosen on the public tables of the quality benchmark, on subs
 import math
 from dataclasses import dataclass, replace
 
-from fedbucket.learners.sums.learner import Study
+from fedbucket.learners.sums.learner import StudyParameters
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.protocol.settings.tables.pairs import MANY_ROWS
@@ -30,7 +30,7 @@ _LEVEL_SHARE = 0.2  # for the level rounds of the log link
 
 
 @dataclass(frozen=True)
-class Budget:
+class BudgetShares:
     """The shares of μ² on training rows. They add up to 1."""
 
     ranges: float
@@ -41,7 +41,7 @@ class Budget:
     level: float = 0.0
 
 
-def divide_budget(study: Study) -> Budget:
+def divide_budget(study: StudyParameters) -> BudgetShares:
     """Divide the budget among the rounds. Interactions and the log link reduce the share of the curves."""
     budget = _divide_without_pairs(study)
     if study.table.has_log_link:
@@ -58,19 +58,19 @@ def divide_budget(study: Study) -> Budget:
     return replace(budget, fit=(1 - share) * budget.fit, pairs=share * budget.fit)
 
 
-def _divide_without_pairs(study: Study) -> Budget:
+def _divide_without_pairs(study: StudyParameters) -> BudgetShares:
     """Divide the budget of a plain model. With much noise per row, finding the ranges needs a large share."""
     columns = study.table.columns.values()
     numeric_columns = sum(not isinstance(column, Category) for column in columns)
     least, most = _PREPARATION_LIMITS
     if not numeric_columns:
-        return Budget(ranges=0.0, marginals=least, fit=1 - least)
+        return BudgetShares(ranges=0.0, marginals=least, fit=1 - least)
 
     needed_share = _PREPARATION_PER_NOISE * math.sqrt(numeric_columns) * study.noise_sd / study.rows
     preparation = min(max(needed_share, least), most)
     # The marginal counts get half of that share, falling to a fifth if all columns need a range.
     marginals = preparation * (0.5 - 0.3 * numeric_columns / len(columns))
-    return Budget(ranges=preparation - marginals, marginals=marginals, fit=1 - preparation)
+    return BudgetShares(ranges=preparation - marginals, marginals=marginals, fit=1 - preparation)
 
 
 def count_features(table: Table, waves: int = _MIN_WAVES) -> int:
@@ -97,7 +97,7 @@ def refuse_too_wide(table: Table) -> None:
         )
 
 
-def choose_waves(study: Study) -> int:
+def choose_waves(study: StudyParameters) -> int:
     """Return how many cosines a numeric column gets: more where rows are many and noise is low."""
     table = study.table
     # The offset keeps the ratio finite without noise.

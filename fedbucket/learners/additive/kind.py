@@ -18,7 +18,7 @@ from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.privacy import EXACT_SITE_DISCLOSURE, NOISED_SITE_DISCLOSURE
 from fedbucket.learners.stacking.stack import WEIGHTS, load_stack
 from fedbucket.learners.sums.kind import SumKind
-from fedbucket.learners.sums.learner import Study, study_of
+from fedbucket.learners.sums.learner import StudyParameters, study_of
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.sums import State
@@ -41,7 +41,7 @@ class AdditiveKind(SumKind):
     }
 
     @classmethod
-    def make_learner(cls, study: Study) -> AdditiveLearner:
+    def make_learner(cls, study: StudyParameters) -> AdditiveLearner:
         return choose_learner(study)
 
     @classmethod

@@ -29,7 +29,7 @@ from fedbucket.learners.additive.pairs.pair_fit import SCREENING, PairFit
 from fedbucket.learners.additive.site_effects import SiteEffects
 from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.evaluation.figures import SHARES
-from fedbucket.learners.sums.learner import State, Study, SumLearner, Total
+from fedbucket.learners.sums.learner import State, StudyParameters, SumLearner, Total
 from fedbucket.learners.sums.link import without_negative_amounts
 from fedbucket.learners.sums.ranges import RangeFinder
 from fedbucket.protocol.settings import Category
@@ -62,7 +62,7 @@ class AdditiveLearner(SumLearner):
 
     adds_up = True
 
-    def __init__(self, study: Study, evaluation: EvaluationRounds | None = None) -> None:
+    def __init__(self, study: StudyParameters, evaluation: EvaluationRounds | None = None) -> None:
         super().__init__(study)
         refuse_too_wide(study.table)
         terms = terms_of(study.table)
@@ -259,7 +259,7 @@ class AdditiveLearner(SumLearner):
         return published | {"model.effects": scale * effects, "model.intercept": intercept}
 
 
-def _choose_newton(study: Study) -> type[Newton]:
+def _choose_newton(study: StudyParameters) -> type[Newton]:
     if not study.is_private:
         return ExactNewton
     if study.table.has_solver_choice and study.table.solver > 1:

@@ -11,12 +11,12 @@ from fedbucket.learners.evaluation.error_sums import read_error_moments
 from fedbucket.learners.evaluation.figures import SHARES, Evaluation
 from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import read_risk_counts
-from fedbucket.learners.sums.learner import State, Study
+from fedbucket.learners.sums.learner import State, StudyParameters
 from fedbucket.learners.superseded.first_evaluation_sums import MOMENTS, FirstEvaluationSums, read_first_evaluation
 from fedbucket.protocol.settings import Table
 
 
-def choose_learner(study: Study) -> AdditiveLearner:
+def choose_learner(study: StudyParameters) -> AdditiveLearner:
     """Return the learner of a study; raises SettingsError if its table is too wide."""
     if study.table.method == 1:
         return AdditiveLearner(study, FirstEvaluationSums(study.table))

@@ -9,7 +9,7 @@ from fedbucket.learners.additive.basis import Block, build_matrix
 from fedbucket.learners.additive.fit_sums import FitLayout
 from fedbucket.learners.additive.nodes import KNOTS, Term, count_outputs
 from fedbucket.learners.additive.state import AdditiveState
-from fedbucket.learners.sums.learner import State, Study, Total
+from fedbucket.learners.sums.learner import State, StudyParameters, Total
 from fedbucket.tables.rows.encoding import Floats
 
 CONVERGED = 0.005  # the largest predicted decrease in loss per row, in nats or in half the target's variance
@@ -27,7 +27,7 @@ class Newton(ABC):
         target: the target's term.
     """
 
-    def __init__(self, study: Study, blocks: list[Block], target: Term) -> None:
+    def __init__(self, study: StudyParameters, blocks: list[Block], target: Term) -> None:
         self.study = study
         self.blocks = blocks
         self.target = target

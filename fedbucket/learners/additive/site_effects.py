@@ -10,7 +10,7 @@ from fedbucket.learners.additive.fit_sums import FitLayout
 from fedbucket.learners.additive.model import SITE_TENSOR
 from fedbucket.learners.additive.nodes import Term, terms_of
 from fedbucket.learners.additive.state import AdditiveState
-from fedbucket.learners.sums.learner import State, Study, Total
+from fedbucket.learners.sums.learner import State, StudyParameters, Total
 from fedbucket.protocol.settings import Category
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
@@ -28,7 +28,7 @@ class SiteEffects:
         last: the block of the last input, which the sites' features follow.
     """
 
-    def __init__(self, study: Study, last: Block) -> None:
+    def __init__(self, study: StudyParameters, last: Block) -> None:
         self._study = study
         self.count = len(study.sites)
         matrix = _INDICATOR_SCALE * np.eye(self.count + 1, self.count)

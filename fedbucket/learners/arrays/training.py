@@ -7,18 +7,18 @@ from pathlib import Path
 import numpy as np
 
 from fedbucket.client.assignment import Assignment
-from fedbucket.client.consent import agreed
+from fedbucket.client.consent import require_agreement
 from fedbucket.client.data import client_source
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.client.update import Learned
 from fedbucket.learners.arrays.task import ArrayTask, load_array_task
-from fedbucket.learners.arrays.weights import Weights, floating, is_unchanged, list_non_finite
+from fedbucket.learners.arrays.weights import Weights, is_unchanged, list_non_finite, select_floating
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.tasks.code import drop_undefined_metrics, refuse_unfit_metrics
 from fedbucket.protocol.errors import FedbucketError, InvalidTensorFile, TaskError
 from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings, Table
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 
 log = logging.getLogger(__name__)
 
@@ -78,11 +78,11 @@ class ArrayTraining:
             log.warning("%s: train() returned weights that are not finite: look for NaN in the data", self._client.id)
 
         if assignment.mechanism is None and settings.secure_aggregation is None:
-            return Learned({}, metrics, weights=floating(after))
+            return Learned({}, metrics, weights=select_floating(after))
         with np.errstate(all="ignore"):  # the mechanism replaces a difference that is not finite by 0
             difference = {
                 name: np.asarray(np.subtract(array, before[name], dtype=np.float64))
-                for name, array in floating(after).items()
+                for name, array in select_floating(after).items()
             }
         return Learned(difference, metrics)
 
@@ -96,7 +96,7 @@ class ArrayTraining:
             TaskError: train() or evaluate() fails, or train() changes nothing or returns unusable weights.
             UnsupportedModel: the settings protect single rows.
         """
-        task = self._get_task(agreed(self._client, settings.name), settings)
+        task = self._get_task(require_agreement(self._client, settings.name), settings)
         task.refuse_unsupported(settings)
         source = client_source(self._folder, self._client, self._cache)
         before = task.initial_weights(settings.train.seed)
@@ -137,7 +137,7 @@ class ArrayTraining:
         """
         if assignment.mechanism is None or _cannot_open(error.__cause__, source):
             raise error
-        log.error("%s: round %d: %s: %s", self._client.id, assignment.round, consequence, visible(str(error)))
+        log.error("%s: round %d: %s: %s", self._client.id, assignment.round, consequence, escape_invisible(str(error)))
 
     def _get_task(self, agreement: Agreement, settings: FederationSettings) -> ArrayTask:
         key = (settings.name, agreement.task)

@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.protocol.errors import TaskError
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 
 Weights = dict[str, NDArray[Any]]
 
@@ -40,7 +40,7 @@ def conform_weights(weights: Weights, like: Weights, problem: str, remedy: str) 
         return {name: weights[name].astype(array.dtype, copy=False) for name, array in like.items()}
 
 
-def floating(weights: Weights) -> Weights:
+def select_floating(weights: Weights) -> Weights:
     """Return the arrays that are trained. Integer arrays stay as they are in global model 0."""
     return {name: array for name, array in weights.items() if array.dtype.kind == "f"}
 
@@ -52,7 +52,7 @@ def list_non_finite(weights: Weights) -> list[str]:
 
 def is_unchanged(weights: Weights, before: Weights) -> bool:
     """Return whether every trained array equals that of `before`."""
-    return all(np.array_equal(array, before[name]) for name, array in floating(weights).items())
+    return all(np.array_equal(array, before[name]) for name, array in select_floating(weights).items())
 
 
 def _describe_differences(weights: Weights, like: Weights) -> Iterator[str]:
@@ -60,6 +60,6 @@ def _describe_differences(weights: Weights, like: Weights) -> Iterator[str]:
         got = weights[name].shape if name in weights else "absent"
         expected = like[name].shape if name in like else "absent"
         if got != expected:
-            yield f"  {visible(name)}: expected {expected}, got {got}"
+            yield f"  {escape_invisible(name)}: expected {expected}, got {got}"
         elif (weights[name].dtype.kind == "f") != (like[name].dtype.kind == "f"):
-            yield f"  {visible(name)}: expected {like[name].dtype}, got {weights[name].dtype}"
+            yield f"  {escape_invisible(name)}: expected {like[name].dtype}, got {weights[name].dtype}"

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 from fedbucket.learners.encoder.head import Head, embedded_rows, encoder_of
 from fedbucket.learners.encoder.learner import HeadLearner
-from fedbucket.learners.sums.learner import Study
+from fedbucket.learners.sums.learner import StudyParameters
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.sums import Total
 from fedbucket.tables.rows.columns import Columns, Split
@@ -48,7 +48,7 @@ def fit_baseline(table: Table, rows: Columns) -> Head | None:
 
 def _prepare(table: Table, rows: Columns) -> Head:
     """Return the head after the rounds that centre and whiten."""
-    learner = HeadLearner(Study(table, rounds=1, rows=len(rows), noise_sd=0.0))
+    learner = HeadLearner(StudyParameters(table, rounds=1, rows=len(rows), noise_sd=0.0))
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
         if planned.kind in ("centre", "whiten"):

@@ -14,7 +14,7 @@ from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.stored_notices import read_notices, store_notices
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.kind import SumKind
-from fedbucket.learners.sums.learner import Study
+from fedbucket.learners.sums.learner import StudyParameters
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
@@ -48,7 +48,7 @@ class EncoderKind(SumKind):
         return "encoders"
 
     @classmethod
-    def make_learner(cls, study: Study) -> HeadLearner:
+    def make_learner(cls, study: StudyParameters) -> HeadLearner:
         return HeadLearner(study)
 
     @classmethod

@@ -20,7 +20,7 @@ from fedbucket.learners.encoder.head import Head, embedded_rows, encoder_of
 from fedbucket.learners.encoder.state import HeadState
 from fedbucket.learners.evaluation.figures import SHARES
 from fedbucket.learners.evaluation.risk_sums import RiskSums
-from fedbucket.learners.sums.learner import Study, SumLearner
+from fedbucket.learners.sums.learner import StudyParameters, SumLearner
 from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings.tables.encoder import CALIBRATION_ROUNDS
@@ -28,7 +28,7 @@ from fedbucket.protocol.sums import FIT, State, SumRound, Total
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-MOST_CLASSES = 1000
+MAX_CLASSES = 1000
 # Shares of the privacy budget μ². Fitting takes the rest.
 _CENTRE_SHARE = 0.06
 _WHITEN_SHARE = 0.10
@@ -58,12 +58,12 @@ class HeadLearner(SumLearner):
         SettingsError: there are too many classes.
     """
 
-    def __init__(self, study: Study) -> None:
+    def __init__(self, study: StudyParameters) -> None:
         super().__init__(study)
         self._width = encoder_of(study.table).width
         self._classes = len(study.table.classes)
-        if self._classes > MOST_CLASSES:
-            raise SettingsError("table.columns", [f"expected at most {MOST_CLASSES} classes, got {self._classes}"])
+        if self._classes > MAX_CLASSES:
+            raise SettingsError("table.columns", [f"expected at most {MAX_CLASSES} classes, got {self._classes}"])
         self._whitens = self._width <= _WIDEST_WHITENED
         self._rank = min(_MAX_DAMPED_DIRECTIONS, self._width) if self._whitens else 0
         whiten_share = _WHITEN_SHARE if self._whitens else 0.0

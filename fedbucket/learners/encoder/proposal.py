@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Literal, Self
 
 from fedbucket.learners.encoder.files import pin_encoder, read_tokenizer
 from fedbucket.learners.encoder.images import decode_image, read_image_file, require_pillow
-from fedbucket.learners.encoder.learner import MOST_CLASSES
+from fedbucket.learners.encoder.learner import MAX_CLASSES
 from fedbucket.learners.encoder.scripts import warn_of_script
 from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
@@ -24,7 +24,14 @@ from fedbucket.tables.formats.image_folders import is_image_name
 from fedbucket.tables.formats.normalising import match_name
 from fedbucket.tables.rows.inclusion import with_criteria
 from fedbucket.tables.schema.persons import are_measurements, find_persons
-from fedbucket.tables.schema.proposal import FEWEST_PERSONS, Proposal, ValueCounts, choose_target, count_values, propose
+from fedbucket.tables.schema.proposal import (
+    MIN_PERSONS,
+    SchemaProposal,
+    ValueCounts,
+    choose_target,
+    count_values,
+    propose,
+)
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import join_first_few
 
@@ -76,7 +83,7 @@ class EncoderRequest(ModelRequest):
     def names_outcome(self) -> bool:
         return True
 
-    def propose_from_files(self, sites: Sites, scope: Scope) -> Proposal:
+    def propose_from_files(self, sites: Sites, scope: Scope) -> SchemaProposal:
         return propose_encoder(sites, scope.target, scope.person, self, scope.include or ())
 
     def describe(self, settings: FederationSettings) -> Iterator[str]:
@@ -85,7 +92,7 @@ class EncoderRequest(ModelRequest):
 
 def propose_encoder(
     sites: Sites, target: str | None, person: str | None, request: EncoderRequest, include: Sequence[str]
-) -> Proposal:
+) -> SchemaProposal:
     """Return the schema of the sites' images or texts. Other columns are read only for the criteria in `include`.
 
     Raises:
@@ -129,7 +136,7 @@ def propose_encoder(
     rare_classes = sorted(classes.words.keys() - levels)
     doubtful = _find_text_doubts(sites, target, encoder) if reads == "text" else {}
     table = validate(Table, content, str(sites.files[0]))
-    return Proposal(table, ignored | sites.partial, rare_classes, classes.absent, doubtful, persons=persons)
+    return SchemaProposal(table, ignored | sites.partial, rare_classes, classes.absent, doubtful, persons=persons)
 
 
 def describe_encoder(settings: FederationSettings) -> Iterator[str]:
@@ -174,10 +181,10 @@ def _choose_classes(sites: Sites, target: str, seen: ValueCounts) -> list[str]:
     levels = sorted({*seen.common(), *largest} - {""})
     covers_most_rows = 2 * sum(seen.words[level] for level in levels) >= seen.words.total()
     is_small = len(seen.words) <= _LISTED_CLASSES  # then the warning on noise says what is wrong
-    are_usable = 2 <= len(levels) <= MOST_CLASSES and (covers_most_rows or is_small)
+    are_usable = 2 <= len(levels) <= MAX_CLASSES and (covers_most_rows or is_small)
     if not are_usable or are_measurements(seen.words):
         raise TaskError(
-            f"{sites.files[0]}: expected 2 to {MOST_CLASSES:,} classes in {target!r} that have {FEWEST_PERSONS} rows "
+            f"{sites.files[0]}: expected 2 to {MAX_CLASSES:,} classes in {target!r} that have {MIN_PERSONS} rows "
             f"each and most rows together, got {len(levels)} among {len(seen.words):,} values. Images need a folder "
             "per class, and a table needs a target with class names"
         )

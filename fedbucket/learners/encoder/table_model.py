@@ -19,7 +19,7 @@ from fedbucket.learners.evaluation.risk_figures import evaluate_risks
 from fedbucket.learners.evaluation.risk_sums import read_risk_counts
 from fedbucket.learners.prediction.input_check import InputCheck
 from fedbucket.learners.prediction.table_model import TableModel, check_tensors
-from fedbucket.learners.sums.learner import Study
+from fedbucket.learners.sums.learner import StudyParameters
 from fedbucket.protocol.errors import InvalidTensorFile, SettingsError
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.sums import State
@@ -79,7 +79,7 @@ class EncoderTableModel(TableModel):
 def load_head(file: TableModelFile, source: str) -> EncoderTableModel:
     """Return the model in a file; raises InvalidTensorFile if it is damaged."""
     try:
-        initial = HeadLearner(Study(file.table, rounds=1, rows=1, noise_sd=0.0)).initial_state()
+        initial = HeadLearner(StudyParameters(file.table, rounds=1, rows=1, noise_sd=0.0)).initial_state()
     except SettingsError as error:
         raise InvalidTensorFile(f"{source}: {error}") from error
     shapes = {name: tensor.shape for name, tensor in initial.items() if name.startswith("model.")}

@@ -14,7 +14,13 @@ from fedbucket.learners.evaluation.figures import (
     Evaluation,
     gather_metrics,
 )
-from fedbucket.learners.results.intervals import Estimate, around, between, divide_sums, estimate_ratio
+from fedbucket.learners.results.intervals import (
+    Estimate,
+    divide_sums,
+    estimate_from_bounds,
+    estimate_from_sd,
+    estimate_ratio,
+)
 
 _MIN_ROWS = 10
 _CLIPPED_SQUARES = 1.0  # standard deviation of what a clipped row lacks of its square, in squared limits
@@ -65,13 +71,13 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
     else:
         imbalance = 1.0
     clipping = _CLIPPED_SQUARES * imbalance * math.hypot(clipped, clipped_sd)
-    sampling = around(0.0, math.hypot(2 * errors / math.sqrt(rows), clipping))
+    sampling = estimate_from_sd(0.0, math.hypot(2 * errors / math.sqrt(rows), clipping))
     unexplained = estimate_ratio(np.array([1.0, 0]), np.array([0.0, 1]), sums, variances, sampling)
     if unexplained is None:
         return TOO_FEW
 
     least_unexplained, most_unexplained = unexplained.ends
-    r2 = between(1 - unexplained.value, 1 - most_unexplained, 1 - least_unexplained)
+    r2 = estimate_from_bounds(1 - unexplained.value, 1 - most_unexplained, 1 - least_unexplained)
     if r2.width <= 4 * largest_error:
         return r2.within(most=1)
     return TOO_WIDE

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from fedbucket.learners.evaluation.state import EvaluationState
-from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
@@ -51,7 +51,7 @@ class ErrorMoments:
         return self._estimate(4)
 
     def _estimate(self, index: int) -> Estimate:
-        return around(float(self.sums[index]), float(self.noise_sds[index]))
+        return estimate_from_sd(float(self.sums[index]), float(self.noise_sds[index]))
 
 
 class ErrorSums:

@@ -12,7 +12,7 @@ from fedbucket.learners.results import exhibits
 from fedbucket.learners.results.comparison import metric_order
 from fedbucket.learners.results.exhibits import CI, Axis, Figure, LinePlot, Point, Row, Series
 from fedbucket.learners.results.flow import FLOW_TABLES
-from fedbucket.learners.results.intervals import around
+from fedbucket.learners.results.intervals import estimate_from_sd
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.rounding import WITHHELD, describe_count, format_ratio, format_share, format_significant
 from fedbucket.learners.results.stored_tables import parse_field, tables_in
@@ -91,7 +91,7 @@ def _read_evaluation(summary: Mapping[str, Any], field: str) -> Evaluation | Non
 
 
 def _describe_rows(evaluation: Evaluation, names: Names) -> str:
-    count = evaluation.row_count or around(evaluation.rows or 0, 0.0)
+    count = evaluation.row_count or estimate_from_sd(evaluation.rows or 0, 0.0)
     return describe_count(count, f"held-out {names.nouns}")
 
 

@@ -10,7 +10,7 @@ from fedbucket.learners.sums.distribution import denoise_counts
 from fedbucket.tables.rows.encoding import Floats
 
 GRID = np.linspace(-10, 10, 21)  # log-odds: the edges of the first round
-LEAST_PROBABILITY = 1e-15  # as in the exact log loss
+MIN_PROBABILITY = 1e-15  # as in the exact log loss
 
 _CELLS_PER_BIN = 8
 _OUTER_SD = 1.5  # the assumed spread of the rows in an open-ended bin, in log-odds
@@ -124,7 +124,7 @@ def _losses(logits: Floats) -> Floats:
 
 def logit(probabilities: Floats) -> Floats:
     """Return the log-odds, which are finite also for 0 and 1."""
-    limited = np.clip(probabilities, LEAST_PROBABILITY, 1 - LEAST_PROBABILITY)
+    limited = np.clip(probabilities, MIN_PROBABILITY, 1 - MIN_PROBABILITY)
     return np.asarray(np.log(limited / (1 - limited)))
 
 

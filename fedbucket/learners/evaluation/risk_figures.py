@@ -20,7 +20,14 @@ from fedbucket.learners.evaluation.figures import (
 )
 from fedbucket.learners.evaluation.risk_sums import RiskCounts
 from fedbucket.learners.results.few_events import estimate_share
-from fedbucket.learners.results.intervals import Estimate, Z, around, between, estimate_ratio, guard_selection
+from fedbucket.learners.results.intervals import (
+    Estimate,
+    Z,
+    estimate_from_bounds,
+    estimate_from_sd,
+    estimate_ratio,
+    guard_selection,
+)
 from fedbucket.tables.rows.encoding import Floats
 
 _SIGNIFICANT_SDS = 3.0  # standard deviations of noise by which the rows of each kind must be known to exist
@@ -45,7 +52,7 @@ def evaluate_risks(total: RiskCounts, largest_error: float = LARGEST_ERROR) -> E
     is_row = np.ones(pooled.shape)  # 1 for the cells that together count each row once
     if not is_binary:
         is_row[0] = 0.0  # a row is negative for several classes, but positive for only one
-    rows = around(float((is_row * pooled).sum()), math.sqrt(is_row.sum() * noise_variance))
+    rows = estimate_from_sd(float((is_row * pooled).sum()), math.sqrt(is_row.sum() * noise_variance))
 
     auc = _mean_auc(total, largest_error)
     metrics = {"auc": auc, "log_loss": _log_loss(total, is_row, pooled, noise_variance)}
@@ -67,13 +74,13 @@ def count_expected(total: RiskCounts) -> Estimate:
     binning_sd = float(np.linalg.norm(total.bins.risk_sds * np.maximum(rows, 0)))
     offset = _shrink_offset(total.risk_offset, binning_sd)
     noise_sd = math.sqrt(2) * total.noise_sd * float(np.linalg.norm(total.bins.risks))
-    low, high = around(float(total.bins.risks @ rows) + offset.value, math.hypot(noise_sd, offset.error)).ends
+    low, high = estimate_from_sd(float(total.bins.risks @ rows) + offset.value, math.hypot(noise_sd, offset.error)).ends
 
     at_edges = float(total.bins.edges @ rows[1:])
     least = at_edges - _SIGNIFICANT_SDS * math.sqrt(2) * total.noise_sd * float(np.linalg.norm(total.bins.edges))
     value = max((low + high) / 2, at_edges)
     low = max(low, least)
-    return between(value, low, max(high, value + (value - low)))
+    return estimate_from_bounds(value, low, max(high, value + (value - low)))
 
 
 def _mean_auc(total: RiskCounts, largest_error: float) -> Estimate | str:
@@ -84,13 +91,13 @@ def _mean_auc(total: RiskCounts, largest_error: float) -> Estimate | str:
         return TOO_FEW
     aucs, variances, binning_sds = np.array([_estimate_auc(counts, total) for counts in total.counts[is_visible]]).T
     mean_error = math.hypot(math.sqrt(variances.sum()), binning_sds.sum()) / len(aucs)
-    mean = around(float(aucs.mean()), mean_error).within(0, 1)
+    mean = estimate_from_sd(float(aucs.mean()), mean_error).within(0, 1)
 
     hidden_share = 0.0  # without noise, an invisible class has no rows and no AUC
     if total.noise_sd:
         hidden_share = 1 - is_visible.mean()
     low, high = mean.ends
-    widened = between(mean.value, (1 - hidden_share) * low, (1 - hidden_share) * high + hidden_share)
+    widened = estimate_from_bounds(mean.value, (1 - hidden_share) * low, (1 - hidden_share) * high + hidden_share)
     error = max(mean.error, widened.error)
     if error <= largest_error:
         return widened.model_copy(update={"error": error})
@@ -156,12 +163,12 @@ def _predicted_over_observed(total: RiskCounts, counts: Floats, noise_variance: 
 def _shrink_offset(measured: Estimate | None, binning_sd: float) -> Estimate:
     """Return the correction to a sum of typical values: the measured offset, shrunk as far as noise dominates it."""
     if measured is None:
-        return around(0.0, binning_sd)
+        return estimate_from_sd(0.0, binning_sd)
     if abs(measured.value) > _SIGNIFICANT_SDS * measured.error:
         return measured
     prior_variance = (_USUAL_BINNING * binning_sd) ** 2
     weight = prior_variance / max(prior_variance + measured.error**2, 1e-300)
-    return around(weight * measured.value, math.hypot(weight * measured.error, (1 - weight) * binning_sd))
+    return estimate_from_sd(weight * measured.value, math.hypot(weight * measured.error, (1 - weight) * binning_sd))
 
 
 def _roc(counts: Floats) -> tuple[tuple[float, float], ...]:
@@ -178,7 +185,7 @@ def _calibration(total: RiskCounts, counts: Floats, noise_variance: float) -> It
     for group in np.array_split(np.arange(counts.shape[1]), min(counts.shape[1], _CALIBRATION_GROUPS)):
         others, events = counts[:, group].sum(axis=1).tolist()
         noise_sd = math.sqrt(len(group) * noise_variance)
-        share = estimate_share(around(events, noise_sd), around(others, noise_sd))
+        share = estimate_share(estimate_from_sd(events, noise_sd), estimate_from_sd(others, noise_sd))
         if share is not None and share.width <= _WIDEST_SHARE:
             rows_by_bin = counts[:, group].sum(axis=0).clip(1e-9)
             yield CalibrationBin(

@@ -13,9 +13,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.learners.evaluation.figures import SHARES
-from fedbucket.learners.evaluation.risk_bins import GRID, LEAST_PROBABILITY, RiskBins, expit, place_edges
+from fedbucket.learners.evaluation.risk_bins import GRID, MIN_PROBABILITY, RiskBins, expit, place_edges
 from fedbucket.learners.evaluation.state import EvaluationState
-from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.learners.sums.ranges import pad
 from fedbucket.tables.rows.encoding import Floats
@@ -26,7 +26,7 @@ _EXACT_EDGES = 511
 _HISTOGRAM_WEIGHT = math.sqrt(0.92)
 _OFFSET_WEIGHTS = np.sqrt([0.06, 0.02])  # for the log loss and for the risk
 
-_LARGEST_LOSS = -math.log(LEAST_PROBABILITY)
+_LARGEST_LOSS = -math.log(MIN_PROBABILITY)
 _MIN_REACH = 2.5  # a log loss within this distance of its bin's typical one is never clipped
 
 
@@ -100,7 +100,7 @@ class RiskSums:
         counts = np.concatenate(histograms) * _HISTOGRAM_WEIGHT / math.sqrt(self._outputs)
 
         rows = np.arange(len(risks))
-        losses = -np.log(np.maximum(risks[rows, outcomes], LEAST_PROBABILITY))
+        losses = -np.log(np.maximum(risks[rows, outcomes], MIN_PROBABILITY))
         if is_binary:
             loss_offsets = losses - bins.losses[outcomes, risk_bins[:, 1]]
             risk_offsets = risks[:, 1] - bins.risks[risk_bins[:, 1]]
@@ -139,7 +139,7 @@ def read_risk_counts(state: State) -> RiskCounts:
     """Return the newest total in a state."""
     stored = EvaluationState(state)
     bins = _read_bins(stored.counted_edges)
-    loss_offset, risk_offset = (around(value, noise_sd) for value, noise_sd in stored.offsets.tolist())
+    loss_offset, risk_offset = (estimate_from_sd(value, noise_sd) for value, noise_sd in stored.offsets.tolist())
     counts = stored.counts[..., : len(bins.edges) + 1]
     return RiskCounts(bins, counts, stored.noise_sd, loss_offset, risk_offset)
 

@@ -5,7 +5,7 @@ import math
 import numpy as np
 
 from fedbucket.learners.evaluation.figures import TOO_FEW, Capping, Evaluation, gather_metrics
-from fedbucket.learners.results.intervals import Estimate, around, between, divide_sums
+from fedbucket.learners.results.intervals import Estimate, divide_sums, estimate_from_bounds, estimate_from_sd
 from fedbucket.tables.rows.encoding import Floats
 
 RATIO = "predicted_over_observed"
@@ -43,7 +43,7 @@ def add_totals(errors: Evaluation, total: Floats, noise_sd: float, cap: float, l
         lost_share: the share of the observed total that the cap is expected to remove, by the training rows. The few
             held-out rows that hold it can vanish in the noise of their count.
     """
-    sums = map(around, (total / WEIGHTS).tolist(), (noise_sd / WEIGHTS).tolist())
+    sums = map(estimate_from_sd, (total / WEIGHTS).tolist(), (noise_sd / WEIGHTS).tolist())
     rows, predicted, observed, squares, large_amounts, large_predictions = sums
     share_above = divide_sums(large_amounts, rows)
     if share_above is None or rows.value < _MIN_ROWS:
@@ -65,12 +65,12 @@ def add_totals(errors: Evaluation, total: Floats, noise_sd: float, cap: float, l
 def _estimate_ratio(predicted: Estimate, observed: Estimate, squares: Estimate, is_cut: bool) -> Estimate | str:
     sampling_variance = max(squares.value, 0.0) + squares.error  # noise may hide some of it
     observed_sd = math.sqrt(observed.error**2 + sampling_variance)
-    ratio = divide_sums(predicted, around(observed.value, observed_sd))
+    ratio = divide_sums(predicted, estimate_from_sd(observed.value, observed_sd))
     if ratio is None:
         return TOO_FEW
     ratio = ratio.within(0)
     if is_cut:
-        return between(ratio.value, 0.0, ratio.ends[1])
+        return estimate_from_bounds(ratio.value, 0.0, ratio.ends[1])
     return ratio
 
 

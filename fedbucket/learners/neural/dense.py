@@ -13,7 +13,7 @@ from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.tables.rows.columns import Parsed
-from fedbucket.tables.rows.encoding import Floats, ends, width
+from fedbucket.tables.rows.encoding import Floats, encoded_width, range_ends
 
 if TYPE_CHECKING:
     from fedbucket.learners.prediction.onnx_graph import Graph
@@ -23,7 +23,7 @@ _HIDDEN_UNITS = 16
 
 def dense_shapes(table: Table) -> dict[str, tuple[int, ...]]:
     """Return the shapes of the model's tensors by name, layer by layer, each weight before its bias."""
-    inputs = width(table)
+    inputs = encoded_width(table)
     outputs = len(table.classes) or 1
     if table.model == "mlp":
         hidden = {"0.weight": (_HIDDEN_UNITS, inputs), "0.bias": (_HIDDEN_UNITS,)}
@@ -72,7 +72,7 @@ class DenseModel:
             scores = np.maximum(scores, 0) @ weight.T + bias
         if self.table.classes:
             return class_probabilities(scores)
-        low, high = ends(self.table.columns[self.table.target])
+        low, high = range_ends(self.table.columns[self.table.target])
         unscaled = low + (scores + 1) * (high - low) / 2  # the model predicts on the scale −1 to 1
         return predict_values(self.table, unscaled, rows)
 
@@ -105,7 +105,7 @@ def _count_inputs(column: Numeric | Category | Date) -> int:
 
 def _encode(column: Numeric | Category | Date, values: Floats) -> Floats:
     assert not isinstance(column, Category), "a category selects a row of weights"
-    low, high = ends(column)
+    low, high = range_ends(column)
     clipped = within_agreed_range(column, values)
     inputs = [np.nan_to_num((2 * clipped - low - high) / (high - low))]
     if column.missing == "column":

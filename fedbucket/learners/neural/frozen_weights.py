@@ -18,7 +18,7 @@ from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.tensor_digests import checksum_of, has_values
 from fedbucket.learners.neural.tensor_digests import digest_of as digest_of
 from fedbucket.protocol.errors import TaskError
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.protocol.weights import layout
 
 log = logging.getLogger(__name__)
@@ -72,8 +72,8 @@ def refuse_replaced_base(task: Task, module: Module, model: bytes) -> None:
     replaced_names = [name for name, tensor in base.items() if not has_values(tensor, arrays[name])]
     if replaced_names:
         raise TaskError(
-            f"the global model has different values for {visible(replaced_names[0])}, which the task freezes: expected "
-            "only the trainable weights; nothing was learned. Contact the coordinator's operator"
+            f"the global model has different values for {escape_invisible(replaced_names[0])}, which the task freezes: "
+            f"expected only the trainable weights; nothing was learned. Contact the coordinator's operator"
         )
 
 
@@ -95,14 +95,15 @@ def watch_frozen(task: Task, module: Module) -> Iterator[None]:
     for name, checksum in checksums.items():
         if name not in parameters or checksum_of(parameters[name]) != checksum:
             raise TaskError(
-                f"{task.path}: training changes the frozen weight {visible(name)} (requires_grad=False). Frozen "
-                "weights are not uploaded, so the change would be lost. To train it in any round, leave it unfrozen in "
-                "model(); otherwise make it a buffer with register_buffer(), or keep its layer in evaluation mode"
+                f"{task.path}: training changes the frozen weight {escape_invisible(name)} (requires_grad=False). "
+                f"Frozen weights are not uploaded, so the change would be lost. To train it in any round, leave it "
+                f"unfrozen in model(); otherwise make it a buffer with register_buffer(), or keep its layer in "
+                f"evaluation mode"
             )
     added = [name for name, weight in parameters.items() if name not in original_names and weight.requires_grad]
     if added:
         log.warning(
             "%s: training added the weight %s, which model() lacks: it is not uploaded, and is lost after each round",
             task.path,
-            visible(added[0]),
+            escape_invisible(added[0]),
         )

@@ -10,10 +10,10 @@ from typing import Any, cast
 from torch.utils.data import Dataset
 
 from fedbucket.client.assignment import Assignment
-from fedbucket.client.consent import agreed
+from fedbucket.client.consent import require_agreement
 from fedbucket.client.device import check_device
 from fedbucket.client.preflight import PreflightResult
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.neural.assessment.shared_metrics import evaluate_global_model
@@ -56,8 +56,8 @@ class LocalTraining:
         self,
         settings: ClientSettings,
         folder: Path,
-        normals: Source,
-        uniforms: Source,
+        normals: NoiseSource,
+        uniforms: NoiseSource,
         cache: Path | None = None,
         load: Load = load_task,
         keeps: int = 0,
@@ -102,7 +102,7 @@ class LocalTraining:
             TaskError: the task, its data or its model could not be trained on.
         """
         check_device(self._client.device, self._client.id)
-        task = self._get_task(agreed(self._client, settings.name), settings)
+        task = self._get_task(require_agreement(self._client, settings.name), settings)
         source = self._data.find_source()
         refuse_custom_training(task, settings)
         examples = None

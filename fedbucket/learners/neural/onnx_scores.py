@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from fedbucket.learners.prediction.onnx_export import within_agreed_range
 from fedbucket.learners.prediction.onnx_graph import Graph
 from fedbucket.protocol.settings import Category, Date, Numeric
-from fedbucket.tables.rows.encoding import Floats, ends
+from fedbucket.tables.rows.encoding import Floats, range_ends
 
 if TYPE_CHECKING:
     from fedbucket.learners.neural.dense import DenseModel
@@ -26,7 +26,7 @@ def dense_scores(graph: Graph, model: "DenseModel", parsed: dict[str, str]) -> s
         scores = graph.op("Add", graph.op("MatMul", activations, weight.T), bias)
     if table.classes:
         return scores
-    low, high = ends(table.columns[table.target])
+    low, high = range_ends(table.columns[table.target])
     return graph.op("Add", graph.op("Mul", scores, (high - low) / 2), (low + high) / 2)
 
 
@@ -34,7 +34,7 @@ def _weigh(graph: Graph, column: Numeric | Category | Date, parsed: str, weights
     """Return a column's contribution to the first layer of a dense model."""
     if isinstance(column, Category):
         return graph.op("Gather", weights, parsed)
-    low, high = ends(column)
+    low, high = range_ends(column)
     values, missing = within_agreed_range(graph, column, parsed, (low + high) / 2)
     scaled = graph.op("Div", graph.op("Sub", values, (low + high) / 2), (high - low) / 2)
     weighted = graph.op("Mul", graph.as_column(scaled), weights[0])

@@ -14,9 +14,9 @@ from torch.utils.data import Dataset
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import Checkpointer
-from fedbucket.client.device import unshown
+from fedbucket.client.device import find_unverified_device
 from fedbucket.client.privacy.mechanisms import Difference, Mechanism
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
 from fedbucket.learners.neural.accumulation import limit_micro_batch
 from fedbucket.learners.neural.checks.model_checks import (
@@ -62,7 +62,12 @@ class RoundTrainer:
     """
 
     def __init__(
-        self, client: ClientSettings, models: GlobalModels, normals: Source, uniforms: Source, ranks: Ranks | None
+        self,
+        client: ClientSettings,
+        models: GlobalModels,
+        normals: NoiseSource,
+        uniforms: NoiseSource,
+        ranks: Ranks | None,
     ) -> None:
         self._client = client
         self._models = models
@@ -89,7 +94,7 @@ class RoundTrainer:
                 difference = self._train_per_example(
                     task, module, task_model, dataset, mechanism, saves, assignment.round
                 )
-            return Learned(difference, {}, None, find_ties(module), unshown(self._client.device))
+            return Learned(difference, {}, None, find_ties(module), find_unverified_device(self._client.device))
         return self._train_whole_update(task, module, source, dataset, assignment, saves)
 
     def _train_per_example(
@@ -184,7 +189,7 @@ def _check_private_device(device: str) -> None:
     """Refuse a device that cannot give example-level privacy, and warn of one that is not verified."""
     if device == "mps":
         raise UnsupportedModel('device: "mps" lacks float64, in which gradients are clipped and summed; use "cpu"')
-    unverified_type = unshown(device)
+    unverified_type = find_unverified_device(device)
     if unverified_type:
         log.warning(
             'device: on "%s" it is not verified that a row\'s rounding is independent of the other rows, which '

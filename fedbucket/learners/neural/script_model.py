@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.device import check_device
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
 from fedbucket.learners.neural.checks.preflight import check_task
 from fedbucket.learners.neural.first_model import initial_model
@@ -87,7 +87,9 @@ class ScriptModel:
             tests a model at weights that the parent cannot choose, so the copy then gets new ones.
     """
 
-    def __init__(self, model: Any, normals: Source, uniforms: Source, *, may_hold_global_weights: bool) -> None:
+    def __init__(
+        self, model: Any, normals: NoiseSource, uniforms: NoiseSource, *, may_hold_global_weights: bool
+    ) -> None:
         self.original = model
         self._build = _make_builder(model, reinitialise=may_hold_global_weights)
         self._normals = normals

@@ -43,7 +43,7 @@ from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.settings import Table, TrainSettings
 from fedbucket.tables.checks.fitness import refuse_unfit
 from fedbucket.tables.rows.columns import read_split
-from fedbucket.tables.rows.encoding import ends
+from fedbucket.tables.rows.encoding import range_ends
 from fedbucket.tables.rows.training_rows import read_all_rows
 from fedbucket.wording import capitalize_first, series
 
@@ -153,7 +153,7 @@ class NeuralSite(Site[Module]):
         if table.classes:
             log_probabilities = np.log(np.maximum(outputs, np.finfo(np.float64).tiny))
             return score_output(self._task, dataset, log_probabilities)
-        low, high = ends(table.columns[table.target])
+        low, high = range_ends(table.columns[table.target])
         scaled = np.clip(2 * (outputs - low) / (high - low) - 1, -1, 1)
         return score_output(self._task, dataset, scaled)
 

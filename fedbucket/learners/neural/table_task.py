@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import Dataset, TensorDataset
 
 from fedbucket.protocol.settings import Table
-from fedbucket.tables.rows.encoding import ends, read_rows, width
+from fedbucket.tables.rows.encoding import encoded_width, range_ends, read_rows
 
 TABLE: Table  # the agreed [table], which is there before this file is run
 
@@ -21,9 +21,9 @@ def model() -> torch.nn.Module:
     outputs = len(TABLE.classes) or 1
     if TABLE.model == "mlp":
         return torch.nn.Sequential(
-            torch.nn.Linear(width(TABLE), HIDDEN), torch.nn.ReLU(), torch.nn.Linear(HIDDEN, outputs)
+            torch.nn.Linear(encoded_width(TABLE), HIDDEN), torch.nn.ReLU(), torch.nn.Linear(HIDDEN, outputs)
         )
-    return torch.nn.Linear(width(TABLE), outputs)
+    return torch.nn.Linear(encoded_width(TABLE), outputs)
 
 
 def data(source: str, split: str) -> Dataset[tuple[torch.Tensor, ...]]:
@@ -48,7 +48,7 @@ def metrics(output: torch.Tensor, target: torch.Tensor) -> dict[str, float]:
     if TABLE.task == "regression":
         errors = target - output[:, 0]
         spread = target - target.mean()
-        low, high = ends(TABLE.columns[TABLE.target])
+        low, high = range_ends(TABLE.columns[TABLE.target])
         mae = errors.abs().mean() * (high - low) / 2
         values = {"r2": float(1 - errors.square().sum() / spread.square().sum()), "mae": float(mae)}
     else:

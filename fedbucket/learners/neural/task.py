@@ -38,7 +38,7 @@ from fedbucket.learners.tasks.code import blame_task, read_task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.settings import Table
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 
 _DEFAULT_LOSS = "cross entropy, the loss of a task without loss(output, target),"
 _MAX_DESCRIBED_PARTS = 4  # a longer list is described as a whole
@@ -109,8 +109,8 @@ class Task:
         for name, value in state.items():
             if not isinstance(value, torch.Tensor):
                 raise TaskError(
-                    f"{self.path}: the state_dict() of model() has {_describe(value)} as {visible(name)}, expected "
-                    "only tensors: use layers that are not quantised, and keep extra state in buffers"
+                    f"{self.path}: the state_dict() of model() has {_describe(value)} as {escape_invisible(name)}, "
+                    f"expected only tensors: use layers that are not quantised, and keep extra state in buffers"
                 )
             if not value.requires_grad:
                 continue
@@ -121,7 +121,7 @@ class Task:
                 else:
                     remedy = "convert it to one of these"
                 raise TaskError(
-                    f"{self.path}: the weight {visible(name)} of model() {reason}, expected a dense tensor of "
+                    f"{self.path}: the weight {escape_invisible(name)} of model() {reason}, expected a dense tensor of "
                     f"bfloat16, float16, float32 or float64: {remedy}"
                 )
 
@@ -133,8 +133,9 @@ class Task:
             reason = describe_unsupported(tensor)
             if reason:
                 raise TaskError(
-                    f"{self.path}: the frozen weight {visible(name)} of model() {reason}, expected a dense tensor of "
-                    "bfloat16, float16, float32, float64, integers or booleans: load the base in one of these"
+                    f"{self.path}: the frozen weight {escape_invisible(name)} of model() {reason}, expected a dense "
+                    f"tensor of bfloat16, float16, float32, float64, integers or booleans: load the base in one of "
+                    f"these"
                 )
 
     def data(self, source: str, split: str, limit: int | None = None) -> Dataset[Any] | None:

@@ -13,13 +13,13 @@ from torch.nn import Module
 from torch.utils.data import BatchSampler, DataLoader, Dataset, RandomSampler, TensorDataset
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpoint, Checkpointer
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.learners.neural.accumulation import accumulate_gradient, densify_gradients, use_precision
 from fedbucket.learners.neural.assessment.evaluation import evaluate as evaluate
 from fedbucket.learners.neural.assessment.evaluation import predictions as predictions
 from fedbucket.learners.neural.data.collation import compute_loss, load_batches, tensors_of_task
 from fedbucket.learners.neural.data.row_loading import lazy_rows as lazy_rows
-from fedbucket.learners.neural.data.row_loading import stacked as stacked
+from fedbucket.learners.neural.data.row_loading import stack_examples as stack_examples
 from fedbucket.learners.neural.generators import TWISTER_WORDS, seed_numpy_and_python
 from fedbucket.learners.neural.optimizer import LocalOptimizer
 from fedbucket.learners.neural.per_example.supported_layers import start_training
@@ -111,7 +111,7 @@ def digest(tensors: Iterable[torch.Tensor]) -> str:
     return sha256.hexdigest()
 
 
-def seed_secretly(uniforms: Source) -> None:
+def seed_secretly(uniforms: NoiseSource) -> None:
     """Let torch, NumPy and Python draw from states that nobody can guess.
 
     torch's CPU generator uses 32 bits of a seed, few enough to try them all. So all 624 words of its state are set.

@@ -16,7 +16,7 @@ from fedbucket.learners.neural.privacy.derived_buffers import list_spectral_vect
 from fedbucket.learners.neural.tensor_digests import has_values
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.public import BASE
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.protocol.weights import layout
 
 _MAX_NAMED = 4  # tensors in a message
@@ -180,7 +180,7 @@ def _copy(arrays: Mapping[str, NDArray[Any]], state: Mapping[str, torch.Tensor])
 def _differences(arrays: Mapping[str, NDArray[Any]], state: Mapping[str, torch.Tensor]) -> list[str]:
     lines = []
     for name in sorted(arrays.keys() | state.keys()):
-        escaped_name = visible(name)  # the name comes from the parent, and is not trusted
+        escaped_name = escape_invisible(name)  # the name comes from the parent, and is not trusted
         expected = tuple(arrays[name].shape) if name in arrays else "absent"
         actual = tuple(state[name].shape) if name in state else "absent"
         if expected != actual:

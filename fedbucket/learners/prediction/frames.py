@@ -13,7 +13,7 @@ from fedbucket.extras import require_extra
 from fedbucket.files import private_scratch
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
-from fedbucket.tables.formats.cells import number
+from fedbucket.tables.formats.cells import cell_to_number
 from fedbucket.tables.formats.raw import RawColumn, count_days, typed_text
 from fedbucket.tables.formats.reading import Block
 from fedbucket.tables.formats.sources import RawBlock, tidy_names
@@ -122,7 +122,7 @@ def _format_cells(column: Numeric | Category | Date | None, values: Any) -> list
         return [_format_cell(value) for value in values]
 
     # pandas reads the level "007" as 7, and "1.50" as 1.5.
-    numbers = [number(level) for level in column.levels]
+    numbers = [cell_to_number(level) for level in column.levels]
     levels = {value: level for value, level in zip(numbers, column.levels, strict=True) if numbers.count(value) == 1}
     cells = []
     for value in values:

@@ -9,7 +9,7 @@ import numpy as np
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
-from fedbucket.tables.formats.cells import is_absent, word
+from fedbucket.tables.formats.cells import cell_to_level, is_absent
 from fedbucket.tables.formats.reading import Block
 from fedbucket.tables.rows.columns import Parsed
 from fedbucket.tables.rows.encoding import Floats
@@ -17,7 +17,7 @@ from fedbucket.tables.rows.inclusion import meets_criteria
 from fedbucket.tables.rows.parsing import ParsedCells
 from fedbucket.tables.schema.calendar_years import FIRST_YEAR, LAST_YEAR, YEAR_NAME
 
-FEWEST_ROWS = 20  # in fewer rows, unusual values may be chance
+MIN_ROWS = 20  # in fewer rows, unusual values may be chance
 _RANGE_MARGIN = (
     0.02  # widens a learned range at each end: the ends are noised, and a common value may lie just beyond one
 )
@@ -62,7 +62,7 @@ class InputCheck:
             else:
                 texts = (cells[row] for row in unused.tolist())
                 if isinstance(column, Category):
-                    unknown = [text for text in texts if word(text)]
+                    unknown = [text for text in texts if cell_to_level(text)]
                 else:
                     unknown = [text for text in texts if not is_absent(text)]
             self._counts[name, "missing"] += len(unused) - len(unknown)
@@ -98,7 +98,7 @@ class InputCheck:
             override: how the user can score them anyway.
             remedy: how the user can correct the column.
         """
-        if self.rows < FEWEST_ROWS:
+        if self.rows < MIN_ROWS:
             return
         problems = []
         for name, (low, high) in self._ranges.items():
@@ -108,7 +108,7 @@ class InputCheck:
                 kinds = ["outside", "unknown"]
             counts = {kind: self._counts[name, kind] for kind in kinds}
             present_values = self.rows - self._counts[name, "missing"]
-            if sum(counts.values()) > max(present_values, FEWEST_ROWS) / 2:
+            if sum(counts.values()) > max(present_values, MIN_ROWS) / 2:
                 problems += [f"  {self._describe(name, kind)}" for kind, count in counts.items() if count]
         if problems:
             heading = f"{source}: most values of a column do not fit the model, probably another unit or format:"

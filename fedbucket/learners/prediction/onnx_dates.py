@@ -1,4 +1,4 @@
-"""Parse dates inside an ONNX graph, as `tables.formats.cells.day` does."""
+"""Parse dates inside an ONNX graph, as `tables.formats.cells.cell_to_day` does."""
 
 import calendar
 import re

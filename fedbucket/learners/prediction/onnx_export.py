@@ -18,17 +18,17 @@ from fedbucket.learners.prediction.onnx_graph import Graph
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric
-from fedbucket.tables.formats.cells import word
+from fedbucket.tables.formats.cells import cell_to_level
 from fedbucket.tables.formats.normalising import level_key, parse_day, parse_number
 from fedbucket.tables.formats.raw import RawColumn
 from fedbucket.tables.formats.sources import RawBlock
-from fedbucket.tables.rows.encoding import ends, parse_level_indices
+from fedbucket.tables.rows.encoding import parse_level_indices, range_ends
 from fedbucket.tables.rows.parsing import index_levels, parse_raw
 
 _OPSET = 20  # the first version with StringSplit and RegexFullMatch
 _IR_VERSIONS = {2: 9, 5: 10}  # by the opset of ai.onnx.ml
 _OLDEST_RUNTIMES = {2: "1.17", 5: "1.21"}  # the oldest version of onnxruntime, by the same opset
-_CASELESS = ("true", "false", "", "na", "n/a", "nan", "null", "<na>", "#n/a", "?")  # as `cells.word` reads them
+_CASELESS = ("true", "false", "", "na", "n/a", "nan", "null", "<na>", "#n/a", "?")  # as in `cell_to_level`
 
 
 def to_onnx(model: TableModel, declared: FileFormat | None = None) -> bytes:
@@ -153,8 +153,8 @@ def _list_spellings(name: str, column: Category, version: int, declared: FileFor
     levels = [*column.levels, *(declared.column(name).levels or ()), *_list_codes(declared, name)]
     spellings = {level.strip() for level in levels}
     for level in levels:
-        spellings.add(word(level))
-        spellings.update(word(level) + "." + "0" * zeros for zeros in range(1, 7))
+        spellings.add(cell_to_level(level))
+        spellings.update(cell_to_level(level) + "." + "0" * zeros for zeros in range(1, 7))
     for text in _CASELESS:  # in every mixture of lower and upper case
         letter_choices = zip(text, text.upper(), strict=True)
         spellings.update("".join(letters) for letters in product(*letter_choices))
@@ -178,7 +178,7 @@ def within_agreed_range(graph: Graph, column: Numeric | Date, values: str, fill:
     missing = graph.op("IsNaN", values)
     values = graph.op("Where", missing, fill, values)
     if column.range is not None:
-        low, high = ends(column)
+        low, high = range_ends(column)
         values = graph.op("Clip", values, float(low), float(high))
     return values, missing
 

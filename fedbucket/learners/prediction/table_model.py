@@ -19,7 +19,7 @@ from fedbucket.protocol.notices import Notice, list_warning_texts, without_repea
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.formats.reading import Block
 from fedbucket.tables.rows.columns import Columns, Parsed, parse_block
-from fedbucket.tables.rows.encoding import Floats, ends
+from fedbucket.tables.rows.encoding import Floats, range_ends
 
 if TYPE_CHECKING:
     from fedbucket.learners.prediction.onnx_graph import Graph
@@ -129,7 +129,7 @@ class TableModel:
         ranges = {}
         for name, column in self.table.features.items():
             if not isinstance(column, Category):
-                ranges[name] = ends(column) if column.range else (-np.inf, np.inf)
+                ranges[name] = range_ends(column) if column.range else (-np.inf, np.inf)
         return ranges
 
     @property

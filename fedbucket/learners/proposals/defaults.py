@@ -10,7 +10,7 @@ DELTA = 1e-5
 LARGEST_EPSILON = 100
 CLIP_NORM = 1.0
 DEADLINE = "2h"
-FEWEST_MASKED = 3  # with only two clients, each could subtract its own update from the sum
+MIN_MASKED_CLIENTS = 3  # with only two clients, each could subtract its own update from the sum
 ADDITIONS: Mapping[str, Any] = {"pairs": "auto", "site_effects": True}
 """The settings of `[table]` that only the default model reads, with their values in a new study."""
 TARGET_SETTINGS = ("link", "exposure_column", "never_negative", "solver")
@@ -59,4 +59,4 @@ def choose_methods(model: str, version: int) -> dict[str, Any]:
 
 def can_mask(clients: int, is_per_site: bool) -> bool:
     """Return whether secure aggregation can hide anything."""
-    return clients >= FEWEST_MASKED and not is_per_site
+    return clients >= MIN_MASKED_CLIENTS and not is_per_site

@@ -23,7 +23,7 @@ from fedbucket.protocol.settings import Table
 from fedbucket.protocol.settings.tables.amounts import admits_only_positive
 from fedbucket.protocol.settings.tables.models import MODELS, NEWEST_METHOD, NEWEST_SOLVER, SECTIONS
 from fedbucket.tables.formats.normalising import match_name
-from fedbucket.tables.schema.proposal import Proposal, propose
+from fedbucket.tables.schema.proposal import SchemaProposal, propose
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.target_shapes import explain_log_link, is_amount_with_refunds
 from fedbucket.tables.schema.value_counts import count_numbers
@@ -90,7 +90,7 @@ class PredictionRequest(ModelRequest):
     def only_inputs(self) -> Sequence[str] | None:
         return self.inputs
 
-    def propose_from_files(self, sites: Sites, scope: Scope) -> Proposal:
+    def propose_from_files(self, sites: Sites, scope: Scope) -> SchemaProposal:
         self._check_privacy(scope)
         categories = [_find_name(sites, "categories", name) for name in self.categories]
         inputs = self.inputs or scope.columns or ()
@@ -99,7 +99,7 @@ class PredictionRequest(ModelRequest):
         if task is None and (self.link or self.exposure_column):
             task = "regression"
 
-        def propose_for(model: str | None) -> Proposal:
+        def propose_for(model: str | None) -> SchemaProposal:
             with_all_codes = propose(
                 sites, scope.target, model, scope.person, categories, task, requested=requested, is_prediction=True
             )
@@ -217,7 +217,7 @@ def _check_takes_exposure(content: dict[str, Any]) -> None:
         raise RequestError("exposure_column", f"needs a numeric target, and {content['target']!r} has classes")
 
 
-def _keep_exposure(proposal: Proposal, content: dict[str, Any], sites: Sites, name: str) -> Proposal:
+def _keep_exposure(proposal: SchemaProposal, content: dict[str, Any], sites: Sites, name: str) -> SchemaProposal:
     """Make the exposure a number in a table's content, even if it has only one or two values."""
     if not any(count_numbers(sites, name)):
         raise RequestError("exposure_column", f"expected a column of numbers, got {name!r}")
@@ -227,7 +227,7 @@ def _keep_exposure(proposal: Proposal, content: dict[str, Any], sites: Sites, na
     return replace(proposal, ignored={column: why for column, why in proposal.ignored.items() if column != name})
 
 
-def _limit_codes(proposal: Proposal) -> Proposal:
+def _limit_codes(proposal: SchemaProposal) -> SchemaProposal:
     """Return the proposal with as many of the most frequent codes as its model takes, sorted by name."""
     if not proposal.codes or not _is_too_wide(proposal.table):
         return proposal

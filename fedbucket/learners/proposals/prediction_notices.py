@@ -10,14 +10,14 @@ from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.tables.schema.calendar_years import FIRST_YEAR, LAST_YEAR, YEAR_NAME
 from fedbucket.tables.schema.codes import find_numeric_codes
 from fedbucket.tables.schema.column_kinds import MANY_CODES
-from fedbucket.tables.schema.proposal import FEWEST_PERSONS, Proposal
+from fedbucket.tables.schema.proposal import MIN_PERSONS, SchemaProposal
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.target_shapes import has_dominant_outliers
 from fedbucket.tables.schema.value_counts import count_numbers
 from fedbucket.wording import series
 
 
-def explain_target(proposal: Proposal, scope: Scope) -> Iterator[Notice]:
+def explain_target(proposal: SchemaProposal, scope: Scope) -> Iterator[Notice]:
     """Yield a note on each choice that the target's values have decided."""
     target = proposal.table.target
     classes = proposal.table.classes
@@ -55,7 +55,7 @@ def warn_of_outliers(table: Table, sites: Sites, scope: Scope) -> Iterator[Notic
         )
 
 
-def warn_of_inputs(proposal: Proposal, sites: Sites, requested: Collection[str]) -> Iterator[Notice]:
+def warn_of_inputs(proposal: SchemaProposal, sites: Sites, requested: Collection[str]) -> Iterator[Notice]:
     """Yield the notices on codes, on dates, and on the `requested` columns that are left out."""
     table = proposal.table
     for name, reason in proposal.ignored.items():
@@ -74,7 +74,7 @@ def warn_of_inputs(proposal: Proposal, sites: Sites, requested: Collection[str])
             yield Notice(
                 "published-levels",
                 f"{len(column.levels):,} levels of {name!r} are published to every party, outside ε.",
-                f"At least {FEWEST_PERSONS} {unit} have each. Others are pooled.",
+                f"At least {MIN_PERSONS} {unit} have each. Others are pooled.",
                 "Check that none identifies a person.",
             )
     for name in find_numeric_codes(sites, table):

@@ -14,7 +14,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.tables.formats.normalising import match_name
 from fedbucket.tables.schema.column_options import match_leading_name, split_level
-from fedbucket.tables.schema.proposal import Proposal
+from fedbucket.tables.schema.proposal import SchemaProposal
 from fedbucket.tables.schema.sites import Sites
 
 
@@ -110,7 +110,7 @@ class ModelRequest:
     def check(self, scope: Scope) -> None:
         """Raise RequestError if fields contradict each other, before any data are read."""
 
-    def propose_from_files(self, sites: Sites, scope: Scope) -> Proposal:
+    def propose_from_files(self, sites: Sites, scope: Scope) -> SchemaProposal:
         """Return the `[table]` for the sites' files, with remarks on columns. The caller adds criteria and labels.
 
         Raises:
@@ -139,7 +139,7 @@ class ModelRequest:
         """The contents of the files to write beside federation.toml, by name."""
         return {}
 
-    def expect_event_rate(self, proposal: Proposal) -> float | None:
+    def expect_event_rate(self, proposal: SchemaProposal) -> float | None:
         """Return the share of rows with the outcome that a forecast should assume. It enters no settings."""
         return None
 

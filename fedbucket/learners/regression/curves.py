@@ -7,7 +7,7 @@ import numpy as np
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.life_table import LifeTable
 from fedbucket.learners.regression.state import FitCounts
-from fedbucket.learners.regression.status import Status, model_tensors
+from fedbucket.learners.regression.status import FitStatus, model_tensors
 from fedbucket.learners.sums.learner import State, SumLearner, Total
 from fedbucket.protocol.sums import SumRound
 from fedbucket.tables.rows.columns import Columns
@@ -35,9 +35,9 @@ class CurveLearner(SumLearner):
         life_table = LifeTable(self.study.table)
         rows, events = life_table.count(total.values)
         if self.study.noise_sd or rows > 0:
-            status = Status.CONVERGED
+            status = FitStatus.CONVERGED
         else:
-            status = Status.TOO_FEW_ROWS
+            status = FitStatus.TOO_FEW_ROWS
         return life_table.step(total) | {
             "model.counts": np.array(FitCounts(rows, responses=events)),
             "model.status": np.array([float(status)]),

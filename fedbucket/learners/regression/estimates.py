@@ -11,18 +11,18 @@ from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.output.notes import list_notes
 from fedbucket.learners.regression.site_estimates import estimate_by_site
 from fedbucket.learners.regression.state import RegressionState
-from fedbucket.learners.regression.status import USABLE, Status, Withheld
+from fedbucket.learners.regression.status import USABLE, FitStatus, Withheld
 from fedbucket.learners.sums.row_flow import read_flow
 
 _RATIOS: dict[str | None, Ratio] = {"binomial": "odds ratio", "poisson": "rate ratio", None: "hazard ratio"}
 
 _WITHHELD = {
-    Status.TOO_NOISY: (
+    FitStatus.TOO_NOISY: (
         "the noise is too large for these rows and terms, or a term is rare, collinear or separates the outcome. The "
         "estimates are shrunk towards no effect. Use fewer terms, more rows, secure aggregation or a larger ε"
     ),
-    Status.INCOMPLETE: "a round that measures the standard errors was not completed",
-    Status.UNSETTLED: "the fit had not converged in its last round. Use more rounds",
+    FitStatus.INCOMPLETE: "a round that measures the standard errors was not completed",
+    FitStatus.UNSETTLED: "the fit had not converged in its last round. Use more rounds",
 }
 _WITHHELD_TERM = {
     Withheld.NO_INFORMATION: "the noise hides it: it is nearly collinear, or it or its reference has few events",
@@ -58,7 +58,7 @@ def estimate(model: RegressionModel) -> Estimates:
     coefficients = () if problem else tuple(_list_coefficients(model))
     withheld = None
     if model.is_noised and coefficients and all(coefficient.withheld for coefficient in coefficients):
-        withheld = _WITHHELD.get(model.status, _WITHHELD[Status.TOO_NOISY])
+        withheld = _WITHHELD.get(model.status, _WITHHELD[FitStatus.TOO_NOISY])
     goodness = model.goodness
     goodness_fields = goodness._asdict() if goodness else {}
     return Estimates(
@@ -91,16 +91,16 @@ def describe_problem(model: RegressionModel) -> str | None:
     culprits = list_some(term_names or ["the intercept"])
     noun = "round" if model.fitted_rounds == 1 else "rounds"
     problems = {
-        Status.COLLINEAR: (
+        FitStatus.COLLINEAR: (
             f"Collinear terms, which are constant, empty or combinations of each other: {culprits}. Remove one, or "
             "set a ridge penalty."
         ),
-        Status.SEPARATED: (
+        FitStatus.SEPARATED: (
             f"Separation: the coefficients of {culprits} grow without limit, as they predict some outcomes perfectly. "
             f"Merge rare levels, remove the term, or set a ridge penalty. {_LATE_REFRESH}"
         ),
-        Status.TOO_FEW_ROWS: "There are too few complete rows, or no events among them, for this number of terms.",
-        Status.NOT_CONVERGED: (
+        FitStatus.TOO_FEW_ROWS: "There are too few complete rows, or no events among them, for this number of terms.",
+        FitStatus.NOT_CONVERGED: (
             f"The fit has not converged after {model.fitted_rounds} fitting {noun}: it needs more. {_LATE_REFRESH}"
         ),
     }

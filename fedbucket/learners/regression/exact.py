@@ -17,8 +17,8 @@ from fedbucket.learners.regression.cox import partial_likelihood
 from fedbucket.learners.regression.design import SITE, Design, pack_symmetric, packed_size, unpack_symmetric
 from fedbucket.learners.regression.life_table import LifeTable
 from fedbucket.learners.regression.state import ExactState, FitCounts, LastStep
-from fedbucket.learners.regression.status import Status, Withheld, model_tensors
-from fedbucket.learners.sums.learner import State, Study, SumLearner, Total
+from fedbucket.learners.regression.status import FitStatus, Withheld, model_tensors
+from fedbucket.learners.sums.learner import State, StudyParameters, SumLearner, Total
 from fedbucket.learners.sums.wide_sums import DIGITS, narrow, widen
 from fedbucket.protocol.settings.tables.regression import WITHHOLDING_VERSION
 from fedbucket.protocol.settings.tables.regression_entries import MOMENT_ROUNDS
@@ -56,7 +56,7 @@ class ExactLearner(SumLearner):
 
     needs_all_rows = "the risk sets of an exact Cox model do not add up over blocks, unlike a private survival model"
 
-    def __init__(self, study: Study) -> None:
+    def __init__(self, study: StudyParameters) -> None:
         super().__init__(study)
         self._table = study.table
         self._design = Design(study.table)
@@ -263,7 +263,7 @@ class ExactLearner(SumLearner):
         parameters = rank if self._withholds else self._terms
         lacks_events = self._table.family != "gaussian" and counts.responses <= 0
         if counts.rows <= parameters or lacks_events:
-            return updates | _status(Status.TOO_FEW_ROWS)
+            return updates | _status(FitStatus.TOO_FEW_ROWS)
 
         # An aliased term whose interval is withheld does not stop the fit.
         has_aliased_slope = (aliased & ~self._design.is_intercept).any()
@@ -276,8 +276,8 @@ class ExactLearner(SumLearner):
         if self._goodness_size:
             updates["model.goodness"] = sums.goodness
 
-        if aliased.any() and (not fit.fitted_rounds or fit.status == Status.COLLINEAR):
-            return updates | _status(Status.COLLINEAR) | {"model.flagged": aliased.astype(np.float64)}
+        if aliased.any() and (not fit.fitted_rounds or fit.status == FitStatus.COLLINEAR):
+            return updates | _status(FitStatus.COLLINEAR) | {"model.flagged": aliased.astype(np.float64)}
         return updates | self._newton_step(fit, sums, inverse, aliased, parameters)
 
     def _newton_step(
@@ -290,18 +290,18 @@ class ExactLearner(SumLearner):
         is_comparable = not is_first and last.rows == sums.counts.rows
         if is_comparable and objective < last.objective - _LIKELIHOOD_TOLERANCE * (1 + abs(last.objective)):
             halfway = (fit.coefficients + fit.accepted_coefficients) / 2
-            return _status(Status.NOT_CONVERGED) | {"model.coefficients": halfway}
+            return _status(FitStatus.NOT_CONVERGED) | {"model.coefficients": halfway}
 
         step = inverse @ (sums.gradient - self._ridge * fit.coefficients)
         size = float(np.abs(step).max())
         is_diverging = fit.fitted_rounds >= _EARLY_ROUNDS and size > max(_DIVERGING_STEP, _SLOW_DECAY * last.size)
         if aliased.any() or is_diverging:
             flagged = aliased | (np.abs(step) > size / 4)
-            updates = _status(Status.SEPARATED) | {"model.flagged": flagged.astype(np.float64)}
+            updates = _status(FitStatus.SEPARATED) | {"model.flagged": flagged.astype(np.float64)}
         elif size < _CONVERGED_STEP and not is_first:
-            updates = _status(Status.CONVERGED)
+            updates = _status(FitStatus.CONVERGED)
         else:
-            updates = _status(Status.NOT_CONVERGED)
+            updates = _status(FitStatus.NOT_CONVERGED)
 
         rows = sums.counts.rows
         if is_first and not self._table.survival:
@@ -357,5 +357,5 @@ class ExactLearner(SumLearner):
         return inverse
 
 
-def _status(status: Status) -> dict[str, Floats]:
+def _status(status: FitStatus) -> dict[str, Floats]:
     return {"model.status": np.array([float(status)])}

@@ -23,7 +23,7 @@ from fedbucket.learners.results.privacy import NOISED_SITE_DISCLOSURE
 from fedbucket.learners.results.study import StudyResult
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.kind import SumKind
-from fedbucket.learners.sums.learner import Study, SumLearner
+from fedbucket.learners.sums.learner import StudyParameters, SumLearner
 from fedbucket.learners.sums.min_rows import SplitBy
 from fedbucket.learners.sums.per_site import read_sites
 from fedbucket.learners.sums.row_flow import read_flow
@@ -47,7 +47,7 @@ class RegressionKind(SumKind):
     purposes: ClassVar[Mapping[str, str]] = {**SumKind.purposes, "totals": "to count rows and outliers"}
 
     @classmethod
-    def make_learner(cls, study: Study) -> SumLearner:
+    def make_learner(cls, study: StudyParameters) -> SumLearner:
         return choose_method(study)
 
     @classmethod

@@ -3,11 +3,11 @@
 from fedbucket.learners.regression.curves import CurveLearner
 from fedbucket.learners.regression.exact import ExactLearner
 from fedbucket.learners.regression.private_fit.clipped import ClippedLearner
-from fedbucket.learners.sums.learner import Study, SumLearner
+from fedbucket.learners.sums.learner import StudyParameters, SumLearner
 from fedbucket.learners.superseded.weighted_regression import PrivateLearner
 
 
-def choose_method(study: Study) -> SumLearner:
+def choose_method(study: StudyParameters) -> SumLearner:
     """Return the learner of a "glm" or "survival" study. A study keeps the method of its section's `version`."""
     if study.table.has_only_curves:
         return CurveLearner(study)

@@ -13,12 +13,12 @@ from fedbucket.learners.regression.cox import baseline_hazard
 from fedbucket.learners.regression.design import SITE, Design, count_parsed_rows
 from fedbucket.learners.regression.private_fit.state import ClippedState
 from fedbucket.learners.regression.state import RegressionState
-from fedbucket.learners.regression.status import Status, Withheld
+from fedbucket.learners.regression.status import FitStatus, Withheld
 from fedbucket.learners.sums.learner import State
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Columns, Parsed
-from fedbucket.tables.rows.encoding import Floats, ends
+from fedbucket.tables.rows.encoding import Floats, range_ends
 
 # Thresholds for the share of a term's variance that the site effects explain.
 _INSEPARABLE_SHARE = 0.99  # above it, the interval is withheld
@@ -69,9 +69,9 @@ class RegressionModel:
         return RegressionState(self.state)
 
     @property
-    def status(self) -> Status:
+    def status(self) -> FitStatus:
         """How the fit ended; raises ValueError for a damaged file."""
-        return Status(int(self.tensors.status))
+        return FitStatus(int(self.tensors.status))
 
     @property
     def is_noised(self) -> bool:
@@ -88,7 +88,7 @@ class RegressionModel:
         """Why each term has no interval although the fit converged."""
         codes = self.state.get("model.withheld", np.zeros(len(self.design.terms)))
         is_clipped_fit = "late.information" in self.state
-        if is_clipped_fit and len(self.design.sites) > 1 and self.status == Status.CONVERGED:
+        if is_clipped_fit and len(self.design.sites) > 1 and self.status == FitStatus.CONVERGED:
             limits = np.where(codes == Withheld.GIVEN, _INSEPARABLE_SHARE, _NEARLY_INSEPARABLE)
             codes = np.where(self._explain_by_sites() > limits, Withheld.INSEPARABLE, codes)
         inseparable = codes == Withheld.INSEPARABLE
@@ -119,7 +119,7 @@ class RegressionModel:
     def goodness(self) -> Goodness | None:
         """The fit statistics; None unless it is a converged exact fit of version 2."""
         is_measured = "model.goodness" in self.state and not self.is_noised and not self.table.has_only_curves
-        if not is_measured or self.status != Status.CONVERGED:
+        if not is_measured or self.status != FitStatus.CONVERGED:
             return None
         has_all_terms = Withheld.INSEPARABLE not in self.withheld
         log_likelihood, deviance, pearson = self.tensors.goodness.tolist()
@@ -152,7 +152,7 @@ class RegressionModel:
             if source != name:  # the input is a logarithm
                 low = math.exp(min(low, _LARGEST_LOG))
                 high = math.exp(min(high, _LARGEST_LOG))
-            ranges[source] = ends(column) if column.range else (low, high)
+            ranges[source] = range_ends(column) if column.range else (low, high)
         return ranges
 
     def outputs(self, parsed: Parsed) -> Floats:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from fedbucket.learners.prediction.coefficients import SiteEstimate
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.state import ExactState
-from fedbucket.learners.regression.status import Status, Withheld
+from fedbucket.learners.regression.status import FitStatus, Withheld
 from fedbucket.learners.sums.per_site import list_sites, read_sites
 
 # While another term diverges, a term keeps its estimate if its last standardised step and its error are small.
@@ -54,12 +54,12 @@ def _find_problem(site_model: RegressionModel, index: int) -> str | None:
         return "constant or collinear"
 
     variance = fit.covariance[index, index]
-    if site_model.status == Status.TOO_FEW_ROWS or not variance > 1e-20:
+    if site_model.status == FitStatus.TOO_FEW_ROWS or not variance > 1e-20:
         return "too few rows"
     step = abs(fit.coefficients[index] - fit.accepted_coefficients[index])
     has_settled = step < _LARGEST_STEP and variance < _LARGEST_ERROR**2 and not fit.flagged[index]
-    if site_model.status == Status.CONVERGED or has_settled:
+    if site_model.status == FitStatus.CONVERGED or has_settled:
         return None
-    if site_model.status == Status.SEPARATED:
+    if site_model.status == FitStatus.SEPARATED:
         return "separation"
     return "not converged"

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from fedbucket.learners.sums.learner import FITTED_ROUNDS
-from fedbucket.learners.sums.state_view import Scalar, StateView, Tensor
+from fedbucket.learners.sums.state_view import Scalar, StateView, TensorField
 
 
 class FitCounts(NamedTuple):
@@ -33,25 +33,25 @@ class LastStep(NamedTuple):
 class RegressionState(StateView):
     """The tensors that all methods share. Coefficients and their covariance are standardised."""
 
-    centres = Tensor("design.centres")  # one for each of `Design.numbers`
-    scales = Tensor("design.scales")
+    centres = TensorField("design.centres")  # one for each of `Design.numbers`
+    scales = TensorField("design.scales")
     target_centre = Scalar("design.target", 0)  # 0 unless the family is Gaussian
     target_scale = Scalar("design.target", 1)  # 1 unless the family is Gaussian
 
-    coefficients = Tensor("model.coefficients")  # (terms,), the intercept first
-    covariance = Tensor("model.covariance")  # (terms, terms)
+    coefficients = TensorField("model.coefficients")  # (terms,), the intercept first
+    covariance = TensorField("model.covariance")  # (terms, terms)
     status = Scalar("model.status")  # a `Status`
-    flagged = Tensor("model.flagged")  # (terms,): 1 for a term that causes a bad status
+    flagged = TensorField("model.flagged")  # (terms,): 1 for a term that causes a bad status
     fitted_rounds = Scalar(FITTED_ROUNDS)
     is_noised = Scalar("model.is_noised")
 
     # From version 2 on.
-    withheld = Tensor("model.withheld")  # (terms,): each term's `Withheld`
-    goodness = Tensor("model.goodness")  # an exact fit's log-likelihood, deviance and Pearson's χ²
+    withheld = TensorField("model.withheld")  # (terms,): each term's `Withheld`
+    goodness = TensorField("model.goodness")  # an exact fit's log-likelihood, deviance and Pearson's χ²
 
     # Survival models.
-    log_hazards = Tensor("model.log_hazards")  # (intervals,): a private fit's baseline
-    curve_counts = Tensor("curves.counts")  # the total of `LifeTable.sum_rows`
+    log_hazards = TensorField("model.log_hazards")  # (intervals,): a private fit's baseline
+    curve_counts = TensorField("curves.counts")  # the total of `LifeTable.sum_rows`
     curve_noise_sd = Scalar("curves.noise_sd")
 
     @property
@@ -62,7 +62,7 @@ class RegressionState(StateView):
 class ExactState(RegressionState):
     """The state of a fit without noise."""
 
-    accepted_coefficients = Tensor("fit.accepted")  # the coefficients with the best likelihood so far
+    accepted_coefficients = TensorField("fit.accepted")  # the coefficients with the best likelihood so far
     is_centred = Scalar("fit.is_centred")  # 1 once the columns' means are known
 
     @property

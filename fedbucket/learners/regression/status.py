@@ -9,7 +9,7 @@ from fedbucket.learners.regression.life_table import LifeTable
 from fedbucket.tables.rows.encoding import Floats
 
 
-class Status(IntEnum):
+class FitStatus(IntEnum):
     """The tensor `model.status`."""
 
     NOT_CONVERGED = 0
@@ -35,7 +35,7 @@ class Withheld(IntEnum):
     INSEPARABLE = 7
 
 
-USABLE = (Status.CONVERGED, Status.TOO_NOISY, Status.INCOMPLETE, Status.UNSETTLED)
+USABLE = (FitStatus.CONVERGED, FitStatus.TOO_NOISY, FitStatus.INCOMPLETE, FitStatus.UNSETTLED)
 """The fits that have estimates. All but the first are private fits whose intervals are withheld."""
 
 
@@ -47,7 +47,7 @@ def model_tensors(design: Design, is_noised: bool) -> dict[str, Floats]:
         "model.coefficients": np.zeros(terms),
         "model.covariance": np.zeros((terms, terms)),
         "model.flagged": np.zeros(terms),
-        "model.status": np.array([float(Status.NOT_CONVERGED)]),
+        "model.status": np.array([float(FitStatus.NOT_CONVERGED)]),
         "model.counts": np.zeros(4),
         "model.fitted_rounds": np.zeros(1),
         "model.is_noised": np.array([float(is_noised)]),

@@ -15,7 +15,7 @@ from fedbucket.learners.regression.estimates import describe_problem, estimate
 from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.output.notes import list_warnings
 from fedbucket.learners.regression.state import RegressionState
-from fedbucket.learners.regression.status import Status, Withheld, model_tensors
+from fedbucket.learners.regression.status import FitStatus, Withheld, model_tensors
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.notices import Notice
@@ -158,11 +158,11 @@ def load_regression(file: TableModelFile, source: str) -> RegressionTableModel:
     """Return the model in a file; raises InvalidTensorFile if it is damaged."""
     shapes = {name: tensor.shape for name, tensor in model_tensors(Design(file.table), is_noised=False).items()}
     check_tensors(file, shapes, source)
-    if RegressionState(file.state).status not in list(Status):
+    if RegressionState(file.state).status not in list(FitStatus):
         raise InvalidTensorFile(f"{source}: 'model.status' is damaged")
     model = RegressionModel(file.table, file.state)
     notices = list(list_warnings(model))
-    if model.status == Status.TOO_NOISY:
+    if model.status == FitStatus.TOO_NOISY:
         notices.append(_SHRUNK)
     if model.design.sites:
         notices.append(_MEAN_SITE)

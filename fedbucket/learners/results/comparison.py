@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any, Literal
 
-from fedbucket.learners.results.lenient import mapping, number, numbers, text
+from fedbucket.learners.results.lenient import as_mapping, as_number, as_numbers, as_text
 from fedbucket.learners.results.scores import Gain
 
 LocalModel = Literal["additive", "boosting"]
@@ -21,7 +21,7 @@ _LEADING = ("auc", "log_loss", "calibration_error", "predicted_over_observed", "
 
 
 @dataclass(frozen=True)
-class Result:
+class MetricComparison:
     """One metric of all models on the same rows.
 
     Attributes:
@@ -48,7 +48,7 @@ class ClientResult:
     client: str
     rows: int
     own: bool
-    results: Mapping[str, Result]
+    results: Mapping[str, MetricComparison]
     personalized_gains: Mapping[str, Gain] = field(default_factory=dict)
     best_alone_model: str | None = None
 
@@ -59,29 +59,29 @@ def metric_order(names: Iterable[str]) -> list[str]:
     return sorted(names, key=lambda name: (ranks.get(name, len(ranks)), name))
 
 
-def results_of(models: Mapping[str, Any], gains: Mapping[str, Any]) -> dict[str, Result]:
+def results_of(models: Mapping[str, Any], gains: Mapping[str, Any]) -> dict[str, MetricComparison]:
     """Turn metrics and gains by model into results by metric; metrics that the federated model lacks are dropped."""
-    metrics_by_model = {model: numbers(metrics) for model, metrics in models.items()}
+    metrics_by_model = {model: as_numbers(metrics) for model, metrics in models.items()}
     results = {}
     for name in metric_order(metrics_by_model.get("federated", {})):
         values = {model: metrics[name] for model, metrics in metrics_by_model.items() if name in metrics}
-        stored_gains = {model: mapping(by_name).get(name) for model, by_name in gains.items()}
-        results[name] = Result(name, values, _parse_gains(stored_gains))
+        stored_gains = {model: as_mapping(by_name).get(name) for model, by_name in gains.items()}
+        results[name] = MetricComparison(name, values, _parse_gains(stored_gains))
     return results
 
 
 def client_result(client: str, found: Mapping[str, Any]) -> ClientResult:
     """Parse `found`, a client's entry in the per-client evaluation of a summary."""
     gains = {"alone": found.get("gains"), BEST_ALONE: found.get("gains_over_best_alone")}
-    results = results_of(mapping(found.get("metrics")), gains)
-    personalized = mapping(found.get("personalized_gains_over_best_alone", found.get("personalized_gains")))
+    results = results_of(as_mapping(found.get("metrics")), gains)
+    personalized = as_mapping(found.get("personalized_gains_over_best_alone", found.get("personalized_gains")))
     return ClientResult(
         client=client,
-        rows=int(number(found.get("rows")) or 0),
+        rows=int(as_number(found.get("rows")) or 0),
         own=bool(found.get("own")),
         results=results,
         personalized_gains=_parse_gains({name: personalized.get(name) for name in results}),
-        best_alone_model=text(found.get("best_alone_model")),
+        best_alone_model=as_text(found.get("best_alone_model")),
     )
 
 
@@ -89,7 +89,7 @@ def _parse_gains(stored: Mapping[str, object]) -> dict[str, Gain]:
     """Return the entries that hold a finite gain."""
     gains = {}
     for key, content in stored.items():
-        fields = numbers(content)
+        fields = as_numbers(content)
         if "gain" in fields:
             gains[key] = Gain(gain=fields["gain"], low=fields.get("low"), high=fields.get("high"))
     return gains
@@ -97,6 +97,6 @@ def _parse_gains(stored: Mapping[str, object]) -> dict[str, Gain]:
 
 def mean_of(by_client: Mapping[str, Any]) -> dict[str, float]:
     """Return the means of those metrics that all clients have."""
-    all_metrics = [numbers(metrics) for metrics in by_client.values()]
+    all_metrics = [as_numbers(metrics) for metrics in by_client.values()]
     common = set.intersection(*map(set, all_metrics)) if all_metrics else set()
     return {name: fmean(metrics[name] for metrics in all_metrics) for name in common}

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from fedbucket.learners.results.comparison import Result
+from fedbucket.learners.results.comparison import MetricComparison
 from fedbucket.wording import SPACE
 
 CI = f"95{SPACE}% CI"
@@ -136,7 +136,7 @@ class RoundsPlot:
     """
 
     title: str
-    result: Result
+    result: MetricComparison
     scored: Sequence[tuple[int, float | None]]
     void: Sequence[int]
     constant: str

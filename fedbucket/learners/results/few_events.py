@@ -4,7 +4,14 @@ import math
 
 import numpy as np
 
-from fedbucket.learners.results.intervals import LEAST_CLARITY, Estimate, Z, around, between, guard_selection
+from fedbucket.learners.results.intervals import (
+    MIN_CLARITY,
+    Estimate,
+    Z,
+    estimate_from_bounds,
+    estimate_from_sd,
+    guard_selection,
+)
 
 FEW_EVENTS = 100  # a smaller count without noise gets Poisson's exact limits
 _FEW_PAIRED = 50  # with fewer rows of the rarer outcome, an AUC also gets a score interval
@@ -34,7 +41,7 @@ def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
     """
     rows = counted.value + others.value
     noise_sd = math.hypot(counted.error, others.error)
-    if rows < 0.5 or rows <= LEAST_CLARITY * noise_sd:
+    if rows < 0.5 or rows <= MIN_CLARITY * noise_sd:
         return None
     guard = guard_selection(rows / noise_sd) if noise_sd else 1.0
     hits_variance = (guard * counted.error) ** 2
@@ -55,7 +62,7 @@ def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
     if rows - hits < _NEAR_BOUNDARY:
         fewest_misses, _ = find_poisson_limits(rows - hits)
         high = max(high, 1 - fewest_misses / rows)
-    return between(hits / rows, max(low, 0.0), min(high, 1.0))
+    return estimate_from_bounds(hits / rows, max(low, 0.0), min(high, 1.0))
 
 
 def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) -> Estimate | None:
@@ -84,7 +91,7 @@ def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) ->
     else:
         low = 0.0
     high = (events + math.sqrt(max(events**2 - divisor_low_term * events_high_term, 0.0))) / divisor_low_term
-    return between(events / divisor, low / divisor, high / divisor)
+    return estimate_from_bounds(events / divisor, low / divisor, high / divisor)
 
 
 def approximate_event_ratio(observed: Estimate, expected: Estimate, rows: float) -> Estimate:
@@ -100,7 +107,7 @@ def approximate_event_ratio(observed: Estimate, expected: Estimate, rows: float)
         log_error = max(log_error, math.log(events_high / events) / Z)
     ratio = events / expected.value
     least, most = expected.ends
-    return around(ratio, ratio * math.hypot(log_error, math.log(most / least) / (2 * Z)))
+    return estimate_from_sd(ratio, ratio * math.hypot(log_error, math.log(most / least) / (2 * Z)))
 
 
 def widen_auc(auc: Estimate, events: float, others: float) -> Estimate:
@@ -114,7 +121,7 @@ def widen_auc(auc: Estimate, events: float, others: float) -> Estimate:
     variances = areas * (1 - areas) * (1 + covariance_terms) / (events * others)
     is_compatible = np.square(areas - auc.value) <= Z**2 * variances
     ends = [*areas[is_compatible].tolist(), *auc.ends]
-    return between(auc.value, min(ends), max(ends))
+    return estimate_from_bounds(auc.value, min(ends), max(ends))
 
 
 def _find_count_limits(events: float, noise_sd: float, rows: float) -> tuple[float, float]:

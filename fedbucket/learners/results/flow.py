@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from fedbucket.learners.results.exhibits import Row, Table
-from fedbucket.learners.results.intervals import Estimate, Z, around, between
+from fedbucket.learners.results.intervals import Estimate, Z, estimate_from_bounds, estimate_from_sd
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.rounding import format_count, format_percent
 from fedbucket.learners.results.stored_tables import parse_field
@@ -130,9 +130,9 @@ def add_counts(counts: Iterable[Estimate]) -> Estimate:
     counts = list(counts)
     unbiased_total = sum(_undo_clipping(count) for count in counts)
     noise_sd = math.hypot(*(count.error for count in counts))
-    low, high = around(unbiased_total, noise_sd).within(0).ends
+    low, high = estimate_from_sd(unbiased_total, noise_sd).within(0).ends
     value = sum(count.value for count in counts)
-    return between(value, min(low, value), max(high, value))
+    return estimate_from_bounds(value, min(low, value), max(high, value))
 
 
 def _undo_clipping(count: Estimate) -> float:
@@ -151,7 +151,7 @@ def measure_loss(settings: FederationSettings, counts: Mapping[str, Estimate]) -
         return None
     total = add_counts(lost)
     included = total.value + sum(counts[fate].value for fate in ("used", "held_out") if fate in counts)
-    return around(total.value / included, total.error / included)
+    return estimate_from_sd(total.value / included, total.error / included)
 
 
 def warn_of_loss(settings: FederationSettings, summary: Mapping[str, Any]) -> Iterator[Notice]:

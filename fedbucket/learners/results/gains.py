@@ -7,7 +7,7 @@ from statistics import fmean
 
 from fedbucket.learners.results.comparison import BEST_ALONE, ClientResult
 from fedbucket.learners.results.scores import Gain
-from fedbucket.wording import capitalize_first, count, gained, join_first_few
+from fedbucket.wording import capitalize_first, count, format_gain, join_first_few
 
 PERSONALIZED_NOTE = (
     "Personalised: the federated model adapted to the site's training rows by `fedbucket client personalize`. "
@@ -58,7 +58,7 @@ def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
         among = ""
     else:
         among = f" (of {count(len(gains), 'site')})"
-    mean = gained(metric, Gain(gain=fmean(gain.gain for gain in gains)))
+    mean = format_gain(metric, Gain(gain=fmean(gain.gain for gain in gains)))
     if any(entry.best_alone_model for entry in clients):
         local = "the better local model"
     else:
@@ -98,7 +98,7 @@ def _describe_losers(gains: Mapping[str, Gain], metric: str) -> str:
 
     labels = []
     for client in losers:
-        without_interval, _, _ = gained(metric, gains[client]).partition(" (")
+        without_interval, _, _ = format_gain(metric, gains[client]).partition(" (")
         labels.append(f"{client} ({without_interval})")
     who = capitalize_first(count(len(losers), "site does", "sites do"))
     return f"{who} better with a local-only model{significance}: {join_first_few(labels)}. {conclusion}"

@@ -8,7 +8,7 @@ from fedbucket.protocol.documents import Document
 from fedbucket.tables.rows.encoding import Floats
 
 Z = 1.96  # standard deviations on each side of a 95 % interval
-LEAST_CLARITY = 3.5  # standard deviations of a divisor, from which a ratio has a bounded interval
+MIN_CLARITY = 3.5  # standard deviations of a divisor, from which a ratio has a bounded interval
 
 
 class Estimate(Document):
@@ -52,12 +52,12 @@ class Estimate(Document):
         return Estimate(value=clip(self.value), error=self.error, low=clip(low), high=clip(high))
 
 
-def around(value: float, error: float) -> Estimate:
+def estimate_from_sd(value: float, error: float) -> Estimate:
     """Return the estimate of a figure whose error is normal with this standard deviation."""
     return Estimate(value=value, error=error, low=value - Z * error, high=value + Z * error)
 
 
-def between(value: float, low: float, high: float) -> Estimate:
+def estimate_from_bounds(value: float, low: float, high: float) -> Estimate:
     """Return the estimate of a figure whose interval need not be symmetric."""
     return Estimate(value=value, error=max(value - low, high - value) / Z, low=low, high=high)
 
@@ -92,7 +92,7 @@ def estimate_ratio(
     divisor = float((below * counts).sum())
     divisor_variance = float((below**2 * variances).sum())
     clarity = divisor / max(math.sqrt(divisor_variance), 1e-9)
-    if divisor <= 1e-6 or clarity <= LEAST_CLARITY:
+    if divisor <= 1e-6 or clarity <= MIN_CLARITY:
         return None
 
     # The interval has the shifts s for which Σ (above − (value + s)·below)·counts is within Z deviations of 0.
@@ -108,7 +108,7 @@ def estimate_ratio(
     # Solve leading·s² + 2·covariance·s − variance = 0.
     leading = (divisor / (Z * guard_selection(clarity))) ** 2 - divisor_variance
     reach = math.sqrt(covariance**2 + leading * variance)
-    return between(value, value - (covariance + reach) / leading, value - (covariance - reach) / leading)
+    return estimate_from_bounds(value, value - (covariance + reach) / leading, value - (covariance - reach) / leading)
 
 
 def divide_sums(numerator: Estimate, denominator: Estimate, offset: Estimate | None = None) -> Estimate | None:

@@ -7,28 +7,28 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 
-def number(value: object) -> float | None:
+def as_number(value: object) -> float | None:
     """Return a finite number, or None. A diverged model's NaN counts as missing."""
     if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
         return None
     return float(value)
 
 
-def numbers(values: object) -> dict[str, float]:
+def as_numbers(values: object) -> dict[str, float]:
     """Return the finite numbers of a mapping, by name."""
-    parsed = {str(key): number(value) for key, value in mapping(values).items()}
+    parsed = {str(key): as_number(value) for key, value in as_mapping(values).items()}
     return {key: value for key, value in parsed.items() if value is not None}
 
 
-def mapping(value: object) -> Mapping[str, Any]:
+def as_mapping(value: object) -> Mapping[str, Any]:
     return value if isinstance(value, Mapping) else {}
 
 
-def names(value: object) -> tuple[str, ...]:
+def as_names(value: object) -> tuple[str, ...]:
     if isinstance(value, Sequence) and not isinstance(value, str):
         return tuple(str(name) for name in value)
     return ()
 
 
-def text(value: object) -> str | None:
+def as_text(value: object) -> str | None:
     return str(value) if value else None

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from fedbucket.learners.results.comparison import BEST_ALONE, metric_order
 from fedbucket.learners.results.exhibits import CI, Row, Table
 from fedbucket.learners.results.scores import Gain, Scores, gains
-from fedbucket.wording import capitalize_first, gained, label, metric, model_label
+from fedbucket.wording import capitalize_first, format_gain, label, metric, model_label
 
 _OTHERS = {"federated": "the federated model", BEST_ALONE: "your better local model"}
 
@@ -20,7 +20,7 @@ def judge_personalization(scores: Mapping[str, Scores]) -> Iterator[str]:
             continue
         leading = metric_order(by_metric)[0]
         gain = by_metric[leading]
-        figure = f"the gain in {label(leading)} is {gained(leading, gain)}"
+        figure = f"the gain in {label(leading)} is {format_gain(leading, gain)}"
         yield f"The personalised model is {_judge(gain)} {phrase}: {figure}."
 
 
@@ -32,7 +32,7 @@ def tabulate_personalization(scores: Mapping[str, Scores]) -> Table:
     rows = []
     for name in metric_order(common_metrics):
         values = (metric(name, scores[model].metrics[name]) for model in models)
-        rows.append(Row(label(name), (*values, gained(name, gain[name]))))
+        rows.append(Row(label(name), (*values, format_gain(name, gain[name]))))
     head = ("Measure", *(capitalize_first(model_label(model)) for model in models), f"Gain over federated ({CI})")
     return Table("personalization", f"On {scores['federated'].rows:,} held-out rows", head, tuple(rows), ())
 

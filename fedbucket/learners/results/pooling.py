@@ -6,7 +6,7 @@ from typing import Literal
 
 import numpy as np
 
-from fedbucket.learners.results.intervals import Estimate, between
+from fedbucket.learners.results.intervals import Estimate, estimate_from_bounds
 from fedbucket.learners.results.scores import students_t
 from fedbucket.protocol.documents import Document
 from fedbucket.tables.rows.encoding import Floats
@@ -54,7 +54,9 @@ def pool(figures: Sequence[Estimate], scale: Scale) -> Pooled | None:
     mean = float(np.average(effects, weights=weights))
     hartung_knapp = max(1.0, float(weights @ np.square(effects - mean)) / freedom)
     half_width = students_t(freedom) * math.sqrt(hartung_knapp / weights.sum())
-    estimate = between(_invert(mean, scale), _invert(mean - half_width, scale), _invert(mean + half_width, scale))
+    estimate = estimate_from_bounds(
+        _invert(mean, scale), _invert(mean - half_width, scale), _invert(mean + half_width, scale)
+    )
     i_squared = max(0.0, 1 - freedom / cochran_q) if cochran_q else 0.0
     return Pooled(mean=estimate, scale=scale, tau_squared=tau_squared, i_squared=i_squared, sites=len(figures))
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from fedbucket.learners.results.lenient import mapping, number
+from fedbucket.learners.results.lenient import as_mapping, as_number
 from fedbucket.learners.results.rounding import format_spent
 from fedbucket.protocol.notices import Notice
 from fedbucket.wording import WITHOUT_NOISE, format_compact, join_first_few, series
@@ -53,8 +53,8 @@ def read_privacy(privacy: Mapping[str, Any], unit_names: Mapping[str, str], true
         is_masked = bool(privacy.get("secure_aggregation"))
         brief = WITHOUT_NOISE[is_masked]
         return Privacy(is_private=False, brief=brief, sentence="No differential privacy was applied.")
-    epsilon = number(privacy.get("epsilon"))
-    delta = number(privacy.get("delta"))
+    epsilon = as_number(privacy.get("epsilon"))
+    delta = as_number(privacy.get("delta"))
     if epsilon is None or delta is None or not privacy.get("unit"):
         notice = Notice("unstated-privacy", INCOMPLETE)
         return Privacy(is_private=True, brief=INCOMPLETE, sentence=INCOMPLETE, notices=(notice,))
@@ -75,7 +75,7 @@ def read_privacy(privacy: Mapping[str, Any], unit_names: Mapping[str, str], true
         f"{change} {protected_data}"
     )
 
-    unmasked_epsilon = number(privacy.get("epsilon_if_masks_fail"))
+    unmasked_epsilon = as_number(privacy.get("epsilon_if_masks_fail"))
     if unmasked_epsilon is not None:
         brief += f" (ε = {format_spent(unmasked_epsilon)} if secure aggregation fails)"
         sentence += f" (ε = {format_spent(unmasked_epsilon)} if secure aggregation failed)"
@@ -91,12 +91,12 @@ def read_privacy(privacy: Mapping[str, Any], unit_names: Mapping[str, str], true
 
 
 def _list_notices(privacy: Mapping[str, Any], epsilon: float) -> tuple[Notice, ...]:
-    ledgers = map(mapping, mapping(privacy.get("by_client")).values())
-    spent = [number(ledger.get("epsilon_spent")) or 0.0 for ledger in ledgers]
+    ledgers = map(as_mapping, as_mapping(privacy.get("by_client")).values())
+    spent = [as_number(ledger.get("epsilon_spent")) or 0.0 for ledger in ledgers]
     notices = []
     if max([epsilon, *spent]) > WEAK_EPSILON:
         notices.append(Notice("weak-epsilon", "A privacy budget above 10 is a weak guarantee in the worst case."))
-    devices = mapping(privacy.get("unshown_devices"))
+    devices = as_mapping(privacy.get("unshown_devices"))
     if devices and privacy["unit"] == "example":
         kinds = series(sorted({str(device) for device in devices.values()}))
         notices.append(

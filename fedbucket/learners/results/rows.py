@@ -3,7 +3,7 @@
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from fedbucket.extras import own_errors
+from fedbucket.extras import wrap_user_errors
 from fedbucket.protocol.documents import Document
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ class Rows(tuple[Row, ...]):
         Example:
             run.metrics.frame().query("name == 'test/auc'")
         """
-        with own_errors("pandas"):
+        with wrap_user_errors("pandas"):
             from pandas import DataFrame
         return DataFrame([_as_dict(row) for row in self])
 

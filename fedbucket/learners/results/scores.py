@@ -139,7 +139,7 @@ def average(scores: Sequence[Scores]) -> Scores:
     )
 
 
-def together(places: Sequence[Scores]) -> Scores:
+def combine_scores(places: Sequence[Scores]) -> Scores:
     """Combine one model's scores on several sets of rows, `places`, into their mean, weighted by their rows.
 
     For accuracy this equals the pooled value. The jackknife leaves out each group of each place once.

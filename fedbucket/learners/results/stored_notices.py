@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
-from fedbucket.learners.results.lenient import mapping, names
+from fedbucket.learners.results.lenient import as_mapping, as_names
 from fedbucket.protocol.notices import SEVERITIES, Code, Notice, list_warning_texts, without_repeats
 
 
@@ -14,12 +14,12 @@ def store_notices(notices: Sequence[Notice]) -> dict[str, Any]:
 
 def read_notices(fields: Mapping[str, Any]) -> tuple[Notice, ...]:
     """Return the notices in a summary. Before 0.4.0, it had only their texts."""
-    typed = [_read_notice(mapping(entry)) for entry in fields.get("notices") or ()]
-    texts = [Notice("recorded", text) for text in names(fields.get("model_warnings"))]
+    typed = [_read_notice(as_mapping(entry)) for entry in fields.get("notices") or ()]
+    texts = [Notice("recorded", text) for text in as_names(fields.get("model_warnings"))]
     return without_repeats(notice for notice in (*typed, *texts) if notice.sentence)
 
 
 def _read_notice(entry: Mapping[str, Any]) -> Notice:
     code, sentence, detail, remedy = (str(entry.get(name) or "") for name in ("code", "sentence", "detail", "remedy"))
     known_code = cast(Code, code if code in SEVERITIES else "recorded")
-    return Notice(known_code, sentence, detail, remedy, tuple(names(entry.get("snippet"))))
+    return Notice(known_code, sentence, detail, remedy, tuple(as_names(entry.get("snippet"))))

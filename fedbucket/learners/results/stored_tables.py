@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, TypeVar
 
 from pydantic import Field
 
-from fedbucket.extras import own_errors
+from fedbucket.extras import wrap_user_errors
 from fedbucket.learners.results.exhibits import (
     Axis,
     DotPlot,
@@ -42,7 +42,7 @@ class DataTable(NamedTuple):
 
     def frame(self) -> "DataFrame":
         """Return the table as a pandas data frame. A figure that is missing or withheld is NaN."""
-        with own_errors("pandas"):
+        with wrap_user_errors("pandas"):
             from pandas import DataFrame
         rows = [[math.nan if cell is None else cell for cell in row] for row in self.rows]
         return DataFrame(rows, columns=list(self.columns))

@@ -78,7 +78,7 @@ class Cell(Document):
         return (self.outside_high or 0.0) > 1e-9
 
 
-class Line(Document):
+class BaselineLine(Document):
     """One statistic of one column, with a cell for each group. `withheld` has the reason for each empty cell."""
 
     column: str
@@ -89,7 +89,7 @@ class Line(Document):
     withheld: tuple[str | None, ...] = ()
 
 
-class Baseline(Document):
+class BaselineTable(Document):
     """The table. Its first line has the size of each group. Counts are `consistent` from 0.4.0 on."""
 
     by: str | None
@@ -100,7 +100,7 @@ class Baseline(Document):
     consistent: bool = False
     all_rows: bool
     groups: tuple[str, ...]
-    lines: tuple[Line, ...]
+    lines: tuple[BaselineLine, ...]
 
     def to_data(self, name: str, counting: str | None = None) -> DataTable:
         """Return one CSV row per line and group. A withheld value is empty, and has its reason in the column `note`.
@@ -151,7 +151,7 @@ class Baseline(Document):
                     rows.append((term, cell.value, cell.low, cell.high, None, group, cell.share))
         return DataTable("estimates", (*ESTIMATE_COLUMNS, "group", "share"), rows)
 
-    def without_empty_groups(self) -> "Baseline":
+    def without_empty_groups(self) -> "BaselineTable":
         """Return the table without the groups that have no rows, and without a residual group that may have none."""
         indices = []
         for index, (group, cell) in enumerate(zip(self.groups, self.lines[0].cells, strict=True)):
@@ -218,7 +218,7 @@ def format_end(end: float | str | None) -> str:
     return f"{end:,.6g}".replace("-", "\N{MINUS SIGN}")
 
 
-def _describe_cell(line: Line, cell: Cell) -> Iterator[str]:
+def _describe_cell(line: BaselineLine, cell: Cell) -> Iterator[str]:
     estimate = cell.estimate
     if estimate is None:
         yield NOT_GIVEN

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.learners.results.intervals import Estimate, Z, around, between, estimate_ratio
+from fedbucket.learners.results.intervals import Estimate, Z, estimate_from_bounds, estimate_from_sd, estimate_ratio
 from fedbucket.learners.statistics.summaries import exceeds_noise
 from fedbucket.tables.rows.encoding import Floats
 
@@ -42,7 +42,7 @@ def estimate_count(histogram: Floats, bins: Sequence[int], noise_sd: float, size
     share = None
     if exceeds_noise(size):
         share = estimate_ratio(weights, np.array([0.0, 1.0]), terms, variances)  # the count divided by the size
-    return Count(around(float(weights @ terms), math.sqrt(weights**2 @ variances)), share)
+    return Count(estimate_from_sd(float(weights @ terms), math.sqrt(weights**2 @ variances)), share)
 
 
 def find_threshold(cells: int) -> float:
@@ -136,4 +136,4 @@ def _move(unbiased: Estimate, value: float, is_present: bool) -> Estimate:
     """Return the projected `value`, with the unbiased interval widened to contain it."""
     low, high = unbiased.ends
     low = min(low, value) if is_present else 0.0
-    return between(value, low, max(high, value))
+    return estimate_from_bounds(value, low, max(high, value))

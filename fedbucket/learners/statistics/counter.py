@@ -8,7 +8,7 @@ import numpy as np
 
 from fedbucket.learners.statistics.state import StatisticsState
 from fedbucket.learners.statistics.summaries import NumberSummary
-from fedbucket.learners.sums.learner import State, Study, SumLearner
+from fedbucket.learners.sums.learner import State, StudyParameters, SumLearner
 from fedbucket.learners.sums.ranges import pad
 from fedbucket.protocol.settings import Category
 from fedbucket.tables.rows.columns import Columns
@@ -38,7 +38,7 @@ class HistogramLearner(SumLearner):
         groups: the level of `table.baseline.by` that each group has; a single group without that setting.
     """
 
-    def __init__(self, study: Study, most_edges: int) -> None:
+    def __init__(self, study: StudyParameters, most_edges: int) -> None:
         super().__init__(study)
         self._columns = {name: study.table.columns[name] for name in sorted(study.table.columns)}
         self._numeric = {name: column for name, column in self._columns.items() if not isinstance(column, Category)}

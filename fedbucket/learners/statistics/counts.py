@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.results.stored_tables import Cell, ResultTable
 from fedbucket.learners.sums.learner import SumLearner
 from fedbucket.learners.sums.state_view import Scalar, StateView
@@ -59,7 +59,7 @@ def read_count(state: State) -> Estimate:
     """Return the number of eligible rows or protected persons."""
     stored = _CountsState(state)
     units = stored.units if stored.noise_sd else round(stored.units)
-    return around(units, stored.noise_sd).within(0)
+    return estimate_from_sd(units, stored.noise_sd).within(0)
 
 
 def read_persons(state: State) -> int:

@@ -3,13 +3,13 @@
 import math
 
 from fedbucket.learners.results.stored_tables import DataTable
-from fedbucket.learners.statistics.baseline_cells import UNNAMED, Baseline
+from fedbucket.learners.statistics.baseline_cells import UNNAMED, BaselineTable
 
 Differences = dict[tuple[str, str, str], float | None]
 """By a line's column, statistic and level: the second group less the first; None if neither group varies."""
 
 
-def find_compared_groups(baseline: Baseline) -> list[int]:
+def find_compared_groups(baseline: BaselineTable) -> list[int]:
     """Return the indices of the two named groups; none unless the table is exact, and has exactly two."""
     if not baseline.exact or baseline.by is None or baseline.groups[0] != "all":
         return []
@@ -18,7 +18,7 @@ def find_compared_groups(baseline: Baseline) -> list[int]:
     return indices if len(indices) == 2 else []
 
 
-def standardise_differences(baseline: Baseline) -> Differences:
+def standardise_differences(baseline: BaselineTable) -> Differences:
     """Return the difference of each mean and share, over the root of the mean of the two groups' variances."""
     indices = find_compared_groups(baseline)
     if not indices:

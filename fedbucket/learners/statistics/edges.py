@@ -6,7 +6,7 @@ import numpy as np
 
 from fedbucket.learners.sums.distribution import Distribution, round_between
 from fedbucket.protocol.settings import Date, Numeric
-from fedbucket.tables.rows.encoding import Floats, ends
+from fedbucket.tables.rows.encoding import Floats, range_ends
 
 BINS = 10
 EQUAL_EDGES = 2 * BINS + 3  # the most edges that equal bins at round numbers can need
@@ -15,7 +15,7 @@ NARROW = 0.02  # a bin narrower than this share of the widest one is taken to ho
 
 def agreed_edges(column: Numeric | Date, bins: int = BINS) -> Floats:
     """Return the edges of equal bins over the agreed range. The last bin includes the range's end."""
-    low, high = ends(column)
+    low, high = range_ends(column)
     return np.append(np.linspace(low, high, bins + 1)[:-1], np.nextafter(high, math.inf))
 
 

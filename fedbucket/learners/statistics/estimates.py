@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.statistics.counter import HistogramLearner
 from fedbucket.learners.statistics.exact import ExactStatisticsLearner
 from fedbucket.learners.statistics.methods import choose_learner, split_fixed_bins
@@ -31,7 +31,7 @@ from fedbucket.protocol.settings import Category, Date, FederationSettings, Guar
 from fedbucket.protocol.settings.tables.cohort import Baseline
 from fedbucket.protocol.settings.tables.table import NEWEST_METHOD
 from fedbucket.tables.rows.encoding import Floats
-from fedbucket.tables.schema.proposal import FEWEST_PERSONS
+from fedbucket.tables.schema.proposal import MIN_PERSONS
 
 _MAX_NAME_PREFIX = 40  # characters of a federation's name that start the name of its statistics study
 _SIGNIFICANT_SDS = 4.0  # standard deviations of noise that a column's bins must hold together
@@ -77,7 +77,7 @@ class Counting:
         """The noised count above which the name of a learned level may be shown."""
         if self.guarantee is None:
             return -math.inf
-        return FEWEST_PERSONS + self.error * NormalDist().inv_cdf(1 - self.guarantee.delta / len(self.table.columns))
+        return MIN_PERSONS + self.error * NormalDist().inv_cdf(1 - self.guarantee.delta / len(self.table.columns))
 
     @cached_property
     def learner(self) -> HistogramLearner:
@@ -96,7 +96,7 @@ class Counting:
         return None
 
 
-def counting(
+def plan_statistics_study(
     settings: FederationSettings,
     epsilon: float,
     baseline: Baseline | None = None,
@@ -188,7 +188,7 @@ def count_error(settings: FederationSettings) -> float:
     return learner.count_scale * learner.study.noise_at(learner.plan[-1].share)
 
 
-def histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram]:
+def read_histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram]:
     """Return each column's histogram in the study `of`, from its final model or from one vector of fixed bins."""
     columns = _split_by_column(of, counts)
     if isinstance(counts, np.ndarray):
@@ -238,7 +238,7 @@ def _bin_counts(column: Numeric | Date, edges: Floats, counts: Floats, sds: Floa
     texts = [_format_value(column, digits, edge) for edge in edges]
     inner_labels = [f"{low} to {high}" for low, high in pairwise(texts)]
     labels = [f"below {texts[0]}", *inner_labels, f"{texts[-1]} and above", "missing"]
-    return dict(zip(labels, map(around, counts.tolist(), sds.tolist()), strict=True))
+    return dict(zip(labels, map(estimate_from_sd, counts.tolist(), sds.tolist()), strict=True))
 
 
 def _write_quantiles(column: Numeric | Date, summary: NumberSummary, digits: int) -> Histogram:
@@ -269,11 +269,11 @@ def _level_counts(column: Category, counts: Floats, threshold: float | None, sd:
     while other_label in named_counts:  # a level may have this name, too
         other_label = f"({other_label})"
     other_rows = float(counts.sum()) - sum(named_counts.values())
-    others = around(other_rows, sd * math.sqrt(len(counts) - len(named_counts)))
-    return {level: around(count, sd) for level, count in named_counts.items()} | {other_label: others}
+    others = estimate_from_sd(other_rows, sd * math.sqrt(len(counts) - len(named_counts)))
+    return {level: estimate_from_sd(count, sd) for level, count in named_counts.items()} | {other_label: others}
 
 
-def agreed(of: Counting, counts: State | Floats) -> Table:
+def apply_private_ranges(of: Counting, counts: State | Floats) -> Table:
     """Return the table with ranges and levels from the noised counts, where they were learned from data.
 
     A column that has too few rows for the noise stays as it was, and stays among `learned`. Without noise all do.

@@ -11,13 +11,13 @@ from functools import cached_property
 
 import numpy as np
 
-from fedbucket.learners.results.intervals import around, between
+from fedbucket.learners.results.intervals import estimate_from_bounds, estimate_from_sd
 from fedbucket.learners.statistics.counter import HistogramLearner
 from fedbucket.learners.statistics.edges import EQUAL_EDGES, agreed_edges, round_edges
 from fedbucket.learners.statistics.order_statistics import WIDEST, cut_bracket, narrow_bracket, read_bracket
 from fedbucket.learners.statistics.state import StatisticsState
 from fedbucket.learners.statistics.summaries import NO_ROWS, QUANTILES, Figure, NumberSummary
-from fedbucket.learners.sums.learner import State, Study, Total
+from fedbucket.learners.sums.learner import State, StudyParameters, Total
 from fedbucket.learners.sums.wide_sums import DIGITS, narrow, widen
 from fedbucket.protocol.sums import SumRound
 from fedbucket.tables.rows.columns import Columns, Split
@@ -35,7 +35,7 @@ class ExactStatisticsLearner(HistogramLearner):
 
     adds_up = True
 
-    def __init__(self, study: Study) -> None:
+    def __init__(self, study: StudyParameters) -> None:
         super().__init__(study, EQUAL_EDGES)
         row_sets = 1 if self._by is None else 1 + len(self.groups)
         self._shape = (row_sets, len(self._numeric))
@@ -164,8 +164,8 @@ def _summarise(moments: Floats, brackets: Floats) -> NumberSummary:
         quantiles[share] = _interpolate(neighbours, fraction=position % 1)
     sd: Figure = "a single row"
     if rows > 1.5:  # at least two rows; the count is a float
-        sd = around(math.sqrt(max(squares, 0) / (rows - 1)), 0.0)
-    return NumberSummary(around(mean, 0.0), quantiles, sd=sd)
+        sd = estimate_from_sd(math.sqrt(max(squares, 0) / (rows - 1)), 0.0)
+    return NumberSummary(estimate_from_sd(mean, 0.0), quantiles, sd=sd)
 
 
 def _interpolate(brackets: Floats, fraction: float) -> Figure:
@@ -175,7 +175,7 @@ def _interpolate(brackets: Floats, fraction: float) -> Figure:
     neighbours = [read_bracket(low, high) for low, high in brackets.tolist()]
     first, second = np.array([(neighbour.value, *neighbour.ends) for neighbour in neighbours])
     value, low, high = (first + fraction * (second - first)).tolist()
-    quantile = between(value, low, high)
+    quantile = estimate_from_bounds(value, low, high)
     if high - low <= _EXACT_WIDTH * np.abs(brackets).max() + 1e-290:
         return quantile.model_copy(update={"error": 0.0})
     return quantile

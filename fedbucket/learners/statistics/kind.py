@@ -10,7 +10,7 @@ from fedbucket.learners.statistics.forecast import forecast_margins
 from fedbucket.learners.statistics.methods import choose_learner
 from fedbucket.learners.statistics.presentation import present_counts, present_statistics
 from fedbucket.learners.sums.forecast import Forecast
-from fedbucket.learners.sums.learner import Study, SumLearner
+from fedbucket.learners.sums.learner import StudyParameters, SumLearner
 from fedbucket.learners.sums.min_rows import SplitBy, list_numbers
 from fedbucket.learners.sums.per_site import read_sites
 from fedbucket.learners.sums.report_kind import ReportKind
@@ -25,7 +25,7 @@ class StatisticsKind(ReportKind):
     result_fields = ("statistics", "eligible", "row_flow", "tables")
 
     @classmethod
-    def make_learner(cls, study: Study) -> SumLearner:
+    def make_learner(cls, study: StudyParameters) -> SumLearner:
         return choose_learner(study)
 
     def describe(self) -> Description:
@@ -76,7 +76,7 @@ class CountsKind(ReportKind):
     purposes = {"fit": "to count"}  # noqa: RUF012
 
     @classmethod
-    def make_learner(cls, study: Study) -> SumLearner:
+    def make_learner(cls, study: StudyParameters) -> SumLearner:
         return CountsLearner(study)
 
     def describe(self) -> Description:

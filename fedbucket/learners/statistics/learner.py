@@ -10,7 +10,7 @@ from fedbucket.learners.statistics.edges import BINS, EQUAL_EDGES, agreed_edges,
 from fedbucket.learners.statistics.state import StatisticsState
 from fedbucket.learners.statistics.summaries import BinnedColumn, MeasuredSum, NumberSummary, count_rows
 from fedbucket.learners.sums.distribution import Distribution
-from fedbucket.learners.sums.learner import State, Study, Total
+from fedbucket.learners.sums.learner import State, StudyParameters, Total
 from fedbucket.learners.sums.ranges import RangeFinder
 from fedbucket.protocol.sums import SumRound
 from fedbucket.tables.rows.columns import Columns
@@ -34,7 +34,7 @@ class StatisticsLearner(HistogramLearner):
 
     adds_up = True
 
-    def __init__(self, study: Study) -> None:
+    def __init__(self, study: StudyParameters) -> None:
         super().__init__(study, EQUAL_EDGES if study.table.method == 1 else _MAX_EDGES)
         without_range = {name: column for name, column in self._numeric.items() if column.range is None}
         self._ranges = RangeFinder(study, without_range, _RANGE_SHARE)

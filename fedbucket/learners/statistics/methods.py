@@ -3,13 +3,13 @@
 from fedbucket.learners.statistics.counter import HistogramLearner
 from fedbucket.learners.statistics.exact import ExactStatisticsLearner
 from fedbucket.learners.statistics.learner import StatisticsLearner
-from fedbucket.learners.sums.learner import Study
+from fedbucket.learners.sums.learner import StudyParameters
 from fedbucket.learners.superseded.fixed_histograms import bins
 from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.encoding import Floats
 
 
-def choose_learner(study: Study) -> HistogramLearner:
+def choose_learner(study: StudyParameters) -> HistogramLearner:
     """Return the exact learner for a study without noise, unless that started with `table.method = 1`."""
     is_exact = not study.noise_sd and study.table.method > 1
     if is_exact:

@@ -6,7 +6,7 @@ column and however far its outliers lie.
 
 import numpy as np
 
-from fedbucket.learners.results.intervals import Estimate, between
+from fedbucket.learners.results.intervals import Estimate, estimate_from_bounds
 from fedbucket.learners.sums.distribution import round_between
 from fedbucket.tables.rows.encoding import Floats
 
@@ -34,7 +34,7 @@ def narrow_bracket(edges: Floats, below: Floats, rank: int) -> tuple[float, floa
 def read_bracket(low: float, high: float) -> Estimate:
     """Return the number with the fewest digits in a bracket. It is the value itself if that has few enough."""
     last = max(low, float(np.nextafter(high, low)))
-    return between(round_between(low, last), low, last)
+    return estimate_from_bounds(round_between(low, last), low, last)
 
 
 def _position(value: float) -> int:

@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 
 from fedbucket.learners.results.exhibits import Axis, Exhibit, Mark, Row, Table
-from fedbucket.learners.results.intervals import Estimate, around, between
+from fedbucket.learners.results.intervals import Estimate, estimate_from_bounds, estimate_from_sd
 from fedbucket.learners.results.names import Names, name_level
 from fedbucket.learners.results.rounding import (
     NOT_GIVEN,
@@ -18,7 +18,7 @@ from fedbucket.learners.results.rounding import (
 )
 from fedbucket.learners.results.stored_tables import parse_field, tables_in, tabulate_estimates
 from fedbucket.learners.results.study import Answer, StudyResult
-from fedbucket.learners.statistics.baseline_cells import FOUR_FIFTHS, Baseline, describe_counting, format_end
+from fedbucket.learners.statistics.baseline_cells import FOUR_FIFTHS, BaselineTable, describe_counting, format_end
 from fedbucket.learners.statistics.consistency import project_counts
 from fedbucket.learners.statistics.counts import ALL_SITES
 from fedbucket.learners.statistics.differences import list_data
@@ -55,7 +55,7 @@ def present_counts(settings: FederationSettings, summary: Mapping[str, Any]) -> 
     else:
         after = " are eligible."
     if eligible.persons:
-        after = f" of {format_count(around(eligible.persons[ALL_SITES], 0.0))} persons{after}"
+        after = f" of {format_count(estimate_from_sd(eligible.persons[ALL_SITES], 0.0))} persons{after}"
     table = _tabulate_eligible(eligible, summary, names)
     return StudyResult(
         "Count",
@@ -76,7 +76,7 @@ def present_statistics(settings: FederationSettings, summary: Mapping[str, Any])
     baselines = {}
     for name, field in (("baseline", "baseline"), ("baseline-by-site", "baseline_by_site")):
         if statistics.get(field):
-            baselines[name] = parse_field(Baseline, statistics[field], field)
+            baselines[name] = parse_field(BaselineTable, statistics[field], field)
     trimmed = {name: baseline.without_empty_groups() for name, baseline in baselines.items()}
     overall = TableOne(trimmed["baseline"], names)
 
@@ -114,9 +114,9 @@ def present_statistics(settings: FederationSettings, summary: Mapping[str, Any])
     )
 
 
-def _read_sizes(baseline: Baseline) -> tuple[Estimate, dict[str, Estimate]]:
+def _read_sizes(baseline: BaselineTable) -> tuple[Estimate, dict[str, Estimate]]:
     """Return the number of all rows, and each group's size by its level."""
-    total, *sizes = (cell.estimate or around(0.0, 0.0) for cell in baseline.lines[0].cells)
+    total, *sizes = (cell.estimate or estimate_from_sd(0.0, 0.0) for cell in baseline.lines[0].cells)
     levels = [group.removeprefix(f"{baseline.by}: ") for group in baseline.groups[1:]]
     return total, dict(zip(levels, sizes, strict=True))
 
@@ -142,7 +142,9 @@ def _answer(table: TableOne) -> Answer:
     return Answer("The table describes ", rows, f" in {count(len(table.columns), 'characteristic')}{by}.")
 
 
-def _list_warnings(statistics: Mapping[str, Any], baselines: Mapping[str, Baseline], names: Names) -> Iterator[Notice]:
+def _list_warnings(
+    statistics: Mapping[str, Any], baselines: Mapping[str, BaselineTable], names: Names
+) -> Iterator[Notice]:
     absent = statistics.get("not_counted")
     if absent:
         yield Notice("missing-sites", f"The rows of {series(absent)} were not counted: no budget left, or no answer.")
@@ -207,7 +209,7 @@ def _tabulate_eligible(eligible: Eligible, summary: Mapping[str, Any], names: Na
         cells = [NOT_GIVEN if size is None else format_count(size, with_margin=True)]
         if eligible.persons:
             persons = eligible.persons.get(site)
-            cells.append(NOT_GIVEN if persons is None else format_count(around(persons, 0.0)))
+            cells.append(NOT_GIVEN if persons is None else format_count(estimate_from_sd(persons, 0.0)))
         mark = None if size is None else Mark(size.value, *size.ends)
         rows.append(Row(site, tuple(cells), mark, is_strong=site == ALL_SITES))
 
@@ -222,7 +224,7 @@ def _tabulate_eligible(eligible: Eligible, summary: Mapping[str, Any], names: Na
     return Table("eligible", f"Eligible {names.nouns}", head, tuple(rows), notes, axis)
 
 
-def _list_bins(name: str, column: Mapping[str, Any], baseline: Baseline, error: float) -> dict[str, Estimate]:
+def _list_bins(name: str, column: Mapping[str, Any], baseline: BaselineTable, error: float) -> dict[str, Estimate]:
     """Return a column's counts by bin, consistent with the baseline table."""
     total, sizes = _read_sizes(baseline)
     if error and name == baseline.by:
@@ -236,13 +238,13 @@ def _list_bins(name: str, column: Mapping[str, Any], baseline: Baseline, error: 
     stored_intervals = column.get("count_intervals", {})
     bins = {}
     for label, value in zip(column["counts"], values.tolist(), strict=True):
-        low, high = stored_intervals.get(label) or around(value, error).within(0).ends
-        bins[label] = between(value, min(low, value), max(high, value))
+        low, high = stored_intervals.get(label) or estimate_from_sd(value, error).within(0).ends
+        bins[label] = estimate_from_bounds(value, min(low, value), max(high, value))
     return bins
 
 
 def _list_histograms(
-    statistics: Mapping[str, Any], baseline: Baseline, names: Names, counting: tuple[str, ...]
+    statistics: Mapping[str, Any], baseline: BaselineTable, names: Names, counting: tuple[str, ...]
 ) -> Iterator[Table]:
     error = statistics["error"]
     head: tuple[str, ...] = ("Value", capitalize_first(names.nouns))
@@ -268,7 +270,7 @@ def _list_histograms(
 def _make_bin_row(label: str, size: Estimate, is_exact: bool) -> Row:
     low, high = size.ends
     if is_exact:
-        cells = [format_count(around(size.value, 0.0))]
+        cells = [format_count(estimate_from_sd(size.value, 0.0))]
     else:
         cells = [f"{max(round(size.value), 0):,}", f"{low:,.0f} to {high:,.0f}"]
     return Row(name_level(label), tuple(cells), Mark(max(size.value, 0.0), low, high))

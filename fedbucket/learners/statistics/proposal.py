@@ -16,7 +16,7 @@ from fedbucket.protocol.settings import Table
 from fedbucket.protocol.settings.tables.models import COUNTS_EPSILON, NEWEST_METHOD, STATISTICS_EPSILON
 from fedbucket.tables.formats.normalising import match_name
 from fedbucket.tables.schema.persons import find_persons
-from fedbucket.tables.schema.proposal import Proposal, propose
+from fedbucket.tables.schema.proposal import SchemaProposal, propose
 from fedbucket.tables.schema.sites import Sites
 
 
@@ -67,7 +67,7 @@ class StatisticsRequest(ModelRequest):
         if self.only_counts and self.by is not None:
             raise RequestError("by", "a count has no groups", related=["only_counts"])
 
-    def propose_from_files(self, sites: Sites, scope: Scope) -> Proposal:
+    def propose_from_files(self, sites: Sites, scope: Scope) -> SchemaProposal:
         by = [match_name(self.by, sites.names)] if self.by else []
         proposal = _propose_columns(sites, scope, by)
         table = self.propose_from_schema(proposal.table, scope)
@@ -93,7 +93,7 @@ class StatisticsRequest(ModelRequest):
             content["table"] = add_missing_levels(content["table"])
 
 
-def _propose_columns(sites: Sites, scope: Scope, groups: Sequence[str]) -> Proposal:
+def _propose_columns(sites: Sites, scope: Scope, groups: Sequence[str]) -> SchemaProposal:
     """Return a schema of all suitable columns. It needs a target, for which any such column will do."""
     if scope.target is not None:
         return propose(sites, scope.target, DEFAULT_MODEL, scope.person, groups)

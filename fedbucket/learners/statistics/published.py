@@ -3,10 +3,10 @@
 from typing import Any
 
 from fedbucket.learners.flow_results import read_absences
-from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.statistics.baseline import baseline_table
 from fedbucket.learners.statistics.counts import describe_counts
-from fedbucket.learners.statistics.estimates import Counting, Histogram, histograms
+from fedbucket.learners.statistics.estimates import Counting, Histogram, read_histograms
 from fedbucket.learners.statistics.state import StatisticsState
 from fedbucket.learners.sums.kind import SumKind
 from fedbucket.learners.sums.per_site import read_sites
@@ -59,7 +59,9 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
         "error": counting.error,
         "inclusion_criteria": describe_criteria(table.include) or None,
         "baseline": baseline,
-        "columns": {name: _describe(table, name, histogram) for name, histogram in histograms(counting, state).items()},
+        "columns": {
+            name: _describe(table, name, histogram) for name, histogram in read_histograms(counting, state).items()
+        },
         **flow,
     }
     if by_site:
@@ -83,7 +85,7 @@ def _read_sites(counting: Counting, state: State) -> tuple[dict[str, Any], dict[
 def _read_size(baseline: dict[str, Any], group: str) -> Estimate:
     sizes = baseline["lines"][0]["cells"]
     rows = sizes[baseline["groups"].index(group)]
-    return around(rows["value"], rows["noise"]).within(0)
+    return estimate_from_sd(rows["value"], rows["noise"]).within(0)
 
 
 def _describe(table: Table, name: str, histogram: Histogram) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedbucket.learners.results.intervals import Estimate, Z, around, between, estimate_ratio
+from fedbucket.learners.results.intervals import Estimate, Z, estimate_from_bounds, estimate_from_sd, estimate_ratio
 from fedbucket.learners.statistics.edges import NARROW
 from fedbucket.tables.rows.encoding import Floats
 
@@ -33,7 +33,7 @@ _REPEATED_SHARE = 0.2  # share of the rows in a narrow bin from which they are t
 _MAX_OUTSIDE_SHARE = 0.25  # the largest share of clipped rows for a mean; its interval may reach twice that
 
 
-class Clipped(NamedTuple):
+class ClippedRange(NamedTuple):
     """The range to which the values of a mean were limited, and the share of the rows outside it."""
 
     low: float
@@ -53,7 +53,7 @@ class NumberSummary:
 
     mean: Figure
     quantiles: Mapping[float, Figure]
-    clipped: Clipped | None = None
+    clipped: ClippedRange | None = None
     sd: Figure | None = None
 
 
@@ -71,7 +71,7 @@ def count_rows(histograms: Sequence[Floats], noise_sd: float) -> Estimate:
     """Return the number of rows: the totals of all columns' histograms, weighted by their inverse variances."""
     precision = sum(1 / len(counts) for counts in histograms)
     rows = sum(float(counts.mean()) for counts in histograms) / precision
-    return around(rows, noise_sd / math.sqrt(precision))
+    return estimate_from_sd(rows, noise_sd / math.sqrt(precision))
 
 
 def exceeds_noise(count: Estimate) -> bool:
@@ -101,7 +101,7 @@ class BinnedColumn:
         """
         is_outer = np.isin(np.arange(len(self.counts)), [0, len(self.edges)])
         outside = self._average(is_outer.astype(np.float64))
-        rows = around(float(self.counts.sum()), self.noise_sd * len(self.counts) ** 0.5)
+        rows = estimate_from_sd(float(self.counts.sum()), self.noise_sd * len(self.counts) ** 0.5)
         if outside is None or not exceeds_noise(rows):
             reason = TOO_FEW if self.noise_sd else NO_ROWS
             return NumberSummary(reason, dict.fromkeys(QUANTILES, reason))
@@ -112,13 +112,13 @@ class BinnedColumn:
             quantiles = {share: _withhold_within(vast_bins, figure) for share, figure in quantiles.items()}
             return NumberSummary(_UNRESOLVED, quantiles)
 
-        clipped = Clipped(float(self.edges[0]), float(self.edges[-1]), outside.within(0, 1))
+        clipped = ClippedRange(float(self.edges[0]), float(self.edges[-1]), outside.within(0, 1))
         if measured and measured.radius > clipped.high - clipped.low:  # it reaches beyond the bins
             _, most_outside = clipped.outside.ends
-            clipped = Clipped(
+            clipped = ClippedRange(
                 low=measured.centre - measured.radius,
                 high=measured.centre + measured.radius,
-                outside=between(0.0, 0.0, most_outside),
+                outside=estimate_from_bounds(0.0, 0.0, most_outside),
             )
         elif not is_agreed and (outside.value > _MAX_OUTSIDE_SHARE or outside.ends[1] > 2 * _MAX_OUTSIDE_SHARE):
             return NumberSummary(_OUTSIDE, quantiles)
@@ -160,7 +160,9 @@ class BinnedColumn:
         high = self._average(ends)
         if low is None or high is None:
             return None
-        return between((low.value + high.value) / 2, min(*low.ends, *high.ends), max(*low.ends, *high.ends))
+        return estimate_from_bounds(
+            (low.value + high.value) / 2, min(*low.ends, *high.ends), max(*low.ends, *high.ends)
+        )
 
     def _measured_mean(self, measured: MeasuredSum) -> Estimate | None:
         sums = np.array([measured.total, measured.rows.value, measured.missing])
@@ -169,7 +171,9 @@ class BinnedColumn:
         scaled = estimate_ratio(np.array([1.0, 0, 0]), np.array([0.0, 1, -1]), sums, variances)
         if scaled is None:
             return None
-        return between(*(measured.centre + measured.radius * value for value in (scaled.value, *scaled.ends)))
+        return estimate_from_bounds(
+            *(measured.centre + measured.radius * value for value in (scaled.value, *scaled.ends))
+        )
 
     def _quantile(self, share: float) -> Figure:
         """Return a quantile, between the nearest edges that have significantly fewer and more rows below them."""
@@ -198,7 +202,7 @@ class BinnedColumn:
         is_narrow = widths[bin_index - 1] <= NARROW * widths.max()
         if is_narrow and self.counts[bin_index] > _REPEATED_SHARE * total:  # many rows repeat the bin's lower edge
             value = max(low, float(self.edges[bin_index - 1]))
-        return between(value, low, high)
+        return estimate_from_bounds(value, low, high)
 
 
 def _withhold_within(bins: list[tuple[float, float]], figure: Figure) -> Figure:

@@ -19,7 +19,7 @@ from fedbucket.learners.results.rounding import (
     margin_of,
     round_count,
 )
-from fedbucket.learners.statistics.baseline_cells import UNNAMED, Baseline, Cell, Line, describe_counting
+from fedbucket.learners.statistics.baseline_cells import UNNAMED, BaselineLine, BaselineTable, Cell, describe_counting
 from fedbucket.learners.statistics.differences import Differences, find_compared_groups, standardise_differences
 from fedbucket.wording import SPACE
 
@@ -32,7 +32,7 @@ _MAX_SERIES = 6
 class TableOne:
     """One baseline table of a study."""
 
-    baseline: Baseline
+    baseline: BaselineTable
     names: Names
 
     @property
@@ -54,9 +54,9 @@ class TableOne:
         return (f"{counting}.",) if counting else ()
 
     @cached_property
-    def columns(self) -> dict[str, list[Line]]:
+    def columns(self) -> dict[str, list[BaselineLine]]:
         """The lines of each column. A line for missing or other values needs a count above 0."""
-        columns: dict[str, list[Line]] = {}
+        columns: dict[str, list[BaselineLine]] = {}
         for line in self.baseline.lines[1:]:
             is_residual = line.statistic == "missing" or line.level in (*UNNAMED, "(missing)")
             if not is_residual or any(self.baseline.has_rows(cell.estimate) for cell in line.cells):
@@ -141,7 +141,7 @@ class TableOne:
             return Figure("quartiles", "Medians and interquartile ranges", tuple(plots))
         return None
 
-    def _list_rows(self, column: str, lines: Sequence[Line]) -> Iterator[Row]:
+    def _list_rows(self, column: str, lines: Sequence[BaselineLine]) -> Iterator[Row]:
         by_statistic = {line.statistic: line for line in lines}
         label = self.names.label(column)
         if "mean" not in by_statistic:
@@ -155,7 +155,7 @@ class TableOne:
         if "missing" in by_statistic:
             yield self._count_row("Missing, n (%)", f"{label}: missing, n (%)", by_statistic["missing"])
 
-    def _count_row(self, label: str, full_label: str, line: Line) -> Row:
+    def _count_row(self, label: str, full_label: str, line: BaselineLine) -> Row:
         cells = []
         for cell, size in zip(line.cells, self.baseline.lines[0].cells, strict=True):
             cells.append(_format_level(cell, size.estimate))
@@ -165,7 +165,7 @@ class TableOne:
             cells.append(f"±{format_margin(max(margins))} points" if margins else NOT_GIVEN)
         return Row(label, tuple(cells), is_indented=True, full_label=full_label)
 
-    def _mean_row(self, column: str, means: Line, deviations: Line | None) -> Row:
+    def _mean_row(self, column: str, means: BaselineLine, deviations: BaselineLine | None) -> Row:
         decimals = self._choose_decimals([means], deviations)
         cells = [_format_cell(cell, decimals) for cell in means.cells]
         if deviations is not None:
@@ -178,7 +178,7 @@ class TableOne:
         label = "Mean" if deviations is None else "Mean (SD)"
         return self._number_row(column, label, cells, [means])
 
-    def _median_row(self, column: str, quartiles: Sequence[Line], deviations: Line | None) -> Row:
+    def _median_row(self, column: str, quartiles: Sequence[BaselineLine], deviations: BaselineLine | None) -> Row:
         decimals = self._choose_decimals(quartiles, deviations)
         values = [cell.value for cell in _list_cells(quartiles) if isinstance(cell.value, float)]
         if decimals is not None and all(round(value, decimals) == round(value) for value in values):
@@ -192,7 +192,7 @@ class TableOne:
                 cells.append(f"{median} ({lower} to {upper})")
         return self._number_row(column, "Median (IQR)", cells, quartiles)
 
-    def _number_row(self, column: str, label: str, cells: list[str], lines: Sequence[Line]) -> Row:
+    def _number_row(self, column: str, label: str, cells: list[str], lines: Sequence[BaselineLine]) -> Row:
         if self.is_noised:
             cells = [*cells, self._format_widest_margin(column, _list_cells(lines))]
         cells = [*cells, *self._format_difference(lines[0])]
@@ -208,7 +208,7 @@ class TableOne:
             unit = "days"
         return f"±{format_margin(max(margins))} {unit}".strip()
 
-    def _format_difference(self, line: Line) -> list[str]:
+    def _format_difference(self, line: BaselineLine) -> list[str]:
         if not self.differences:
             return []
         if line.statistic in _QUARTILES:
@@ -216,7 +216,7 @@ class TableOne:
         difference = self.differences[line.column, line.statistic, line.level]
         return [NOT_GIVEN if difference is None else format_number(difference, 2)]
 
-    def _choose_decimals(self, lines: Sequence[Line], deviations: Line | None) -> int | None:
+    def _choose_decimals(self, lines: Sequence[BaselineLine], deviations: BaselineLine | None) -> int | None:
         """Return the decimals that show two digits of the standard deviation; None if margins decide the rounding."""
         if self.is_noised:
             return None
@@ -255,7 +255,7 @@ class TableOne:
         return tuple(notes)
 
 
-def _list_cells(lines: Sequence[Line]) -> list[Cell]:
+def _list_cells(lines: Sequence[BaselineLine]) -> list[Cell]:
     return [cell for line in lines for cell in line.cells]
 
 

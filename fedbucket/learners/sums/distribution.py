@@ -17,7 +17,7 @@ _SPREAD_WEIGHT = 0.4  # weight of √(mass × width) against the mass, when cuts
 _CUT_TOLERANCE = 0.3  # share of a bin by which a cut may move to reach a round number
 _FEW_SPANS = np.array([0.5, 2.0])  # distances of new outer edges, in spans of the known edges
 _ANY_MAGNITUDE = 10.0 ** np.arange(-2, 7)  # distances of new outer edges, if all known edges are near 0
-MOST_NEW_CELLS = 2 * len(_ANY_MAGNITUDE)  # the most cells that one refinement adds outside its cuts
+MAX_NEW_CELLS = 2 * len(_ANY_MAGNITUDE)  # the most cells that one refinement adds outside its cuts
 _MIN_NOISE_SD = 1e-6  # in rows: stands in for no noise, so that one formula serves both cases
 _CANDIDATE_SIZES = 24  # points of the log-uniform prior on the rows in an occupied bin
 

@@ -21,7 +21,7 @@ from fedbucket.learners.results.study import StudyResult
 from fedbucket.learners.sums.forecast import Forecast
 from fedbucket.learners.sums.learner import (
     FITTED_ROUNDS,
-    Study,
+    StudyParameters,
     SumLearner,
     count_fitted_rounds,
     run_in_memory,
@@ -88,7 +88,7 @@ class SumKind(ModelKind):
 
     @classmethod
     @abstractmethod
-    def make_learner(cls, study: Study) -> SumLearner:
+    def make_learner(cls, study: StudyParameters) -> SumLearner:
         """Return the algorithm; raises SettingsError if the table is too wide for it."""
 
     @classmethod
@@ -102,7 +102,7 @@ class SumKind(ModelKind):
         return rows
 
     @classmethod
-    def build_learner(cls, study: Study) -> SumLearner:
+    def build_learner(cls, study: StudyParameters) -> SumLearner:
         """Return the algorithm as a study runs it: from `table.method = 2` on, it also counts the flow of rows."""
         learner = cls.make_learner(study)
         if study.table.method == 1:
@@ -271,7 +271,7 @@ class SumKind(ModelKind):
 
     @classmethod
     def load(cls, file: TableModelFile, source: str) -> TableModel:
-        initial = cls.make_learner(Study(file.table, rounds=1, rows=1, noise_sd=0.0)).initial_state()
+        initial = cls.make_learner(StudyParameters(file.table, rounds=1, rows=1, noise_sd=0.0)).initial_state()
         shapes = {name: tensor.shape for name, tensor in initial.items() if name.startswith("model.")}
         check_tensors(file, shapes, source)
         predictor = cls.read_predictor(file.table, file.state)
@@ -279,7 +279,7 @@ class SumKind(ModelKind):
 
     def fit_without_noise(self, rows: Columns) -> Predictor | None:
         """Return the model fitted on rows in one place, for the baselines; None if the kind has no baselines."""
-        learner = self.make_learner(Study(self.table, self.settings.rounds, max(len(rows), 1), noise_sd=0.0))
+        learner = self.make_learner(StudyParameters(self.table, self.settings.rounds, max(len(rows), 1), noise_sd=0.0))
         unweighted = Columns(rows.values, np.ones(len(rows)))
         state = run_in_memory(learner, Split(training=unweighted, held_out=rows.take(slice(0))))
         return self.read_predictor(self.table, state)

@@ -15,7 +15,7 @@ from fedbucket.protocol.sums import State, SumRound, Total
 from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.encoding import Floats
 
-__all__ = ["State", "Study", "SumLearner", "Total", "run_in_memory", "study_of"]
+__all__ = ["State", "StudyParameters", "SumLearner", "Total", "run_in_memory", "study_of"]
 
 # Contributions are scaled to this norm instead of 1. The margin covers the rounding of a sum over 10⁸ rows.
 ROW_NORM = 1 - 2.0**-10
@@ -32,7 +32,7 @@ def count_fitted_rounds(state: State) -> float:
 
 
 @dataclass(frozen=True)
-class Study:
+class StudyParameters:
     """The public quantities that a plan and all defaults are derived from.
 
     Attributes:
@@ -62,14 +62,16 @@ class Study:
         return self.noise_sd / math.sqrt(share)
 
 
-def study_of(settings: FederationSettings) -> Study:
+def study_of(settings: FederationSettings) -> StudyParameters:
     """Return the public quantities of a federation with `uses_sums`."""
     assert settings.table is not None, "only a table model is fitted from sums"
     whole_budget = SumRound(kind="", size=1, share=1.0)
     coverage = settings.asked / len(settings.client)
     noise_sd = client_noise_sd(settings, whole_budget) * math.sqrt(settings.asked) / coverage
     rows = sum(entry.examples for entry in settings.client)
-    return Study(settings.table, settings.rounds, rows, noise_sd, tuple(settings.roster), count_pair_rounds(settings))
+    return StudyParameters(
+        settings.table, settings.rounds, rows, noise_sd, tuple(settings.roster), count_pair_rounds(settings)
+    )
 
 
 class SumLearner(ABC):
@@ -84,7 +86,7 @@ class SumLearner(ABC):
     adds_up = False
     needs_all_rows = "the sums of its method do not add up over blocks"
 
-    def __init__(self, study: Study) -> None:
+    def __init__(self, study: StudyParameters) -> None:
         self.study = study
         self._known_shapes: dict[str, tuple[int, ...]] = {}  # shared with the copies that `for_site` makes
 

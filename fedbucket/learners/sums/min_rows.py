@@ -16,7 +16,7 @@ from fedbucket.protocol.settings.tables.table import Column
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.wording import count
 
-MOST_FOR_A_TERM = 20
+MAX_FOR_A_TERM = 20
 """The most persons that `min_rows` demands of a level that only gets a coefficient, or is an outcome."""
 
 
@@ -37,7 +37,7 @@ class SplitBy(NamedTuple):
     is_binding: bool = True
 
 
-class Cell(NamedTuple):
+class CountedRows(NamedTuple):
     """The rows of one level, or all summed rows.
 
     Attributes:
@@ -59,7 +59,7 @@ class Cell(NamedTuple):
     def is_too_small(self, min_rows: int) -> bool:
         """Return whether the cell violates `min_rows`. An empty cell never does."""
         if self.is_term:
-            min_rows = min(min_rows, MOST_FOR_A_TERM)
+            min_rows = min(min_rows, MAX_FOR_A_TERM)
         return self.is_binding and 0 < self.size < min_rows
 
 
@@ -83,7 +83,7 @@ def list_numbers(columns: Mapping[str, Column]) -> list[str]:
     return [name for name, column in columns.items() if column.kind != "category"]
 
 
-def list_cells(table: Table, rows: Columns | Iterable[Columns], splits: Iterable[SplitBy]) -> list[Cell]:
+def list_cells(table: Table, rows: Columns | Iterable[Columns], splits: Iterable[SplitBy]) -> list[CountedRows]:
     """Return the cell of all rows, and then every cell of `splits` that is not empty, smallest first.
 
     Args:
@@ -99,11 +99,11 @@ def list_cells(table: Table, rows: Columns | Iterable[Columns], splits: Iterable
         for tally in tallies:
             tally.add(part)
 
-    cells: list[Cell] = []
+    cells: list[CountedRows] = []
     for tally in tallies:
         cells.extend(tally.list_cells(table, unit))
     if not cells:
-        return [Cell(name="", size=0, unit=unit)]
+        return [CountedRows(name="", size=0, unit=unit)]
     overall, *subgroups = cells
     return [overall, *sorted(subgroups, key=lambda cell: cell.size)]
 
@@ -128,7 +128,7 @@ class _Tally:
             levels = tuple(int(cell.values[name][0]) for name in split.columns)
             self._sizes[levels] += _count_units(cell)
 
-    def list_cells(self, table: Table, unit: str) -> Iterator[Cell]:
+    def list_cells(self, table: Table, unit: str) -> Iterator[CountedRows]:
         split = self._split
         if split.number is not None and not self._has_missing_values:
             return  # the cells would repeat those of the same split without `number`
@@ -137,7 +137,7 @@ class _Tally:
             texts = [_find_level(table, name, level) for name, level in zip(split.columns, levels, strict=True)]
             if split.counts_unlisted or all(texts):
                 name = " and ".join([*map(_name_level, split.columns, texts), *conditions])
-                yield Cell(name, max(1, size), unit, split.is_term, split.is_binding)
+                yield CountedRows(name, max(1, size), unit, split.is_term, split.is_binding)
 
 
 def _group_by(rows: Columns, categories: Sequence[str]) -> Iterator[Columns]:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, cast
 
 from fedbucket.learners.kinds import kind_named, kind_of
 from fedbucket.learners.sums.forecast import Forecast
-from fedbucket.learners.sums.learner import Study, SumLearner
+from fedbucket.learners.sums.learner import StudyParameters, SumLearner
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FedAvg, FederationSettings, MetricsSettings, StopSettings, TrainSettings
@@ -28,7 +28,7 @@ def learner_of(settings: FederationSettings) -> SumLearner:
     return sum_kind_of(settings).learner
 
 
-def learner_for(study: Study) -> SumLearner:
+def learner_for(study: StudyParameters) -> SumLearner:
     """Return the learner that the study's table names; raises SettingsError if it is not fitted from sums."""
     if not study.table.uses_sums:
         raise SettingsError("table.model", [f"expected a model that is fitted from sums, got {study.table.model!r}"])

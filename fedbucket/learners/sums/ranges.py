@@ -10,13 +10,13 @@ from datetime import date
 
 import numpy as np
 
-from fedbucket.learners.sums.distribution import MOST_NEW_CELLS, Distribution, from_grid
-from fedbucket.learners.sums.learner import State, Study, Total
-from fedbucket.learners.sums.state_view import StateView, Tensor
+from fedbucket.learners.sums.distribution import MAX_NEW_CELLS, Distribution, from_grid
+from fedbucket.learners.sums.learner import State, StudyParameters, Total
+from fedbucket.learners.sums.state_view import StateView, TensorField
 from fedbucket.protocol.settings import Date, Numeric
 from fedbucket.protocol.settings.tables.table import RANGE_ROUNDS
 from fedbucket.tables.rows.columns import Columns
-from fedbucket.tables.rows.encoding import Floats, ends
+from fedbucket.tables.rows.encoding import Floats, range_ends
 
 # The first round's share of the budget of all range rounds: an error in the first histogram cannot be repaired later.
 GRID_SHARE = 0.45
@@ -26,7 +26,7 @@ _POWERS = range(-12, 19)  # the powers of ten in the first grid
 _MAX_EDGES = 2 * 3 * len(_POWERS) + 2  # enough for the finest grid: both signs, and three edges per decade
 _MIN_BINS = 4  # in each histogram after the first
 _MAX_BINS = 32
-_MAX_CELLS = _MAX_EDGES + RANGE_ROUNDS * (_MAX_BINS + 1 + MOST_NEW_CELLS)
+_MAX_CELLS = _MAX_EDGES + RANGE_ROUNDS * (_MAX_BINS + 1 + MAX_NEW_CELLS)
 _ROWS_PER_NOISE = 4  # the intended size of a bin, in standard deviations of noise
 _FINE_GRID_ROWS_PER_NOISE = 20  # with more rows per standard deviation of noise, the grid has three bins per decade
 _YEARS = (1, 1800, *range(1900, 2101, 10), 9999)  # the first grid of a date column
@@ -35,9 +35,9 @@ _YEARS = (1, 1800, *range(1900, 2101, 10), 9999)  # the first grid of a date col
 class _RangeState(StateView):
     """Each tensor has one row per column, padded to a fixed length."""
 
-    cuts = Tensor("ranges.cuts")  # the cuts of the next histogram
-    edges = Tensor("ranges.edges")  # `Distribution.edges` of the current estimate
-    mass = Tensor("ranges.mass")  # `Distribution.mass`; all zero before the first histogram
+    cuts = TensorField("ranges.cuts")  # the cuts of the next histogram
+    edges = TensorField("ranges.edges")  # `Distribution.edges` of the current estimate
+    mass = TensorField("ranges.mass")  # `Distribution.mass`; all zero before the first histogram
 
 
 class RangeFinder:
@@ -47,7 +47,7 @@ class RangeFinder:
         share: the share of the study's budget for all range rounds together.
     """
 
-    def __init__(self, study: Study, columns: Mapping[str, Numeric | Date], share: float) -> None:
+    def __init__(self, study: StudyParameters, columns: Mapping[str, Numeric | Date], share: float) -> None:
         self._columns = columns
         self._rows = study.rows
         is_target = [name == study.table.target for name in columns]
@@ -130,7 +130,7 @@ class RangeFinder:
 
     def _grid(self, column: Numeric | Date) -> Floats:
         if column.range is not None:
-            low, high = ends(column)
+            low, high = range_ends(column)
             grid = np.linspace(low, high, self._bins + 1)
             return np.append(grid[:-1], np.nextafter(high, math.inf))
         if isinstance(column, Date):
@@ -146,7 +146,7 @@ def within_agreed_range(column: Numeric | Date, values: Floats) -> Floats:
         values = np.where(np.isnan(values), column.missing, values)
     if column.range is None:
         return values
-    return np.clip(values, *ends(column))
+    return np.clip(values, *range_ends(column))
 
 
 def pad(values: Floats, size: int) -> Floats:

@@ -18,7 +18,7 @@ from functools import cached_property
 
 import numpy as np
 
-from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.sums.learner import ROW_NORM, SumLearner
 from fedbucket.learners.sums.state_view import Scalar, StateView
 from fedbucket.protocol.absences import purpose_of
@@ -175,7 +175,7 @@ def read_flow(state: State) -> dict[str, Estimate] | None:
         return None
     estimates = {}
     for fate, count, noise_sd in zip(FATES, flow.counts.tolist(), flow.noise_sds.tolist(), strict=True):
-        estimates[fate] = around(count, noise_sd).within(0)
+        estimates[fate] = estimate_from_sd(count, noise_sd).within(0)
     return estimates
 
 

@@ -21,7 +21,7 @@ from fedbucket.learners.results.scores import ConstantScores, Scores
 from fedbucket.learners.site import Site, SiteAccess
 from fedbucket.learners.sums.learner import count_fitted_rounds
 from fedbucket.learners.sums.link import without_negative_amounts
-from fedbucket.learners.sums.min_rows import Cell, list_cells
+from fedbucket.learners.sums.min_rows import CountedRows, list_cells
 from fedbucket.learners.sums.table_sums import NO_USABLE_ROWS, TableSums
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
@@ -111,7 +111,7 @@ class SumSite(Site[Predictor]):
     def count_summed_rows(self) -> int:
         return sum(map(len, self._list_summed_rows()))
 
-    def list_cells(self) -> list[Cell]:
+    def list_cells(self) -> list[CountedRows]:
         return list_cells(self.table, self._list_summed_rows(), self.kind.list_splits())
 
     def open_model(self, data: bytes) -> Predictor | None:

@@ -16,13 +16,13 @@ from fedbucket.tables.rows.encoding import Floats
 
 
 class StateView:
-    """The base class of views, whose fields are `Tensor` and `Scalar`."""
+    """The base class of views, whose fields are `TensorField` and `Scalar`."""
 
     def __init__(self, tensors: State) -> None:
         self.tensors = tensors
 
 
-class Tensor:
+class TensorField:
     """A field that returns the array stored under `name`."""
 
     def __init__(self, name: str) -> None:

@@ -15,7 +15,7 @@ from fedbucket.client.data import client_source
 from fedbucket.client.holdout_key import derive_holdout_key, derive_partition_key
 from fedbucket.client.update import Learned
 from fedbucket.learners.built_in import BUILT_IN, task_mismatch
-from fedbucket.learners.sums.min_rows import Cell, count_persons, list_cells
+from fedbucket.learners.sums.min_rows import CountedRows, count_persons, list_cells
 from fedbucket.learners.sums.plans import learner_of, sum_kind_of
 from fedbucket.learners.sums.scale import find_block_obstacle, judge_size
 from fedbucket.protocol.errors import NotFound, TaskError
@@ -57,7 +57,7 @@ class SiteFacts:
         self._kind = sum_kind_of(settings)
 
     @cached_property
-    def cells(self) -> list[Cell]:
+    def cells(self) -> list[CountedRows]:
         """The cells to which `min_rows` applies."""
         kind = self._kind
         summed = (kind.usable_rows(kind.table, part.training) for part in self.rows.parts())
@@ -306,7 +306,7 @@ def required_rows(own: ClientSettings, settings: FederationSettings) -> int:
     return 0
 
 
-def _describe_refusal(client: ClientSettings, cell: Cell) -> str:
+def _describe_refusal(client: ClientSettings, cell: CountedRows) -> str:
     if cell.name:
         remedy = "merged levels or fewer columns"
     else:

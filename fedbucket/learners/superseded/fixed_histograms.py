@@ -14,7 +14,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.protocol.settings import Category, Date, Numeric, Table
-from fedbucket.tables.rows.encoding import Floats, ends, parse_level_indices, parse_values, select_held_out, select_rows
+from fedbucket.tables.rows.encoding import (
+    Floats,
+    parse_level_indices,
+    parse_values,
+    range_ends,
+    select_held_out,
+    select_rows,
+)
 from fedbucket.tables.rows.parsing import read_blocks
 
 COUNTS = "counts"  # the name of the vector in the counting task's model
@@ -80,7 +87,7 @@ def _edges(column: Numeric | Date, learned: bool) -> Floats:
         if isinstance(column, Date):
             return _ANY_DAY
         return _ANY_NUMBER
-    low, high = ends(column)
+    low, high = range_ends(column)
     return np.append(np.linspace(low, high, _BINS + 1)[:-1], np.nextafter(high, math.inf))
 
 

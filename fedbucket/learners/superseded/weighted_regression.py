@@ -15,16 +15,16 @@ from fedbucket.learners.regression import families
 from fedbucket.learners.regression.design import Design, packed_size, unpack_symmetric
 from fedbucket.learners.regression.life_table import LifeTable
 from fedbucket.learners.regression.state import FitCounts
-from fedbucket.learners.regression.status import Status, model_tensors
-from fedbucket.learners.sums.learner import State, Study, SumLearner, Total
+from fedbucket.learners.regression.status import FitStatus, model_tensors
+from fedbucket.learners.sums.learner import State, StudyParameters, SumLearner, Total
 from fedbucket.learners.sums.ranges import RangeFinder
 from fedbucket.learners.superseded.weighted_sums import (
     CAPS,
     GRAM_SHARE,
     PIECE_SCALE,
     TOTAL_SHARE,
-    Parts,
     PrivateSums,
+    RoundShares,
     WeightedState,
 )
 from fedbucket.protocol.sums import FIT, SumRound
@@ -53,7 +53,7 @@ _LARGEST_BLUR = {"poisson": 0.15, None: 0.15}
 class PrivateLearner(SumLearner):
     """Fits a generalised linear model, or proportional hazards that are constant between the times of the grid."""
 
-    def __init__(self, study: Study) -> None:
+    def __init__(self, study: StudyParameters) -> None:
         super().__init__(study)
         self._table = study.table
         self._design = Design(study.table)
@@ -76,7 +76,7 @@ class PrivateLearner(SumLearner):
         return (*ranges, SumRound("gram", packed_size(self._terms) + 3, rest * _GRAM_SHARE), *fits, *curves)
 
     @cached_property
-    def _budgets(self) -> list[Parts]:
+    def _budgets(self) -> list[RoundShares]:
         """Each fitting round's parts, as shares of the budget that ranges and curves leave."""
         information_rounds = range(0, self._early_rounds, 2)
         budgets = []
@@ -84,14 +84,14 @@ class PrivateLearner(SumLearner):
             information = 0.0
             if index in information_rounds:
                 information = _EARLY_INFORMATION / len(information_rounds)
-            budgets.append(Parts(_EARLY_SCORES / self._early_rounds, information))
+            budgets.append(RoundShares(_EARLY_SCORES / self._early_rounds, information))
 
         late_rounds = self.study.rounds - self._early_rounds
         dispersion = _DISPERSION_SHARE if self._table.family == "gaussian" else 0.0
         score = (_SCORES_SHARE - dispersion) / late_rounds
-        budgets.append(Parts(score, information=_INFORMATION_SHARE))
-        budgets += [Parts(score)] * (late_rounds - 2)
-        budgets.append(Parts(score, meat=_MEAT_SHARE, dispersion=dispersion))
+        budgets.append(RoundShares(score, information=_INFORMATION_SHARE))
+        budgets += [RoundShares(score)] * (late_rounds - 2)
+        budgets.append(RoundShares(score, meat=_MEAT_SHARE, dispersion=dispersion))
         return budgets
 
     def initial_state(self) -> State:
@@ -101,7 +101,7 @@ class PrivateLearner(SumLearner):
             "fit.weights": np.zeros(size),
             "fit.cap": np.ones(1),
             "fit.information": np.eye(size) * self.study.rows / self._terms,
-            "fit.verdict": np.array([float(Status.INCOMPLETE)]),
+            "fit.verdict": np.array([float(FitStatus.INCOMPLETE)]),
             "fit.late": np.array([0.0, 0.0, 1.0]),
         }
         tensors = model_tensors(self._design, is_noised=True) | self._sums.target_state() | fit_tensors
@@ -130,9 +130,9 @@ class PrivateLearner(SumLearner):
         fitted = self._fit(round_, state, total)
         return {**fitted, **self._publish(fitted), "model.fitted_rounds": state["model.fitted_rounds"] + 1}
 
-    def _parts(self, round_: int) -> Parts:
+    def _parts(self, round_: int) -> RoundShares:
         budget = self._budgets[round_ - self._first_fit]
-        return Parts(*(share / sum(budget) for share in budget))
+        return RoundShares(*(share / sum(budget) for share in budget))
 
     def _standardise(self, state: State) -> State:
         """Return the state with each learned column's median as its centre, and a spread as its scale."""
@@ -248,7 +248,7 @@ class PrivateLearner(SumLearner):
         eigenvalues = np.maximum(eigenvalues, noise_norm / 2)
         smallest_eigenvalue = np.linalg.eigvalsh(measured[: self._terms, : self._terms])[0]
         is_clear = smallest_eigenvalue > _spectral_norm(cap * noise_sd, self._terms)
-        verdict = Status.CONVERGED if is_clear else Status.TOO_NOISY
+        verdict = FitStatus.CONVERGED if is_clear else FitStatus.TOO_NOISY
         return {
             "fit.information": eigenvectors * eigenvalues @ eigenvectors.T,
             "fit.verdict": np.array([float(verdict)]),
@@ -257,7 +257,7 @@ class PrivateLearner(SumLearner):
     def _penalty(self, fit: WeightedState) -> Floats:
         """Return the penalty on the weights. Beyond the agreed ridge, only fits without intervals are shrunk."""
         ridge = self._table.regression.ridge
-        if fit.verdict != Status.CONVERGED:
+        if fit.verdict != FitStatus.CONVERGED:
             ridge += _RIDGE * self.study.noise_sd
         penalty = np.eye(self._sums.parameters) * _PIECE_RIDGE * PIECE_SCALE**2 * (1 + self.study.noise_sd)
         slopes = fit.whitening[1:]
@@ -278,11 +278,11 @@ class PrivateLearner(SumLearner):
         last_step = np.abs(fit.whitening @ step[: self._terms])
         allowed_step = np.sqrt(np.diag(covariance)) + 6 * score_sd * np.linalg.norm(bread, axis=1)
         status = fit.verdict
-        if status == Status.CONVERGED:
+        if status == FitStatus.CONVERGED:
             if (last_step > allowed_step).any():
-                status = Status.UNSETTLED
+                status = FitStatus.UNSETTLED
             elif self._estimate_blur(fit, inverse) > _LARGEST_BLUR.get(self._table.family, np.inf):
-                status = Status.TOO_NOISY
+                status = FitStatus.TOO_NOISY
         return {"model.covariance": covariance, "model.status": np.array([float(status)])}
 
     def _estimate_blur(self, fit: WeightedState, inverse: Floats) -> float:
@@ -299,8 +299,8 @@ class PrivateLearner(SumLearner):
         fit = WeightedState(state)
         term_weights, piece_weights = np.split(fit.weights, [self._terms])
         updates = {"model.coefficients": fit.whitening @ term_weights}
-        if fit.status == Status.NOT_CONVERGED:
-            updates["model.status"] = np.array([float(Status.INCOMPLETE)])
+        if fit.status == FitStatus.NOT_CONVERGED:
+            updates["model.status"] = np.array([float(FitStatus.INCOMPLETE)])
         if self._table.survival is not None:
             updates["model.log_hazards"] = PIECE_SCALE * piece_weights - np.log(self._table.survival.grid[-1])
         return updates

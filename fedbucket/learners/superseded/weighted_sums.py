@@ -17,7 +17,7 @@ from fedbucket.learners.regression.design import pack_symmetric, packed_size
 from fedbucket.learners.regression.private_fit.responses import BoundedResponses
 from fedbucket.learners.regression.state import RegressionState
 from fedbucket.learners.sums.learner import State
-from fedbucket.learners.sums.state_view import Scalar, Tensor
+from fedbucket.learners.sums.state_view import Scalar, TensorField
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
@@ -31,17 +31,17 @@ _MAX_MAGNITUDE = 1e12  # limits the parent's whitening and coefficients
 class WeightedState(RegressionState):
     """The state of a private regression of version 1."""
 
-    whitening = Tensor("fit.whitening")  # (terms, terms)
-    weights = Tensor("fit.weights")  # (parameters,): the whitened coefficients, then those of the intervals
+    whitening = TensorField("fit.whitening")  # (terms, terms)
+    weights = TensorField("fit.weights")  # (parameters,): the whitened coefficients, then those of the intervals
     cap = Scalar("fit.cap")  # bounds the trace of one row's information
-    information = Tensor("fit.information")
+    information = TensorField("fit.information")
     verdict = Scalar("fit.verdict")  # the `Status` that the late measurement of the information supports
     late_rounds = Scalar("fit.late", 0)
     late_noise_variance = Scalar("fit.late", 1)  # summed over the late rounds
     late_coverage = Scalar("fit.late", 2)  # the smallest among them
 
 
-class Parts(NamedTuple):
+class RoundShares(NamedTuple):
     """The shares of a fitting round's budget, which add up to 1. A part with the share 0 is not sent.
 
     Attributes:
@@ -109,7 +109,7 @@ class PrivateSums(BoundedResponses):
         gram = pack_symmetric(matrix.T @ (rows.weights[:, None] * matrix))
         return np.concatenate([np.sqrt(GRAM_SHARE) * gram, np.sqrt(TOTAL_SHARE) * np.array(totals)])
 
-    def sum_fit(self, parts: Parts, state: State, rows: Columns) -> Floats:
+    def sum_fit(self, parts: RoundShares, state: State, rows: Columns) -> Floats:
         """Return the parts of a fitting round, each scaled by the root of its share."""
         rows = self.design.complete_rows(rows)
         terms = len(self.design.terms)

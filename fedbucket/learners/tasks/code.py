@@ -20,7 +20,7 @@ from fedbucket.protocol.errors import FedbucketError, TaskError
 from fedbucket.protocol.records import LARGEST_METRIC, MAX_METRIC_NAME, MAX_METRICS, Metrics
 from fedbucket.protocol.settings import FederationSettings, StopSettings, Table
 from fedbucket.protocol.task_files import MAIN_MODULE, TaskFiles, is_task, read_task_files
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 
 log = logging.getLogger(__name__)
 
@@ -79,7 +79,7 @@ def read_task(path: Path, expected: str, approved_sha256: str | None) -> TaskSou
     if approved_sha256 == sha256(files.code):  # a study of this one file: nothing beside it was approved
         return TaskSource(files.path, files.code, is_approved=True)
     if approved_sha256 not in (None, files.sha256):
-        file_names = visible(", ".join(files.by_name))
+        file_names = escape_invisible(", ".join(files.by_name))
         raise TaskError(
             f"{path}: has the SHA-256 {files.sha256} ({file_names}), but the study names "
             f"{approved_sha256}, so it was not run. Put the approved task back into tasks/, under any name"
@@ -122,7 +122,9 @@ def drop_undefined_metrics(metrics: Metrics, client: str) -> Metrics:
     """Return the metrics without those that are NaN, such as an AUC of rows with one class, and log which."""
     undefined = sorted(name for name, value in metrics.items() if isnan(value))
     if undefined:
-        log.warning("%s: not shared, as undefined on its validation rows: %s", client, visible(", ".join(undefined)))
+        log.warning(
+            "%s: not shared, as undefined on its validation rows: %s", client, escape_invisible(", ".join(undefined))
+        )
     return {name: value for name, value in metrics.items() if name not in undefined}
 
 

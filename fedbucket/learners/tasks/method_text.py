@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from fedbucket.learners.results.names import Names
-from fedbucket.protocol.masking.numbers import noises
+from fedbucket.protocol.masking.numbers import count_honest_clients
 from fedbucket.protocol.settings import TITLES, FederationSettings, TrainSettings
 from fedbucket.wording import count, format_compact, series
 
@@ -56,7 +56,8 @@ def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
         f"{TITLES[guarantee.mechanism]}."
     )
     if settings.shares_noise:
-        yield f"Each site added a share of the noise, and any {noises(settings)} sites together added all of it."
+        honest_sites = count_honest_clients(settings)
+        yield f"Each site added a share of the noise, and any {honest_sites} sites together added all of it."
     elif settings.secure_aggregation is not None:
         yield "Each site added all of its noise before masking, so ε did not depend on secure aggregation."
 

@@ -23,7 +23,7 @@ _MIN_GRID_BITS = 9  # only the sign and the exponent
 _INFINITY_BITS = 0x7F800000  # as an integer, this exceeds every finite positive float32
 _SPANS = 256  # the occupied cells of a column are joined into this many spans
 _MAX_ZOOMED_CELLS = 8192  # cells per column in the second round
-MOST_NUMBERS = (LARGEST_UPLOAD - OTHER_NUMBERS) >> _MIN_GRID_BITS
+MAX_NUMBERS = (LARGEST_UPLOAD - OTHER_NUMBERS) >> _MIN_GRID_BITS
 """The most numeric and date columns."""
 
 

@@ -9,7 +9,7 @@ from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.stored_notices import read_notices, store_notices
 from fedbucket.learners.sums.kind import SumKind
-from fedbucket.learners.sums.learner import Study
+from fedbucket.learners.sums.learner import StudyParameters
 from fedbucket.learners.trees.learner import TreesLearner
 from fedbucket.learners.trees.model import BoostedTrees, read_schedule
 from fedbucket.learners.trees.table_model import load_trees
@@ -37,7 +37,7 @@ class TreesKind(SumKind):
     purposes = {**SumKind.purposes, "grid": "to find the values", "zoom": "to place bins"}  # noqa: RUF012
 
     @classmethod
-    def make_learner(cls, study: Study) -> TreesLearner:
+    def make_learner(cls, study: StudyParameters) -> TreesLearner:
         return TreesLearner(study)
 
     @classmethod
@@ -50,7 +50,7 @@ class TreesKind(SumKind):
 
     @classmethod
     def refuse_too_wide(cls, table: Table) -> None:
-        TreesLearner(Study(table, cls.default_rounds, rows=1, noise_sd=0.0))
+        TreesLearner(StudyParameters(table, cls.default_rounds, rows=1, noise_sd=0.0))
 
     def describe(self) -> Description:
         model = f"{self.table.task.capitalize()} of {self.table.target!r} with boosted trees"
@@ -74,7 +74,7 @@ class TreesKind(SumKind):
         """Return the same trees on rows in one place, stopped early by a tenth of those rows."""
         is_validated = np.arange(len(rows)) % _VALIDATION_STRIDE == _VALIDATION_STRIDE - 1
         split = Split(rows.take(~is_validated), rows.take(is_validated))
-        learner = TreesLearner(Study(self.table, self.settings.rounds, len(rows), noise_sd=0.0))
+        learner = TreesLearner(StudyParameters(self.table, self.settings.rounds, len(rows), noise_sd=0.0))
         state = learner.initial_state()
         for round_, planned in enumerate(learner.plan):
             if not planned.held_out:

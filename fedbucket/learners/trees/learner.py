@@ -9,8 +9,8 @@ import numpy as np
 
 from fedbucket.learners.evaluation.error_sums import ErrorSums
 from fedbucket.learners.evaluation.risk_sums import RiskSums
-from fedbucket.learners.sums.learner import Study, SumLearner
-from fedbucket.learners.trees.binning import MOST_NUMBERS, BinFinder
+from fedbucket.learners.sums.learner import StudyParameters, SumLearner
+from fedbucket.learners.trees.binning import MAX_NUMBERS, BinFinder
 from fedbucket.learners.trees.forest import empty_forest, round_increments
 from fedbucket.learners.trees.growing import count_steps, grow, initial_progress
 from fedbucket.learners.trees.histograms import LOSSES, STEP, StepSums
@@ -39,12 +39,12 @@ class TreesLearner(SumLearner):
 
     adds_up = True
 
-    def __init__(self, study: Study) -> None:
+    def __init__(self, study: StudyParameters) -> None:
         super().__init__(study)
         table = study.table
         numeric = [not isinstance(column, Category) for column in table.features.values()]
-        if sum(numeric) >= MOST_NUMBERS:
-            raise SettingsError("table.columns", [f"boosted trees take fewer than {MOST_NUMBERS} numeric columns"])
+        if sum(numeric) >= MAX_NUMBERS:
+            raise SettingsError("table.columns", [f"boosted trees take fewer than {MAX_NUMBERS} numeric columns"])
         if study.rows > _MAX_ROWS:
             raise SettingsError("client.examples", [f"boosted trees take at most {_MAX_ROWS:,} rows in all"])
         self.schedule = Schedule(table, study.rounds)

@@ -17,7 +17,7 @@ from fedbucket.learners.sums.link import find_balancing_shift, measure_tweedie_l
 from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.learners.trees.binning import LARGEST, as_float32, bin_rows, choose_cuts
 from fedbucket.learners.trees.forest import LEAVES, UNUSED, Forest, Indices, count_words, pack_sides, round_increments
-from fedbucket.learners.trees.local_growth import L2_PENALTY, BinnedRows, Division, Sample, grow_trees
+from fedbucket.learners.trees.local_growth import L2_PENALTY, BinnedRows, LeafSplit, Sample, grow_trees
 from fedbucket.learners.trees.model import BoostedTrees, count_bins
 from fedbucket.learners.trees.schedule import SPLITS
 from fedbucket.protocol.settings import Category, Table
@@ -82,7 +82,7 @@ def fit_boosting(
     else:
         targets = observed[validation_rows, 0]
 
-    trees: list[tuple[list[Division], Floats]] = []
+    trees: list[tuple[list[LeafSplit], Floats]] = []
     best_scores = scores[out_of_fold]
     losses = [_sum_losses(table, scores[out_of_fold], targets)]
     while len(trees) < effort.most_trees and not _has_stalled(losses, effort.patience):
@@ -211,7 +211,7 @@ def _sum_leaves(leaves: Indices, is_fitted: NDArray[np.bool_], values: Floats) -
     return np.column_stack(sums)
 
 
-def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[Division], Floats]], intercept: Floats) -> Forest:
+def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[LeafSplit], Floats]], intercept: Floats) -> Forest:
     """Return the trees, each with its leaves' values, as a forest. A leaf gets its value at its last split."""
     shape = (max(len(trees), 1), SPLITS)
     words = count_words(bins)

@@ -54,7 +54,7 @@ class Sample(NamedTuple):
     least_curvature: float
 
 
-class Division(NamedTuple):
+class LeafSplit(NamedTuple):
     """A split of a leaf, as in `Forest`. `goes_right` has one entry for each of the column's bins."""
 
     leaf: int
@@ -71,7 +71,7 @@ class _Candidates(NamedTuple):
     goes_right: NDArray[np.bool_]
 
 
-def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator) -> tuple[Indices, list[Division]]:
+def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator) -> tuple[Indices, list[LeafSplit]]:
     """Return every row's leaf in each fit's tree, shape (fits, n), and the splits of the first fit's tree."""
     inputs, rows = binned.bins.shape
     leaves = np.zeros((fits, rows), np.intp)
@@ -103,7 +103,7 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
             column = int(best.columns[leaf])
             start = best.starts[leaf]
             goes_right = best.goes_right[leaf, start : start + binned.widths[column]]
-            divisions.append(Division(leaf, column, goes_right.copy()))
+            divisions.append(LeafSplit(leaf, column, goes_right.copy()))
         leaves = np.where(_route(binned, best, nodes), new_leaves.take(nodes), leaves)
         leaf_counts += is_split.sum(axis=1)
     assert leaf_counts.max() <= LEAVES, "a forest has room for them"

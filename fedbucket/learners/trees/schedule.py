@@ -20,7 +20,7 @@ NODES = tuple(min(2**level, 2 * SPLITS_PER_LEVEL) for level in range(DEPTH))
 SPLITS = sum(min(nodes, SPLITS_PER_LEVEL) for nodes in NODES)
 """The most splits of a tree. Its leaves, one more, fit the bits of a 64-bit word."""
 LARGEST_UPLOAD = 2_000_000  # the most numbers in one upload
-MOST_ROUNDS = 200
+MAX_ROUNDS = 200
 OTHER_NUMBERS = 64  # the part of an upload that is kept free for losses and counts of rows
 
 _COLUMN_SHARE = 0.4
@@ -77,8 +77,8 @@ class Schedule:
     """
 
     def __init__(self, table: Table, rounds: int) -> None:
-        if rounds > MOST_ROUNDS:
-            raise SettingsError("rounds", [f"expected at most {MOST_ROUNDS} for boosted trees, got {rounds}"])
+        if rounds > MAX_ROUNDS:
+            raise SettingsError("rounds", [f"expected at most {MAX_ROUNDS} for boosted trees, got {rounds}"])
         self.rounds = rounds
         self.outputs = len(table.classes) if len(table.classes) > 2 else 1
         channels_per_output = 2 if table.classes else 1

@@ -14,7 +14,7 @@ from fedbucket.learners.evaluation.risk_sums import read_risk_counts
 from fedbucket.learners.evaluation.state import EvaluationState
 from fedbucket.learners.prediction.table_model import TableModel, check_tensors
 from fedbucket.learners.results.stored_tables import ResultTable
-from fedbucket.learners.sums.learner import Study
+from fedbucket.learners.sums.learner import StudyParameters
 from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.learners.trees.forest import UNUSED
 from fedbucket.learners.trees.learner import TreesLearner
@@ -132,7 +132,7 @@ def load_trees(file: TableModelFile, source: str) -> TreesTableModel:
     table = file.table
     state = file.state
     try:
-        learner = TreesLearner(Study(table, read_schedule(table, state).rounds, rows=1, noise_sd=0.0))
+        learner = TreesLearner(StudyParameters(table, read_schedule(table, state).rounds, rows=1, noise_sd=0.0))
     except (InvalidTensorFile, SettingsError) as error:
         raise InvalidTensorFile(f"{source}: {error}") from error
     check_tensors(file, {name: tensor.shape for name, tensor in learner.initial_state().items()}, source)

@@ -10,9 +10,9 @@ from fedbucket.learners.evaluation.risk_figures import count_expected, evaluate_
 from fedbucket.learners.evaluation.risk_sums import RiskSums, read_risk_counts
 from fedbucket.learners.evaluation.state import EvaluationState
 from fedbucket.learners.results.few_events import FEW_EVENTS, estimate_share, find_poisson_limits, widen_auc
-from fedbucket.learners.results.intervals import Estimate, Z, around, between, divide_sums
+from fedbucket.learners.results.intervals import Estimate, Z, divide_sums, estimate_from_bounds, estimate_from_sd
 from fedbucket.learners.validation import fine_auc
-from fedbucket.learners.validation.outcomes import Figure, Findings, OutcomeSums, RiskGroup, compare_events
+from fedbucket.learners.validation.outcomes import Figure, Findings, OutcomeSums, PredictionGroup, compare_events
 from fedbucket.learners.validation.predictions import event_of
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.sums import State, Total
@@ -78,13 +78,15 @@ class ClassSums(OutcomeSums):
         evaluation = evaluate_risks(binned, largest_error=math.inf)
         counts = (cells / _CELLS).reshape(self._cells_shape)
         noise_sd = total.noise_sd / _CELLS
-        rows = around(float(counts.sum()), noise_sd * math.sqrt(counts.size))
+        rows = estimate_from_sd(float(counts.sum()), noise_sd * math.sqrt(counts.size))
 
         if self._fine_size:
             auc = fine_auc.estimate_auc(fine)
         else:
             auc = _read_metric(evaluation, "auc")
-        brier = self._estimate_brier(around(errors / _BRIER_WEIGHT, total.noise_sd / _BRIER_WEIGHT), squares, rows)
+        brier = self._estimate_brier(
+            estimate_from_sd(errors / _BRIER_WEIGHT, total.noise_sd / _BRIER_WEIGHT), squares, rows
+        )
         figures = {"auc": auc, "brier": brier}
         poolable: dict[str, Estimate] = {}
         if self._is_binary:
@@ -106,7 +108,7 @@ class ClassSums(OutcomeSums):
         for point in evaluation.calibration:
             low = point.predicted_from or 0.0
             high = point.predicted_below or 1.0
-            groups.append(RiskGroup(low, high, point.rows, point.predicted, point.observed_share))
+            groups.append(PredictionGroup(low, high, point.rows, point.predicted, point.observed_share))
         return Findings(rows, figures, tuple(groups), poolable=poolable)
 
     def _read_risks_and_outcomes(self, predictions: Floats, rows: Columns) -> tuple[Floats, NDArray[np.intp]]:
@@ -128,14 +130,14 @@ class ClassSums(OutcomeSums):
             spread = spread_bound
         else:
             spread = max(squares - errors.value * mean, 0.0)
-        ratio = divide_sums(errors, rows, offset=around(0.0, math.sqrt(spread)))
+        ratio = divide_sums(errors, rows, offset=estimate_from_sd(0.0, math.sqrt(spread)))
         if ratio is None:
             return TOO_FEW
         if ratio.width > _WIDEST_BRIER:
             return TOO_WIDE
         ratio = ratio.within(0, 1)
         factor = 1 if self._is_binary else 2  # `measure` halves the sum over the classes
-        return between(*(factor * value for value in (ratio.value, *ratio.ends)))
+        return estimate_from_bounds(*(factor * value for value in (ratio.value, *ratio.ends)))
 
 
 def _read_metric(evaluation: Evaluation, name: str) -> Figure:
@@ -147,7 +149,7 @@ def _invert(ratio: Estimate | None) -> Estimate | None:
     if ratio is None or ratio.ends[0] <= 0.5 * ratio.value:
         return None
     low, high = ratio.ends
-    return between(1 / ratio.value, 1 / high, 1 / low)
+    return estimate_from_bounds(1 / ratio.value, 1 / high, 1 / low)
 
 
 def _allow_for_few_events(figures: dict[str, Figure], events: float, others: float) -> dict[str, Figure]:
@@ -163,12 +165,12 @@ def _allow_for_few_events(figures: dict[str, Figure], events: float, others: flo
         unseen_events = poisson_limit - rarer - Z * math.sqrt(rarer)
         low, high = brier.ends
         high = min(high + unseen_events / max(events + others, 1.0), 1.0)
-        brier = between(brier.value, low, high)
+        brier = estimate_from_bounds(brier.value, low, high)
     return {"auc": auc, "brier": brier}
 
 
 def _add_cells(counts: Floats, noise_sd: float) -> Estimate:
-    return around(float(counts.sum()), noise_sd * math.sqrt(len(counts)))
+    return estimate_from_sd(float(counts.sum()), noise_sd * math.sqrt(len(counts)))
 
 
 def _estimate_share(is_counted: NDArray[np.bool_], counts: Floats, noise_sd: float) -> Figure:

@@ -12,10 +12,10 @@ from fedbucket.learners.validation.predictions import (
     find_complete,
     find_unfamiliar,
     find_valid_cells,
-    predict_given,
+    predict_from_column_or_score,
     section_of,
 )
-from fedbucket.learners.validation.results import MOST_UNFAMILIAR
+from fedbucket.learners.validation.results import MAX_UNFAMILIAR
 from fedbucket.protocol.settings import Table
 from fedbucket.tables.checks.fitness import FREQUENT
 from fedbucket.tables.rows.columns import Columns
@@ -31,7 +31,7 @@ class Remark(NamedTuple):
     text: str
 
 
-class RowCounts:
+class ExclusionCounts:
     """The rows that are left out, and the signs of a wrong unit, counted part by part.
 
     Args:
@@ -70,7 +70,7 @@ class RowCounts:
                 self._unfamiliar[name] += int(np.count_nonzero(is_unfamiliar))
         elif table.classes and section_of(table).model is None and section_of(table).time is None:
             self._observed_events += int(np.count_nonzero(complete.values[table.target] == event_of(table)))
-            self._expected_events += float(predict_given(table, complete).sum())
+            self._expected_events += float(predict_from_column_or_score(table, complete).sum())
 
     def list_remarks(self) -> Iterator[Remark]:
         """Yield the remarks on the rows so far."""
@@ -80,7 +80,7 @@ class RowCounts:
         if self._invalid_risks:
             yield _describe_invalid_risks(self._table, self._describe_left_out(self._invalid_risks))
         for name, unfamiliar in self._unfamiliar.items():
-            if unfamiliar > MOST_UNFAMILIAR * self.complete:
+            if unfamiliar > MAX_UNFAMILIAR * self.complete:
                 where = f"{unfamiliar:,} of {count(self.complete, 'row')}"
                 yield Remark(name, f"is missing, unlisted or far outside the model's range in {where}: check its unit")
         yield from _compare_events(self._table, self._observed_events, self._expected_events)

@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 
 from fedbucket.learners.evaluation.figures import TOO_FEW
 from fedbucket.learners.evaluation.risk_bins import expit
-from fedbucket.learners.results.intervals import around
+from fedbucket.learners.results.intervals import estimate_from_sd
 from fedbucket.learners.validation.outcomes import Figure
 from fedbucket.tables.rows.encoding import Floats
 
@@ -39,4 +39,4 @@ def estimate_auc(histograms: Floats) -> Figure:
     auc = float(events @ others_below / event_rows)
     variance = events @ np.square(others_below - auc) / event_rows**2
     variance += others @ np.square(events_above - auc) / other_rows**2
-    return around(auc, math.sqrt(variance + (0.5 / rarer_rows) ** 2)).within(0, 1)
+    return estimate_from_sd(auc, math.sqrt(variance + (0.5 / rarer_rows) ** 2)).within(0, 1)

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 from fedbucket.learners.evaluation.presentation import INCLUDES_SITE
 from fedbucket.learners.kind import Description
-from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.results.stored_notices import store_notices
 from fedbucket.learners.results.study import StudyResult
-from fedbucket.learners.sums.learner import Study, study_of
+from fedbucket.learners.sums.learner import StudyParameters, study_of
 from fedbucket.learners.sums.min_rows import SplitBy
 from fedbucket.learners.sums.per_site import read_sites
 from fedbucket.learners.sums.report_kind import ReportKind
@@ -17,7 +17,7 @@ from fedbucket.learners.sums.row_flow import read_flow
 from fedbucket.learners.validation.learner import ValidationLearner
 from fedbucket.learners.validation.outcomes import Findings
 from fedbucket.learners.validation.predictions import (
-    PINNED,
+    PINNED_MODEL_KEY,
     event_of,
     find_complete,
     list_required,
@@ -58,7 +58,7 @@ class ValidationKind(ReportKind):
     purposes = {"ranges": "to learn the outcome's range", "locate": "to locate the predictions", "fit": "to measure"}  # noqa: RUF012
 
     @classmethod
-    def make_learner(cls, study: Study) -> ValidationLearner:
+    def make_learner(cls, study: StudyParameters) -> ValidationLearner:
         return ValidationLearner(study)
 
     @classmethod
@@ -76,7 +76,7 @@ class ValidationKind(ReportKind):
         data = init.read_bytes()
         if sha256(data) != pinned.sha256:
             raise SettingsError(str(init), [f"expected the model that the study pins, with SHA-256 {pinned.sha256}"])
-        state = {**self.learner.initial_state(), PINNED: pack_file(data)}
+        state = {**self.learner.initial_state(), PINNED_MODEL_KEY: pack_file(data)}
         open_pinned(self.table, state, is_private=self.settings.guarantee is not None)  # validates the model
         return model_file(self.settings, state, {"federation": self.settings.name, "round": "0"})
 
@@ -173,7 +173,7 @@ class ValidationKind(ReportKind):
         if lost_rows > 0:
             fate = "unpredicted" if section_of(self.table).time else "incomplete"
             already_counted = counts[fate].value if fate in counts else 0.0
-            counts[fate] = around(lost_rows + already_counted, 0.0)
+            counts[fate] = estimate_from_sd(lost_rows + already_counted, 0.0)
         return counts | {"used": used}
 
     def list_flow_columns(self) -> dict[str, list[str]]:

@@ -13,14 +13,14 @@ from numpy.typing import NDArray
 
 from fedbucket.learners.evaluation.figures import SHARES, TOO_FEW
 from fedbucket.learners.prediction.table_model import TableModel
-from fedbucket.learners.results.intervals import around, divide_sums
-from fedbucket.learners.sums.learner import Study, SumLearner
+from fedbucket.learners.results.intervals import divide_sums, estimate_from_sd
+from fedbucket.learners.sums.learner import StudyParameters, SumLearner
 from fedbucket.learners.sums.ranges import RangeFinder
-from fedbucket.learners.sums.state_view import Scalar, StateView, Tensor
+from fedbucket.learners.sums.state_view import Scalar, StateView, TensorField
 from fedbucket.learners.validation.classes import ClassSums
 from fedbucket.learners.validation.outcomes import Findings, OutcomeSums
 from fedbucket.learners.validation.predictions import (
-    PINNED,
+    PINNED_MODEL_KEY,
     find_complete,
     find_unfamiliar,
     open_pinned,
@@ -47,7 +47,7 @@ _NOISE = "validation.noise_sd"
 
 
 class _ValidationState(StateView):
-    totals = Tensor(_TOTALS)  # the last round's total, with one row per group
+    totals = TensorField(_TOTALS)  # the last round's total, with one row per group
     noise_sd = Scalar(_NOISE)
 
 
@@ -68,7 +68,7 @@ class ValidationLearner(SumLearner):
 
     needs_all_rows = "the exact concordance of survival times does not add up over blocks, unlike a private validation"
 
-    def __init__(self, study: Study) -> None:
+    def __init__(self, study: StudyParameters) -> None:
         super().__init__(study)
         table = study.table
         self._section = section_of(table)
@@ -108,7 +108,7 @@ class ValidationLearner(SumLearner):
             state |= self._ranges.initial_state()
         state |= {_TOTALS: np.zeros((len(self.groups), self._size)), _NOISE: np.zeros(1)}
         if self._section.model is not None:
-            state[PINNED] = pack_file(bytes(self._section.model.size))
+            state[PINNED_MODEL_KEY] = pack_file(bytes(self._section.model.size))
         return state
 
     def divide(self, rows: Columns) -> Iterator[Columns]:
@@ -207,7 +207,7 @@ class ValidationLearner(SumLearner):
         if self._section.model is None:
             return findings
 
-        unfamiliar_rows = around(float(values[-1] / _UNFAMILIAR_WEIGHT), noise_sd / _UNFAMILIAR_WEIGHT)
+        unfamiliar_rows = estimate_from_sd(float(values[-1] / _UNFAMILIAR_WEIGHT), noise_sd / _UNFAMILIAR_WEIGHT)
         share = divide_sums(unfamiliar_rows, findings.rows)
         if share is not None:
             share = share.within(0, 1)

@@ -26,7 +26,7 @@ BY_RESULT = (CLIPPED, FEW_SURVIVORS, UNDERESTIMATED)
 _SIGNIFICANT_SDS = 3.0  # standard deviations of noise
 
 
-class RiskGroup(NamedTuple):
+class PredictionGroup(NamedTuple):
     """Rows with similar predictions: a point of the calibration curve."""
 
     predicted_from: float
@@ -47,7 +47,7 @@ class Findings(NamedTuple):
 
     rows: Estimate
     figures: Mapping[str, Figure]
-    calibration: tuple[RiskGroup, ...] = ()
+    calibration: tuple[PredictionGroup, ...] = ()
     notes: tuple[str, ...] = ()
     unfamiliar: Estimate | None = None
     poolable: Mapping[str, Estimate] = MappingProxyType({})

@@ -23,7 +23,7 @@ from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-PINNED = f"{SHARED}model"  # the model's file, six bytes per number
+PINNED_MODEL_KEY = f"{SHARED}model"  # the model's file, six bytes per number
 NO_BASELINE_HAZARD = (
     "this Cox model has no baseline hazard, and one from a site's own rows cannot be used under differential privacy: "
     "turn that off, or give the model as a score with `baseline_survival`"
@@ -58,7 +58,7 @@ def unpack_pinned(table: Table, state: State) -> bytes:
     """Return the pinned model's file; raises InvalidTensorFile if the state has another."""
     pinned = section_of(table).model
     assert pinned is not None, "the study validates a model"
-    words = np.clip(state[PINNED], 0, 2.0 ** (8 * _BYTES_PER_NUMBER) - 1).astype("<u8")
+    words = np.clip(state[PINNED_MODEL_KEY], 0, 2.0 ** (8 * _BYTES_PER_NUMBER) - 1).astype("<u8")
     data = words.view(np.uint8).reshape(-1, 8)[:, :_BYTES_PER_NUMBER].tobytes()[: pinned.size]
     if sha256(data) != pinned.sha256:
         raise InvalidTensorFile(f"the model to validate does not have the SHA-256 that the study pins, {pinned.sha256}")
@@ -136,7 +136,7 @@ def find_complete(table: Table, rows: Columns) -> NDArray[np.bool_]:
     for is_valid in find_valid_cells(table, rows).values():
         is_complete &= is_valid
     if section_of(table).model is None and table.classes:
-        risks = predict_given(table, rows)
+        risks = predict_from_column_or_score(table, rows)
         is_complete &= (risks >= 0) & (risks <= 1)
     return is_complete
 
@@ -186,7 +186,7 @@ def predict(table: Table, state: State, rows: Columns, is_private: bool, client:
     """Return the risks of the event, shape (n, 1); those of more than two classes; or the predicted values."""
     section = section_of(table)
     if section.model is None:
-        return predict_given(table, rows)[:, None]
+        return predict_from_column_or_score(table, rows)[:, None]
     model = open_pinned(table, state, is_private).at_site(client)
     outputs = np.empty((0, len(model.classes) or 1))
     if len(rows):
@@ -206,7 +206,7 @@ def _apply_model(model: TableModel, section: Validation, rows: Columns, is_priva
     return score_rows(model, rows, is_private)
 
 
-def predict_given(table: Table, rows: Columns) -> Floats:
+def predict_from_column_or_score(table: Table, rows: Columns) -> Floats:
     """Return the predictions of a column or a score, shape (n,)."""
     section = section_of(table)
     with np.errstate(all="ignore"):

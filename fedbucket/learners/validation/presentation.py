@@ -6,7 +6,7 @@ from typing import Any
 
 from fedbucket.learners.evaluation.presentation import plot_calibration
 from fedbucket.learners.results.exhibits import CI, Axis, Exhibit, Figure, Mark, Point, Row, Table
-from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.pooling import Pooled
 from fedbucket.learners.results.rounding import (
@@ -244,7 +244,7 @@ class _ValidationView:
                 if is_private:
                     size = f"{group.rows:,.0f}"
                 else:
-                    size = format_count(around(group.rows, 0.0))
+                    size = format_count(estimate_from_sd(group.rows, 0.0))
                 span = f"{100 * group.predicted_from:.3g} to {100 * group.predicted_below:.3g}{SPACE}%"
                 cells = (size, format_percent(group.predicted, 1), format_share(group.observed))
                 rows.append(Row(span, cells, is_indented=bool(label)))

@@ -10,12 +10,12 @@ from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import find_column, retarget
-from fedbucket.learners.validation.file_checks import RowCounts
+from fedbucket.learners.validation.file_checks import ExclusionCounts
 from fedbucket.learners.validation.kind import MODEL_FILE
 from fedbucket.learners.validation.predictions import load_model
 from fedbucket.learners.validation.specification import (
     SHARED_SETTINGS,
-    Specification,
+    ValidationSpecification,
     table_for_model,
     table_for_predictions,
 )
@@ -25,7 +25,7 @@ from fedbucket.protocol.settings.tables.models import VALIDATION_EPSILON
 from fedbucket.protocol.settings.tables.validation import Score
 from fedbucket.tables.blocks.streaming import stream_rows
 from fedbucket.tables.formats.normalising import match_name
-from fedbucket.tables.schema.proposal import Proposal, propose
+from fedbucket.tables.schema.proposal import SchemaProposal, propose
 from fedbucket.tables.schema.sites import Sites
 
 _FIGURE_OPTIONS = (
@@ -52,8 +52,8 @@ _FIGURE_OPTIONS = (
 
 
 @dataclass(frozen=True)
-class ValidationRequest(Specification, ModelRequest):
-    """Discrimination and calibration of given predictions. `Specification` describes the fields."""
+class ValidationRequest(ValidationSpecification, ModelRequest):
+    """Discrimination and calibration of given predictions. `ValidationSpecification` describes the fields."""
 
     title: ClassVar[str] = "External validation (AUC, calibration) of a model or a risk score"
     options: ClassVar[Sequence[Option]] = (
@@ -121,7 +121,7 @@ class ValidationRequest(Specification, ModelRequest):
     def names_outcome(self) -> bool:
         return True
 
-    def propose_from_files(self, sites: Sites, scope: Scope) -> Proposal:
+    def propose_from_files(self, sites: Sites, scope: Scope) -> SchemaProposal:
         return propose_validation(sites, scope.target, scope.person, self, scope.include or (), scope.is_private)
 
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:
@@ -158,7 +158,7 @@ def propose_validation(
     request: ValidationRequest,
     include: Sequence[str],
     is_private: bool,
-) -> Proposal:
+) -> SchemaProposal:
     """Return the proposal; raises TaskError or SettingsError for options that do not fit the files.
 
     Args:
@@ -198,7 +198,7 @@ def propose_validation(
     return replace(proposal, table=table, ignored={}, rare_levels=rare_levels, doubtful=doubtful)
 
 
-def _require_columns(sites: Sites, request: Specification) -> None:
+def _require_columns(sites: Sites, request: ValidationSpecification) -> None:
     required = list(request.kinds)
     if request.by:
         required.append(request.by)
@@ -212,7 +212,7 @@ def _require_columns(sites: Sites, request: Specification) -> None:
 
 def _judge_files(sites: Sites, table: Table, model: TableModel | None) -> dict[str, str]:
     """Return remarks by column, on each file by itself; raises TaskError if no file has mostly usable predictions."""
-    files = [RowCounts(table, model) for _ in sites.files]
+    files = [ExclusionCounts(table, model) for _ in sites.files]
     for counts, source in zip(files, sites.sources, strict=True):
         for rows in stream_rows(source, table):
             counts.add(rows)

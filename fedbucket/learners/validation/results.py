@@ -4,10 +4,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from fedbucket.learners.results.intervals import Estimate, between
+from fedbucket.learners.results.intervals import Estimate, estimate_from_bounds
 from fedbucket.learners.results.pooling import Pooled, Scale, pool
 from fedbucket.learners.results.stored_tables import Cell, ResultTable
-from fedbucket.learners.validation.outcomes import BY_RESULT, Figure, Findings, RiskGroup
+from fedbucket.learners.validation.outcomes import BY_RESULT, Figure, Findings, PredictionGroup
 from fedbucket.protocol.notices import Notice
 from fedbucket.wording import series
 
@@ -28,7 +28,7 @@ _POOLED: Mapping[str, Scale] = {
 }
 _INTERVAL = ("95 % low", "95 % high")
 _SUMMARY = "random effects"
-MOST_UNFAMILIAR = 0.1
+MAX_UNFAMILIAR = 0.1
 _NO_ANSWER = "the site did not answer"
 
 
@@ -182,14 +182,14 @@ class ValidationResults:
         # Counts near 0 were raised for their logarithms. If all are that small, the mean is too high.
         low, high = pooled.mean.ends
         overall_low, _ = overall.ends
-        mean = between(pooled.mean.value, min(low, overall_low), high)
+        mean = estimate_from_bounds(pooled.mean.value, min(low, overall_low), high)
         return pooled.model_copy(update={"mean": mean})
 
 
 def _find_often_unfamiliar(parts: Mapping[str, Findings | None]) -> dict[str, Estimate]:
-    """Return the shares of rows with unfamiliar inputs that significantly exceed `MOST_UNFAMILIAR`."""
+    """Return the shares of rows with unfamiliar inputs that significantly exceed `MAX_UNFAMILIAR`."""
     shares = {place: findings.unfamiliar for place, findings in parts.items() if findings and findings.unfamiliar}
-    return {place: share for place, share in shares.items() if share.ends[0] > MOST_UNFAMILIAR}
+    return {place: share for place, share in shares.items() if share.ends[0] > MAX_UNFAMILIAR}
 
 
 def _tabulate_calibration(parts: Mapping[str, Findings | None], unit: str, noun: str | None = None) -> ResultTable:
@@ -215,7 +215,7 @@ def _tabulate_calibration(parts: Mapping[str, Findings | None], unit: str, noun:
     )
 
 
-def _name_range(group: RiskGroup) -> str:
+def _name_range(group: PredictionGroup) -> str:
     return f"{group.predicted_from:.3g} to {group.predicted_below:.3g}"
 
 

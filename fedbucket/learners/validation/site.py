@@ -2,7 +2,7 @@
 
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.learners.sums.site import SumSite
-from fedbucket.learners.validation.file_checks import RowCounts
+from fedbucket.learners.validation.file_checks import ExclusionCounts
 from fedbucket.protocol.notices import Notice, list_warning_texts
 
 
@@ -14,7 +14,7 @@ class ValidationSite(SumSite):
         return preflight._replace(notes=[*preflight.notes, *list_warning_texts(self.list_input_warnings())])
 
     def list_input_warnings(self) -> list[Notice]:
-        counts = RowCounts(self.table)
+        counts = ExclusionCounts(self.table)
         for part in self.table_rows.parts():
             counts.add(part.training)
         notices = self._warn_of_dependence()

@@ -19,7 +19,7 @@ _FIELDS = {name: name for name in ("column", "score", "event", "time", "horizon"
 
 
 @dataclass(frozen=True)
-class Specification:
+class ValidationSpecification:
     """One of `model`, `score` and `column` gives the predictions.
 
     Attributes:
@@ -63,7 +63,9 @@ class Specification:
         return event_column or target
 
 
-def table_for_model(request: Specification, is_private: bool, columns: Mapping[str, Any] | None = None) -> Table:
+def table_for_model(
+    request: ValidationSpecification, is_private: bool, columns: Mapping[str, Any] | None = None
+) -> Table:
     """Return the schema that validates a model file: its columns and criteria, and those `columns` that it lacks."""
     assert request.model is not None, "the request names a model"
     model = load_model(request.model)
@@ -102,7 +104,7 @@ def table_for_model(request: Specification, is_private: bool, columns: Mapping[s
     return table
 
 
-def table_for_predictions(request: Specification, content: dict[str, Any]) -> Table:
+def table_for_predictions(request: ValidationSpecification, content: dict[str, Any]) -> Table:
     """Return the schema that validates a score or a column, from the content of a table with their columns."""
     columns = content["columns"]
     _, _, event_level = (request.event or "").partition("=")
@@ -112,7 +114,7 @@ def table_for_predictions(request: Specification, content: dict[str, Any]) -> Ta
     return _complete(content, section, request)
 
 
-def _complete(content: dict[str, Any], section: dict[str, Any], request: Specification) -> Table:
+def _complete(content: dict[str, Any], section: dict[str, Any], request: ValidationSpecification) -> Table:
     section |= {"horizon": request.horizon, "by": _match_optional(request.by, content["columns"])}
     if request.thresholds:
         section["thresholds"] = sorted(set(request.thresholds))

@@ -9,13 +9,20 @@ import numpy as np
 from fedbucket.learners.evaluation.concordance import count_concordant
 from fedbucket.learners.evaluation.figures import TOO_FEW, TOO_WIDE
 from fedbucket.learners.results.few_events import estimate_share, widen_auc
-from fedbucket.learners.results.intervals import Estimate, Z, around, between, estimate_ratio, guard_selection
+from fedbucket.learners.results.intervals import (
+    Estimate,
+    Z,
+    estimate_from_bounds,
+    estimate_from_sd,
+    estimate_ratio,
+    guard_selection,
+)
 from fedbucket.learners.validation.outcomes import (
     FEW_SURVIVORS,
     Figure,
     Findings,
     OutcomeSums,
-    RiskGroup,
+    PredictionGroup,
     compare_events,
 )
 from fedbucket.learners.validation.predictions import event_of
@@ -96,7 +103,9 @@ class SurvivalSums(OutcomeSums):
         group_offsets = self._radii * offsets / _RISKS_WEIGHT
 
         observed = self._estimate_risk(counts.sum(axis=0), noise_sd * math.sqrt(len(counts)))
-        offset = around(float(group_offsets.sum()), float(np.linalg.norm(self._radii)) * total.noise_sd / _RISKS_WEIGHT)
+        offset = estimate_from_sd(
+            float(group_offsets.sum()), float(np.linalg.norm(self._radii)) * total.noise_sd / _RISKS_WEIGHT
+        )
         variances = np.full(counts.shape, noise_sd**2)
         expected = estimate_ratio(
             self._middles[:, None], np.ones(counts.shape), counts, variances, offset, sampled=True
@@ -114,10 +123,10 @@ class SurvivalSums(OutcomeSums):
                 concordant, comparable, variance, events, float(counts.sum())
             )
 
-        rows = around(float(counts.sum()), noise_sd * math.sqrt(counts.size))
+        rows = estimate_from_sd(float(counts.sum()), noise_sd * math.sqrt(counts.size))
         return Findings(rows, figures, self._list_risk_groups(counts, group_offsets, noise_sd), poolable=poolable)
 
-    def _list_risk_groups(self, counts: Floats, offsets: Floats, noise_sd: float) -> tuple[RiskGroup, ...]:
+    def _list_risk_groups(self, counts: Floats, offsets: Floats, noise_sd: float) -> tuple[PredictionGroup, ...]:
         """Return the points of the calibration curve whose observed risk is precise enough."""
         groups = []
         for index, (low, high) in enumerate(pairwise(self._ends.tolist())):
@@ -126,7 +135,7 @@ class SurvivalSums(OutcomeSums):
                 continue
             rows = counts[index].sum()
             predicted = np.clip((low + high) / 2 + offsets[index] / rows, low, high)
-            groups.append(RiskGroup(low, high, float(rows), float(predicted), observed.risk))
+            groups.append(PredictionGroup(low, high, float(rows), float(predicted), observed.risk))
         return tuple(groups)
 
     def _estimate_risk(self, counts: Floats, noise_sd: float) -> _Risk | str:
@@ -191,12 +200,12 @@ def _count_effective_rows(events: Floats, at_risk: Floats) -> float:
 def _describe_risk(risk: float, rows: float, noise_sd: float) -> _Risk | str:
     """Return a risk with Wilson's interval for `rows` rows, each end widened by the noise."""
     risk = min(max(risk, 0.0), 1.0)
-    sampled = estimate_share(around(risk * rows, 0.0), around((1 - risk) * rows, 0.0))
+    sampled = estimate_share(estimate_from_sd(risk * rows, 0.0), estimate_from_sd((1 - risk) * rows, 0.0))
     if sampled is None:
         return TOO_FEW
     below, above = (math.hypot(end - risk, Z * noise_sd) for end in sampled.ends)
-    estimate = between(risk, max(risk - below, 0.0), min(risk + above, 1.0))
-    return _Risk(estimate, around(risk * rows, noise_sd * rows), rows)
+    estimate = estimate_from_bounds(risk, max(risk - below, 0.0), min(risk + above, 1.0))
+    return _Risk(estimate, estimate_from_sd(risk * rows, noise_sd * rows), rows)
 
 
 def _unless_wide(estimate: Estimate, widest: float) -> Figure:
@@ -212,7 +221,7 @@ def _compare_risks(observed: _Risk | str, expected: Estimate | None) -> tuple[Fi
         return TOO_FEW, {}
     rows = observed.rows
     low, high = expected.ends
-    expected_events = between(rows * expected.value, rows * low, rows * high)
+    expected_events = estimate_from_bounds(rows * expected.value, rows * low, rows * high)
     return compare_events(observed.events, expected_events, rows)
 
 
@@ -220,7 +229,7 @@ def _estimate_concordance(concordant: float, pairs: float, variance: float, even
     """Return Harrell's concordance. `events` and `rows` are those that are counted up to the horizon, if any are."""
     if pairs < 0.5:
         return "no pair of rows can be compared"
-    concordance = around(concordant / pairs, math.sqrt(max(variance, 0) + 0.25) / pairs).within(0, 1)
+    concordance = estimate_from_sd(concordant / pairs, math.sqrt(max(variance, 0) + 0.25) / pairs).within(0, 1)
     if rows < 0.5:
         return concordance
     events = max(events, pairs / rows)

@@ -8,7 +8,7 @@ from fedbucket.learners.evaluation.error_figures import evaluate_errors
 from fedbucket.learners.evaluation.error_sums import ErrorMoments, ErrorSums, read_error_moments
 from fedbucket.learners.evaluation.figures import CLIPPED, TOO_FEW, TOO_WIDE
 from fedbucket.learners.evaluation.state import EvaluationState
-from fedbucket.learners.results.intervals import Estimate, around, between, divide_sums
+from fedbucket.learners.results.intervals import Estimate, divide_sums, estimate_from_bounds, estimate_from_sd
 from fedbucket.learners.validation.outcomes import Figure, Findings, OutcomeSums
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.sums import State, Total
@@ -66,8 +66,8 @@ class ValueSums(OutcomeSums):
         r2 = evaluation.metrics.get("r2") or evaluation.withheld_metrics.get("r2") or evaluation.withheld or TOO_FEW
 
         signed_sum, absolute_sum, fourth_powers = total.values[-3:].tolist()
-        signed = around(signed_sum / _SIGNED_WEIGHT, total.noise_sd / _SIGNED_WEIGHT)
-        absolute = around(absolute_sum / _ABSOLUTE_WEIGHT, total.noise_sd / _ABSOLUTE_WEIGHT)
+        signed = estimate_from_sd(signed_sum / _SIGNED_WEIGHT, total.noise_sd / _SIGNED_WEIGHT)
+        absolute = estimate_from_sd(absolute_sum / _ABSOLUTE_WEIGHT, total.noise_sd / _ABSOLUTE_WEIGHT)
         squared = moments.squared_errors
         squares = max(squared.value, 0.0) + squared.error
         if self.is_noised:  # the squares bound the fourth powers, which are not released
@@ -112,7 +112,7 @@ def _estimate_mean(
     else:
         sampling = max(squares - total.value**2 / max(rows, 1.0), 0.0)
     allowance = math.hypot(math.sqrt(sampling), excess * max(clipped.value, 0.0), excess * clipped.error / 2)
-    mean = divide_sums(total, moments.rows, offset=around(0.0, allowance))
+    mean = divide_sums(total, moments.rows, offset=estimate_from_sd(0.0, allowance))
     if mean is None or rows < 2:
         return TOO_FEW
     if clipped.value > _MAX_CLIPPED * rows + 2 * clipped.error:
@@ -128,11 +128,11 @@ def _allow_for_skew(mean: Figure) -> Figure:
         return mean
     low, high = mean.ends
     reach = min((high - mean.value) / mean.value, 2.0)
-    return between(mean.value, low, mean.value * math.exp(reach * (1 + _SKEW * reach)))
+    return estimate_from_bounds(mean.value, low, mean.value * math.exp(reach * (1 + _SKEW * reach)))
 
 
 def _rescale(mean: Figure, limit: float, least: float = -math.inf, power: float = 1.0) -> Figure:
     if isinstance(mean, str):
         return mean
     mean = mean.within(least)
-    return between(*(limit * value**power for value in (mean.value, *mean.ends)))
+    return estimate_from_bounds(*(limit * value**power for value in (mean.value, *mean.ends)))

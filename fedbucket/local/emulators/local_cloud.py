@@ -10,7 +10,7 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from fedbucket.aggregator import rounds
-from fedbucket.client.consent import agreed
+from fedbucket.client.consent import require_agreement
 from fedbucket.local.emulators import results
 from fedbucket.local.emulators.events.router import Router
 from fedbucket.local.emulators.functions import Functions, format_toml
@@ -157,7 +157,7 @@ class LocalCloud:
             return
         run.client_files.mkdir()
         for name, client in self.federation.clients.items():
-            agreement = agreed(client, settings.name)
+            agreement = require_agreement(client, settings.name)
             pinned = {"parent": self.parent_bucket, "settings_sha256": settings.sha256}
             if agreement.key is not None and not agreement.key.startswith("env:"):
                 pinned["key"] = str(self.federation.client_folder / agreement.key)

@@ -15,7 +15,7 @@ from fedbucket.local.emulators.placement import Cloud, Placement
 from fedbucket.local.emulators.preparation import prepare_run
 from fedbucket.local.emulators.run_folder import EmulatedRun, claim_folder
 from fedbucket.local.emulators.storage import in_environment, list_variables, running_storage
-from fedbucket.local.emulators.watch import Watch
+from fedbucket.local.emulators.watch import BucketRecorder
 from fedbucket.local.federation import LocalFederation
 from fedbucket.local.pool import Pool
 from fedbucket.local.progress import Progress
@@ -72,7 +72,7 @@ def run_emulated(
             return participants(open_store(placement.parent_bucket), published.settings, round_)
 
         _, _, bucket_name = placement.parent_bucket.partition("://")
-        watch = Watch(bucket_name, progress, list_participants)
+        watch = BucketRecorder(bucket_name, progress, list_participants)
         _run_to_end(placement, run, model, watch, chaos)
         progress.end()
 
@@ -95,7 +95,7 @@ def _choose_placement(folder: FederationFolder, parent: Cloud, progress: Progres
     return Placement(folder, parent, clouds=("gcp",))
 
 
-def _run_to_end(placement: Placement, run: EmulatedRun, model: bytes, watch: Watch, chaos: int | None) -> None:
+def _run_to_end(placement: Placement, run: EmulatedRun, model: bytes, watch: BucketRecorder, chaos: int | None) -> None:
     """Run the storage, the functions and the router until the federation ends, and copy the buckets."""
     settings = placement.settings()
     faults = None if chaos is None else Chaos(chaos)

@@ -10,7 +10,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.triggers.events import ObjectCreated
 
 
-class Watch:
+class BucketRecorder:
     """Records each object of the parent bucket when it is created, from any thread.
 
     Args:

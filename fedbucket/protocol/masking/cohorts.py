@@ -12,6 +12,6 @@ def cohort_sha256(model_sha256: str, members: Iterable[Dealt]) -> str:
     return hashlib.sha256("\n".join(lines).encode()).hexdigest()
 
 
-def absent(roster: Sequence[str], members: Iterable[str]) -> list[str]:
+def list_absent(roster: Sequence[str], members: Iterable[str]) -> list[str]:
     """Return the clients of the roster whose pair masks do not cancel in the cohort's sum, sorted."""
     return sorted(set(roster) - set(members))

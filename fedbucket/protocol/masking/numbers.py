@@ -126,7 +126,7 @@ def client_noise_sd(settings: FederationSettings, planned: SumRound) -> float:
     """Return the sd of the noise that one client adds to each element of a round's sum; 0 without privacy."""
     if settings.guarantee is None:
         return 0.0
-    shared_by = noises(settings) if settings.secure_aggregation else 1
+    shared_by = count_honest_clients(settings) if settings.secure_aggregation else 1
     return sum_noise_sd(settings.guarantee, planned.share) / math.sqrt(shared_by)
 
 
@@ -187,10 +187,10 @@ def _bound_sum(settings: FederationSettings, num_examples: Sequence[int], elemen
 
 def share_sd(settings: FederationSettings) -> float:
     """Return σ = zΔ/√h, the sd of the noise that each client adds to its x_k. Any h clients add enough together."""
-    return noise_sd(settings, num_examples=1) / math.sqrt(noises(settings))
+    return noise_sd(settings, num_examples=1) / math.sqrt(count_honest_clients(settings))
 
 
-def noises(settings: FederationSettings) -> int:
+def count_honest_clients(settings: FederationSettings) -> int:
     """Return h, the fewest honest clients whose noise is in any sum that can be read."""
     clients = len(settings.client)
     quorum = settings.round.quorum

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 
-def positive(name: str, value: Any) -> float:
+def require_positive(name: str, value: Any) -> float:
     """Return `value`, a finite number above 0; raises ValueError."""
     return _within(name, value, "a finite number above 0", lambda number: 0 < number < math.inf)
 
@@ -21,7 +21,7 @@ def inside_unit_interval(name: str, value: Any) -> float:
     return _within(name, value, "a number above 0 and below 1", lambda number: 0 < number < 1)
 
 
-def probability(name: str, value: Any) -> float:
+def require_probability(name: str, value: Any) -> float:
     """Return `value`, a number above 0 and at most 1; raises ValueError."""
     return _within(name, value, "a number above 0 and at most 1", lambda number: 0 < number <= 1)
 

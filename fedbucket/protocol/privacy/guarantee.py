@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable
 from functools import lru_cache
 
-from fedbucket.protocol.privacy.checks import count, inside_unit_interval, non_negative, positive
+from fedbucket.protocol.privacy.checks import count, inside_unit_interval, non_negative, require_positive
 
 # The supported range of ε; outside it, rounding could exceed the target, and neither extreme is useful.
 _MIN_EPSILON = 1e-3
@@ -24,7 +24,7 @@ _FAR_TAIL = -35.0  # below this, erfc nears underflow, and the asymptotic series
 _MAX_BISECTIONS = 2000  # more steps than any bisection of float64 needs
 
 
-def in_words(unit: str, adjacency: str, delta: float) -> str:
+def format_guarantee(unit: str, adjacency: str, delta: float) -> str:
     """Return the text that accompanies every printed ε: its unit, its adjacency and its δ."""
     return f"unit: one {unit}, {adjacency}; δ = {delta:g}"
 
@@ -34,7 +34,7 @@ def if_masks_fail(epsilon: float | None, words: str) -> str:
 
     Args:
         epsilon: None if no noise is shared, which gives an empty clause.
-        words: its unit, adjacency and δ, as `in_words` returns them.
+        words: its unit, adjacency and δ, as `format_guarantee` returns them.
     """
     if epsilon is None:
         return ""
@@ -43,14 +43,14 @@ def if_masks_fail(epsilon: float | None, words: str) -> str:
 
 def gaussian_delta(mu: float, epsilon: float) -> float:
     """Return δ(ε) of μ-GDP; raises ValueError unless μ > 0 and ε ≥ 0 are finite."""
-    return math.exp(_log_delta(positive("mu", mu), non_negative("epsilon", epsilon)))
+    return math.exp(_log_delta(require_positive("mu", mu), non_negative("epsilon", epsilon)))
 
 
 @lru_cache(maxsize=4096)  # every charge repeats the same few calls, each of about fifty steps
 def gaussian_epsilon(mu: float, delta: float) -> float:
     """Return the smallest ε ≥ 0 at which μ-GDP is (ε, δ)-DP; raises ValueError unless μ > 0 is finite and 0 < δ < 1."""
     log_delta = math.log(inside_unit_interval("delta", delta))
-    if _log_delta(positive("mu", mu), 0.0) <= log_delta:
+    if _log_delta(require_positive("mu", mu), 0.0) <= log_delta:
         return 0.0
     tail = math.sqrt(-2 * log_delta)  # Φ(−tail) ≤ δ, so that ε = μ²/2 + μ·tail is enough
     return _bisect(lambda epsilon: _log_delta(mu, epsilon) > log_delta, 0.0, mu * mu / 2 + mu * tail)
@@ -63,7 +63,7 @@ def gaussian_mu(epsilon: float, delta: float) -> float:
     Raises:
         ValueError: ε is not a number from 0.001 to 1e12, or δ is not inside (0, 1).
     """
-    if not _MIN_EPSILON <= positive("epsilon", epsilon) <= _MAX_EPSILON:
+    if not _MIN_EPSILON <= require_positive("epsilon", epsilon) <= _MAX_EPSILON:
         raise ValueError(f"epsilon: expected a number from {_MIN_EPSILON:g} to {_MAX_EPSILON:g}, got {epsilon!r}")
     log_delta = math.log(inside_unit_interval("delta", delta))
     tail = math.sqrt(-2 * log_delta)
@@ -84,7 +84,7 @@ def release_multiplier(mu: float, rounds: int, metric_multiplier: float | None =
     Raises:
         ValueError: the metrics alone would use all of μ, or a number is out of range.
     """
-    multiplier_without_metric = math.sqrt(count("rounds", rounds)) / positive("mu", mu)
+    multiplier_without_metric = math.sqrt(count("rounds", rounds)) / require_positive("mu", mu)
     if metric_multiplier is None:
         return multiplier_without_metric
     remaining_mu_squared = (1 / multiplier_without_metric) ** 2 - (1 / metric_multiplier) ** 2

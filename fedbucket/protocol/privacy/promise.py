@@ -3,7 +3,7 @@
 import math
 from typing import NamedTuple
 
-from fedbucket.protocol.masking.numbers import noises
+from fedbucket.protocol.masking.numbers import count_honest_clients
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu, if_masks_fail, release_multiplier
 from fedbucket.protocol.settings import FederationSettings, Guarantee
 from fedbucket.protocol.settings.sampling import find_sampled_privacy
@@ -17,7 +17,7 @@ class TotalEpsilon(NamedTuple):
     delta: float
 
 
-def promise(settings: FederationSettings) -> str | None:
+def format_promised_epsilon(settings: FederationSettings) -> str | None:
     """Return the ε of all rounds, and the ε if secure aggregation fails, as text; None for a federation without DP."""
     guarantee = settings.guarantee
     if guarantee is None:
@@ -40,11 +40,11 @@ def epsilon_if_masks_fail(settings: FederationSettings) -> float | None:
 
     mu = gaussian_mu(guarantee.epsilon, guarantee.delta)
     if settings.uses_sums:  # the shares of all rounds add up to μ²
-        return gaussian_epsilon(math.sqrt(noises(settings)) * mu, guarantee.delta)
+        return gaussian_epsilon(math.sqrt(count_honest_clients(settings)) * mu, guarantee.delta)
 
     metric_multiplier = settings.metrics.noise_multiplier
     multiplier = release_multiplier(mu, settings.rounds, metric_multiplier)
-    mu_squared_per_round = noises(settings) / multiplier**2
+    mu_squared_per_round = count_honest_clients(settings) / multiplier**2
     if metric_multiplier:
         mu_squared_per_round += 1 / metric_multiplier**2
     return gaussian_epsilon(math.sqrt(settings.rounds * mu_squared_per_round), guarantee.delta)

@@ -11,7 +11,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedbucket.protocol.privacy.checks import probability
+from fedbucket.protocol.privacy.checks import require_probability
 from fedbucket.protocol.privacy.guarantee import gaussian_mu, release_multiplier
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ def calibrate_sampled(epsilon: float, delta: float, sampling_probability: float,
         return calibrate_multiplier(epsilon, delta, steps)
 
     unsampled_multiplier = calibrate_multiplier(epsilon, delta, steps)
-    relative_mu = 1 / (unsampled_multiplier * probability("sampling_probability", sampling_probability))
+    relative_mu = 1 / (unsampled_multiplier * require_probability("sampling_probability", sampling_probability))
     guess = max(1 / math.sqrt(math.log1p(relative_mu**2)), _SMALLEST_MULTIPLIER)
 
     def is_enough(multiplier: float, interval: float | None = None) -> bool:

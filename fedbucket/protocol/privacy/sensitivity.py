@@ -7,7 +7,7 @@ lattice is added by `client.privacy.lattice.padded_sensitivity`.
 
 from typing import Literal
 
-from fedbucket.protocol.privacy.checks import count, one_of, positive
+from fedbucket.protocol.privacy.checks import count, one_of, require_positive
 
 # Softmax regression on rows ‖x‖ ≤ 1 with a bias, which is one more input of 1: ‖(x, 1)‖² ≤ 2. A row's gradient is
 # (p − y)(x, 1)ᵀ with ‖p − y‖ ≤ √2, its Hessian at most ½‖(x, 1)‖².
@@ -21,7 +21,7 @@ Adjacency = Literal["add-or-remove", "replace-one"]
 
 def client_sensitivity(clip_norm: float) -> float:
     """Return 2C: the whole data set of one client is replaced, and its update is clipped to C = `clip_norm`."""
-    return 2 * positive("clip_norm", clip_norm)
+    return 2 * require_positive("clip_norm", clip_norm)
 
 
 def example_sensitivity(clip_norm: float, adjacency: Adjacency) -> float:
@@ -30,7 +30,7 @@ def example_sensitivity(clip_norm: float, adjacency: Adjacency) -> float:
     It is C where one example is added or removed, and 2C where one is replaced.
     """
     one_of("adjacency", adjacency, ("add-or-remove", "replace-one"))
-    bound = positive("clip_norm", clip_norm)
+    bound = require_positive("clip_norm", clip_norm)
     if adjacency == "replace-one":
         return 2 * bound
     return bound
@@ -42,7 +42,7 @@ def one_step_sensitivity(learning_rate: float, clip_norm: float, declared_exampl
     It holds for any model, because each example's gradient is computed separately and clipped. n is the declared number
     of examples: a public constant, which reveals nothing about who is in the data.
     """
-    rate = positive("learning_rate", learning_rate) / count("declared_examples", declared_examples)
+    rate = require_positive("learning_rate", learning_rate) / count("declared_examples", declared_examples)
     return rate * example_sensitivity(clip_norm, adjacency)
 
 
@@ -73,9 +73,11 @@ def output_perturbation_sensitivity(
     Raises:
         ValueError: η > 2/β, or a number is out of its range.
     """
-    if positive("learning_rate", learning_rate) > 2 / positive("smoothness", smoothness):
+    if require_positive("learning_rate", learning_rate) > 2 / require_positive("smoothness", smoothness):
         raise ValueError(f"learning_rate: expected at most 2/smoothness = {2 / smoothness:g}, got {learning_rate!r}")
-    per_step = one_step_sensitivity(learning_rate, positive("lipschitz", lipschitz), declared_examples, adjacency)
+    per_step = one_step_sensitivity(
+        learning_rate, require_positive("lipschitz", lipschitz), declared_examples, adjacency
+    )
     return count("steps", steps) * per_step
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from fedbucket.protocol.privacy.promise import can_cost_both_totals, epsilon_of_both_totals, promise
+from fedbucket.protocol.privacy.promise import can_cost_both_totals, epsilon_of_both_totals, format_promised_epsilon
 from fedbucket.protocol.settings import FederationSettings, Guarantee, Table
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
 
@@ -61,7 +61,7 @@ def list_subjects(outside: Iterable[str]) -> str:
 
 def privacy_statement(settings: FederationSettings) -> Statement:
     """Return the statement of a federation."""
-    guarantee_text = promise(settings)
+    guarantee_text = format_promised_epsilon(settings)
     if guarantee_text is None:
         if settings.table and settings.table.include:
             return Statement(f"{NO_PRIVACY} Inclusion criteria: {describe_criteria(settings.table.include)}.")

@@ -6,7 +6,7 @@ organisation.
 """
 
 from fedbucket.protocol.settings.client import Agreement, Budget, ClientSettings, Membership
-from fedbucket.protocol.settings.differences import by_path, differences
+from fedbucket.protocol.settings.differences import differences, flatten_settings
 from fedbucket.protocol.settings.federation import (
     MAX_ROUNDS,
     ClientEntry,
@@ -109,10 +109,10 @@ __all__ = [
     "Table",
     "TrainSettings",
     "TrimmedMean",
-    "by_path",
     "check_identifier",
     "client_from_environment",
     "differences",
+    "flatten_settings",
     "parent_from_environment",
     "read_client",
     "read_federation",

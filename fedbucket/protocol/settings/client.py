@@ -8,7 +8,7 @@ from pydantic import Field, PrivateAttr, model_validator
 
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.keys import consortium_of
-from fedbucket.protocol.privacy.guarantee import in_words
+from fedbucket.protocol.privacy.guarantee import format_guarantee
 from fedbucket.protocol.settings.dask import DaskSettings
 from fedbucket.protocol.settings.fields import (
     ConsortiumName,
@@ -42,7 +42,7 @@ class Budget(Document):
     @property
     def in_words(self) -> str:
         """The text that accompanies every printed ε of the budget: its unit, its adjacency and its δ."""
-        return in_words(self.unit, self.adjacency, self.delta)
+        return format_guarantee(self.unit, self.adjacency, self.delta)
 
 
 class Agreement(Document):

@@ -9,13 +9,13 @@ from fedbucket.protocol.settings.federation import FederationSettings
 
 def differences(these: FederationSettings, others: FederationSettings) -> list[str]:
     """Return a line for each setting that differs: what it is in `these`, and in `others`."""
-    here = by_path(json.loads(these.to_bytes()))
-    there = by_path(json.loads(others.to_bytes()))
+    here = flatten_settings(json.loads(these.to_bytes()))
+    there = flatten_settings(json.loads(others.to_bytes()))
     names = sorted(name for name in {*here, *there} if here.get(name) != there.get(name))
     return [f"{name}: {json.dumps(here.get(name))} here, {json.dumps(there.get(name))} there" for name in names]
 
 
-def by_path(settings: Mapping[str, Any]) -> dict[str, Any]:
+def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return each setting of a federation's JSON by its path: train.learning_rate, client.hospital-a.examples."""
     return dict(_flatten(settings))
 

@@ -66,12 +66,13 @@ FederationName = Annotated[str, _require_pattern(FEDERATION_OR_STUDY, _NAME)]
 VerifyingKey = Annotated[str, _require_pattern("ed25519:[0-9a-f]{64}", "ed25519: and 64 hexadecimal digits")]
 AccountName = Annotated[str, _require_pattern(ACCOUNT, "the name of a data set, or a study's followed by .masks")]
 Sha256 = Annotated[str, _require_pattern("[0-9a-f]{64}", "a SHA-256: 64 hexadecimal digits")]
-_SCHEME_EXAMPLES = urls.examples(lambda scheme: f"{scheme.name}://…")
+_SCHEME_EXAMPLES = urls.describe_url_examples(lambda scheme: f"{scheme.name}://…")
 StoreUrl = Annotated[str, _require_pattern(urls.any_bucket(), f"a bucket: {_SCHEME_EXAMPLES}")]
 WatchedUrl = Annotated[
     str,
     _require_pattern(
-        urls.whole_bucket(), f"a whole bucket (objects under a prefix trigger no function): {urls.examples()}"
+        urls.whole_bucket(),
+        f"a whole bucket (objects under a prefix trigger no function): {urls.describe_url_examples()}",
     ),
 ]
 AzureUrl = Annotated[

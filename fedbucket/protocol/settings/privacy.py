@@ -12,7 +12,7 @@ from typing import Annotated, Any, ClassVar, Literal, get_args
 from pydantic import Field, model_validator
 
 from fedbucket.protocol.documents import Document
-from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu, in_words, release_multiplier
+from fedbucket.protocol.privacy.guarantee import format_guarantee, gaussian_epsilon, gaussian_mu, release_multiplier
 from fedbucket.protocol.privacy.sensitivity import (
     SOFTMAX_LIPSCHITZ,
     Adjacency,
@@ -75,7 +75,7 @@ class Guarantee(Document, ABC):
     @property
     def in_words(self) -> str:
         """The text that accompanies every printed ε of the guarantee: its unit, its adjacency and its δ."""
-        return in_words(self.unit, self.adjacency, self.delta)
+        return format_guarantee(self.unit, self.adjacency, self.delta)
 
     def expected_batch(self, num_examples: float) -> int | None:
         """Return the expected batch size for this many examples; None if the mechanism does not sample."""

@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 
 from pydantic import ValidationError
 
-from fedbucket.protocol.documents import Document, problems
+from fedbucket.protocol.documents import Document, describe_problems
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.keys import FEDERATION
 from fedbucket.protocol.notices import Notice
@@ -182,7 +182,7 @@ def _validate_document(kind: type[_Settings], content: Mapping[str, Any], source
     try:
         return kind.model_validate_json(as_json)
     except ValidationError as error:
-        messages = [add_hints(problem, kind, text) for problem in problems(error, content)]
+        messages = [add_hints(problem, kind, text) for problem in describe_problems(error, content)]
         raise SettingsError(source, messages) from error
 
 

@@ -47,7 +47,7 @@ def open_store(url: str, identities: "Sequence[Identity]" = ()) -> PrunableStore
     endpoint, as its module describes. An identity is used instead if its `bucket` is the URL, or a prefix of it up to a
     slash. The longest match wins.
     """
-    expected = urls.examples(_example_with_prefix)
+    expected = urls.describe_url_examples(_example_with_prefix)
     url_parts = urls.split(url)
     if url_parts is None:
         raise SettingsError("store", [f"{url!r}: expected {expected}"])

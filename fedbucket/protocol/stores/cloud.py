@@ -26,7 +26,7 @@ from fedbucket.protocol.errors import (
 from fedbucket.protocol.stores.network_faults import explain_network_fault
 from fedbucket.protocol.stores.parts import PART, Parts, Ranged, Upload, fill
 from fedbucket.protocol.stores.protocol import ANY_SIZE, READ_LIMIT, ObjectInfo, Writer, check_key, check_prefix, is_key
-from fedbucket.protocol.stores.retries import Fault, failure, with_retries
+from fedbucket.protocol.stores.retries import Fault, to_store_error, with_retries
 
 _T = TypeVar("_T")
 
@@ -333,7 +333,7 @@ class CloudStore(ABC):
             fault = self._fault(error)
             fault = replace(fault, network=explain_network_fault(error, fault.status, fault.code))
             subject = f"{key} in {self.url}" if key else self.url
-            store_error = failure(subject, fault, taken, self.taken)
+            store_error = to_store_error(subject, fault, taken, self.taken)
         raise store_error  # outside the handler, to drop the SDK's error: its text may hold a signed URL
 
     def _create_once(self, key: str, mark: str, call: Callable[[], _T]) -> _T | None:

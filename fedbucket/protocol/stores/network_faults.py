@@ -40,7 +40,7 @@ _NO_ROUTE = (
 )
 
 
-def refuse_foreign_page(status: int, headers: Mapping[str, str]) -> None:
+def reject_proxy_page(status: int, headers: Mapping[str, str]) -> None:
     """Raise ConnectionError for a filter's page or redirection, which an SDK would take for the store's answer."""
     has_body = status != 204 and headers.get("content-length") != "0"  # some stores label empty answers as HTML
     if status < 400 and has_body and _is_foreign_page(headers):

@@ -42,7 +42,7 @@ REMEDIES: Mapping[str, str] = {
 # These libraries log tokens, signatures and signed URLs at DEBUG, and some log every request at INFO.
 for _library in ("azure.core", "azure.storage", "boto3", "botocore", "google", "msal", "urllib3"):
     logging.getLogger(_library).setLevel(logging.WARNING)
-# This one warns about every failed login method, in a dozen lines. `failure` reports the same in one.
+# This one warns about every failed login method, in a dozen lines. `to_store_error` reports the same in one.
 logging.getLogger("azure.identity").setLevel(logging.ERROR)
 
 
@@ -70,7 +70,7 @@ def with_retries(call: Callable[[], _T]) -> _T:
     return call()
 
 
-def failure(what: str, fault: Fault, taken: type[StoreError], taken_words: Set[int | str]) -> StoreError:
+def to_store_error(what: str, fault: Fault, taken: type[StoreError], taken_words: Set[int | str]) -> StoreError:
     """Return the fedbucket error for a fault.
 
     Args:

@@ -31,7 +31,7 @@ from urllib3.exceptions import HTTPError
 
 from fedbucket.protocol.errors import AccessDenied, AlreadyExists, StoreError, VersionMismatch
 from fedbucket.protocol.stores.cloud import CloudObject, CloudStore, Page, Protection
-from fedbucket.protocol.stores.network_faults import refuse_foreign_page
+from fedbucket.protocol.stores.network_faults import reject_proxy_page
 from fedbucket.protocol.stores.parts import Ranged, Upload
 from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, READ, SMALL_BODY, Fault, date_of
 from fedbucket.protocol.stores.spool import Spool
@@ -233,7 +233,7 @@ def _connect(settings: Config | None = None) -> Any:
 
 
 def _check_response(response_dict: dict[str, Any], **_: object) -> None:
-    refuse_foreign_page(response_dict["status_code"], response_dict["headers"])
+    reject_proxy_page(response_dict["status_code"], response_dict["headers"])
 
 
 def _status(error: ClientError) -> int:

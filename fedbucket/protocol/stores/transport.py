@@ -6,7 +6,7 @@ from typing import Any
 from requests import PreparedRequest, Response, Session
 from requests.adapters import HTTPAdapter
 
-from fedbucket.protocol.stores.network_faults import refuse_foreign_page
+from fedbucket.protocol.stores.network_faults import reject_proxy_page
 from fedbucket.protocol.stores.retries import SMALL_BODY
 
 
@@ -30,7 +30,7 @@ class StreamingAdapter(HTTPAdapter):
 
         response = super().send(request, *arguments, **options)
         try:
-            refuse_foreign_page(response.status_code, response.headers)
+            reject_proxy_page(response.status_code, response.headers)
         except ConnectionError:
             response.close()
             raise

@@ -117,7 +117,7 @@ def whole_bucket() -> str:
     return "|".join(patterns)
 
 
-def examples(describe: Callable[[Scheme], str] = lambda scheme: scheme.example) -> str:
+def describe_url_examples(describe: Callable[[Scheme], str] = lambda scheme: scheme.example) -> str:
     """Return a phrase with one example per scheme, each formatted by `describe`."""
     *others, last = [describe(scheme) for scheme in SCHEMES if scheme.shared]
     return f"{', '.join(others)} or {last}"

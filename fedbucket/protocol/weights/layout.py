@@ -273,7 +273,7 @@ def _split_header(header: bytes) -> tuple[Any, bytes] | None:
         return None
     try:
         text = header.decode()
-        metadata, end = strict_json.first(text, len(_METADATA_FIRST))
+        metadata, end = strict_json.parse_first_value(text, len(_METADATA_FIRST))
     except ValueError:
         return None  # the whole header is not JSON either, and is rejected later
     if not text.startswith(',"', end):

@@ -2,11 +2,11 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from fedbucket.learners.results.comparison import BEST_ALONE, LOCAL_MODELS, MODEL_ORDER, Result, metric_order
+from fedbucket.learners.results.comparison import BEST_ALONE, LOCAL_MODELS, MODEL_ORDER, MetricComparison, metric_order
 from fedbucket.learners.results.exhibits import CI, Axis, Figure, Mark, RoundsPlot, Row, Table
 from fedbucket.learners.results.gains import PERSONALIZED_NOTE, gains_of, who_loses, worst_first
 from fedbucket.learners.results.rounding import NOT_GIVEN
-from fedbucket.reports.content.facts import Run
+from fedbucket.reports.content.facts import RunFacts
 from fedbucket.reports.content.run_summary import GradientNorms
 from fedbucket.reports.content.site_comparison import (
     BASELINE_TRAINING,
@@ -17,7 +17,7 @@ from fedbucket.reports.content.site_comparison import (
     has_boosting,
     list_site_metrics,
 )
-from fedbucket.wording import SPACE, capitalize_first, count, gained, label, metric, model_label
+from fedbucket.wording import SPACE, capitalize_first, count, format_gain, label, metric, model_label
 
 # The models that each table shows, in order.
 _SITE_MODELS = ("constant", "alone", "federated", "personalized", "pooled")
@@ -34,9 +34,9 @@ _OUTSIDE_EPSILON = "The figures in this table have no noise, and are outside the
 _POINTS = "Differences in accuracy are in percentage points."
 
 
-def tabulate_means(run: Run, name: str) -> Table:
+def tabulate_means(run: RunFacts, name: str) -> Table:
     """Return every model's value of one metric, on average over the sites and on the test set."""
-    results = {capitalize_first(OWN_ROWS): Result(name, average_sites(run, name), {})}
+    results = {capitalize_first(OWN_ROWS): MetricComparison(name, average_sites(run, name), {})}
     if name in run.results:
         results[f"A common set of {describe_test_set(run)}"] = run.results[name]
 
@@ -63,7 +63,7 @@ def tabulate_means(run: Run, name: str) -> Table:
     return Table("means", f"Mean {label(name)} of each model", head, tuple(rows), tuple(notes))
 
 
-def list_test_tables(run: Run) -> Iterator[Table]:
+def list_test_tables(run: RunFacts) -> Iterator[Table]:
     """Yield every model's metrics on the common test set, and then the federated model's gains."""
     if not run.results:
         return
@@ -85,7 +85,7 @@ def list_test_tables(run: Run) -> Iterator[Table]:
     yield from _tabulate_test_gains(run, headings)
 
 
-def _tabulate_test_gains(run: Run, headings: Mapping[str, str]) -> Iterator[Table]:
+def _tabulate_test_gains(run: RunFacts, headings: Mapping[str, str]) -> Iterator[Table]:
     with_gain = {model for result in run.results.values() for model in result.gains}
     baselines = [model for model in headings if model in with_gain]
     if BEST_ALONE in baselines:
@@ -98,7 +98,7 @@ def _tabulate_test_gains(run: Run, headings: Mapping[str, str]) -> Iterator[Tabl
         cells = []
         for baseline in baselines:
             gain = result.gains.get(baseline)
-            cells.append(NOT_GIVEN if gain is None else gained(name, gain))
+            cells.append(NOT_GIVEN if gain is None else format_gain(name, gain))
         rows.append(Row(label(name), tuple(cells)))
 
     notes = ["A positive gain favours the federated model."]
@@ -108,7 +108,7 @@ def _tabulate_test_gains(run: Run, headings: Mapping[str, str]) -> Iterator[Tabl
     yield Table("gains", f"Gain of the federated model ({CI})", ("Measure", *columns), tuple(rows), tuple(notes))
 
 
-def tabulate_sites(run: Run, name: str) -> Table:
+def tabulate_sites(run: RunFacts, name: str) -> Table:
     """Return one metric at each site, with a forest plot of the federated model's gain."""
     clients = [client for client in worst_first(run.by_client, name) if name in client.results]
     order = _SITE_MODELS_WITH_BOOSTING if has_boosting(run) else _SITE_MODELS
@@ -126,7 +126,7 @@ def tabulate_sites(run: Run, name: str) -> Table:
             low = None if gain.low is None else scale * gain.low
             high = None if gain.high is None else scale * gain.high
             mark = Mark(scale * gain.gain, low, high)
-            cells.append(gained(name, gain))
+            cells.append(format_gain(name, gain))
         elif gains:
             cells.append(NOT_GIVEN)
         rows.append(Row(client.client, tuple(cells), mark))
@@ -145,7 +145,7 @@ def tabulate_sites(run: Run, name: str) -> Table:
     return Table(table_name, caption, tuple(head), tuple(rows), notes, axis, plotted=last_cell)
 
 
-def _list_site_notes(run: Run, name: str, models: list[str], *, has_gains: bool) -> Iterator[str]:
+def _list_site_notes(run: RunFacts, name: str, models: list[str], *, has_gains: bool) -> Iterator[str]:
     losses = who_loses(run.by_client, name)
     if losses:
         yield losses
@@ -163,7 +163,7 @@ def _list_site_notes(run: Run, name: str, models: list[str], *, has_gains: bool)
         yield _OUTSIDE_EPSILON
 
 
-def tabulate_baselines(run: Run) -> Table:
+def tabulate_baselines(run: RunFacts) -> Table:
     """Return the leading metric of every baseline at each site, with the local model that was chosen."""
     name = list_site_metrics(run)[0]
     rows = []
@@ -180,7 +180,7 @@ def tabulate_baselines(run: Run) -> Table:
     return Table("baselines-by-site", caption, head, tuple(rows), tuple(notes))
 
 
-def plot_rounds(run: Run) -> list[Figure]:
+def plot_rounds(run: RunFacts) -> list[Figure]:
     """Return one figure with each metric by round; no figure if nothing was measured."""
     names = metric_order({name for round_ in run.rounds for name in run.measured(round_)})
     if not names:
@@ -203,16 +203,16 @@ def plot_rounds(run: Run) -> list[Figure]:
     return [Figure("by-round", caption, plots, tuple(notes))]
 
 
-def _has_interval(result: Result) -> bool:
+def _has_interval(result: MetricComparison) -> bool:
     return any(gain.low is not None for gain in result.gains.values())
 
 
-def _plot_metric(run: Run, name: str) -> RoundsPlot:
+def _plot_metric(run: RunFacts, name: str) -> RoundsPlot:
     points = [(round_.number, run.measured(round_).get(name)) for round_ in run.rounds]
     result = run.results.get(name)
     if result is None:
         values = [value for _, value in points if value is not None]
-        result = Result(name, {"federated": values[-1]}, {})
+        result = MetricComparison(name, {"federated": values[-1]}, {})
     title = label(name)
     if "constant" in result.values:
         title += f" ({run.constant}: {metric(name, result.values['constant'])})"
@@ -229,23 +229,23 @@ def tabulate_gradients(gradients: GradientNorms) -> Table:
     return Table("gradients", "Gradient norm of an example", head, tuple(rows), (note,))
 
 
-def _list_models(results: Iterable[Result], order: tuple[str, ...]) -> list[str]:
+def _list_models(results: Iterable[MetricComparison], order: tuple[str, ...]) -> list[str]:
     """Return those models in `order` that have a value in any of the results."""
     measured = {model for result in results for model in result.values}
     return [model for model in order if model in measured]
 
 
-def _format_value(result: Result, model: str) -> str:
+def _format_value(result: MetricComparison, model: str) -> str:
     if model not in result.values:
         return NOT_GIVEN
     return metric(result.metric, result.values[model])
 
 
-def _format_values(result: Result, models: Iterable[str]) -> tuple[str, ...]:
+def _format_values(result: MetricComparison, models: Iterable[str]) -> tuple[str, ...]:
     return tuple(_format_value(result, model) for model in models)
 
 
-def _model_headings(run: Run, models: Iterable[str]) -> list[str]:
+def _model_headings(run: RunFacts, models: Iterable[str]) -> list[str]:
     return [capitalize_first(model_label(model, run.constant)) for model in models]
 
 

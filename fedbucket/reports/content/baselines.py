@@ -7,7 +7,7 @@ from typing import Any
 from fedbucket.learners.results.comparison import BEST_ALONE, metric_order
 from fedbucket.learners.results.exhibits import Exhibit, Table
 from fedbucket.learners.results.gains import gains_of
-from fedbucket.learners.results.lenient import mapping
+from fedbucket.learners.results.lenient import as_mapping
 from fedbucket.learners.results.study import Answer, StudyResult
 from fedbucket.protocol.notices import Notice
 from fedbucket.reports.content.baseline_exhibits import (
@@ -18,7 +18,7 @@ from fedbucket.reports.content.baseline_exhibits import (
     tabulate_means,
     tabulate_sites,
 )
-from fedbucket.reports.content.facts import Run
+from fedbucket.reports.content.facts import RunFacts
 from fedbucket.reports.content.run_summary import RunSummary, parse_run_summary
 from fedbucket.reports.content.site_comparison import (
     BASELINE_TRAINING,
@@ -38,7 +38,7 @@ _NEAR_CONSTANT = Notice(
 _UNDER_NOISE = "Train fewer weights, or tune {section}.learning_rate and privacy.clip_norm on public data."
 
 
-def present_comparison(run: Run, summary: Mapping[str, Any]) -> StudyResult:
+def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult:
     """Return a local run's own measurements: on the common test set, at each site, and after each round."""
     if run.rounds and not run.trained:  # an untrained model's figures say nothing
         return StudyResult("")
@@ -79,7 +79,7 @@ def present_comparison(run: Run, summary: Mapping[str, Any]) -> StudyResult:
     )
 
 
-def _arrange_for_own_rows(run: Run, name: str, by_site: Table) -> tuple[list[Exhibit], list[Table]]:
+def _arrange_for_own_rows(run: RunFacts, name: str, by_site: Table) -> tuple[list[Exhibit], list[Table]]:
     """Return the exhibits to show and the tables to fold, so that no shown table repeats a figure."""
     means = tabulate_means(run, name)
     curves = plot_rounds(run)
@@ -97,12 +97,12 @@ def _arrange_for_own_rows(run: Run, name: str, by_site: Table) -> tuple[list[Exh
 def _warn_of_constant(summary: RunSummary) -> Notice:
     if summary.gradients is None:
         return _NEAR_CONSTANT
-    has_adaptive_optimizer = "tau" in mapping(summary.settings.get("strategy"))
+    has_adaptive_optimizer = "tau" in as_mapping(summary.settings.get("strategy"))
     section = "strategy" if has_adaptive_optimizer else "train"
     return replace(_NEAR_CONSTANT, remedy=_UNDER_NOISE.format(section=section))
 
 
-def _leads_with_own_rows(run: Run) -> bool:
+def _leads_with_own_rows(run: RunFacts) -> bool:
     """Return whether every site can be compared with its local-only model, on no fewer rows than a test set has.
 
     That tells a site whether joining pays. The choice does not depend on which comparison is more favourable.
@@ -116,7 +116,7 @@ def _leads_with_own_rows(run: Run) -> bool:
     return is_complete and all_have_own_rows and held_out_rows >= (run.test_examples or 0)
 
 
-def _answer_for_own_rows(run: Run, name: str) -> Answer:
+def _answer_for_own_rows(run: RunFacts, name: str) -> Answer:
     gains = gains_of(run.by_client, name)
     means = average_sites(run, name)
     better = sum(gain.gain > 0 for gain in gains.values())
@@ -133,14 +133,14 @@ def _describe_local_baseline(name: str, values: Mapping[str, float]) -> str:
     return f"{metric(name, values['alone'])} for local-only models"
 
 
-def _count_ties(run: Run, name: str) -> Iterator[str]:
+def _count_ties(run: RunFacts, name: str) -> Iterator[str]:
     """Yield at how many sites both models score the same, as an AUC does if they rank a few coarse inputs alike."""
     ties = sum(gain.gain == 0 for gain in gains_of(run.by_client, name).values())
     if ties:
         yield f"At {count(ties, 'site')}, both scored the same."
 
 
-def _count_clear_gains(run: Run, name: str) -> Iterator[str]:
+def _count_clear_gains(run: RunFacts, name: str) -> Iterator[str]:
     """Yield at how many sites the interval of the gain excludes 0, if every site has one."""
     gains = gains_of(run.by_client, name).values()
     if all(gain.low is not None and gain.high is not None for gain in gains):
@@ -149,7 +149,7 @@ def _count_clear_gains(run: Run, name: str) -> Iterator[str]:
         yield f"The gain was statistically significant at {won or 'none'} of the sites, and a loss at {lost or 'none'}."
 
 
-def _answer(run: Run) -> Answer | None:
+def _answer(run: RunFacts) -> Answer | None:
     """Return the leading metric on the test set, or else on the sites' rows, or else as the sites shared it."""
     if run.results:
         name, result = next(iter(run.results.items()))
@@ -165,7 +165,7 @@ def _answer(run: Run) -> Answer | None:
     return None
 
 
-def _compare(where: str, name: str, values: Mapping[str, float], run: Run) -> Answer:
+def _compare(where: str, name: str, values: Mapping[str, float], run: RunFacts) -> Answer:
     others = []
     if "alone" in values:
         others.append(_describe_local_baseline(name, values))
@@ -179,7 +179,7 @@ def _compare(where: str, name: str, values: Mapping[str, float], run: Run) -> An
     return Answer(f"{where}, the federated model's ", f"{label(name)} was {metric(name, values['federated'])}", after)
 
 
-def _count_gains(run: Run) -> Iterator[str]:
+def _count_gains(run: RunFacts) -> Iterator[str]:
     """Yield how many sites do better with the federated model, and how many with their own."""
     names = list_site_metrics(run)
     if not names:
@@ -205,7 +205,7 @@ def _count_significant(gains: Iterable[Difference]) -> str:
     return f" ({significant or 'none'} significantly)"
 
 
-def _describe_methods(run: Run) -> Iterator[str]:
+def _describe_methods(run: RunFacts) -> Iterator[str]:
     evaluation_sets = []
     if run.results:
         evaluation_sets.append(f"{describe_test_set(run)} that no site trained on")

@@ -24,8 +24,8 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import ObjectInfo, Store, exists
 from fedbucket.protocol.weights.file import open_weights
 from fedbucket.reports.content.decisions import list_exceptions
-from fedbucket.reports.content.lines import Span, day, moved, round_line
-from fedbucket.reports.content.masks import unmasking
+from fedbucket.reports.content.lines import Span, count_transferred_bytes, format_utc_date, round_line
+from fedbucket.reports.content.masks import summarize_unmasking
 from fedbucket.reports.content.run_summary import PARENT_BUCKET, RunSummary, start_run_summary
 
 _Objects = Mapping[keys.Key, ObjectInfo]
@@ -97,9 +97,9 @@ def _add_times(summary: RunSummary, federation: str, newest: int, objects: _Obje
     summary.seconds = None
     newest_object = objects.get(keys.Model(federation, newest))
     if newest_object is None:
-        summary.date = day(objects[keys.Settings(federation)].created)
+        summary.date = format_utc_date(objects[keys.Settings(federation)].created)
         return
-    summary.date = day(newest_object.created)
+    summary.date = format_utc_date(newest_object.created)
     if is_copy:  # copies have the time of the copying
         return
     seconds = newest_object.created - objects[keys.Model(federation, 0)].created
@@ -170,12 +170,12 @@ def _read_round(store: Store, settings: FederationSettings, round_: int, objects
             f"{keys.Summary(settings.name, round_)} in {store.url}: is missing, although model {round_ + 1} exists"
         )
     model_size = objects[keys.Model(settings.name, round_)].size
-    bytes_moved = moved(model_size, _list_update_sizes(store, settings, round_, objects))
+    bytes_moved = count_transferred_bytes(model_size, _list_update_sizes(store, settings, round_, objects))
 
     def created(key: keys.Key) -> float | None:
         return objects[key].created if key in objects else None
 
-    unmasked = unmasking(store, settings, summary, created)
+    unmasked = summarize_unmasking(store, settings, summary, created)
     return round_line(summary, {}, bytes_moved, _list_spans(summary, objects), unmasked)
 
 

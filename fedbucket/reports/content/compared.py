@@ -11,9 +11,9 @@ from typing import Any
 from fedbucket.learners.results.comparison import metric_order
 from fedbucket.learners.results.scores import Gain, gains
 from fedbucket.protocol.notices import Notice
-from fedbucket.reports.content.facts import Run
-from fedbucket.reports.content.recorded import Recorded, Spent, spent
-from fedbucket.wording import DASH, format_compact, gained, label, metric, shorten_name, significant
+from fedbucket.reports.content.facts import RunFacts
+from fedbucket.reports.content.recorded import Recorded, Spent, read_spent_privacy
+from fedbucket.wording import DASH, format_compact, format_gain, label, metric, shorten_name, significant
 
 _EPSILON_CONTEXT = {"privacy.unit", "privacy.adjacency", "privacy.delta"}  # needed to interpret an ε
 _MAX_CELL_LENGTH = 24  # maximum characters of a setting's value in a table
@@ -29,7 +29,7 @@ class ComparedRun:
         errors: the standard error of each metric, for a model with its own private evaluation.
     """
 
-    run: Run
+    run: RunFacts
     metrics: Mapping[str, float]
     gains: Mapping[str, Gain]
     spent: Spent | None
@@ -102,7 +102,7 @@ def _compare_with_first(recorded: Recorded, first: Recorded) -> ComparedRun:
         estimates = recorded.result.estimates
         metrics = {name: estimate.value for name, estimate in estimates.items()}
         errors = {name: estimate.error for name, estimate in estimates.items()}
-    cost = spent(recorded.run.privacy)
+    cost = read_spent_privacy(recorded.run.privacy)
     return ComparedRun(recorded.run, metrics, gains_over_first, cost, errors, recorded.result.notices)
 
 
@@ -152,7 +152,7 @@ def results_table(found: Compared) -> list[list[str]]:
         for name in found.metrics:
             row.append(_format_metric(entry, name))
             if name in metrics_with_gain:
-                row.append(gained(name, entry.gains[name]) if name in entry.gains else "")
+                row.append(format_gain(name, entry.gains[name]) if name in entry.gains else "")
         if any_private:
             row += _format_spent(entry.spent)
         rows.append(row)

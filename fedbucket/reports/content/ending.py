@@ -3,11 +3,11 @@
 from datetime import date
 
 from fedbucket.protocol import endings
-from fedbucket.reports.content.facts import Run
+from fedbucket.reports.content.facts import RunFacts
 from fedbucket.wording import capitalize_first, count
 
 
-def ending(run: Run) -> str:
+def ending(run: RunFacts) -> str:
     """Return how the run ended, or how far it has come, as a clause."""
     done = run.closed_rounds
     planned = run.planned_rounds
@@ -18,7 +18,7 @@ def ending(run: Run) -> str:
     if run.waiting:
         return "Waiting for approvals"
     if run.finished is not None and never_started(run):
-        return capitalize_first(endings.ending(0, run.finished))
+        return capitalize_first(endings.describe_run_end(0, run.finished))
     if run.finished is None:
         if done:
             return f"Not finished: {rounds} so far"
@@ -30,17 +30,17 @@ def ending(run: Run) -> str:
     return f"Stopped after {rounds}: {endings.REASONS.get(run.finished, run.finished)}"
 
 
-def never_started(run: Run) -> bool:
+def never_started(run: RunFacts) -> bool:
     """Return whether a study ended before its first round."""
     return run.closed_rounds == 0 and run.finished in {"declined", "unapproved", "stopped"}
 
 
-def has_failed(run: Run) -> bool:
+def has_failed(run: RunFacts) -> bool:
     """Return whether the run has ended otherwise than agreed, or has not ended."""
     return run.finished in {None, "void", "abandoned"} or run.warning is not None
 
 
-def format_date(run: Run) -> str:
+def format_date(run: RunFacts) -> str:
     """Return the run's day, such as "9 March 2026"; empty if it is not recorded."""
     if not run.date:
         return ""
@@ -48,7 +48,7 @@ def format_date(run: Run) -> str:
     return f"{day.day} {day:%B %Y}"
 
 
-def explain_no_answer(run: Run) -> str:
+def explain_no_answer(run: RunFacts) -> str:
     """Return why the run has no answer."""
     if run.hidden_rounds:
         return "Per-round results are not shown: the credentials that made this page cannot read rounds/."

@@ -7,8 +7,15 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from fedbucket.learners.results.comparison import LOCAL_MODELS, ClientResult, Result, client_result, mean_of, results_of
-from fedbucket.learners.results.lenient import mapping, names, number, numbers, text
+from fedbucket.learners.results.comparison import (
+    LOCAL_MODELS,
+    ClientResult,
+    MetricComparison,
+    client_result,
+    mean_of,
+    results_of,
+)
+from fedbucket.learners.results.lenient import as_mapping, as_names, as_number, as_numbers, as_text
 from fedbucket.reports.content.run_summary import StatedPrivacy, parse_run_summary
 
 
@@ -23,7 +30,7 @@ class Span:
 
 
 @dataclass(frozen=True)
-class Unmasking:
+class UnmaskingFacts:
     """How the masks of a round were removed.
 
     Attributes:
@@ -65,14 +72,14 @@ class ReportedRound:
     shared_metrics: Mapping[str, Mapping[str, Any]]
     shared_mean: Mapping[str, float]
     norms: Mapping[str, float]
-    unmasking: Unmasking | None
+    unmasking: UnmaskingFacts | None
     bytes: Mapping[str, float]
     seconds: float | None
     spans: tuple[Span, ...]
 
 
 @dataclass(frozen=True)
-class Run:
+class RunFacts:
     """`summary.json` and all rounds.
 
     Attributes:
@@ -93,7 +100,7 @@ class Run:
     planned_rounds: int | None
     clients: tuple[str, ...]
     rounds: tuple[ReportedRound, ...]
-    results: Mapping[str, Result]
+    results: Mapping[str, MetricComparison]
     by_client: tuple[ClientResult, ...]
     constant: str
     test_examples: int | None
@@ -147,15 +154,15 @@ class Run:
         return self.stated_privacy.mechanism not in {None, "none"}
 
 
-def read(summary: Mapping[str, Any], rounds: Iterable[Mapping[str, Any]]) -> Run:
+def read(summary: Mapping[str, Any], rounds: Iterable[Mapping[str, Any]]) -> RunFacts:
     """Parse a summary and its rounds. A null, missing or non-finite value becomes None or empty."""
     fields = parse_run_summary(summary)
     parsed_rounds = tuple(_parse_round(index, line) for index, line in enumerate(rounds))
 
     test_metrics = dict(fields.metrics)
     for model in LOCAL_MODELS:  # these are stored by client
-        test_metrics[model] = mean_of(mapping(fields.metrics.get(model)))
-    by_client = [client_result(client, mapping(entry)) for client, entry in fields.by_client.items()]
+        test_metrics[model] = mean_of(as_mapping(fields.metrics.get(model)))
+    by_client = [client_result(client, as_mapping(entry)) for client, entry in fields.by_client.items()]
 
     planned_rounds = fields.planned_rounds
     if planned_rounds is None:
@@ -164,10 +171,10 @@ def read(summary: Mapping[str, Any], rounds: Iterable[Mapping[str, Any]]) -> Run
     if fields.limited:
         hidden_rounds = fields.rounds or 0
 
-    return Run(
+    return RunFacts(
         name=fields.name or "unnamed",
-        date=text(fields.date),
-        version=text(fields.version),
+        date=as_text(fields.date),
+        version=as_text(fields.version),
         planned_rounds=planned_rounds,
         clients=tuple(fields.clients) or _list_clients(parsed_rounds),
         rounds=parsed_rounds,
@@ -177,60 +184,62 @@ def read(summary: Mapping[str, Any], rounds: Iterable[Mapping[str, Any]]) -> Run
         test_examples=fields.test_examples or None,
         privacy=fields.privacy.to_dict(),
         seconds=fields.seconds,
-        warning=text(fields.warning),
+        warning=as_text(fields.warning),
         is_unfitted=fields.fitted is False,
         finished=fields.finished.reason if fields.finished else None,
-        data_split=text(fields.data_split),
-        task=text(fields.task),
+        data_split=as_text(fields.data_split),
+        task=as_text(fields.task),
         bucket_only=fields.is_from_bucket,
         shares_metrics_openly=fields.metrics_shared == "open",
         hidden_rounds=hidden_rounds,
-        purpose=text(fields.purpose),
+        purpose=as_text(fields.purpose),
         waiting=bool(fields.waiting),
         not_taking_part=tuple(fields.not_taking_part),
     )
 
 
 def _parse_round(index: int, line: Mapping[str, Any]) -> ReportedRound:
-    stored_number = number(line.get("round"))
+    stored_number = as_number(line.get("round"))
     return ReportedRound(
         number=index if stored_number is None else int(stored_number),
         void=bool(line.get("void")),
-        cohort=names(line.get("cohort")),
-        absent=names(line.get("absent")),
-        withdrawn=names(line.get("withdrawn")),
-        left_out=names(line.get("left_out")),
-        rejected={str(client): str(reason) for client, reason in mapping(line.get("rejected")).items()},
-        metrics=numbers(line.get("metrics")),
-        relative_change=number(line.get("relative_change")),
-        shared_metrics={str(client): mapping(shared) for client, shared in mapping(line.get("shared_metrics")).items()},
-        shared_mean=numbers(line.get("shared_mean")),
-        norms=numbers(line.get("norms")),
+        cohort=as_names(line.get("cohort")),
+        absent=as_names(line.get("absent")),
+        withdrawn=as_names(line.get("withdrawn")),
+        left_out=as_names(line.get("left_out")),
+        rejected={str(client): str(reason) for client, reason in as_mapping(line.get("rejected")).items()},
+        metrics=as_numbers(line.get("metrics")),
+        relative_change=as_number(line.get("relative_change")),
+        shared_metrics={
+            str(client): as_mapping(shared) for client, shared in as_mapping(line.get("shared_metrics")).items()
+        },
+        shared_mean=as_numbers(line.get("shared_mean")),
+        norms=as_numbers(line.get("norms")),
         unmasking=_parse_unmasking(line.get("unmasking")),
-        bytes=numbers(line.get("bytes")),
-        seconds=number(mapping(line.get("seconds")).get("total")),
+        bytes=as_numbers(line.get("bytes")),
+        seconds=as_number(as_mapping(line.get("seconds")).get("total")),
         spans=tuple(_parse_spans(line.get("spans") or ())),
     )
 
 
-def _parse_unmasking(value: object) -> Unmasking | None:
-    fields = mapping(value)
+def _parse_unmasking(value: object) -> UnmaskingFacts | None:
+    fields = as_mapping(value)
     if not fields:
         return None
-    return Unmasking(
-        counted=names(fields.get("counted")),
-        seconds=numbers(fields.get("seconds")),
-        void_because=text(fields.get("void_because")),
-        refused=names(fields.get("refused")),
-        disputes=tuple(names(pair) for pair in fields.get("disputes") or ()),
-        faulty=names(fields.get("faulty")),
+    return UnmaskingFacts(
+        counted=as_names(fields.get("counted")),
+        seconds=as_numbers(fields.get("seconds")),
+        void_because=as_text(fields.get("void_because")),
+        refused=as_names(fields.get("refused")),
+        disputes=tuple(as_names(pair) for pair in fields.get("disputes") or ()),
+        faulty=as_names(fields.get("faulty")),
     )
 
 
 def _parse_spans(spans: Iterable[Sequence[Any]]) -> Iterable[Span]:
     for step, client, stored_start, stored_end in spans:
-        start = number(stored_start)
-        end = number(stored_end)
+        start = as_number(stored_start)
+        end = as_number(stored_end)
         if start is not None and end is not None and end >= start:
             client_id = None if client is None else str(client)
             yield Span(str(step), client_id, start, end)

@@ -21,7 +21,7 @@ def round_line(
     spans: Sequence[Span],
     unmasking: dict[str, Any] | None,
 ) -> dict[str, Any]:
-    """Return a round's line of rounds.jsonl. The argument `unmasking` comes from `masks.unmasking`."""
+    """Return a round's line of rounds.jsonl. The argument `unmasking` comes from `summarize_unmasking`."""
     spans = sorted(spans, key=lambda span: span[2])  # by start
     finite: dict[str, float | None] = {}
     for name, value in metrics.items():
@@ -64,12 +64,12 @@ def privacy_of(settings: FederationSettings) -> dict[str, Any]:
     return privacy
 
 
-def moved(model: int, updates: Sequence[int]) -> dict[str, int]:
+def count_transferred_bytes(model: int, updates: Sequence[int]) -> dict[str, int]:
     """Return the bytes that a round transferred. Each client that uploaded an update also downloaded the model."""
     return {"model_down": model * len(updates), "updates_up": sum(updates)}
 
 
-def day(time: float) -> str:
+def format_utc_date(time: float) -> str:
     """Return the ISO 8601 date, in UTC, of a Unix time."""
     return datetime.fromtimestamp(time, UTC).date().isoformat()
 

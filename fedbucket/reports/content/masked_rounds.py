@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from fedbucket.protocol.endings import VOID_REASONS
-from fedbucket.reports.content.facts import Run, Unmasking
+from fedbucket.reports.content.facts import RunFacts, UnmaskingFacts
 from fedbucket.wording import all_of, duration, join_first_few
 
 
@@ -29,7 +29,7 @@ class MaskedRound:
     faults: str
 
 
-def masked_rounds(run: Run) -> list[MaskedRound]:
+def masked_rounds(run: RunFacts) -> list[MaskedRound]:
     """Return one row per masked round. Clients are named unless all took part."""
     rows = []
     for round_ in run.rounds:
@@ -48,7 +48,7 @@ def masked_rounds(run: Run) -> list[MaskedRound]:
     return rows
 
 
-def figures(run: Run) -> list[tuple[str, str]]:
+def figures(run: RunFacts) -> list[tuple[str, str]]:
     """Return the medians over completed rounds, as pairs of label and value."""
     update_counts = []
     unmasker_counts = []
@@ -77,7 +77,7 @@ def figures(run: Run) -> list[tuple[str, str]]:
     return rows
 
 
-def _time_last_share(unmasking: Unmasking) -> float | None:
+def _time_last_share(unmasking: UnmaskingFacts) -> float | None:
     """Return the seconds until the last answer that was used; None if no time was recorded."""
     seconds = [unmasking.seconds[client] for client in unmasking.counted if client in unmasking.seconds]
     return max(seconds, default=None)
@@ -94,7 +94,7 @@ def _name_clients(clients: Sequence[str], roster: Sequence[str]) -> str:
     return join_first_few(clients)
 
 
-def _list_faults(unmasking: Unmasking) -> list[str]:
+def _list_faults(unmasking: UnmaskingFacts) -> list[str]:
     faults = []
     if unmasking.void_because:
         reason = VOID_REASONS.get(unmasking.void_because, unmasking.void_because)

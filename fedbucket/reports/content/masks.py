@@ -15,7 +15,9 @@ Created = Callable[[keys.Key], float | None]
 """Returns when an object was created, in seconds since 1970, by the store's clock; None if it is absent."""
 
 
-def unmasking(store: Store, settings: FederationSettings, summary: Summary, created: Created) -> dict[str, Any] | None:
+def summarize_unmasking(
+    store: Store, settings: FederationSettings, summary: Summary, created: Created
+) -> dict[str, Any] | None:
     """Return who helped to remove the masks of a round, when, and what went wrong; None without secure aggregation.
 
     Returns:

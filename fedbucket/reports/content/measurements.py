@@ -6,9 +6,9 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from fedbucket.learners.results.lenient import numbers
+from fedbucket.learners.results.lenient import as_numbers
 from fedbucket.learners.results.stored_tables import DataTable
-from fedbucket.reports.content.facts import ReportedRound, Run
+from fedbucket.reports.content.facts import ReportedRound, RunFacts
 from fedbucket.reports.content.recorded import Recorded
 
 
@@ -62,7 +62,7 @@ class Account(NamedTuple):
         return f"epsilon/one-{self.unit}-{self.adjacency}/delta-{self.delta:g}/{self.client}"
 
 
-def measurements(run: Run) -> Iterator[Measurement]:
+def measurements(run: RunFacts) -> Iterator[Measurement]:
     """Yield the metrics of every round in order, then the last model's metrics at each client."""
     ended = 0.0
     for round_ in run.rounds:
@@ -86,7 +86,7 @@ def _list_round_values(round_: ReportedRound) -> Iterator[tuple[str, str | None,
     for name, value in round_.shared_mean.items():
         yield f"shared/{name}", None, value
     for client, shared in round_.shared_metrics.items():
-        for name, value in numbers(shared).items():
+        for name, value in as_numbers(shared).items():
             yield f"shared/{name}", client, value
     for client, norm in round_.norms.items():
         yield "update_norm", client, norm
@@ -95,7 +95,7 @@ def _list_round_values(round_: ReportedRound) -> Iterator[tuple[str, str | None,
         yield "relative_change", None, round_.relative_change
 
 
-def accounts(found: Recorded) -> list[Account]:
+def list_privacy_costs(found: Recorded) -> list[Account]:
     """Return the clients' privacy costs. Empty without a guarantee, and for a run that was read from a bucket."""
     privacy = found.fields.privacy
     rows = []
@@ -105,7 +105,7 @@ def accounts(found: Recorded) -> list[Account]:
     return rows
 
 
-def written(parameters: Mapping[str, Any]) -> dict[str, str]:
+def format_settings(parameters: Mapping[str, Any]) -> dict[str, str]:
     """Return the settings as strings. Values that are not strings become JSON."""
     texts = {}
     for name, value in parameters.items():
@@ -116,7 +116,7 @@ def written(parameters: Mapping[str, Any]) -> dict[str, str]:
     return texts
 
 
-def identity(found: Recorded) -> dict[str, str]:
+def describe_run_identity(found: Recorded) -> dict[str, str]:
     """Return the run's version, date, digests and privacy statement."""
     summary = found.fields
     facts = {
@@ -131,8 +131,8 @@ def identity(found: Recorded) -> dict[str, str]:
 
 def list_data(recorded: Recorded) -> Iterator[DataTable]:
     """Yield the content of every CSV file of a run: its settings, metrics and ledgers, and its result's own tables."""
-    yield DataTable("parameters", ("name", "value"), list(written(recorded.parameters).items()))
+    yield DataTable("parameters", ("name", "value"), list(format_settings(recorded.parameters).items()))
     rows = [(point.round, point.name, point.client, point.value) for point in measurements(recorded.run)]
     yield DataTable("metrics", ("round", "metric", "client", "value"), rows)
-    yield DataTable("privacy", Account._fields, accounts(recorded))
+    yield DataTable("privacy", Account._fields, list_privacy_costs(recorded))
     yield from recorded.result.data

@@ -5,12 +5,12 @@ from typing import Any
 
 from fedbucket.learners.results.flow import can_occur, measure_loss, read_counts
 from fedbucket.learners.results.intervals import Estimate
-from fedbucket.learners.results.lenient import mapping
+from fedbucket.learners.results.lenient import as_mapping
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.rounding import format_percent
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.reports.content.ending import ending
-from fedbucket.reports.content.facts import Run
+from fedbucket.reports.content.facts import RunFacts
 from fedbucket.reports.content.run_summary import parse_run_summary
 from fedbucket.reports.content.site_comparison import describe_split
 from fedbucket.tables.checks.exclusions import MANY
@@ -26,7 +26,9 @@ _EXCLUSIONS = {
 _MAX_NAMED_SITES = 12
 
 
-def describe_population(run: Run, settings: FederationSettings | None, summary: Mapping[str, Any]) -> Iterator[str]:
+def describe_population(
+    run: RunFacts, settings: FederationSettings | None, summary: Mapping[str, Any]
+) -> Iterator[str]:
     """Yield the sentences on which sites' rows were included, and which rows were excluded."""
     row_flow = parse_run_summary(summary).row_flow or {}
     clients = _list_contributors(run, row_flow)
@@ -76,11 +78,11 @@ def _list_exclusions(settings: FederationSettings, counts: Mapping[str, Estimate
     return phrases
 
 
-def _list_contributors(run: Run, row_flow: Mapping[str, Any]) -> list[str]:
+def _list_contributors(run: RunFacts, row_flow: Mapping[str, Any]) -> list[str]:
     """Return the sites, without those that the released figures show to have missed the fit or to have no rows."""
-    fitting_rounds = mapping(row_flow.get("rounds")).get("fitting")
+    fitting_rounds = as_mapping(row_flow.get("rounds")).get("fitting")
     idle = set(row_flow.get("empty_sites") or ())
-    for site, missed_rounds in mapping(row_flow.get("missing_sites")).items():
+    for site, missed_rounds in as_mapping(row_flow.get("missing_sites")).items():
         if missed_rounds.get("fitting", 0) == fitting_rounds:
             idle.add(site)
     contributors = [site for site in run.clients if site not in idle]
@@ -107,7 +109,7 @@ def _format_limit(limit: object) -> str:
     return format_compact(limit) if isinstance(limit, float) else str(limit)
 
 
-def describe_protocol(run: Run, settings: FederationSettings | None, summary: Mapping[str, Any]) -> Iterator[str]:
+def describe_protocol(run: RunFacts, settings: FederationSettings | None, summary: Mapping[str, Any]) -> Iterator[str]:
     """Yield who was missing, whether the study ended early, and what the sites shared."""
     yield from _describe_missing_sites(run, summary)
     if run.finished not in (None, "rounds"):
@@ -133,7 +135,7 @@ def describe_protocol(run: Run, settings: FederationSettings | None, summary: Ma
         yield f"The results were computed with fedbucket {run.version}."
 
 
-def _describe_missing_sites(run: Run, summary: Mapping[str, Any]) -> Iterator[str]:
+def _describe_missing_sites(run: RunFacts, summary: Mapping[str, Any]) -> Iterator[str]:
     flow = parse_run_summary(summary).row_flow or {}
     if flow.get("missing_sites") is not None:
         missed = {site: sum(rounds.values()) for site, rounds in flow["missing_sites"].items()}

@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
-from fedbucket.learners.results.lenient import number
+from fedbucket.learners.results.lenient import as_number
 from fedbucket.learners.results.privacy import WEAK_EPSILON
 from fedbucket.protocol.privacy.guarantee import if_masks_fail
 from fedbucket.protocol.privacy.statement import ALWAYS_OUTSIDE, SCRATCH_LEDGERS
 from fedbucket.protocol.settings import TITLES
-from fedbucket.reports.content.facts import Run
-from fedbucket.reports.content.round_findings import incidents
+from fedbucket.reports.content.facts import RunFacts
+from fedbucket.reports.content.round_findings import count_incidents
 from fedbucket.reports.content.run_summary import StatedPrivacy
 from fedbucket.wording import all_of, count, format_compact, group_digits, join_first_few, series
 
@@ -61,7 +61,7 @@ class PrivacySection:
     outside: list[tuple[str, str]]
 
 
-def describe_privacy(run: Run) -> PrivacySection | None:
+def describe_privacy(run: RunFacts) -> PrivacySection | None:
     """Return the section; None for a run without differential privacy."""
     if not run.private:
         return None
@@ -129,14 +129,14 @@ def _list_ledgers(privacy: StatedPrivacy) -> list[SpentBudget]:
     """Return each ledger whose unit and δ are known. The spent ε is rounded up, and the remainder down."""
     ledgers = []
     for client, totals in privacy.by_client.items():
-        spent = number(totals.epsilon_spent)
-        delta = number(totals.delta)
+        spent = as_number(totals.epsilon_spent)
+        delta = as_number(totals.delta)
         if delta is None:
             delta = privacy.delta
         if spent is None or delta is None or not privacy.unit:
             continue
-        ledger = _format_ledger(client, spent, number(totals.epsilon_budget), delta)
-        unmasked = number(totals.epsilon_spent_if_masks_fail)
+        ledger = _format_ledger(client, spent, as_number(totals.epsilon_budget), delta)
+        unmasked = as_number(totals.epsilon_spent_if_masks_fail)
         ledgers.append(replace(ledger, if_masks_fail=unmasked))
     return sorted(ledgers, key=lambda ledger: ledger.client)
 
@@ -156,7 +156,7 @@ def _format_ledger(client: str, spent: float, budget: float | None, delta: float
     )
 
 
-def _describe_spending(run: Run, ledgers: list[SpentBudget]) -> str:
+def _describe_spending(run: RunFacts, ledgers: list[SpentBudget]) -> str:
     """Return one sentence on all ledgers."""
     if not ledgers:
         if run.bucket_only:
@@ -182,7 +182,7 @@ def _describe_spending(run: Run, ledgers: list[SpentBudget]) -> str:
     return f"{who} has spent {low}{remark}."
 
 
-def _list_caveats(run: Run) -> list[str]:
+def _list_caveats(run: RunFacts) -> list[str]:
     """Return what the ledgers' totals leave out, with the clients that it concerns."""
     clients_by_caveat: dict[str, list[str]] = {}
     for client, totals in run.stated_privacy.by_client.items():
@@ -191,7 +191,7 @@ def _list_caveats(run: Run) -> list[str]:
     return [f"At {join_first_few(clients)}, {caveat}." for caveat, clients in clients_by_caveat.items()]
 
 
-def _list_outside(run: Run) -> list[tuple[str, str]]:
+def _list_outside(run: RunFacts) -> list[tuple[str, str]]:
     """Return the subjects that the guarantee does not cover, each with what happened in this run."""
     privacy = run.stated_privacy
     stated = privacy.outside
@@ -203,8 +203,8 @@ def _list_outside(run: Run) -> list[tuple[str, str]]:
     if privacy.ledgers == "scratch":
         exceptions.append(("Other runs on the same data", SCRATCH_LEDGERS))
     if privacy.secure_aggregation:
-        tolerated = int(number(privacy.secure_aggregation.get("colluding")) or 0)
-        shares_noise = number(privacy.epsilon_if_masks_fail) is not None
+        tolerated = int(as_number(privacy.secure_aggregation.get("colluding")) or 0)
+        shares_noise = as_number(privacy.epsilon_if_masks_fail) is not None
         if shares_noise:
             effect = "leaves only the larger ε"
         else:
@@ -215,9 +215,9 @@ def _list_outside(run: Run) -> list[tuple[str, str]]:
     return exceptions
 
 
-def _describe_observed_exceptions(run: Run) -> dict[str, str]:
+def _describe_observed_exceptions(run: RunFacts) -> dict[str, str]:
     """Return what the rounds' records show of each exception, by its subject."""
-    counts = {incident: amount for amount, incident in incidents(run.rounds)}
+    counts = {incident: amount for amount, incident in count_incidents(run.rounds)}
     dropouts = [count(counts[incident], incident) for incident in ("absence", "skipped round") if counts[incident]]
     dropout_text = series(dropouts) if dropouts else "none"
 
@@ -235,7 +235,7 @@ def _describe_observed_exceptions(run: Run) -> dict[str, str]:
     }
 
 
-def _describe_shared_metrics(run: Run) -> str:
+def _describe_shared_metrics(run: RunFacts) -> str:
     clients = set()
     metrics: set[str] = set()
     rounds = set()

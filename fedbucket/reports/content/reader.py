@@ -11,7 +11,7 @@ from typing import Any
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.exhibits import Exhibit, LinePlot, Table
 from fedbucket.learners.results.flow import CHANGED_ROWS, Flow, build_flow, read_counts, warn_of_loss
-from fedbucket.learners.results.lenient import names
+from fedbucket.learners.results.lenient import as_names
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.privacy import Privacy, read_privacy
 from fedbucket.learners.results.rounding import LARGEST_UNSAFE, UNSAFE
@@ -24,7 +24,7 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.reports.content import methods
 from fedbucket.reports.content.baselines import present_comparison
 from fedbucket.reports.content.ending import ending
-from fedbucket.reports.content.facts import Run, read
+from fedbucket.reports.content.facts import RunFacts, read
 from fedbucket.reports.content.lines import privacy_of
 from fedbucket.reports.content.round_findings import is_incomplete, rounds_reading
 from fedbucket.reports.content.run_summary import parse_run_summary
@@ -139,7 +139,7 @@ def _list_flow_notices(row_flow: Mapping[str, Any]) -> Iterator[Notice]:
         yield Notice("missing-sites", row_flow["warning"])
     if row_flow.get("rows_changed"):
         yield CHANGED_ROWS
-    for text in names(row_flow.get("site_warnings")):
+    for text in as_names(row_flow.get("site_warnings")):
         yield Notice("rows-left-out", text)
 
 
@@ -155,7 +155,9 @@ def _qualify_guarantee(privacy: Privacy, notices: Sequence[Notice]) -> Privacy:
     )
 
 
-def _add_exact_figures(run: Run, findings: StudyResult, comparison: StudyResult) -> tuple[StudyResult, StudyResult]:
+def _add_exact_figures(
+    run: RunFacts, findings: StudyResult, comparison: StudyResult
+) -> tuple[StudyResult, StudyResult]:
     """Return both parts of a table model's local run. Its exact figures lead if the study has released none."""
     if run.private and comparison.answer is not None:
         after = f"{comparison.answer.after.removesuffix('.')} (exact figures, not covered by ε)."
@@ -165,7 +167,7 @@ def _add_exact_figures(run: Run, findings: StudyResult, comparison: StudyResult)
     return findings, comparison
 
 
-def _choose_answer(run: Run, findings: StudyResult, comparison: StudyResult) -> Answer | None:
+def _choose_answer(run: RunFacts, findings: StudyResult, comparison: StudyResult) -> Answer | None:
     if not run.finished or run.is_unfitted or (run.rounds and not run.trained):
         return None
     answer = findings.answer or comparison.answer
@@ -177,7 +179,7 @@ def _choose_answer(run: Run, findings: StudyResult, comparison: StudyResult) -> 
     return Answer(f"A model was trained for {count(rounds, 'round')}, but ", "its quality was not measured", ".")
 
 
-def _list_comparison_context(run: Run, findings: StudyResult, comparison: StudyResult) -> Iterator[str]:
+def _list_comparison_context(run: RunFacts, findings: StudyResult, comparison: StudyResult) -> Iterator[str]:
     was_measured = findings.exhibits or findings.answer or comparison.answer
     if run.trained and not run.is_unfitted and not was_measured:
         if run.bucket_only:
@@ -189,7 +191,7 @@ def _list_comparison_context(run: Run, findings: StudyResult, comparison: StudyR
     yield from comparison.context
 
 
-def _list_run_warnings(run: Run, has_flow: bool) -> Iterator[Notice]:
+def _list_run_warnings(run: RunFacts, has_flow: bool) -> Iterator[Notice]:
     if run.warning:
         yield Notice("abnormal-ending", run.warning)
     if run.rounds and run.trained and not has_flow and is_incomplete(run):

@@ -9,8 +9,8 @@ from typing import Any
 
 from fedbucket.learners.results.scores import Scores
 from fedbucket.learners.results.study import StudyResult
-from fedbucket.protocol.settings import by_path
-from fedbucket.reports.content.facts import Run, read
+from fedbucket.protocol.settings import flatten_settings
+from fedbucket.reports.content.facts import RunFacts, read
 from fedbucket.reports.content.reader import read_result
 from fedbucket.reports.content.run_summary import RunSummary, parse_run_summary
 
@@ -41,10 +41,10 @@ class Recorded:
     @property
     def parameters(self) -> dict[str, Any]:
         """The federation's settings by their paths, such as train.learning_rate."""
-        return by_path(self.fields.settings)
+        return flatten_settings(self.fields.settings)
 
     @cached_property
-    def run(self) -> Run:
+    def run(self) -> RunFacts:
         """The rounds and the protocol's facts, typed."""
         return read(self.summary, self.rounds)
 
@@ -76,7 +76,7 @@ class Spent:
     epsilon_if_masks_fail: float | None = None
 
 
-def spent(privacy: Mapping[str, Any]) -> Spent | None:
+def read_spent_privacy(privacy: Mapping[str, Any]) -> Spent | None:
     """Return the cost that the `privacy` field of summary.json records, or None without a guarantee."""
     if privacy.get("epsilon") is None:
         return None

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import median
 
-from fedbucket.reports.content.facts import ReportedRound, Run
+from fedbucket.reports.content.facts import ReportedRound, RunFacts
 from fedbucket.wording import all_of, count, duration, join_first_few, ranges, series, size
 
 
-def rounds_reading(run: Run) -> str:
+def rounds_reading(run: RunFacts) -> str:
     """Return how many rounds had every client, and what was missing from the others."""
     clients = len(run.clients)
     complete_rounds = sum(1 for round_ in run.rounds if clients and len(round_.cohort) == clients)
@@ -29,25 +29,25 @@ def rounds_reading(run: Run) -> str:
     return f"{text}."
 
 
-def _list_gaps(run: Run) -> list[str]:
+def _list_gaps(run: RunFacts) -> list[str]:
     """Return a phrase for each way in which rounds or updates were lost, such as "2 absences"."""
     gaps = []
     if run.void_rounds:
         gaps.append(f"{count(len(run.void_rounds), 'void round')} ({ranges(run.void_rounds)})")
-    gaps += [count(amount, incident) for amount, incident in incidents(run.rounds) if amount]
+    gaps += [count(amount, incident) for amount, incident in count_incidents(run.rounds) if amount]
     left_out = sum(len(round_.left_out) for round_ in run.rounds)
     if left_out:
         gaps.append(count(left_out, "update left out", "updates left out"))
     return gaps
 
 
-def is_incomplete(run: Run) -> bool:
+def is_incomplete(run: RunFacts) -> bool:
     """Return whether any round was void, or lacks the update of a client that it asked."""
     sampled = run.stated_privacy.sample or len(run.clients)
     return any(round_.void or len(round_.cohort) < sampled for round_ in run.rounds)
 
 
-def incidents(rounds: Sequence[ReportedRound]) -> list[tuple[int, str]]:
+def count_incidents(rounds: Sequence[ReportedRound]) -> list[tuple[int, str]]:
     """Return how often an update was missing, by reason."""
     return [
         (sum(len(round_.absent) for round_ in rounds), "absence"),
@@ -56,7 +56,7 @@ def incidents(rounds: Sequence[ReportedRound]) -> list[tuple[int, str]]:
     ]
 
 
-def costs(run: Run) -> list[tuple[str, str]]:
+def list_run_costs(run: RunFacts) -> list[tuple[str, str]]:
     """Return the run's time and transfer, as (name, value)."""
     round_seconds = [round_.seconds for round_ in run.rounds if round_.seconds is not None]
     round_bytes = []

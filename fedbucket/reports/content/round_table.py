@@ -5,15 +5,15 @@ from dataclasses import dataclass
 from typing import Any
 
 from fedbucket import wording
-from fedbucket.learners.results.lenient import numbers
-from fedbucket.reports.content.facts import ReportedRound, Run
+from fedbucket.learners.results.lenient import as_numbers
+from fedbucket.reports.content.facts import ReportedRound, RunFacts
 from fedbucket.reports.content.run_summary import parse_run_summary
 
 LONG_LIST = 12  # a list of more clients or ledgers is shortened or folded
 
 
 @dataclass(frozen=True)
-class Line:
+class RoundLine:
     """A row of the table of rounds, as text."""
 
     round: ReportedRound
@@ -26,7 +26,7 @@ class Line:
     seconds: str
 
 
-def format_round(each: ReportedRound, run: Run, metrics: Sequence[str]) -> Line:
+def format_round(each: ReportedRound, run: RunFacts, metrics: Sequence[str]) -> RoundLine:
     """Return the row of the round `each`, with a cell for each of these metrics."""
     rejections = [f"{client} ({reason.replace('_', ' ')})" for client, reason in sorted(each.rejected.items())]
     missing = {"absent": each.absent, "skipped": each.withdrawn, "left out": each.left_out, "rejected": rejections}
@@ -34,7 +34,7 @@ def format_round(each: ReportedRound, run: Run, metrics: Sequence[str]) -> Line:
     if each.bytes:
         transferred = wording.size(sum(each.bytes.values()))
     measured = run.measured(each)
-    return Line(
+    return RoundLine(
         round=each,
         averaged=f"{len(each.cohort)}/{len(run.clients)}",
         missing=[(reason, wording.join_first_few(clients)) for reason, clients in missing.items() if clients],
@@ -58,7 +58,7 @@ def _format_range(values: Sequence[float]) -> str:
 def list_facts(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Return the facts that identify the run, as (name, value)."""
     fields = parse_run_summary(summary)
-    declared = numbers(fields.declared_examples)
+    declared = as_numbers(fields.declared_examples)
     claims = [f"{client} {examples:.0f}" for client, examples in sorted(declared.items())]
     return [
         ("Declared examples (claims)", wording.join_first_few(claims, most=LONG_LIST) or wording.DASH),

@@ -15,7 +15,7 @@ from typing import Annotated, Any
 from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError
 
 from fedbucket._version import __version__
-from fedbucket.learners.results.lenient import mapping, names, number
+from fedbucket.learners.results.lenient import as_mapping, as_names, as_number
 from fedbucket.learners.results.stored_notices import read_notices, store_notices
 from fedbucket.protocol.errors import InvalidDocument, RunStopped
 from fedbucket.protocol.notices import Notice
@@ -26,10 +26,10 @@ from fedbucket.reports.content.lines import privacy_of
 PARENT_BUCKET = "parent bucket"
 """The `source` of a summary that was read from a bucket instead of a run's folder."""
 
-_NULL_AS_EMPTY = BeforeValidator(mapping)
+_NULL_AS_EMPTY = BeforeValidator(as_mapping)
 _Object = Annotated[dict[str, Any], _NULL_AS_EMPTY]
-_Strings = Annotated[list[str], BeforeValidator(names)]
-_Finite = Annotated[float | None, BeforeValidator(number)]  # NaN and infinity count as missing
+_Strings = Annotated[list[str], BeforeValidator(as_names)]
+_Finite = Annotated[float | None, BeforeValidator(as_number)]  # NaN and infinity count as missing
 
 
 class _Section(BaseModel):

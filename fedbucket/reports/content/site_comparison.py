@@ -3,7 +3,7 @@
 from statistics import fmean
 
 from fedbucket.learners.results.comparison import MODEL_ORDER, metric_order
-from fedbucket.reports.content.facts import Run
+from fedbucket.reports.content.facts import RunFacts
 from fedbucket.wording import capitalize_first
 
 OWN_ROWS = "the sites' own held-out rows"
@@ -13,7 +13,7 @@ BASELINE_TRAINING = (
 )
 
 
-def average_sites(run: Run, name: str) -> dict[str, float]:
+def average_sites(run: RunFacts, name: str) -> dict[str, float]:
     """Return each model's mean of the metric `name` over the sites, weighted by their rows."""
     clients = [client for client in run.by_client if name in client.results]
     values_by_site = [client.results[name].values for client in clients]
@@ -25,23 +25,23 @@ def average_sites(run: Run, name: str) -> dict[str, float]:
     return means
 
 
-def list_site_metrics(run: Run) -> list[str]:
+def list_site_metrics(run: RunFacts) -> list[str]:
     """Return the names of the metrics that were measured at any site, the leading one first."""
     return metric_order({name for client in run.by_client for name in client.results})
 
 
-def has_boosting(run: Run) -> bool:
+def has_boosting(run: RunFacts) -> bool:
     """Return whether the sites also fitted boosted trees as baselines, as they do for tables."""
     return any(client.best_alone_model for client in run.by_client)
 
 
-def describe_test_set(run: Run) -> str:
+def describe_test_set(run: RunFacts) -> str:
     if run.test_examples:
         return f"{run.test_examples:,} test rows"
     return "the test rows"
 
 
-def describe_split(run: Run) -> str | None:
+def describe_split(run: RunFacts) -> str | None:
     """Return a sentence on how the data was divided among the sites; None if the run does not say."""
     if run.data_split:
         return f"{capitalize_first(run.data_split).removesuffix('.')}."

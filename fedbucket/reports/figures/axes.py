@@ -8,7 +8,7 @@ from datetime import date
 from markupsafe import Markup
 
 from fedbucket.learners.results.exhibits import Axis, Mark
-from fedbucket.reports.figures.svg import SMALLEST, Scale, crowding_class, limited, room_around, tag, text, ticks
+from fedbucket.reports.figures.svg import SMALLEST, Scale, clamp, crowding_class, room_around, tag, text, ticks
 from fedbucket.wording import SPACE
 
 _MARGIN = 0.04  # the share of the data's span that is added on each side
@@ -36,7 +36,7 @@ class FittedAxis:
 
     def share(self, value: float) -> float:
         """Return where a value lies, from 0 to 1. A value beyond an end lies at that end."""
-        value = min(max(limited(value), self.low), self.high)
+        value = min(max(clamp(value), self.low), self.high)
         if self.axis.scale == "log":
             return Scale(math.log(self.low), math.log(self.high)).share(math.log(value))
         return Scale(self.low, self.high).share(value)
@@ -64,7 +64,7 @@ class FittedAxis:
         if self.axis.scale == "date":
             return _to_date(value).isoformat()
         if self.axis.scale == "percent":
-            return f"{100 * limited(value):.4g}{SPACE}%"
+            return f"{100 * clamp(value):.4g}{SPACE}%"
         label = _abbreviate(value)
         if value < 0:
             return label.replace("-", "\N{MINUS SIGN}", 1)  # an exponent keeps its hyphen
@@ -102,7 +102,7 @@ class FittedAxis:
 def fit_axis(axis: Axis, values: Iterable[float | None]) -> FittedAxis:
     """Return an axis with its own limits, or else with ends that show all finite values and its reference."""
     candidates = axis.limits or (*values, axis.reference)
-    finite = [limited(value) for value in candidates if value is not None and math.isfinite(value)]
+    finite = [clamp(value) for value in candidates if value is not None and math.isfinite(value)]
     if axis.scale == "log":
         return _fit_log_axis(axis, finite)
 

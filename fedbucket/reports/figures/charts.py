@@ -8,7 +8,7 @@ from math import ceil, floor, isfinite, nan
 
 from markupsafe import Markup
 
-from fedbucket.learners.results.comparison import BEST_ALONE, Result
+from fedbucket.learners.results.comparison import BEST_ALONE, MetricComparison
 from fedbucket.learners.results.scores import is_error
 from fedbucket.reports.figures.svg import (
     SMALLEST,
@@ -16,13 +16,13 @@ from fedbucket.reports.figures.svg import (
     Scale,
     Write,
     canvas,
-    gutter,
+    clamp,
+    gutter_width,
     level_axis,
-    limited,
     room_around,
     round_axis,
-    rounded,
-    spread,
+    round_tick,
+    spread_labels,
     tag,
     text,
     ticks,
@@ -34,12 +34,12 @@ RUN_COLOURS = 6  # the number of curve colours that compared.html defines
 _LABEL_GAP = 16  # px between the labels at the curves' ends
 
 
-def readable(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
+def choose_axis(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
     """Return an axis with round ends that covers all `needed` values.
 
     A `welcome` value is covered only if it is near them, since an outlying first round would flatten the rest.
     """
-    finite = [limited(value) for value in needed if isfinite(value)]
+    finite = [clamp(value) for value in needed if isfinite(value)]
     low = min(finite, default=0.0)
     high = max(finite, default=0.0)
     room = high - low
@@ -55,8 +55,8 @@ def readable(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
         marks = ticks(low, high, 6)
         spacing = marks[1] - marks[0] if len(marks) > 1 else high - low
         step = float(f"{spacing:.3g}")
-        low = rounded(step * floor(low / step + 1e-9))
-        high = rounded(step * ceil(high / step - 1e-9))
+        low = round_tick(step * floor(low / step + 1e-9))
+        high = round_tick(step * ceil(high / step - 1e-9))
     return Scale(low, high)
 
 
@@ -81,7 +81,7 @@ def _split_in_half(scored: Scores) -> tuple[list[float], list[float]]:
     return values[:middle], values[middle:]
 
 
-def curve_chart(result: Result, scored: Scores, void: Sequence[int], constant: str, height: int) -> Chart:
+def curve_chart(result: MetricComparison, scored: Scores, void: Sequence[int], constant: str, height: int) -> Chart:
     """Draw a metric of the federated model by round, with the baselines as reference lines.
 
     A round without a score leaves a gap. A bar at the right is the 95 % interval of a model's distance from the
@@ -93,7 +93,7 @@ def curve_chart(result: Result, scored: Scores, void: Sequence[int], constant: s
     scored = _drop_unscored(scored)
     early, late = _split_in_half(scored)
     baselines = {model: result.values[model] for model in _choose_baselines(result) if model in result.values}
-    y_scale = readable(needed=[*late, *baselines.values()], welcome=[*early, *result.values.values()])
+    y_scale = choose_axis(needed=[*late, *baselines.values()], welcome=[*early, *result.values.values()])
     first_round, _ = scored[0]
     last_round, _ = scored[-1]
     x_scale = Scale(first_round, last_round)
@@ -116,7 +116,7 @@ def curve_chart(result: Result, scored: Scores, void: Sequence[int], constant: s
     return Chart(canvas(f"{result.metric} by round", f"{description}.", height + 30, parts), left=48, right=132)
 
 
-def _choose_baselines(result: Result) -> tuple[str, str]:
+def _choose_baselines(result: MetricComparison) -> tuple[str, str]:
     local = BEST_ALONE if BEST_ALONE in result.values else "alone"
     return "pooled", local
 
@@ -136,13 +136,13 @@ def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
         all_early += early
         all_late += late
         final[run] = late[-1] if late else nan
-    y_scale = readable(needed=all_late, welcome=all_early)
+    y_scale = choose_axis(needed=all_late, welcome=all_early)
     rounds = [round_ for scored in runs.values() for round_, _ in scored]
     x_scale = Scale(min(rounds), max(rounds))
 
     parts = level_axis(y_scale, height, _choose_tick_format(name, y_scale))
     parts += round_axis(x_scale, height, min(rounds), max(rounds))
-    label_heights = spread([y_scale.down(value, height) for value in final.values()], _LABEL_GAP)
+    label_heights = spread_labels([y_scale.down(value, height) for value in final.values()], _LABEL_GAP)
     for index, ((run, scored), y) in enumerate(zip(runs.items(), label_heights, strict=True)):
         colour = f"run-{index % RUN_COLOURS}"
         curve = _draw_curve(name, scored, x_scale, y_scale, height)
@@ -152,7 +152,7 @@ def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
         parts.append(text(value, f" {shorten_name(run)}", x="100%", dx=8, y=round(y + 4, 1), class_=label))
     description = ", ".join(f"{run} {metric(name, value)}" for run, value in final.items())
     # A placeholder value reserves the width of each label.
-    right = gutter([f"{metric(name, 0.999)} {shorten_name(run)}" for run in runs])
+    right = gutter_width([f"{metric(name, 0.999)} {shorten_name(run)}" for run in runs])
     return Chart(canvas(f"{name} by round", f"{description}.", height + 30, parts), left=48, right=right)
 
 
@@ -191,7 +191,7 @@ def _draw_curve(name: str, scored: Scores, x_scale: Scale, y_scale: Scale, heigh
     return parts
 
 
-def _draw_intervals(result: Result, y_scale: Scale, height: int) -> list[Markup]:
+def _draw_intervals(result: MetricComparison, y_scale: Scale, height: int) -> list[Markup]:
     """Return the interval of each baseline's difference from the federated model, as bars beside the plot."""
     sign = 1 if is_error(result.metric) else -1
     bars = []
@@ -210,7 +210,7 @@ def _draw_intervals(result: Result, y_scale: Scale, height: int) -> list[Markup]
 
 def _draw_end_labels(name: str, ends: Mapping[str, float], y_scale: Scale, height: int) -> list[Markup]:
     """Return the labels at the lines' ends, moved apart."""
-    label_heights = spread([y_scale.down(value, height) for value in ends.values()], _LABEL_GAP)
+    label_heights = spread_labels([y_scale.down(value, height) for value in ends.values()], _LABEL_GAP)
     labels = []
     for (model, value), y in zip(ends.items(), label_heights, strict=True):
         figure = tag("tspan", metric(name, value), class_="strong")

@@ -8,7 +8,7 @@ from markupsafe import Markup
 from fedbucket.learners.results.exhibits import Row, Table
 from fedbucket.reports.figures.axes import FittedAxis, fit_axis_to_marks
 from fedbucket.reports.figures.plots import draw_mark
-from fedbucket.reports.figures.svg import LETTER, Chart, canvas, gutter, tag, text
+from fedbucket.reports.figures.svg import LETTER, Chart, canvas, gutter_width, tag, text
 from fedbucket.wording import shorten_name
 
 _ROW_HEIGHT = 24  # px
@@ -17,7 +17,7 @@ _LONGEST_LABEL = 70  # characters
 
 
 @dataclass(frozen=True)
-class Forest:
+class ForestPlot:
     """The plot of a table with `is_forest`."""
 
     table: Table
@@ -59,7 +59,7 @@ class Forest:
         rows = [Row(table.head[0], headings, is_strong=True), *table.rows]
         labels = [shorten_name(row.label, _LONGEST_LABEL) for row in rows]
         numbers = [row.cells[table.plotted] if row.cells else "" for row in rows]
-        left = gutter(labels) + _INDENT
+        left = gutter_width(labels) + _INDENT
         right = round(max(map(len, numbers)) * LETTER) + 24
         height = _ROW_HEIGHT * len(table.rows)
         parts = self.axis.draw_below(height)

@@ -4,7 +4,7 @@ from markupsafe import Markup
 
 from fedbucket.learners.results.exhibits import HeatMap
 from fedbucket.learners.results.rounding import format_significant
-from fedbucket.reports.figures.svg import LETTER, Chart, canvas, gutter, tag, text
+from fedbucket.reports.figures.svg import LETTER, Chart, canvas, gutter_width, tag, text
 from fedbucket.wording import shorten_name
 
 _HEIGHT = 160  # px, if the rows' limits allow it
@@ -21,7 +21,7 @@ def draw_heat_map(plot: HeatMap) -> Chart:
     height = row_height * len(plot.rows)
     width = 100 / len(plot.columns)
     labels = [shorten_name(row, _LONGEST_LABEL) for row in plot.rows]
-    left = gutter(labels)
+    left = gutter_width(labels)
     parts = []
     cells = []
     for row_index, (row, label, values) in enumerate(zip(plot.rows, labels, plot.values, strict=True)):

@@ -8,7 +8,7 @@ from fedbucket.learners.results.exhibits import DotPlot, Figure, HeatMap, LinePl
 from fedbucket.reports.figures.axes import FittedAxis, fit_axis, fit_axis_to_marks
 from fedbucket.reports.figures.charts import curve_chart
 from fedbucket.reports.figures.heat_maps import draw_heat_map
-from fedbucket.reports.figures.svg import Chart, canvas, crowding_class, gutter, tag, text
+from fedbucket.reports.figures.svg import Chart, canvas, crowding_class, gutter_width, tag, text
 from fedbucket.wording import shorten_name
 
 COLOURS = 6  # the classes series-0 to series-5 of report.css
@@ -68,7 +68,7 @@ def _draw_lines(plot: LinePlot, height: int) -> Chart:
             drawn = _draw_curve(series, x, y, height)
         parts.append(tag("g", tag("title", series.name), *drawn, class_=f"series-{index % COLOURS}"))
 
-    left = gutter([label for _, label in y.list_ticks()])
+    left = gutter_width([label for _, label in y.list_ticks()])
     label_height = 0
     if plot.y.label:
         parts.append(text(plot.y.label, x=8 - left, y=-12, class_="name"))
@@ -180,7 +180,7 @@ def _draw_dots(plot: DotPlot) -> Chart:
     legend = _draw_legend(plot.series, has_lines=False)
     bottom = 46 if plot.axis.label else 26
     drawing = canvas(plot.title, _describe_dots(plot, axis), height + bottom, [*parts, *legend])
-    return Chart(drawing, left=gutter(labels), right=28, top=_LINE_HEIGHT * len(legend) + 8)
+    return Chart(drawing, left=gutter_width(labels), right=28, top=_LINE_HEIGHT * len(legend) + 8)
 
 
 def _describe_dots(plot: DotPlot, axis: FittedAxis) -> str:

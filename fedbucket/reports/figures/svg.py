@@ -43,11 +43,11 @@ class Scale:
 
     def share(self, value: float) -> float:
         """Return where a value lies, from 0 at `low` to 1 at `high`; ½ for NaN, and on an axis of one value."""
-        low = limited(self.low)
-        high = limited(self.high)
+        low = clamp(self.low)
+        high = clamp(self.high)
         if isnan(value) or not high > low:
             return 0.5
-        share = (limited(value) - low) / (high - low)
+        share = (clamp(value) - low) / (high - low)
         return min(max(share, -_MAX_OVERSHOOT), _MAX_OVERSHOOT)
 
     def across(self, value: float) -> str:
@@ -73,7 +73,7 @@ def crowding_class(index: int, labels: int) -> str:
     return ""
 
 
-def limited(value: float) -> float:
+def clamp(value: float) -> float:
     """Return a value within ±`LARGEST`, and 0 for NaN."""
     if isnan(value):
         return 0.0
@@ -99,8 +99,8 @@ def canvas(label: str, description: str, height: float, parts: Sequence[Markup])
 
 def ticks(low: float, high: float, most: int, steps: Sequence[float] = (1, 2, 5)) -> list[float]:
     """Return at most `most` round values within [low, high], a step of 1, 2 or 5 times a power of ten apart."""
-    low = limited(low)
-    high = limited(high)
+    low = clamp(low)
+    high = clamp(high)
     if high - low <= max(SMALLEST, 1e-12 * max(abs(low), abs(high))):
         return [low]
     exponent = floor(log10((high - low) / most)) - 1
@@ -110,22 +110,22 @@ def ticks(low: float, high: float, most: int, steps: Sequence[float] = (1, 2, 5)
             first = ceil(low / step - 1e-9)
             last = floor(high / step + 1e-9)
             if last - first < most:
-                return [rounded(index * step) for index in range(first, last + 1)]
+                return [round_tick(index * step) for index in range(first, last + 1)]
         exponent += 1
 
 
-def rounded(value: float) -> float:
+def round_tick(value: float) -> float:
     """Remove the floating-point error from a multiple of a round step."""
     return float(f"{value:.15g}")
 
 
-def gutter(names: Sequence[str], least: int = 40) -> int:
+def gutter_width(names: Sequence[str], least: int = 40) -> int:
     """Return the width in pixels that the longest label needs."""
     characters = max((len(name) for name in names), default=0)
     return max(least, round(characters * LETTER) + 12)
 
 
-def spread(positions: Sequence[float], gap: float) -> list[float]:
+def spread_labels(positions: Sequence[float], gap: float) -> list[float]:
     """Move label positions apart until neighbours are `gap` apart."""
     order = sorted(range(len(positions)), key=lambda index: positions[index])
     placed = list(positions)

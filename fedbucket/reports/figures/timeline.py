@@ -8,7 +8,7 @@ from statistics import median_low
 from markupsafe import Markup
 
 from fedbucket.reports.content.facts import ReportedRound, Span
-from fedbucket.reports.figures.svg import Chart, Scale, across_axis, canvas, gutter, tag, text, ticks
+from fedbucket.reports.figures.svg import Chart, Scale, across_axis, canvas, gutter_width, tag, text, ticks
 from fedbucket.wording import duration, shorten_name
 
 PARENT_STEPS = ("publish", "record", "aggregate", "evaluate", "sweep")
@@ -20,7 +20,7 @@ MINUTE = 60
 HOUR = 3600
 
 
-def typical(rounds: Sequence[ReportedRound]) -> ReportedRound | None:
+def find_typical_round(rounds: Sequence[ReportedRound]) -> ReportedRound | None:
     """Return the round of median duration among those with recorded spans, preferring rounds that are not void."""
     timed = [round_ for round_ in rounds if round_.spans]
     if not timed:
@@ -37,7 +37,7 @@ def _measure_duration(round_: ReportedRound) -> float:
     return end - start
 
 
-def slowest(each: ReportedRound) -> str:
+def find_slowest_clients(each: ReportedRound) -> str:
     """Return the three slowest clients of a round, with their durations."""
     seconds: dict[str, float] = {}
     for span in each.spans:
@@ -71,7 +71,7 @@ def timeline_chart(each: ReportedRound, clients: Sequence[str]) -> Chart:
     grid = _draw_time_axis(scale, bottom=y)
     description = f"Round {each.number}, of median length, took {duration(total_seconds)}."
     drawing = canvas("Timeline of one round", description, y + 26, [*grid, *parts])
-    return Chart(drawing, left=gutter([shorten_name(name) for _, name in rows]), right=16)
+    return Chart(drawing, left=gutter_width([shorten_name(name) for _, name in rows]), right=16)
 
 
 def _group_into_rows(spans: Sequence[Span], clients: Sequence[str]) -> dict[tuple[bool, str], list[Span]]:

@@ -4,7 +4,7 @@ from typing import Any
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 
 _TEMPLATES = Environment(
     loader=PackageLoader("fedbucket.reports.render"), autoescape=True, undefined=StrictUndefined, trim_blocks=True
@@ -13,4 +13,4 @@ _TEMPLATES = Environment(
 
 def fill(template: str, /, **values: Any) -> str:
     """Render a template. Invisible characters in users' text are made visible."""
-    return visible(_TEMPLATES.get_template(template).render(**values))
+    return escape_invisible(_TEMPLATES.get_template(template).render(**values))

@@ -10,15 +10,15 @@ from fedbucket import wording
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.comparison import metric_order
 from fedbucket.reports.content import ending, masked_rounds, round_findings
-from fedbucket.reports.content.facts import Run
+from fedbucket.reports.content.facts import RunFacts
 from fedbucket.reports.content.measurements import list_data
 from fedbucket.reports.content.privacy_section import describe_privacy
 from fedbucket.reports.content.reader import read_settings
 from fedbucket.reports.content.recorded import Recorded
 from fedbucket.reports.content.round_table import LONG_LIST, format_round, list_facts
-from fedbucket.reports.figures.forest import Forest
+from fedbucket.reports.figures.forest import ForestPlot
 from fedbucket.reports.figures.plots import draw_figure
-from fedbucket.reports.figures.timeline import slowest, timeline_chart, typical
+from fedbucket.reports.figures.timeline import find_slowest_clients, find_typical_round, timeline_chart
 from fedbucket.reports.render.downloads import has_word, list_downloads
 from fedbucket.reports.render.html import fill
 
@@ -52,7 +52,7 @@ def describe_page(recorded: Recorded, pause: int | None = None) -> dict[str, Any
         "words": wording,
         "ending": ending,
         "draw_figure": draw_figure,
-        "Forest": Forest,
+        "Forest": ForestPlot,
         "keep_whole": keep_whole,
         **_describe_protocol(run, recorded.summary),
     }
@@ -63,18 +63,18 @@ def keep_whole(text: str) -> Markup:
     return Markup(_UNBROKEN.sub(r'<span class="whole">\g<0></span>', str(escape(text))))
 
 
-def _describe_protocol(run: Run, summary: Mapping[str, Any]) -> dict[str, Any]:
+def _describe_protocol(run: RunFacts, summary: Mapping[str, Any]) -> dict[str, Any]:
     settings = read_settings(summary)
     kind = None if settings is None else kind_of(settings)
     metrics = metric_order({name for round_ in run.rounds for name in run.measured(round_)})
-    median_round = typical(run.rounds)
+    median_round = find_typical_round(run.rounds)
     return {
         "privacy": describe_privacy(run),
         "findings": round_findings,
         "masks": masked_rounds,
         "masked": masked_rounds.masked_rounds(run),
         "timeline": timeline_chart(median_round, run.clients) if median_round else None,
-        "slowest": slowest(median_round) if median_round else "",
+        "slowest": find_slowest_clients(median_round) if median_round else "",
         "metric_names": metrics,
         "lines": [format_round(round_, run, metrics) for round_ in run.rounds],
         "facts": list_facts(summary),

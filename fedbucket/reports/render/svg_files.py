@@ -13,7 +13,7 @@ from markupsafe import Markup
 from fedbucket.learners.results.exhibits import Exhibit, Figure
 from fedbucket.learners.results.flow import Flow
 from fedbucket.learners.results.study import StudyResult
-from fedbucket.reports.figures.forest import Forest
+from fedbucket.reports.figures.forest import ForestPlot
 from fedbucket.reports.figures.plots import draw_figure
 from fedbucket.reports.figures.svg import Chart, canvas, tag, text
 from fedbucket.reports.render.text import plain_text
@@ -74,7 +74,7 @@ def draw_exhibit(exhibit: Exhibit) -> str | None:
         plot_width = 520 if len(exhibit.plots) == 1 else 300
         return _compose(exhibit.caption, draw_figure(exhibit), plot_width)
     if exhibit.is_forest:
-        return _compose(exhibit.caption, [("", Forest(exhibit).draw_whole())], plot_width=300)
+        return _compose(exhibit.caption, [("", ForestPlot(exhibit).draw_whole())], plot_width=300)
     return None
 
 

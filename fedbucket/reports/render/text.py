@@ -9,7 +9,7 @@ from unicodedata import east_asian_width
 from fedbucket.learners.results.exhibits import Row, Table
 from fedbucket.learners.results.study import StudyResult
 from fedbucket.protocol.notices import Notice, list_warning_texts
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.wording import count
 
 COLUMNS = 100
@@ -20,7 +20,7 @@ _GAP = 2  # spaces before each column
 
 def plain_text(text: str) -> str:
     """Return text with an escape for each character that is invisible, or that XML cannot hold."""
-    return _NOT_IN_XML.sub(lambda match: f"\\u{ord(match[0]):04x}", visible(text))
+    return _NOT_IN_XML.sub(lambda match: f"\\u{ord(match[0]):04x}", escape_invisible(text))
 
 
 def one_line(text: str) -> str:

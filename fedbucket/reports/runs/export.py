@@ -11,7 +11,13 @@ from fedbucket.files import replacing
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.stored_tables import DataTable
 from fedbucket.protocol.errors import RunStopped
-from fedbucket.reports.content.measurements import accounts, identity, list_data, measurements, written
+from fedbucket.reports.content.measurements import (
+    describe_run_identity,
+    format_settings,
+    list_data,
+    list_privacy_costs,
+    measurements,
+)
 from fedbucket.reports.content.reader import read_settings
 from fedbucket.reports.content.recorded import Recorded
 from fedbucket.reports.render.downloads import format_csv
@@ -63,13 +69,13 @@ def to_json(recorded: Recorded, folder: Path) -> None:
     settings = read_settings(recorded.summary)
     fields = kind_of(settings).result_fields if settings else ()
     content = {
-        "identity": identity(recorded),
+        "identity": describe_run_identity(recorded),
         "parameters": recorded.parameters,
         "metrics": [
             {"round": point.round, "metric": point.name, "client": point.client, "value": point.value}
             for point in measurements(recorded.run)
         ],
-        "privacy": [account._asdict() for account in accounts(recorded)],
+        "privacy": [account._asdict() for account in list_privacy_costs(recorded)],
     }
     for field in fields:
         if field in recorded.summary:
@@ -101,7 +107,7 @@ def to_tensorboard(recorded: Recorded, folder: Path) -> None:
     for point in measurements(recorded.run):
         add_scalar(point.path, point.value, point.round, point.ended)
         ended = point.ended
-    for account in accounts(recorded):
+    for account in list_privacy_costs(recorded):
         add_scalar(account.path, account.epsilon_spent, len(recorded.rounds), ended)
 
     with (folder / "events.out.tfevents.0.fedbucket").open("wb") as file:
@@ -195,15 +201,15 @@ def _log_rounds(client: Any, run: Any, recorded: Recorded) -> int:
         if point.round >= first_new_round:
             end = round(1000 * (started + point.ended))
             metrics.append(Metric(point.path, point.value, end, point.round))
-    for account in accounts(recorded):
+    for account in list_privacy_costs(recorded):
         metrics.append(Metric(account.path, account.epsilon_spent, end, len(recorded.rounds)))
 
     for start in range(0, len(metrics), _MAX_METRICS):
         client.log_batch(run.info.run_id, metrics=metrics[start : start + _MAX_METRICS])
-    parameters = [Param(name, value) for name, value in written(recorded.parameters).items()]
+    parameters = [Param(name, value) for name, value in format_settings(recorded.parameters).items()]
     for start in range(0, len(parameters), _MAX_PARAMETERS):
         client.log_batch(run.info.run_id, params=parameters[start : start + _MAX_PARAMETERS])
-    tags = identity(recorded) | {_ROUNDS_TAG: str(len(recorded.rounds))}
+    tags = describe_run_identity(recorded) | {_ROUNDS_TAG: str(len(recorded.rounds))}
     client.log_batch(run.info.run_id, tags=[RunTag(name, value) for name, value in tags.items()])
     return end
 

@@ -13,7 +13,7 @@ from fedbucket.protocol.weights import layout
 from fedbucket.reports.content.ending import explain_no_answer, never_started
 from fedbucket.reports.content.recorded import Recorded
 from fedbucket.reports.runs import export
-from fedbucket.reports.runs.lookup import model_file, parent_bucket, recorded, run_path
+from fedbucket.reports.runs.lookup import model_file, parent_bucket, read_recorded_run, run_path
 from fedbucket.reports.runs.table_models import find_table_model
 
 
@@ -64,7 +64,7 @@ def _format_file(records: Recorded, run: str, federation: str | None, suffix: st
 
 def find_recorded_task(run: str, federation: str | None) -> Path | None:
     """Return the task module of a local run; None if it has recorded none."""
-    summary = recorded(run, federation).fields
+    summary = read_recorded_run(run, federation).fields
     if summary.has_custom_task:
         return run_path(run) / str(summary.task)
     return None

@@ -81,7 +81,7 @@ class FederationFolder:
 
     def task_path(self, client: str) -> Path:
         """Return the file of the task that `client` has agreed to."""
-        return task_file(self.client_folder, consent.agreed(self.clients[client], self.settings.name).task)
+        return task_file(self.client_folder, consent.require_agreement(self.clients[client], self.settings.name).task)
 
     @property
     def kind(self) -> ModelKind:

@@ -8,14 +8,15 @@ from pathlib import Path
 from typing import Any
 
 from fedbucket.aggregator.next_model import read_summary
+from fedbucket.files import replacing
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import NotFound, RunStopped
 from fedbucket.protocol.public import newest_model
 from fedbucket.protocol.records import Metrics, Summary
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store, exists
-from fedbucket.reports.content.lines import Span, moved, round_line
-from fedbucket.reports.content.masks import unmasking
+from fedbucket.reports.content.lines import Span, count_transferred_bytes, round_line
+from fedbucket.reports.content.masks import summarize_unmasking
 
 
 @dataclass
@@ -39,7 +40,8 @@ class Journal:
     def __post_init__(self) -> None:
         completed = newest_model(self.store, self.settings.name) or 0
         lines = read_rounds(self.path)[:completed]  # after a power failure, the log may be ahead of the bucket
-        self.path.write_text("".join(json.dumps(line) + "\n" for line in lines))  # drops a truncated last line
+        with replacing(self.path) as draft:
+            draft.write_text("".join(json.dumps(line) + "\n" for line in lines))  # drops a truncated last line
         self._next = len(lines)
         self.offset = max((end for _, _, _, end in list_spans(lines)), default=0.0)
 
@@ -71,7 +73,7 @@ class Journal:
         summary = read_summary(self.store, self.settings.name, round_)
         if summary is None:
             raise AssertionError(f"round {round_} has a model and no summary")
-        unmasked = unmasking(self.store, self.settings, summary, self._read_creation_time)
+        unmasked = summarize_unmasking(self.store, self.settings, summary, self._read_creation_time)
         return round_line(summary, metrics, self._count_bytes(round_, summary), self._spans.pop(round_, []), unmasked)
 
     def _read_creation_time(self, key: keys.Key) -> float | None:
@@ -88,7 +90,7 @@ class Journal:
         for client in uploaders:
             with suppress(NotFound):  # removed by hand
                 sizes.append(self.store.stat(str(keys.Answer(name, client, round_))).size)
-        return moved(model_size, sizes)
+        return count_transferred_bytes(model_size, sizes)
 
 
 def list_spans(rounds: Sequence[Mapping[str, Any]]) -> list[Span]:

@@ -7,7 +7,7 @@ from typing import Any
 
 from fedbucket.aggregator.study_view import is_copy
 from fedbucket.learners.proposals.options import FittedModel
-from fedbucket.learners.results.scores import Scores, together
+from fedbucket.learners.results.scores import Scores, combine_scores
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import AccessDenied, NotFound, RunStopped, SettingsError
 from fedbucket.protocol.public import list_federations, newest_model, read_settings
@@ -113,7 +113,7 @@ def _has_federation(store: Store, name: str) -> bool:
     return bool(re.fullmatch(keys.FEDERATION_OR_STUDY, name)) and exists(store, str(keys.Settings(name)))
 
 
-def recorded(run: str, federation: str | None = None) -> Recorded:
+def read_recorded_run(run: str, federation: str | None = None) -> Recorded:
     """Return a run's summary, rounds and scores.
 
     Args:
@@ -151,7 +151,7 @@ def _combine_scores(compared: Mapping[str, Any]) -> dict[str, Scores]:
         if by_set:
             test_set = by_set.get("")  # the other sets are named after their clients
             entries = by_set.values() if test_set is None else [test_set]
-            scores[model] = together([_parse_scores(entry) for entry in entries])
+            scores[model] = combine_scores([_parse_scores(entry) for entry in entries])
     return scores
 
 
@@ -160,7 +160,7 @@ def _parse_scores(entry: Mapping[str, Any]) -> Scores:
 
 
 def model_file(run: str, federation: str | None = None, round_: int | None = None) -> bytes:
-    """Return a global model of a run as a weight file; the other arguments are those of `recorded`.
+    """Return a global model of a run as a weight file; the other arguments are those of `read_recorded_run`.
 
     Args:
         round_: the number of the model; None for the newest.
@@ -200,5 +200,5 @@ def find_fitted_model(source: str) -> FittedModel:
 
 
 def _list_clients(run: str) -> list[str]:
-    roster = recorded(run).fields.settings["client"]
+    roster = read_recorded_run(run).fields.settings["client"]
     return sorted(entry["id"] for entry in roster)

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
 from functools import cached_property
 
-from fedbucket.extras import own_errors
+from fedbucket.extras import wrap_user_errors
 from fedbucket.learners.results.exhibits import Table
 from fedbucket.learners.results.stored_tables import DataTable, tabulate_estimates
 from fedbucket.reports.content.ending import explain_no_answer
@@ -79,7 +79,7 @@ class Result:
         return "\n".join([*lines, "", one_line(f"Privacy: {self.privacy}")])
 
     def _repr_html_(self) -> str:
-        with own_errors("report"):
+        with wrap_user_errors("report"):
             from fedbucket.reports.render.notebook import render_cell
 
         return render_cell(self._found, self.answer or explain_no_answer(self._recorded.run), self.privacy)

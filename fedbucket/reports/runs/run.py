@@ -8,22 +8,22 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from fedbucket.extras import own_errors
+from fedbucket.extras import wrap_user_errors
 from fedbucket.learners.results.rows import Rows
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import sha256
-from fedbucket.protocol.endings import AS_INTENDED, ending
+from fedbucket.protocol.endings import AS_INTENDED, describe_run_end
 from fedbucket.protocol.errors import RunStopped, TaskError
 from fedbucket.protocol.records import Receipt
 from fedbucket.protocol.settings import Table, validate
 from fedbucket.protocol.task_files import is_task, read_task_files
 from fedbucket.protocol.weights import layout
 from fedbucket.reports.content.facts import ReportedRound
-from fedbucket.reports.content.measurements import Account, Measurement, accounts, measurements
+from fedbucket.reports.content.measurements import Account, Measurement, list_privacy_costs, measurements
 from fedbucket.reports.content.run_summary import parse_run_summary
 from fedbucket.reports.runs.export_files import export_by_suffix
 from fedbucket.reports.runs.loading import Source, load_model
-from fedbucket.reports.runs.lookup import model_file, parent_bucket, recorded, run_path
+from fedbucket.reports.runs.lookup import model_file, parent_bucket, read_recorded_run, run_path
 from fedbucket.reports.runs.result import Result
 
 
@@ -57,8 +57,8 @@ class Run:
         self.place = place
         self._federation = federation
         self._tasks = tasks
-        with own_errors():
-            self._recorded = recorded(place, federation)
+        with wrap_user_errors():
+            self._recorded = read_recorded_run(place, federation)
         self.summary = self._recorded.summary
 
     def __repr__(self) -> str:
@@ -74,7 +74,7 @@ class Run:
         Example:
             run.result.estimates.frame()
         """
-        with own_errors():
+        with wrap_user_errors():
             return Result(self._recorded, self._reword)
 
     def export(self, path: str | Path) -> Path:
@@ -85,7 +85,7 @@ class Run:
         Example:
             run.export("paper.docx")
         """
-        with own_errors():
+        with wrap_user_errors():
             export_by_suffix(self._recorded, self.place, self._federation, Path(path))
         return Path(path)
 
@@ -101,7 +101,7 @@ class Run:
         if summary.waiting:
             return "waiting for approvals"
         if summary.finished and summary.finished.reason:
-            return ending(summary.finished.round, summary.finished.reason)
+            return describe_run_end(summary.finished.round, summary.finished.reason)
         return f"{len(self.rounds) or summary.rounds} rounds so far"
 
     @cached_property
@@ -131,7 +131,7 @@ class Run:
         Example:
             print(run.ledger.frame())
         """
-        return Rows(accounts(self._recorded))
+        return Rows(list_privacy_costs(self._recorded))
 
     @cached_property
     def receipts(self) -> Rows[Receipt]:
@@ -140,7 +140,7 @@ class Run:
         Example:
             print(run.receipts.frame())
         """
-        with own_errors():
+        with wrap_user_errors():
             return Rows(self._read_receipts())
 
     def weights(self, round: int | None = None) -> dict[str, NDArray[Any]]:  # noqa: A002 - the standard term
@@ -156,7 +156,7 @@ class Run:
         Example:
             initial, final = run.weights(0), run.weights()
         """
-        with own_errors():
+        with wrap_user_errors():
             return layout.load(model_file(self.place, self._federation, round))
 
     def model(self, task: Source | None = None) -> Any:
@@ -174,7 +174,7 @@ class Run:
         source: Source | Table | None = task or self._tasks
         if source is None:
             source = self._find_recorded_task()
-        with own_errors():
+        with wrap_user_errors():
             return load_model(model_file(self.place, self._federation), self.place, source)
 
     def _find_recorded_task(self) -> Path | Table:

@@ -35,7 +35,7 @@ _SITE_EFFECTS = ("site-effects", "noised-site-effects")
 _LETTERS_PER_WORD = 12  # bounds a text that has no spaces
 
 
-class Line(NamedTuple):
+class SummaryLine(NamedTuple):
     """A statement: its emphasised start (`key`), the `rest` of it, and `notes` in smaller type."""
 
     key: str
@@ -48,7 +48,7 @@ class Line(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Summary:
+class ReviewSummary:
     """The facts that matter most for the decision on a study.
 
     Attributes:
@@ -62,7 +62,7 @@ class Summary:
     purpose: str
     coordinator: str | None
     notices: tuple[Notice, ...]
-    facts: dict[str, Line]
+    facts: dict[str, SummaryLine]
 
     @property
     def danger(self) -> Notice | None:
@@ -78,7 +78,7 @@ class Summary:
         return tuple(notice for notice in self.notices if notice != self.danger)
 
 
-def summarize_study(settings: FederationSettings, notices: Sequence[Notice] | None = None) -> Summary:
+def summarize_study(settings: FederationSettings, notices: Sequence[Notice] | None = None) -> ReviewSummary:
     """Return the part that is the same for every member. `notices` default to those of the settings."""
     if notices is None:
         notices = list_study_notices(settings)
@@ -87,21 +87,21 @@ def summarize_study(settings: FederationSettings, notices: Sequence[Notice] | No
     coordinator = study.coordinator
     if coordinator:
         coordinator = f"“{shorten(coordinator, _NAME_WORDS)}”"
-    return Summary(
+    return ReviewSummary(
         kind=name_kind(settings),
         purpose=f"“{shorten(study.purpose, _PURPOSE_WORDS)}”",
         coordinator=coordinator,
         notices=without_repeats([*notices, *warn_of_custom_code(settings)]),
         facts={
             ASKED: _describe_question(settings),
-            TABLE: Line(study.table or "Each member's default table", _count_columns(settings)),
+            TABLE: SummaryLine(study.table or "Each member's default table", _count_columns(settings)),
             LEAVES: _describe_updates(settings),
             COSTS: _describe_guarantee(settings, state_total_epsilon(settings)),
         },
     )
 
 
-def summarize_review(review: Review) -> Summary:
+def summarize_review(review: Review) -> ReviewSummary:
     """Return the summary for one member. It may quote what was found in the data, so it is not for the sheet."""
     common = summarize_study(review.settings, list_review_notices(review))
     facts = common.facts | {TABLE: _describe_table(review), COSTS: _describe_guarantee(review.settings, review.total)}
@@ -127,15 +127,15 @@ def shorten(text: str, most_words: int) -> str:
     return f"{line[:most_letters]}…"
 
 
-def _describe_question(settings: FederationSettings) -> Line:
+def _describe_question(settings: FederationSettings) -> SummaryLine:
     question = full_stop(kind_of(settings).describe().model)
     table = settings.table
     if table is None:
-        return Line("", question, ("The code decides what is read.",))
+        return SummaryLine("", question, ("The code decides what is read.",))
     notes = list(_name_columns(table))
     if table.include:
         notes.append(f"Only rows where {describe_criteria(table.include)}.")
-    return Line("", question, tuple(notes))
+    return SummaryLine("", question, tuple(notes))
 
 
 def _name_columns(table: Table) -> Iterator[str]:
@@ -157,7 +157,7 @@ def _count_columns(settings: FederationSettings) -> str:
     return ""
 
 
-def _describe_updates(settings: FederationSettings) -> Line:
+def _describe_updates(settings: FederationSettings) -> SummaryLine:
     rounds = settings.total_rounds
     times = {1: "once", 2: "twice"}.get(rounds, f"{rounds} times")
     notes = (f"The coordinator sees {_describe_visible_updates(settings)}.",)
@@ -166,12 +166,12 @@ def _describe_updates(settings: FederationSettings) -> Line:
             key = "Exact sums"
         else:
             key = "Model updates without noise"
-        return Line(key, f", {times}.", notes, "exact")
+        return SummaryLine(key, f", {times}.", notes, "exact")
     if settings.uses_sums:
         key = "Sums with noise"
     else:
         key = "Model updates with noise"
-    return Line(key, f", {times}. No rows.", notes)
+    return SummaryLine(key, f", {times}. No rows.", notes)
 
 
 def _describe_visible_updates(settings: FederationSettings) -> str:
@@ -182,29 +182,29 @@ def _describe_visible_updates(settings: FederationSettings) -> str:
     return "only their total over members"
 
 
-def _describe_guarantee(settings: FederationSettings, total: TotalEpsilon | None) -> Line:
+def _describe_guarantee(settings: FederationSettings, total: TotalEpsilon | None) -> SummaryLine:
     guarantee = settings.guarantee
     if guarantee is None or total is None:
-        return Line(
+        return SummaryLine(
             "Unlimited privacy loss.", " No budget covers this study, so the ledger's ε no longer holds.", tone="exact"
         )
-    return Line(describe_total_epsilon(total, guarantee), ".")
+    return SummaryLine(describe_total_epsilon(total, guarantee), ".")
 
 
-def _describe_table(review: Review) -> Line:
+def _describe_table(review: Review) -> SummaryLine:
     if review.table.changes:
         table = review.table.current
     else:
         table = review.table.approved or review.table.current
     if table is None:
-        return Line(f"{review.table.label!r} is not offered here.", tone="warn")
+        return SummaryLine(f"{review.table.label!r} is not offered here.", tone="warn")
     columns = _count_columns(review.settings)
     if table.name == DEFAULT_TABLE:
-        return Line(table.source, columns)
-    return Line(table.name, f" ({table.source}){columns}")
+        return SummaryLine(table.source, columns)
+    return SummaryLine(table.name, f" ({table.source}){columns}")
 
 
-def _describe_cost(review: Review, payment: Payment, guarantee: str) -> Line:
+def _describe_cost(review: Review, payment: Payment, guarantee: str) -> SummaryLine:
     cost = payment.cost
     ledger_title = repr(payment.dataset)
     notes: tuple[str, ...] = (guarantee,)
@@ -218,12 +218,12 @@ def _describe_cost(review: Review, payment: Payment, guarantee: str) -> Line:
 
     if cost.share is None or cost.share_after is None:
         key = f"The total rises to ε = {format_spent(cost.after)}"
-        return Line(key, f" from {format_spent(cost.committed)}; {budget} is {payment.budget.epsilon:g}.", notes)
+        return SummaryLine(key, f" from {format_spent(cost.committed)}; {budget} is {payment.budget.epsilon:g}.", notes)
     if cost.after > payment.budget.epsilon:
         left = "more than is left"
     else:
         left = f"leaving {format_left(cost.share_after)}"
-    return Line(f"{format_percent(cost.share)} of {budget}", f", {left}.", notes)
+    return SummaryLine(f"{format_percent(cost.share)} of {budget}", f", {left}.", notes)
 
 
 def _list_caveats(balance: Balance) -> Iterator[str]:
@@ -235,22 +235,22 @@ def _list_caveats(balance: Balance) -> Iterator[str]:
         yield f"Outdated hold-out rules make the true total so far ε = {format_spent(balance.true_bound.epsilon)}."
 
 
-def _describe_fit(review: Review) -> Line:
+def _describe_fit(review: Review) -> SummaryLine:
     checks = review.checks
     assert checks is not None, "the caller has checked that"
     if review.settings.is_external:
-        return Line("Not checked:", " only our own code reads them.")
+        return SummaryLine("Not checked:", " only our own code reads them.")
     if checks.data == "unfit":
-        return Line("No.", tone="warn")
+        return SummaryLine("No.", tone="warn")
     if checks.data == "unreadable":
-        return Line("Not checked:", " they cannot be read from here.", tone="warn")
+        return SummaryLine("Not checked:", " they cannot be read from here.", tone="warn")
     if checks.preflight == "refused":
-        return Line("No:", " the task failed its trial on them.", tone="warn")
+        return SummaryLine("No:", " the task failed its trial on them.", tone="warn")
     if checks.data == "unchecked" and checks.preflight != "passed":
-        return Line("Not checked:", " the task could not be tried here.", tone="warn")
+        return SummaryLine("Not checked:", " the task could not be tried here.", tone="warn")
     warnings = list_warning_texts(checks.notices)
     if warnings:
-        return Line(f"Yes, with {count(len(warnings), 'warning')}.", tone="warn")
+        return SummaryLine(f"Yes, with {count(len(warnings), 'warning')}.", tone="warn")
     if checks.preflight == "passed":
-        return Line("Yes.", " The task passed a trial on them.", tone="good")
-    return Line("Yes.", tone="good")
+        return SummaryLine("Yes.", " The task passed a trial on them.", tone="good")
+    return SummaryLine("Yes.", tone="good")

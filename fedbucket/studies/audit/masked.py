@@ -21,11 +21,11 @@ from fedbucket.client import rounds as client_rounds
 from fedbucket.client.masking.private_key import public_line
 from fedbucket.client.privacy.audit import AuditResult, audited_epsilon
 from fedbucket.client.privacy.mechanisms import Mechanism, mechanism_of
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.rounds import Client
 from fedbucket.client.update import Learned
 from fedbucket.protocol import keys
-from fedbucket.protocol.masking.numbers import noises, secure_aggregation
+from fedbucket.protocol.masking.numbers import count_honest_clients, secure_aggregation
 from fedbucket.protocol.settings import FedAvg, FederationSettings
 from fedbucket.protocol.stores import ANY_SIZE
 from fedbucket.protocol.stores.memory import MemoryStore
@@ -33,7 +33,7 @@ from fedbucket.protocol.weights import layout
 from fedbucket.studies.audit.players import make_audited_client
 
 
-def audit_sum(mechanism: Mechanism, client: str, trials: int, confidence: float, normals: Source) -> AuditResult:
+def audit_sum(mechanism: Mechanism, client: str, trials: int, confidence: float, normals: NoiseSource) -> AuditResult:
     """Return the lower bound on ε from `trials` sums with a canary from `client`, and as many without it."""
     weights = trials if mechanism.privacy.unit == "example" else 1
 
@@ -46,7 +46,9 @@ def audit_sum(mechanism: Mechanism, client: str, trials: int, confidence: float,
     return audited_epsilon(with_canary, without_canary, mechanism.privacy.delta, confidence)
 
 
-def _run_round(mechanism: Mechanism, client: str, weights: int, present: bool, normals: Source) -> NDArray[np.float64]:
+def _run_round(
+    mechanism: Mechanism, client: str, weights: int, present: bool, normals: NoiseSource
+) -> NDArray[np.float64]:
     """Run one round from a model of `weights` zeros, with or without the canary, and return the new model."""
     assert mechanism.canary_norm is not None, "there is a single release to try"
     secrets = {name: X25519PrivateKey.generate() for name in mechanism.settings.roster}
@@ -63,7 +65,7 @@ def _run_round(mechanism: Mechanism, client: str, weights: int, present: bool, n
     participants = []
     for name in settings.roster:
         difference = np.full(weights, canary if name == client else 0.0)
-        noise: Source = normals if name in honest_clients else np.zeros
+        noise: NoiseSource = normals if name in honest_clients else np.zeros
         participants.append(_make_client(settings, name, secrets[name], parent, difference, noise))
 
     for participant in participants:
@@ -87,7 +89,7 @@ def _choose_honest_clients(settings: FederationSettings, client: str) -> set[str
     """
     others = [name for name in settings.roster if name != client]
     honest_in_quorum = settings.round.quorum - secure_aggregation(settings).colluding
-    count = min(noises(settings), honest_in_quorum)
+    count = min(count_honest_clients(settings), honest_in_quorum)
     return {client, *others[: count - 1]}
 
 
@@ -104,7 +106,7 @@ def _make_client(
     key: X25519PrivateKey,
     parent: Parent,
     difference: NDArray[np.float64],
-    normals: Source,
+    normals: NoiseSource,
 ) -> Client:
     mechanism = mechanism_of(settings, client)
     assert mechanism is not None, "the federation has a mechanism"

@@ -30,10 +30,16 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS
 from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.client.privacy.audit import audit
 from fedbucket.client.privacy.mechanisms import Mechanism, mechanism_of
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
 from fedbucket.learners.neural.local_training import LocalTraining
-from fedbucket.learners.neural.privacy.audit_probes import Probe, neighbours, one_thread, probes, stateful_probes
+from fedbucket.learners.neural.privacy.audit_probes import (
+    Probe,
+    make_neighbouring_tasks,
+    make_probes,
+    one_thread,
+    stateful_probes,
+)
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.weights import arrays_of, list_floating
 from fedbucket.protocol import keys
@@ -55,7 +61,12 @@ _OVERSIZE_FACTOR = 10.0  # a canary that must be clipped is this many times too 
 
 
 def audit_round(
-    settings: FederationSettings, client: str, trials: int, confidence: float, normals: Source, uniforms: Source
+    settings: FederationSettings,
+    client: str,
+    trials: int,
+    confidence: float,
+    normals: NoiseSource,
+    uniforms: NoiseSource,
 ) -> Audited:
     """Audit one round of a client of the federation.
 
@@ -93,7 +104,7 @@ def audit_round(
     if _trains_networks(mechanism):
         with one_thread():
             seed = int(uniforms(1)[0] * 2.0**53)  # a uniform float64 has 53 random bits
-            layer_probes = list(probes(_ROWS, _PROBES, seed=seed))
+            layer_probes = list(make_probes(_ROWS, _PROBES, seed=seed))
             general_probes = list(stateful_probes(_GENERAL_ROWS))
             game = _training_game(mechanism, client, layer_probes, normals, uniforms)
             training_bound = audit(game, trainings, delta, training_confidence, gaussian=has_single_release)
@@ -114,7 +125,7 @@ def audit_round(
     )
 
 
-def _canary_game(mechanism: Mechanism, client: str, normals: Source) -> Callable[[bool], float]:
+def _canary_game(mechanism: Mechanism, client: str, normals: NoiseSource) -> Callable[[bool], float]:
     assert mechanism.canary_norm is not None, "there is a single release to try"
     canary = np.zeros(_CANARY_DIMENSION)
     canary[0] = _canary_length(mechanism, mechanism.canary_norm)
@@ -146,7 +157,7 @@ def _trains_networks(mechanism: Mechanism) -> bool:
 
 
 def _training_game(
-    mechanism: Mechanism, client: str, candidates: list[Probe], normals: Source, uniforms: Source
+    mechanism: Mechanism, client: str, candidates: list[Probe], normals: NoiseSource, uniforms: NoiseSource
 ) -> Callable[[bool], float]:
     """Return the game under the probe that separates the two data sets most, which an attacker would choose."""
     mechanism = _shrink_mechanism(mechanism, client, len(candidates[0].inputs))
@@ -177,16 +188,18 @@ class _NeighbouringData:
             its rounding error exceeds the noise.
     """
 
-    def __init__(self, mechanism: Mechanism, client: str, probe: Probe, normals: Source, uniforms: Source) -> None:
+    def __init__(
+        self, mechanism: Mechanism, client: str, probe: Probe, normals: NoiseSource, uniforms: NoiseSource
+    ) -> None:
         self._mechanism = mechanism
         self._client = client
         self._normals = normals
         self._model = arrays_of(list_floating(probe.model))
         settings = client_settings(mechanism, client)
 
-        def make_trainings(noise: Source) -> dict[bool, LocalTraining]:
+        def make_trainings(noise: NoiseSource) -> dict[bool, LocalTraining]:
             trainings = {}
-            for present, task in neighbours(probe, mechanism.privacy.adjacency).items():
+            for present, task in make_neighbouring_tasks(probe, mechanism.privacy.adjacency).items():
                 trainings[present] = LocalTraining(settings, Path(), noise, uniforms, load=partial(_return_task, task))
             return trainings
 
@@ -227,7 +240,7 @@ def _flatten(tensors: Mapping[str, NDArray[Any]], like: Mapping[str, NDArray[Any
 
 
 def _upload(
-    mechanism: Mechanism, client: str, model: Mapping[str, NDArray[Any]], learn: Learn, normals: Source
+    mechanism: Mechanism, client: str, model: Mapping[str, NDArray[Any]], learn: Learn, normals: NoiseSource
 ) -> dict[str, NDArray[Any]]:
     """Run one round of a client from `model`, and return its upload as the parent reads it."""
     settings = mechanism.settings

@@ -4,7 +4,7 @@ from fedbucket.client.assignment import Learn
 from fedbucket.client.checkpoints import Pace
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.mechanisms import Mechanism
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.rounds import Client
 from fedbucket.protocol.settings import Agreement, Budget, ClientSettings
 from fedbucket.protocol.stores import Store
@@ -27,7 +27,7 @@ def client_settings(mechanism: Mechanism, client: str) -> ClientSettings:
     return ClientSettings(id=client, data="", budget=budget, agreement=(agreement,))
 
 
-def make_audited_client(mechanism: Mechanism, client: str, parent: Store, learn: Learn, normals: Source) -> Client:
+def make_audited_client(mechanism: Mechanism, client: str, parent: Store, learn: Learn, normals: NoiseSource) -> Client:
     """Return a client with a new privacy ledger, whose updates go to the bucket `parent`."""
     state = MemoryStore(lambda: 0.0)
     Ledger(state, "data").open(mechanism.privacy.unit, mechanism.privacy.adjacency, bytes(32))

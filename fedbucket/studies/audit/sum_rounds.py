@@ -16,7 +16,7 @@ from fedbucket.client.privacy.accounting import epsilon, epsilon_without_masks
 from fedbucket.client.privacy.audit import audit, audited_epsilon
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.privacy.mechanisms.bounded_sum import SumMechanism
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.learners.sums.learner import State, SumLearner
 from fedbucket.learners.sums.plans import learner_of
 from fedbucket.protocol.errors import SettingsError
@@ -41,7 +41,12 @@ class _NeighbouringSums(NamedTuple):
 
 
 def audit_plan(
-    settings: FederationSettings, client: str, trials: int, confidence: float, normals: Source, uniforms: Source
+    settings: FederationSettings,
+    client: str,
+    trials: int,
+    confidence: float,
+    normals: NoiseSource,
+    uniforms: NoiseSource,
 ) -> list[Audited]:
     """Audit the first round of each kind and size, and the last round.
 
@@ -87,7 +92,7 @@ def _audit_round(
     trials: int,
     confidence: float,
     confidence_per_bound: float,
-    normals: Source,
+    normals: NoiseSource,
 ) -> Audited:
     privacy = mechanism.privacy
     size = mechanism.planned.size
@@ -118,7 +123,7 @@ def _audit_round(
     )
 
 
-def _release(mechanism: SumMechanism, values: Floats, normals: Source) -> Floats:
+def _release(mechanism: SumMechanism, values: Floats, normals: NoiseSource) -> Floats:
     """Return the least noisy version of a client's sum that the parent can read."""
     if mechanism.settings.secure_aggregation is None:
         release, _ = mechanism.release({SUM: values}, normals)

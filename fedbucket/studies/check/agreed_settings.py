@@ -3,7 +3,7 @@
 from contextlib import suppress
 from pathlib import Path
 
-from fedbucket.client.consent import agreed
+from fedbucket.client.consent import require_agreement
 from fedbucket.client.consortium.tasks import Installed, find_task, list_task_files
 from fedbucket.learners.built_in import task_file
 from fedbucket.protocol.consortium.records import proposal_key
@@ -32,7 +32,7 @@ def find_agreed_settings(path: Path, client: ClientSettings, federation: str | N
         return _find_study(path, client, federation)
     if federation is None and len(names) != 1:
         raise SettingsError(str(path), [f"agreement: expected one, or --study with one of {', '.join(names)}"])
-    agreement = agreed(client, federation or names[0])
+    agreement = require_agreement(client, federation or names[0])
     if agreement.parent is not None:
         with suppress(NotFound):  # it has not started
             return read_settings(open_store(agreement.parent, client.identity), agreement.federation)
@@ -50,7 +50,7 @@ def _read_named_file(name: str, client: ClientSettings) -> FederationSettings:
     settings = read_federation(path)
     if client.consortium and client.agreement_on(settings.name) is None:
         return settings  # a draft, which nobody has agreed to yet
-    return _check_pin(path, settings, agreed(client, settings.name))
+    return _check_pin(path, settings, require_agreement(client, settings.name))
 
 
 def find_task_file(folder: Path, client: ClientSettings, settings: FederationSettings) -> Path | None:

@@ -118,7 +118,7 @@ def _check_and_time(site: Site[Any]) -> Preflight:
     if estimate is not None:
         round_seconds = float(f"{estimate.seconds:.2g}")  # two significant digits
         total_seconds = round(round_seconds * site.settings.rounds, 3)
-        if round_seconds > deadline:
+        if estimate.seconds > deadline:
             notes.append(f"a round may take longer than round.deadline, {duration(deadline)}: agree on a later one")
         notes += estimate.notes
     return Preflight("passed", notes, round_seconds, total_seconds, _to_notices(site, notes))

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from fedbucket.learners.sums.min_rows import Cell
+from fedbucket.learners.sums.min_rows import CountedRows
 from fedbucket.learners.sums.table_sums import NO_USABLE_ROWS
 from fedbucket.protocol.notices import Notice, list_warning_texts
 from fedbucket.protocol.privacy.statement import NOT_NOISED
@@ -42,7 +42,7 @@ class TableFindings:
     notes: list[str]
     usable_rows: int | None = None
     unreadable_files: dict[str, str] = field(default_factory=dict)
-    cells: list[Cell] = field(default_factory=list)
+    cells: list[CountedRows] = field(default_factory=list)
     input_notices: list[Notice] = field(default_factory=list)
     row_dependence: Notice | None = None
 
@@ -58,14 +58,14 @@ class TableFindings:
         return [name for name, column in self.checked.columns.items() if column.is_mostly_unfit(self.checked.rows)]
 
     @property
-    def smallest_cell(self) -> Cell | None:
+    def smallest_cell(self) -> CountedRows | None:
         """The smallest group of rows that an exact sum covers; None if all sums cover all rows."""
         if len(self.cells) < 2:
             return None
         return self.cells[1]
 
     @property
-    def small_cells(self) -> list[Cell]:
+    def small_cells(self) -> list[CountedRows]:
         """The cells for which `min_rows` refuses the study."""
         return [cell for cell in self.cells if cell.is_too_small(self.min_rows or 0)]
 
@@ -176,7 +176,7 @@ def count_units(checked: Checked, settings: FederationSettings) -> tuple[int, in
     return (checked.trained, checked.held_out)
 
 
-def _format_cell(cell: Cell) -> dict[str, Any]:
+def _format_cell(cell: CountedRows) -> dict[str, Any]:
     return {"name": cell.name, "size": cell.size, "unit": cell.unit}
 
 

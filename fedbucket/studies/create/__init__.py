@@ -9,13 +9,13 @@ from string import Template, ascii_lowercase
 
 import numpy as np
 
-from fedbucket.learners.proposals.defaults import FEWEST_MASKED
+from fedbucket.learners.proposals.defaults import MIN_MASKED_CLIENTS
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import check_identifier
-from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE, TEST_SET, Kind, PrivateSettings
+from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE, TEST_SET, PrivateSettings, TaskTemplate
 
 DEFAULT_SITES = 3
-MOST_SITES = len(ascii_lowercase)
+MAX_SITES = len(ascii_lowercase)
 _SIZES = (200, 150, 100)  # the sites' relative sizes, repeated if there are more than three sites
 _MIN_ROWS = 40
 _SMALLEST_EPSILON = 1e-3  # noise cannot be calibrated for a smaller ε
@@ -26,7 +26,7 @@ _TEST_ROWS = 400
 
 def new_federation(
     path: Path,
-    template: Kind | None = None,
+    template: TaskTemplate | None = None,
     epsilon: float | None = None,
     mechanism: str | None = None,
     sites: int = DEFAULT_SITES,
@@ -65,7 +65,7 @@ def new_federation(
         texts = _format_settings(path.name, sizes, template)
         private_keys: dict[str, str] = {}
         public_keys: dict[str, str] = {}
-        if sites >= FEWEST_MASKED:
+        if sites >= MIN_MASKED_CLIENTS:
             private_keys, public_keys = generate_keys(list(sizes))
         texts |= protect_task(texts, epsilon, private, public_keys, sampling_probability)
         write_keys(path / "clients", private_keys)
@@ -89,7 +89,7 @@ def _share_rows(sites: int, scale: int) -> dict[str, int]:
     return sizes
 
 
-def _format_settings(name: str, sizes: Mapping[str, int], template: Kind | None) -> dict[str, str]:
+def _format_settings(name: str, sizes: Mapping[str, int], template: TaskTemplate | None) -> dict[str, str]:
     """Return the task and all settings without privacy, by file name."""
     entries = [f'[[client]]\nid = "{client}"\nexamples = {rows}' for client, rows in sizes.items()]
     entries[0] += _EXAMPLES_COMMENT
@@ -107,7 +107,7 @@ def _format_settings(name: str, sizes: Mapping[str, int], template: Kind | None)
     return texts | {"task.py": fill(template.task)}
 
 
-def _find_private_settings(template: Kind | None) -> PrivateSettings:
+def _find_private_settings(template: TaskTemplate | None) -> PrivateSettings:
     private = PRIVATE_WITHOUT_TEMPLATE if template is None else template.private
     if private is None:
         reason = "a NumPy task trains itself, so single examples cannot be protected"
@@ -115,7 +115,7 @@ def _find_private_settings(template: Kind | None) -> PrivateSettings:
     return private
 
 
-def _make_data(template: Kind | None, sizes: Mapping[str, int]) -> Iterator[tuple[str, bytes]]:
+def _make_data(template: TaskTemplate | None, sizes: Mapping[str, int]) -> Iterator[tuple[str, bytes]]:
     """Yield the files of each site's synthetic examples, and of the test set."""
     if template is None:
         for name, text in _make_default_tables(sizes).items():

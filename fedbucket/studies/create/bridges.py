@@ -10,7 +10,7 @@ from typing import Any
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import read_toml
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.studies.create import fill
 from fedbucket.studies.create.flower_source import (
     infer_train_config,
@@ -51,7 +51,7 @@ def flower_task(app: str, project: Path) -> str:
         )
     missing = list_missing_keys(client, run_config | train_config)
     if missing:
-        keys = visible(", ".join(missing))
+        keys = escape_invisible(", ".join(missing))
         notice = Notice(
             "task-requirements",
             f"the app reads {keys} from the server's config: add values to TRAIN_CONFIG in the task",

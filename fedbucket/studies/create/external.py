@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.proposals.defaults import FEWEST_MASKED
+from fedbucket.learners.proposals.defaults import MIN_MASKED_CLIENTS
 from fedbucket.learners.tasks.initial_weights import given_weights, read_base
 from fedbucket.learners.tasks.tensor_roles import find_shared_memory, group_tied_names
 from fedbucket.protocol.errors import FedbucketError, SettingsError
@@ -131,11 +131,11 @@ def write_external_federation(path: Path, request: ExternalRequest) -> Federatio
 
 def _choose_masks(request: ExternalRequest) -> bool:
     """Return whether to use secure aggregation; raises SettingsError if it is requested for too few clients."""
-    can_mask = len(request.examples) >= FEWEST_MASKED
+    can_mask = len(request.examples) >= MIN_MASKED_CLIENTS
     if request.masked is None:
         return can_mask and request.epsilon is not None
     if request.masked and not can_mask:
-        raise SettingsError("secure aggregation", [f"needs {FEWEST_MASKED} sites, got {len(request.examples)}"])
+        raise SettingsError("secure aggregation", [f"needs {MIN_MASKED_CLIENTS} sites, got {len(request.examples)}"])
     return request.masked
 
 

@@ -8,12 +8,12 @@ from fedbucket.protocol.notices import Notice, without_repeats
 from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.formats.sources import Source
-from fedbucket.tables.schema.proposal import Proposal
+from fedbucket.tables.schema.proposal import SchemaProposal
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import join_first_few, series
 
 
-def note_sampling(proposal: Proposal, sites: Sites, checked: Mapping[str, Checked]) -> Proposal:
+def note_sampling(proposal: SchemaProposal, sites: Sites, checked: Mapping[str, Checked]) -> SchemaProposal:
     """Return the proposal with a note on what rests on a sample, and the exact number of rows without a target."""
     table = proposal.table
     sampled = [name for name in sites.names if sites.is_sampled(name)]
@@ -37,7 +37,9 @@ def note_sampling(proposal: Proposal, sites: Sites, checked: Mapping[str, Checke
     return replace(proposal, notices=(*proposal.notices, notice))
 
 
-def judge_sizes(proposal: Proposal, settings: FederationSettings, sources: Mapping[str, Source]) -> Proposal:
+def judge_sizes(
+    proposal: SchemaProposal, settings: FederationSettings, sources: Mapping[str, Source]
+) -> SchemaProposal:
     """Return the proposal with a warning if a large table must stay in memory; raises LimitExceeded if it cannot."""
     notices = []
     for client, source in sources.items():

@@ -12,11 +12,13 @@ from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.exclusions import OutcomeLosses, warn_of_many
 from fedbucket.tables.checks.fitness import describe_negative_amounts
 from fedbucket.tables.formats.sources import Source
-from fedbucket.tables.schema.proposal import Proposal
+from fedbucket.tables.schema.proposal import SchemaProposal
 from fedbucket.wording import count, join_first_few
 
 
-def note_left_out_rows(proposal: Proposal, sources: Mapping[str, Source], checked: Mapping[str, Checked]) -> Proposal:
+def note_left_out_rows(
+    proposal: SchemaProposal, sources: Mapping[str, Source], checked: Mapping[str, Checked]
+) -> SchemaProposal:
     """Return the proposal with warnings of excluded rows, and with the list of the sites that have no usable row.
 
     Exclusions are judged over all sites together. Only if that gives no warning is each site judged on its own.
@@ -52,7 +54,7 @@ def note_left_out_rows(proposal: Proposal, sources: Mapping[str, Source], checke
     return replace(proposal, without_rows=empty_sites, notices=(*proposal.notices, *notices))
 
 
-def _warn_of_targets(proposal: Proposal, checked: Mapping[str, Checked], has_warned: bool) -> Iterator[Notice]:
+def _warn_of_targets(proposal: SchemaProposal, checked: Mapping[str, Checked], has_warned: bool) -> Iterator[Notice]:
     """Yield warnings of rows without a usable target or exposure, however few, and of negative amounts."""
     table = proposal.table
     unusable_rows = sum(site.without_target for site in checked.values())

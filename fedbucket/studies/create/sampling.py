@@ -8,7 +8,7 @@ from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import FederationSettings, validate
 from fedbucket.protocol.settings.sampling import calibrate_rounds
 
-FEWEST_SAMPLED = 10_000  # declared examples; below this, full batches are cheap and sampling costs accuracy
+MIN_SAMPLED = 10_000  # declared examples; below this, full batches are cheap and sampling costs accuracy
 _SHARES = (0.1, 0.2, 0.3, 0.5)
 _MIN_PASSES = 10  # expected passes over the data, in all rounds together
 _LARGEST_RISE = 1.5  # the factor by which sampling may raise the ε that holds if secure aggregation fails
@@ -40,7 +40,7 @@ def add_sampling(text: str, share: float | None) -> str:
 def propose_share(settings: FederationSettings) -> float:
     """Return the smallest usual share that suits a full-batch study, or 1 if none does."""
     examples = sum(entry.examples for entry in settings.client)
-    if examples < FEWEST_SAMPLED or find_spec("dp_accounting") is None:
+    if examples < MIN_SAMPLED or find_spec("dp_accounting") is None:
         return 1.0
     unsampled_epsilon = epsilon_if_masks_fail(settings)
     for share in _SHARES:

@@ -24,7 +24,7 @@ _LEARNED_COMMENT = """\
 """
 
 
-def section(table: Table, ignored: Mapping[str, str] | None = None) -> str:
+def format_table_section(table: Table, ignored: Mapping[str, str] | None = None) -> str:
     """Return a `[table]` section as TOML.
 
     Args:
@@ -72,7 +72,7 @@ def _format_section(path: str, content: Mapping[str, Any]) -> list[str]:
     return lines
 
 
-def replaced(text: str, table: Table) -> str:
+def replace_learned_columns(text: str, table: Table) -> str:
     """Return a federation.toml in which the learned columns are replaced by those of `table`."""
     if not table.learned:
         text = text.replace(_LEARNED_COMMENT, "")

@@ -37,7 +37,7 @@ class PrivateSettings(NamedTuple):
     server_rate: float = 0.015
 
 
-class Kind(NamedTuple):
+class TaskTemplate(NamedTuple):
     """A template: its task, its synthetic data and its settings.
 
     Attributes:
@@ -59,7 +59,7 @@ class Kind(NamedTuple):
     private: PrivateSettings | None = None
 
 
-def images(random: np.random.Generator, count: int, client: int) -> bytes:
+def make_images(random: np.random.Generator, count: int, client: int) -> bytes:
     """Return an archive of images of four shapes, in noise; each client has more of one shape."""
     labels = random.choice(4, count, p=_class_shares(4, client))
     pixels = np.stack([_draw_shape(random, int(label)) for label in labels])
@@ -103,7 +103,7 @@ _SENTENCES = {
 }
 
 
-def texts(random: np.random.Generator, count: int, client: int) -> bytes:
+def make_texts(random: np.random.Generator, count: int, client: int) -> bytes:
     """Return a CSV of made-up messages to a shop, on three subjects; each client has more of one subject."""
     table = io.StringIO(newline="")
     writer = csv.writer(table, lineterminator="\n")
@@ -122,7 +122,7 @@ def _draw_sentence(random: np.random.Generator, label: str) -> str:
     return sentence
 
 
-def numbers(random: np.random.Generator, count: int, client: int) -> bytes:
+def make_numbers(random: np.random.Generator, count: int, client: int) -> bytes:
     """Return a CSV of eight features and a class that depends linearly on them; each client has one feature shifted."""
     inputs = random.normal(size=(count, _FEATURES))
     if client != TEST_SET:
@@ -147,36 +147,36 @@ def _class_shares(classes: int, client: int) -> NDArray[np.float64]:
 
 PRIVATE_WITHOUT_TEMPLATE = PrivateSettings(rounds=10, learning_rate=1.0, sampling_probability=0.25)
 _ADAM = {"optimizer": '"adam"', "local_epochs": "2", "batch_size": "32"}
-TEMPLATES: Mapping[str, Kind] = {
-    "image": Kind(
+TEMPLATES: Mapping[str, TaskTemplate] = {
+    "image": TaskTemplate(
         task="image_task.py",
         suffix="npz",
-        make=images,
+        make=make_images,
         rounds=10,
         train=_ADAM | {"learning_rate": "0.003"},
         private=PrivateSettings(rounds=10, learning_rate=1.0, sampling_probability=0.03125, scale=10),
     ),
-    "text": Kind(
+    "text": TaskTemplate(
         task="text_task.py",
         suffix="csv",
-        make=texts,
+        make=make_texts,
         rounds=10,
         train=_ADAM | {"learning_rate": "0.003"},
         private=PrivateSettings(rounds=10, learning_rate=1.0, sampling_probability=0.25, scale=5),
     ),
-    "lora-text": Kind(
+    "lora-text": TaskTemplate(
         task="lora_text_task.py",
         suffix="csv",
-        make=texts,
+        make=make_texts,
         rounds=5,
         train=_ADAM | {"learning_rate": "0.01", "local_epochs": "1"},
         needs="pip install transformers peft",
         private=PrivateSettings(rounds=3, learning_rate=2.0, sampling_probability=0.25),
     ),
-    "sklearn": Kind(
+    "sklearn": TaskTemplate(
         task="sklearn_task.py",
         suffix="csv",
-        make=numbers,
+        make=make_numbers,
         rounds=10,
         train={"learning_rate": "0.01"},
         needs="pip install scikit-learn",

@@ -28,7 +28,7 @@ from fedbucket.studies.create.protection import (
     generate_keys,
     write_keys,
 )
-from fedbucket.studies.create.section import section
+from fedbucket.studies.create.section import format_table_section
 from fedbucket.studies.create.trial_sites import OneTable, SiteData, TrialSites, find_sites, open_tables
 from fedbucket.tables.checks.checking import Checked, check
 from fedbucket.tables.checks.fitness import list_losses
@@ -37,7 +37,7 @@ from fedbucket.tables.formats.image_folders import has_images
 from fedbucket.tables.formats.sources import Source
 from fedbucket.tables.rows.inclusion import with_criteria
 from fedbucket.tables.schema.persons import count_sites_per_person
-from fedbucket.tables.schema.proposal import Proposal
+from fedbucket.tables.schema.proposal import SchemaProposal
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.width import refuse_wide_table
 from fedbucket.wording import count
@@ -59,7 +59,7 @@ class Trial:
     """
 
     folder: Path
-    proposal: Proposal
+    proposal: SchemaProposal
     files: Mapping[str, bytes] = field(repr=False)
     private_keys: Mapping[str, str] = field(repr=False)
     sites: TrialSites
@@ -100,7 +100,7 @@ def federation_from(
     include: Sequence[str] = (),
     epsilon: float | None = DEFAULT_EPSILON,
     encoder: ModelRequest | None = None,
-) -> tuple[list[Path], Proposal]:
+) -> tuple[list[Path], SchemaProposal]:
     """Write a federation folder at `path`, and return its files and the proposal. The federation gets its name.
 
     The data are not copied. Only the proposed schema and each client's declared number of rows come from them.
@@ -126,7 +126,7 @@ def federation_from(
 
 def write_federation(
     path: Path, files: Sequence[Path | str], request: ModelRequest, scope: Scope, epsilon: float | None
-) -> tuple[list[Path], Proposal]:
+) -> tuple[list[Path], SchemaProposal]:
     """Do the same as `federation_from` for a request of any kind. `epsilon` decides whether the study is private."""
     trial = draft_trial(path, files, request, replace(scope, is_private=epsilon is not None), epsilon)
     return trial.write(), trial.proposal
@@ -195,14 +195,14 @@ def draft_trial(
 
 def _draft_federation(
     path: Path,
-    proposal: Proposal,
+    proposal: SchemaProposal,
     request: ModelRequest,
     scope: Scope,
     epsilon: float | None,
     masked: bool | None,
     clients: Mapping[str, str],
     checked: Mapping[str, Checked],
-) -> tuple[Proposal, str, Mapping[str, str]]:
+) -> tuple[SchemaProposal, str, Mapping[str, str]]:
     """Return the proposal adapted to the roster, its federation.toml, and the clients' private masking keys.
 
     Args:
@@ -243,7 +243,7 @@ def _draft_federation(
     return proposal, federation, private_keys
 
 
-def _doubt_copies(proposal: Proposal, checked: Mapping[str, Checked]) -> Proposal:
+def _doubt_copies(proposal: SchemaProposal, checked: Mapping[str, Checked]) -> SchemaProposal:
     doubtful = dict(proposal.doubtful)
     for name, doubt in _describe_copies(checked, proposal.table).items():
         if name in doubtful:
@@ -253,7 +253,9 @@ def _doubt_copies(proposal: Proposal, checked: Mapping[str, Checked]) -> Proposa
     return replace(proposal, doubtful=doubtful)
 
 
-def _declare_file(proposal: Proposal, client: str, source: Source, checked: Checked) -> tuple[Proposal, str]:
+def _declare_file(
+    proposal: SchemaProposal, client: str, source: Source, checked: Checked
+) -> tuple[SchemaProposal, str]:
     """Return the proposal with a doubt about each column that a client loses, and that client's `[file]` section."""
     table = proposal.table
     # A loss in a column of risks is never accepted by default: percentages below 1 would be read as probabilities.
@@ -310,7 +312,7 @@ def _refuse_image_folders(sites: Sites) -> None:
             raise TaskError(f"{path}: expected tables, got images: add --images, or move them out of the folder")
 
 
-def _propose(sites: Sites, request: ModelRequest, scope: Scope) -> Proposal:
+def _propose(sites: Sites, request: ModelRequest, scope: Scope) -> SchemaProposal:
     """Return the kind's proposal, with the criteria, the labels, the newest method and the rule for held-out rows."""
     if not request.reads_images:
         _refuse_image_folders(sites)
@@ -353,7 +355,7 @@ def _describe_copies(checked: Mapping[str, Checked], table: Table) -> dict[str, 
 
 def _format_federation(
     name: str,
-    proposal: Proposal,
+    proposal: SchemaProposal,
     rounds: int,
     examples: dict[str, int],
     protection: str,
@@ -377,7 +379,7 @@ def _format_federation(
         privacy=protection,
         quorum=str(quorum),
         learning_rate=str(_LEARNING_RATES[table.task]),
-        table=section(table, proposal.ignored),
+        table=format_table_section(table, proposal.ignored),
         clients="\n".join(entries),
     )
 

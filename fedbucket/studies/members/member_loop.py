@@ -22,7 +22,7 @@ from fedbucket.protocol.errors import FedbucketError, StoreUnavailable, UpgradeN
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.records import Finished
 from fedbucket.protocol.stores import exists
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.studies.members.member_access import erase_ended_studies
 
 log = logging.getLogger(__name__)
@@ -184,11 +184,11 @@ class MemberLoop:
             status = step()
         except UpgradeNeeded as error:  # no failure: the member serves its other studies
             if self._logged_errors.get(name) != str(error):
-                log.warning("%s", visible(str(error)))
+                log.warning("%s", escape_invisible(str(error)))
             self._logged_errors[name] = str(error)
             return AS_INTENDED
         except FedbucketError as error:
-            message = f"{type(error).__name__}: {visible(str(error))}"
+            message = f"{type(error).__name__}: {escape_invisible(str(error))}"
             if self._logged_errors.get(name) != message:
                 log.error("%s: %s; retrying at every poll", name, message)
             self._logged_errors[name] = message

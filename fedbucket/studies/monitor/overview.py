@@ -17,7 +17,7 @@ from fedbucket.learners.results.study import StudyResult
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import Opening, list_studies
 from fedbucket.protocol.documents import find
-from fedbucket.protocol.endings import AS_INTENDED, ending
+from fedbucket.protocol.endings import AS_INTENDED, describe_run_end
 from fedbucket.protocol.errors import FedbucketError, NotFound, UpgradeNeeded
 from fedbucket.protocol.keys import consortium_of
 from fedbucket.protocol.notices import list_warning_texts
@@ -53,7 +53,7 @@ State = Literal[
 
 
 @dataclass(frozen=True)
-class Study:
+class StudyOverview:
     """One federation in an overview.
 
     Attributes:
@@ -94,7 +94,7 @@ class StudyDetails:
         upgrade: the error of a study that needs a later version.
     """
 
-    study: Study
+    study: StudyOverview
     settings: FederationSettings | None = None
     status: Status | None = None
     findings: StudyResult | None = None
@@ -125,12 +125,12 @@ class OwnPart:
     rejected: dict[int, str]
 
 
-def list_bucket_studies(store: Store) -> list[Study]:
+def list_bucket_studies(store: Store) -> list[StudyOverview]:
     """Return every federation in a parent bucket, by name."""
     return [read_study(store, name) for name in sorted(list_federations(store))]
 
 
-def read_client_overview(path: Path) -> tuple[list[Study], list[Balance]]:
+def read_client_overview(path: Path) -> tuple[list[StudyOverview], list[Balance]]:
     """Return a client's federations and studies, and the balance of each of its ledgers."""
     balances = read_own_balances(path)
     studies = list_agreed_federations(path)
@@ -169,7 +169,7 @@ def read_without_dp(path: Path) -> list[str]:
     return []
 
 
-def read_study(store: Store, name: str) -> Study:
+def read_study(store: Store, name: str) -> StudyOverview:
     """Return one federation's entry. An error is reported in the entry, so that it does not hide the others."""
     return read_details(store, name, None).study
 
@@ -180,7 +180,7 @@ def read_details(store: Store, name: str, client: str | None) -> StudyDetails:
     proposed_at = None
     try:
         if consortium_of(name) is None and newest_model(store, name) is None:
-            return StudyDetails(Study(name, "not started"))
+            return StudyDetails(StudyOverview(name, "not started"))
         proposed_at = store.stat(str(keys.Settings(name))).created
         settings = read_settings(store, name)
         status = status_of(store, name, None)
@@ -188,12 +188,14 @@ def read_details(store: Store, name: str, client: str | None) -> StudyDetails:
         rejected = _read_rejection_codes(store, name, client) if client else {}
     except FedbucketError as error:
         upgrade = error if isinstance(error, UpgradeNeeded) else None
-        study = Study(name, "unreadable", result=str(error))
+        study = StudyOverview(name, "unreadable", result=str(error))
         return StudyDetails(study, settings, proposed_at=proposed_at, upgrade=upgrade)
 
     table = settings.study.table if settings.study else None
     result = _describe_result(status, findings)
-    study = Study(name, _find_state(status), status.round, status.rounds, result, rejected=rejected, table=table)
+    study = StudyOverview(
+        name, _find_state(status), status.round, status.rounds, result, rejected=rejected, table=table
+    )
     if findings is None:
         study = replace(study, terms_warning=_count_setting_warnings(store, settings))
     return StudyDetails(study, settings, status, findings, proposed_at)
@@ -221,7 +223,7 @@ def _read_agreed_federation(
             next_round = max(study.round or 0, first_unpaid)
             warning = describe_shortfall(client, settings, genesis, charges, next_round)
     except FedbucketError as error:
-        return StudyDetails(Study(name, "unreadable", result=str(error)))
+        return StudyDetails(StudyOverview(name, "unreadable", result=str(error)))
     return replace(details, study=replace(study, charged_rounds=len(paid_rounds), budget_warning=warning))
 
 
@@ -235,7 +237,7 @@ def list_member_studies(
             store = study_store(member, membership.name)
             names = list_studies(store, membership.name)
         except (FedbucketError, OSError) as error:
-            studies.append(StudyDetails(Study(membership.name, "unreadable", result=str(error))))
+            studies.append(StudyDetails(StudyOverview(membership.name, "unreadable", result=str(error))))
             continue
         for name in names:
             details = read(store, name, member.id)
@@ -277,7 +279,7 @@ def _concerns(details: StudyDetails, client: str) -> bool:
     return details.settings is None or details.settings.entry(client) is not None
 
 
-def _add_own_part(member: Member, store: Store, details: StudyDetails, balances: Sequence[Balance]) -> Study:
+def _add_own_part(member: Member, store: Store, details: StudyDetails, balances: Sequence[Balance]) -> StudyOverview:
     study = details.study
     name = details.study.federation
     if details.upgrade is not None:
@@ -286,7 +288,7 @@ def _add_own_part(member: Member, store: Store, details: StudyDetails, balances:
         advice = ""
         if state == "waiting" and decision == "undecided":
             advice = ", or run `fedbucket approve --decline`"
-        return Study(name, state, result=f"{details.upgrade}{advice}", decision=decision)
+        return StudyOverview(name, state, result=f"{details.upgrade}{advice}", decision=decision)
     if details.settings is None:
         return study
     try:
@@ -306,7 +308,7 @@ def _add_own_part(member: Member, store: Store, details: StudyDetails, balances:
             table_warning=describe_changes(table, name) if is_open else None,
         )
     except FedbucketError as error:
-        return Study(name, "unreadable", result=str(error))
+        return StudyOverview(name, "unreadable", result=str(error))
 
 
 def _read_newer_state(store: Store, name: str) -> State:
@@ -349,7 +351,7 @@ def _describe_result(status: Status, findings: StudyResult | None) -> str | None
     outcome = status.outcome
     sentences = []
     if outcome:
-        sentences.append(ending(outcome.rounds, outcome.reason))
+        sentences.append(describe_run_end(outcome.rounds, outcome.reason))
     if findings is not None:
         sentences.append(_describe_answer(findings))
     sentences.append("; ".join(list_exceptions(status.decisions, status.missing)))

@@ -16,7 +16,7 @@ _Cost = tuple[Guarantee, float]  # a study's guarantee, and the share of it that
 
 
 @dataclass(frozen=True)
-class Total:
+class SpendingBound:
     """A lower bound on the ε, for one unit, that a member has spent if it answered every round of some studies.
 
     Attributes:
@@ -43,7 +43,7 @@ class TableSpending:
     """
 
     table: str | None
-    totals: tuple[Total, ...]
+    totals: tuple[SpendingBound, ...]
     without_dp: tuple[str, ...]
 
 
@@ -83,14 +83,14 @@ def _count_spent_rounds(details: StudyDetails) -> int:
     return details.status.round
 
 
-def _compose_by_unit(costs: Sequence[_Cost]) -> tuple[Total, ...]:
+def _compose_by_unit(costs: Sequence[_Cost]) -> tuple[SpendingBound, ...]:
     by_unit: defaultdict[tuple[str, str], list[_Cost]] = defaultdict(list)
     for guarantee, share in costs:
         by_unit[guarantee.unit, guarantee.adjacency].append((guarantee, share))
     return tuple(map(_compose, by_unit.values()))
 
 
-def _compose(costs: Sequence[_Cost]) -> Total:
+def _compose(costs: Sequence[_Cost]) -> SpendingBound:
     """Compose the studies' costs by μ². DP-SGD has no μ, so only its largest complete study counts."""
     terms = max((guarantee for guarantee, _ in costs), key=lambda guarantee: guarantee.delta)
     mu_squared = 0.0
@@ -105,4 +105,4 @@ def _compose(costs: Sequence[_Cost]) -> Total:
         composed = gaussian_epsilon(math.sqrt(mu_squared), terms.delta)
     else:
         composed = 0.0
-    return Total(max(composed, *other_epsilons), terms, len(costs))
+    return SpendingBound(max(composed, *other_epsilons), terms, len(costs))

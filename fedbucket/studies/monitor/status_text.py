@@ -6,7 +6,7 @@ from fedbucket.aggregator import inspection
 from fedbucket.aggregator.public_view import LIMITED
 from fedbucket.aggregator.study_view import COPIED
 from fedbucket.protocol.consortium.heartbeats import DAY
-from fedbucket.protocol.endings import ending
+from fedbucket.protocol.endings import describe_run_end
 from fedbucket.reports.content.decisions import describe_standing, list_exceptions
 from fedbucket.studies.members.liveness_text import format_presences, list_liveness_warnings
 from fedbucket.wording import duration, join_first_few
@@ -102,7 +102,7 @@ def _format_round(status: inspection.Status, by_state: bool) -> Iterator[str]:
     if outcome:
         if outcome.warning:
             yield outcome.warning
-        yield f"{status.federation}: {ending(outcome.rounds, outcome.reason)}"
+        yield f"{status.federation}: {describe_run_end(outcome.rounds, outcome.reason)}"
         return
 
     heading = f"{status.federation}: round {status.round + 1}/{status.rounds}"

@@ -2,7 +2,7 @@
 
 from fedbucket.aggregator.rounds import Parent, request_stop
 from fedbucket.deployment.self_hosted.parent_loop import finish_stopped
-from fedbucket.protocol.endings import ending
+from fedbucket.protocol.endings import describe_run_end
 from fedbucket.protocol.errors import AccessDenied, NotFound
 from fedbucket.protocol.keys import consortium_of
 from fedbucket.protocol.public import final_reason, newest_model, open_model, read_settings
@@ -40,4 +40,4 @@ def describe_ending(store: Store, name: str) -> str | None:
             return None
         raise NotFound(f"{name} in {store.url} has settings but no model yet: it was not started")
     reason = final_reason(open_model(store, name, newest))
-    return ending(newest, reason) if reason else None
+    return describe_run_end(newest, reason) if reason else None

@@ -5,7 +5,7 @@ import tomllib
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from fedbucket.protocol.settings import FederationSettings, Table, by_path
+from fedbucket.protocol.settings import FederationSettings, Table, flatten_settings
 from fedbucket.protocol.settings.tables.models import REPORTS
 
 _NAMES = {
@@ -33,7 +33,7 @@ _SHOWN_ELSEWHERE = {"name", "study.members_sha256", "study.purpose"}
 _MODEL_PARTS = {"pairs": "pairwise interactions", "site_effects": "an effect per site"}
 
 
-class Change(NamedTuple):
+class SettingChange(NamedTuple):
     """One difference: a sentence, and the setting with both values if it is a single one."""
 
     sentence: str
@@ -57,8 +57,8 @@ def parse_value(written: str) -> Any:
 
 def find_changes(earlier: FederationSettings, later: FederationSettings) -> dict[str, tuple[Any, Any]]:
     """Return the old and the new value of each setting that differs, by its path. The roster's settings come last."""
-    old = by_path(earlier.model_dump(mode="json"))
-    new = by_path(later.model_dump(mode="json"))
+    old = flatten_settings(earlier.model_dump(mode="json"))
+    new = flatten_settings(later.model_dump(mode="json"))
     general_changes = {}
     roster_changes = {}
     for path in sorted(old.keys() | new.keys()):
@@ -74,7 +74,7 @@ def find_changes(earlier: FederationSettings, later: FederationSettings) -> dict
 
 def describe_changes(
     earlier: FederationSettings, later: FederationSettings, longest: int | None = None
-) -> list[Change]:
+) -> list[SettingChange]:
     """Return every difference.
 
     Args:
@@ -84,14 +84,14 @@ def describe_changes(
     parts = dict(_describe_parties_and_protection(earlier, later))
     parts.update(_describe_analysis(earlier.table, later.table))
     parts.update(_describe_columns(earlier.table, later.table))
-    changes = [Change(sentence) for sentence in parts.values()]
+    changes = [SettingChange(sentence) for sentence in parts.values()]
 
     part_prefixes = tuple(f"{part}." for part in parts)
     for path, (old, new) in find_changes(earlier, later).items():
         if path in parts or path.startswith(part_prefixes):
             continue
         sentence = f"{_name_setting(path)} {_describe_step(old, new, longest)}"
-        changes.append(Change(sentence, setting=f"{path}: {_as_json(old)} → {_as_json(new)}"))
+        changes.append(SettingChange(sentence, setting=f"{path}: {_as_json(old)} → {_as_json(new)}"))
     return changes
 
 

@@ -10,7 +10,7 @@ from fedbucket.protocol.consortium.offers import read_offers
 from fedbucket.protocol.consortium.records import Members, list_studies, read_members
 from fedbucket.protocol.documents import find
 from fedbucket.protocol.errors import FedbucketError, RunStopped, SettingsError
-from fedbucket.protocol.masking.numbers import noises
+from fedbucket.protocol.masking.numbers import count_honest_clients
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
@@ -18,7 +18,7 @@ from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.records import Finished
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import ANY_SIZE, Store
-from fedbucket.studies.propose.changes import Change, describe_changes
+from fedbucket.studies.propose.changes import SettingChange, describe_changes
 from fedbucket.studies.propose.protection import list_weakenings
 from fedbucket.studies.propose.study_plan import StudyPlan, StudyRequest, plan_next_study
 
@@ -31,7 +31,7 @@ class Derivation:
     plan: StudyPlan
 
     @property
-    def changes(self) -> list[Change]:
+    def changes(self) -> list[SettingChange]:
         """The differences from the earlier study."""
         return describe_changes(self.earlier, self.plan.settings)
 
@@ -95,17 +95,17 @@ def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettin
     guarantee = derived.guarantee
     if guarantee is None or before is None or after is None:
         return
-    if after <= before or noises(derived) <= noises(earlier):
+    if after <= before or count_honest_clients(derived) <= count_honest_clients(earlier):
         return
     yield (
-        f"The noise is now shared by {noises(derived)} sites instead of {noises(earlier)}, so each adds less. The "
-        f"guarantee stays ε = {guarantee.epsilon:g} ({guarantee.in_words}) while secure aggregation holds; only the "
-        "fallback is weaker. That is normal when a consortium grows."
+        f"The noise is now shared by {count_honest_clients(derived)} sites instead of {count_honest_clients(earlier)}, "
+        f"so each adds less. The guarantee stays ε = {guarantee.epsilon:g} ({guarantee.in_words}) while secure "
+        f"aggregation holds; only the fallback is weaker. That is normal when a consortium grows."
     )
     if derived.samples_rounds:
         yield "To keep the earlier fallback, lower privacy.epsilon or raise privacy.sampling_probability with --set."
     else:
-        mu = gaussian_mu(before, guarantee.delta) / math.sqrt(noises(derived))
+        mu = gaussian_mu(before, guarantee.delta) / math.sqrt(count_honest_clients(derived))
         epsilon = math.floor(100 * gaussian_epsilon(mu, guarantee.delta)) / 100
         if epsilon:
             yield f"To keep the earlier fallback, at the cost of more noise, add --set privacy.epsilon={epsilon:g}."

@@ -4,14 +4,14 @@ from collections.abc import Iterator
 
 from fedbucket.protocol.settings import Category, Date, FederationSettings, Numeric
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 
 
 def list_public_facts(settings: FederationSettings) -> list[str]:
     """Return one line for each fact that the settings reveal about the tables; none for a table of version 1."""
     if settings.table is None or settings.table.version == 1:
         return []
-    return [visible(line) for line in _describe_facts(settings)]
+    return [escape_invisible(line) for line in _describe_facts(settings)]
 
 
 def _describe_facts(settings: FederationSettings) -> Iterator[str]:

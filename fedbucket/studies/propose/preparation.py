@@ -33,7 +33,7 @@ from fedbucket.studies.propose import start as starting
 from fedbucket.studies.propose.derivation import Derivation, derive_study
 from fedbucket.studies.propose.older_parties import suit_older_parties
 from fedbucket.studies.propose.study_plan import StudyRequest, plan_first_study
-from fedbucket.tables.schema.proposal import Proposal
+from fedbucket.tables.schema.proposal import SchemaProposal
 from fedbucket.wording import join_first_few
 
 _TINY_SITE = 20  # a site with fewer rows gets a warning
@@ -192,7 +192,7 @@ def _list_site_notices(trial: Trial) -> Iterator[Notice]:
         )
 
 
-def _list_file_notices(settings: FederationSettings, proposal: Proposal) -> Iterator[Notice]:
+def _list_file_notices(settings: FederationSettings, proposal: SchemaProposal) -> Iterator[Notice]:
     if settings.guarantee is not None and proposal.table.person and not settings.protects_persons:
         yield Notice(
             "repeated-identifier",

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from fedbucket.protocol.masking.numbers import noises
+from fedbucket.protocol.masking.numbers import count_honest_clients
 from fedbucket.protocol.privacy.promise import can_cost_both_totals, epsilon_if_masks_fail
 from fedbucket.protocol.settings import FederationSettings, Guarantee
 from fedbucket.protocol.settings.tables.model_entry import MODEL_EPSILON
@@ -94,8 +94,11 @@ def _weaker_masks(earlier: FederationSettings, derived: FederationSettings) -> I
     if before is not None and after is not None:
         if after.colluding < before.colluding:
             yield f"secure aggregation tolerates {after.colluding} colluding sites instead of {before.colluding}"
-        if not derived.shares_noise and noises(derived) < noises(earlier):
-            yield f"a readable sum may hold {noises(derived)} honest sites instead of {noises(earlier)}"
+        if not derived.shares_noise and count_honest_clients(derived) < count_honest_clients(earlier):
+            yield (
+                f"a readable sum may hold {count_honest_clients(derived)} honest sites "
+                f"instead of {count_honest_clients(earlier)}"
+            )
 
 
 def _weaker_fallback(

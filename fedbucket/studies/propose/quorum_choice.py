@@ -5,10 +5,10 @@ from typing import Any, NamedTuple
 
 from fedbucket.learners.kinds import request_named
 from fedbucket.learners.proposals.defaults import (
-    FEWEST_MASKED,
+    MIN_MASKED_CLIENTS,
 )
 from fedbucket.protocol.errors import SettingsError
-from fedbucket.protocol.masking.numbers import noises
+from fedbucket.protocol.masking.numbers import count_honest_clients
 from fedbucket.protocol.settings import FederationSettings, validate
 from fedbucket.protocol.settings.optional_masks import are_masks_optional, find_fallback_quorum, warn_of_dropped_masks
 from fedbucket.studies.propose.study_content import find_sum_model
@@ -94,7 +94,7 @@ def choose_quorum(content: Mapping[str, Any], source: str, quorums: Quorums, *, 
                 return _note_changed_quorum(content, _with_quorum(content, source, quorum, masked=True))
             except SettingsError as error:
                 refusal = error
-    is_too_small = len(content["client"]) < FEWEST_MASKED
+    is_too_small = len(content["client"]) < MIN_MASKED_CLIENTS
     if refusal is not None and masked and not is_too_small:
         raise refusal
 
@@ -155,7 +155,7 @@ def _find_closest_quorum(content: Mapping[str, Any], source: str, earlier: Feder
             settings = _with_quorum(content, source, quorum, masked=True)
         except SettingsError:
             continue
-        added_honest = noises(settings) - noises(earlier)
+        added_honest = count_honest_clients(settings) - count_honest_clients(earlier)
         if settings.shares_noise:
             is_weaker = added_honest > 0
         else:

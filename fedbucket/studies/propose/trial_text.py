@@ -9,7 +9,7 @@ from fedbucket.protocol.privacy.statement import NO_PRIVACY
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
 from fedbucket.studies.create.trial import Trial
-from fedbucket.tables.schema.proposal import FEWEST_PERSONS, Proposal
+from fedbucket.tables.schema.proposal import MIN_PERSONS, SchemaProposal
 from fedbucket.tables.schema.value_counts import MAX_LEVELS
 from fedbucket.wording import count, format_compact, join_first_few, make_id
 
@@ -68,12 +68,12 @@ def list_fields(trial: Trial) -> dict[str, str]:
     return {name: value for name, value in fields.items() if value}
 
 
-def list_left_out(proposal: Proposal) -> list[str]:
+def list_left_out(proposal: SchemaProposal) -> list[str]:
     """Return the columns, values and rows that a study does not use, with the reasons."""
     return [*_describe_unused_columns(proposal), *_describe_unused_values(proposal)]
 
 
-def _describe_persons(proposal: Proposal) -> str:
+def _describe_persons(proposal: SchemaProposal) -> str:
     persons = proposal.persons
     if persons is None:
         return "no column identifies a person; if rows share one, name it with --person"
@@ -84,7 +84,7 @@ def _describe_persons(proposal: Proposal) -> str:
     return f"{identified}, with {mean_rows:.3g} rows on average and up to {persons.most_rows}"
 
 
-def _describe_unused_columns(proposal: Proposal) -> Iterator[str]:
+def _describe_unused_columns(proposal: SchemaProposal) -> Iterator[str]:
     """Yield the ignored columns by reason. The federation.toml lists every one."""
     by_reason: dict[str, list[str]] = {}
     for name, reason in proposal.ignored.items():
@@ -98,12 +98,12 @@ def _describe_unused_columns(proposal: Proposal) -> Iterator[str]:
         yield f"{count(others, 'more column')}, which federation.toml lists"
 
 
-def _describe_unused_values(proposal: Proposal) -> Iterator[str]:
+def _describe_unused_values(proposal: SchemaProposal) -> Iterator[str]:
     target = proposal.table.target
     if proposal.rare_levels:
         values = count(sum(proposal.rare_levels.values()), "value")
         columns = [repr(name) for name in proposal.rare_levels]
-        yield f"{values} of {join_first_few(columns, _MAX_LISTED)} that fewer than {FEWEST_PERSONS} persons have"
+        yield f"{values} of {join_first_few(columns, _MAX_LISTED)} that fewer than {MIN_PERSONS} persons have"
     for name, surplus in proposal.surplus_levels.items():
         if name in proposal.table.columns:
             yield f"{count(surplus, 'value')} of {name!r} beyond its {MAX_LEVELS} most frequent ones"

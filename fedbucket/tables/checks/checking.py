@@ -14,11 +14,11 @@ from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.tables.blocks.streaming import needs_streaming
 from fedbucket.tables.blocks.tally import Tally
 from fedbucket.tables.checks.row_groups import RowGroups
-from fedbucket.tables.formats.cells import is_absent, names_somebody, word
+from fedbucket.tables.formats.cells import cell_to_level, is_absent, names_somebody
 from fedbucket.tables.formats.raw import RawColumn, Skipped
 from fedbucket.tables.formats.reading import Block, read_column_names
 from fedbucket.tables.formats.sources import RawBlock, declaration_of, locate_columns, read_names
-from fedbucket.tables.rows.encoding import ends, has_target, is_included, parse_level_indices, parse_values
+from fedbucket.tables.rows.encoding import has_target, is_included, parse_level_indices, parse_values, range_ends
 from fedbucket.tables.rows.parsing import ParsedCells, read_blocks
 from fedbucket.tables.schema.persons import hash_identifiers, names_person
 
@@ -262,7 +262,7 @@ def _count_invalid_cells(
     if isinstance(cells, ParsedCells):
         missing = cells.missing
     elif isinstance(column, Category):
-        missing = np.array([not word(cell) for cell in cells], np.bool_)
+        missing = np.array([not cell_to_level(cell) for cell in cells], np.bool_)
     else:
         missing = np.array([is_absent(cell) for cell in cells], np.bool_)
     if isinstance(column, Category):
@@ -316,4 +316,4 @@ def _expected_range(column: Numeric | Date) -> tuple[float, float]:
         return column.plausible
     if column.range is None:
         return (-np.inf, np.inf)
-    return ends(column)
+    return range_ends(column)

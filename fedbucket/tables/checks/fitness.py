@@ -12,7 +12,7 @@ from pathlib import Path
 from fedbucket.protocol.errors import LimitExceeded, TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.tables.blocks.streaming import needs_streaming
 from fedbucket.tables.checks.checking import Checked, check
 from fedbucket.tables.detect.detection import Detection, detect
@@ -154,7 +154,7 @@ def refuse_unfit(source: str | Path, table: Table) -> None:
         return
     problems = assess(source, table).problems
     if problems:
-        raise TaskError(visible("\n  ".join([f"{source} does not fit the agreed table:", *problems])))
+        raise TaskError(escape_invisible("\n  ".join([f"{source} does not fit the agreed table:", *problems])))
 
 
 def list_losses(checked: Checked, table: Table) -> Iterator[tuple[str, str]]:

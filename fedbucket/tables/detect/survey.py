@@ -17,8 +17,8 @@ _MAX_DISTINCT = 1500  # distinct values, beyond which a column is sampled
 _SAMPLE_ROWS = 100  # rows of each further block
 _LARGE_DISTINCT = 150_000  # distinct values that are kept of a large table, over all columns
 # The limits of one column's share of these.
-_FEWEST_KEPT = 3000
-_MOST_KEPT = 20_000
+_MIN_KEPT = 3000
+_MAX_KEPT = 20_000
 _MIN_SAMPLED = 300  # distinct values per column and file, however many files there are
 
 
@@ -97,7 +97,7 @@ class Survey:
         self._rates[name] = rate
 
     def _limit_distinct(self, name: str) -> int:
-        most = min(max(_LARGE_DISTINCT // len(self.values), _FEWEST_KEPT), _MOST_KEPT)
+        most = min(max(_LARGE_DISTINCT // len(self.values), _MIN_KEPT), _MAX_KEPT)
         if name in self.sampled:
             fewest = _MIN_SAMPLED
         else:

@@ -24,7 +24,7 @@ def is_absent(cell: str) -> bool:
     return cell.strip().lower() in _ABSENT
 
 
-def number(cell: str) -> float:
+def cell_to_number(cell: str) -> float:
     """Return the number in a cell; NaN if there is none.
 
     A comma is a decimal mark (3,14), unless it separates thousands (1,234). In a semicolon-separated file it is always
@@ -37,7 +37,7 @@ def number(cell: str) -> float:
     return value if math.isfinite(value) else math.nan
 
 
-def day(cell: str, form: str | None) -> float:
+def cell_to_day(cell: str, form: str | None) -> float:
     """Return the date in a cell as a number of days; NaN if there is none.
 
     Args:
@@ -46,7 +46,7 @@ def day(cell: str, form: str | None) -> float:
     return _parse_day(cell.strip(), form)
 
 
-def word(cell: str) -> str:
+def cell_to_level(cell: str) -> str:
     """Return a cell as a category level: 1.0 becomes 1, True becomes true, and a missing-value marker is empty."""
     text = cell.strip()
     if text.lower() in _UNKNOWN:

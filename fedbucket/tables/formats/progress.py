@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import TextIO
 
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 
 Advance = Callable[[float], None]
 """Takes the share that has been read, from 0 to 1."""
@@ -85,5 +85,5 @@ def show_reading(out: TextIO | None, clock: Callable[[], float] = time.monotonic
 
 
 def _describe(path: Path, share: float) -> str:
-    name = " ".join(visible(path.name).split())[:_MAX_NAME_LENGTH]
+    name = " ".join(escape_invisible(path.name).split())[:_MAX_NAME_LENGTH]
     return f"reading {name}  {int(100 * share)} %"

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple, TextIO, TypeVar
 
 from fedbucket.protocol.errors import TaskError
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.tables.formats.progress import track_reading
 
 _Value = TypeVar("_Value")
@@ -118,7 +118,7 @@ def _read_blocks(
         yield to_parse, {name: columns[positions[name]] for name in kept}
 
 
-def unnamed(place: int) -> str:
+def default_column_name(place: int) -> str:
     """Return the default name of a column without one. `place` counts from 1."""
     return f"column {place}"
 
@@ -130,7 +130,7 @@ def describe_missing(missing: Sequence[str], names: Sequence[str]) -> str:
         remainder = ""
         if len(columns) > _MAX_LISTED_COLUMNS:
             remainder = f" and {len(columns) - _MAX_LISTED_COLUMNS} more"
-        return ", ".join(visible(repr(name)) for name in columns[:_MAX_LISTED_COLUMNS]) + remainder
+        return ", ".join(escape_invisible(repr(name)) for name in columns[:_MAX_LISTED_COLUMNS]) + remainder
 
     return f"expected the agreed columns, and {list_names(missing)} missing; the file has {list_names(names)}"
 
@@ -158,10 +158,10 @@ def _open_table(path: Path, wanted: Sequence[str] | None = None, every_row: bool
 def _open_text(path: Path, encoding: str, every_row: bool) -> _OpenTable:
     headers = {separator: _read_header(path, encoding, separator) for separator in _SEPARATORS}
     separator = max(_SEPARATORS, key=lambda candidate: len(headers[candidate]))
-    names = [name.strip() or unnamed(place) for place, name in enumerate(headers[separator], start=1)]
+    names = [name.strip() or default_column_name(place) for place, name in enumerate(headers[separator], start=1)]
     min_columns = 1 if every_row else 2
     if len(names) < min_columns:
-        actual = visible(repr(names[0][:80])) if names else "an empty file"
+        actual = escape_invisible(repr(names[0][:80])) if names else "an empty file"
         raise TaskError(
             f"{path}: expected a table: names in the first line, with one of , ; | or a tab between them, got {actual}"
         )
@@ -169,7 +169,9 @@ def _open_text(path: Path, encoding: str, every_row: bool) -> _OpenTable:
         raise TaskError(f"{path}: expected the names of the columns in the first line, got numbers: add such a line")
     duplicates = [name for name, count in Counter(names).items() if count > 1]
     if duplicates:
-        raise TaskError(f"{path}: expected every name once in the first line, got {visible(repr(duplicates[0]))} twice")
+        raise TaskError(
+            f"{path}: expected every name once in the first line, got {escape_invisible(repr(duplicates[0]))} twice"
+        )
     if len(names) == 1:
         separator = "\t"  # so that a comma stays in its cell
     rows = _read_records(path, encoding, separator, every_row, path.stat().st_size)

@@ -16,7 +16,7 @@ from fedbucket.tables.formats.limits import MAX_COLUMNS
 from fedbucket.tables.formats.normalising import name_key, tidy_text
 from fedbucket.tables.formats.progress import Advance, track_reading
 from fedbucket.tables.formats.raw import RawColumn, RawTable, Skipped, require_library
-from fedbucket.tables.formats.reading import describe_missing, unnamed
+from fedbucket.tables.formats.reading import default_column_name, describe_missing
 from fedbucket.tables.formats.stale_parts import refuse_stale_parts
 
 _NOT_TABLES = {".crc", ".json", ".md", ".pdf", ".log", ".toml", ".yaml", ".yml"}
@@ -159,7 +159,7 @@ def require_readable_width(source: str | Path, columns: int) -> None:
 
 def tidy_names(labels: Iterable[object]) -> list[str]:
     """Return the names by which a study knows the columns of a file or a data frame."""
-    return [tidy_text(str(label)) or unnamed(place) for place, label in enumerate(labels, start=1)]
+    return [tidy_text(str(label)) or default_column_name(place) for place, label in enumerate(labels, start=1)]
 
 
 def _read_partitions(folder: Path, shard: Path) -> dict[str, str]:

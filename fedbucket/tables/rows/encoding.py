@@ -4,7 +4,7 @@ A number or date is mapped linearly from its agreed range to [−1, 1]. A catego
 divided by √columns, so that no row has a norm above 1. Thus `clip_norm = 1` clips few gradients on any table, and one
 learning rate suits all tables.
 
-Users' copies of the built-in table task import `read_rows`, `width` and `ends`, so these names must stay.
+Users' copies of the built-in table task import `read_rows`, `encoded_width` and `range_ends`, so these names must stay.
 """
 
 import math
@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from fedbucket.protocol.errors import LimitExceeded
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric, Table
-from fedbucket.tables.formats.cells import day, number, word
+from fedbucket.tables.formats.cells import cell_to_day, cell_to_level, cell_to_number
 from fedbucket.tables.formats.contents import digest_contents
 from fedbucket.tables.formats.image_folders import without_classes
 from fedbucket.tables.formats.limits import MAX_CONTENT, MAX_VALUES
@@ -61,7 +61,7 @@ class Rows(NamedTuple):
     held_out: NDArray[np.bool_]
 
 
-def width(table: Table) -> int:
+def encoded_width(table: Table) -> int:
     """Return the number of encoded inputs per row."""
     return sum(_count_column_inputs(column) for column in table.features.values())
 
@@ -90,13 +90,13 @@ def _read_rows(path: str, cache_key: object, table_json: bytes, format_json: byt
     total = 0
     # The width is rounded down to a power of two. Otherwise the parent could choose the number of levels so that a
     # single row decides whether the limit is exceeded.
-    coarse_width = 2 ** (width(table).bit_length() - 1)
+    coarse_width = 2 ** (encoded_width(table).bit_length() - 1)
     for block in read_blocks(source, table, table.read_columns):
         total += len(block[table.target]) * coarse_width
         if table.version > 1 and total > MAX_VALUES:
             raise LimitExceeded(
                 f"{path}: expected at most {MAX_VALUES:,} encoded values (rows × inputs), and a row has "
-                f"{width(table):,} inputs: use fewer levels"
+                f"{encoded_width(table):,} inputs: use fewer levels"
             )
         splitter.add(_parse_once(table, block))
     inputs, targets = _encode(table, splitter.parsed())
@@ -262,7 +262,7 @@ def _encode(table: Table, parsed: Mapping[str, NDArray[Any]]) -> tuple[NDArray[n
     target = table.columns[table.target]
     cells = parsed[table.target]
     features = table.features
-    inputs = np.zeros((len(cells), width(table)), np.float32)
+    inputs = np.zeros((len(cells), encoded_width(table)), np.float32)
     start = 0
     for name, column in features.items():
         stop = start + _count_column_inputs(column)
@@ -325,7 +325,7 @@ def select_held_out(table: Table, block: Block) -> NDArray[np.bool_]:
 def _canonical_texts(column: Numeric | Category | Date, cells: Sequence[str]) -> Sequence[str]:
     """Return each cell in a canonical spelling; empty for a numeric or date cell that does not parse."""
     if isinstance(column, Category):
-        spellings = {cell: word(cell) for cell in set(cells)}
+        spellings = {cell: cell_to_level(cell) for cell in set(cells)}
         return [spellings[cell] for cell in cells]
     texts = cells.raw.texts() if isinstance(cells, ParsedCells) else cells
     if isinstance(column, Numeric) and _are_canonical_numbers(texts):
@@ -350,15 +350,15 @@ def parse_values(column: Numeric | Date, cells: Sequence[str]) -> Floats:
     if isinstance(cells, ParsedCells):
         return cells.values.copy()
     if isinstance(column, Date):
-        return np.array([day(cell, column.format) for cell in cells], np.float64)
+        return np.array([cell_to_day(cell, column.format) for cell in cells], np.float64)
     try:
         numbers = np.fromiter(map(float, cells), np.float64, len(cells))
     except ValueError:
-        return np.array([number(cell) for cell in cells], np.float64)
+        return np.array([cell_to_number(cell) for cell in cells], np.float64)
     return np.where(np.isfinite(numbers), numbers, np.nan)
 
 
-def ends(column: Numeric | Category | Date) -> tuple[float, float]:
+def range_ends(column: Numeric | Category | Date) -> tuple[float, float]:
     """Return the agreed range of a numeric or date column, as numbers or ordinal days."""
     assert not isinstance(column, Category), "a category has no range"
     assert column.range is not None, "the settings require a range of every model that asks for one"
@@ -373,11 +373,11 @@ def parse_level_indices(column: Category, cells: Sequence[str]) -> NDArray[np.in
     if isinstance(cells, ParsedCells):
         return cells.values
     exact = {level.strip(): place for place, level in enumerate(column.levels)}
-    normalised = {word(level): place for level, place in exact.items() if word(level) or not level}
+    normalised = {cell_to_level(level): place for level, place in exact.items() if cell_to_level(level) or not level}
     texts = [cell.strip() for cell in cells]
     indices = dict(exact)
     for text in set(texts) - exact.keys():
-        indices[text] = normalised.get(word(text), len(column.levels))
+        indices[text] = normalised.get(cell_to_level(text), len(column.levels))
     return np.array([indices[text] for text in texts], np.int64)
 
 
@@ -407,5 +407,5 @@ def _scale_to_range(column: Numeric | Date, numbers: Floats) -> Floats:
         mapped: Floats = np.arcsinh(numbers)
         mapped /= 1 + np.abs(mapped)
         return mapped
-    low, high = ends(column)
+    low, high = range_ends(column)
     return np.clip((2 * numbers - low - high) / (high - low), -1, 1)

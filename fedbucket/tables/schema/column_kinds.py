@@ -8,8 +8,8 @@ from typing import Any
 
 from fedbucket.protocol.errors import RequestError
 from fedbucket.tables.blocks.tally import find_quantiles
-from fedbucket.tables.formats.cells import day, names_somebody, number
-from fedbucket.tables.formats.reading import unnamed
+from fedbucket.tables.formats.cells import cell_to_day, cell_to_number, names_somebody
+from fedbucket.tables.formats.reading import default_column_name
 from fedbucket.tables.schema.persons import (
     are_measurements,
     count_persons,
@@ -18,11 +18,11 @@ from fedbucket.tables.schema.persons import (
 )
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.value_counts import (
-    FEWEST_PERSONS,
     FORMATS,
     MAX_CLASSES,
     MAX_LEVELS,
     MIN_EVIDENCE,
+    MIN_PERSONS,
     ValueCounts,
     find_number_range,
     has_common_codes,
@@ -57,7 +57,7 @@ def propose_target(file: Path, name: str, counts: ValueCounts, task: str | None 
             "target", f"{file}: expected a target with two values or more, {name!r} has {only}: name another"
         )
     numbers = find_number_range(counts)
-    is_continuous = distinct > _MAX_INTEGER_CLASSES or any(number(text) % 1 for text in counts.words)
+    is_continuous = distinct > _MAX_INTEGER_CLASSES or any(cell_to_number(text) % 1 for text in counts.words)
     if numbers and (task == "regression" or (task is None and is_continuous)):
         return {"kind": "numeric", "range": numbers}
     if distinct > MAX_CLASSES:
@@ -98,7 +98,7 @@ def propose_input(
     if distinct < 2:
         return "has one value only" if distinct else "is empty"
     is_measured = are_measurements(counts.words) or is_measurement(name, counts, files)
-    is_named = (names_somebody(name) and not is_measured) or name == unnamed(1)
+    is_named = (names_somebody(name) and not is_measured) or name == default_column_name(1)
     if distinct > counts.present / 10 and distinct > MIN_EVIDENCE and is_named:
         return "is an identifier, by its name"
     if not is_measured and holds_identifiers(name, list(counts.words)):
@@ -129,8 +129,8 @@ def _propose_category(counts: ValueCounts, *, is_requested: bool) -> dict[str, A
     frequent = dict(counts.words.most_common(max_levels))
     common = [text for text in counts.common() if not text or text in frequent]
     others = sum(counts.holders(text) for text in counts.words.keys() - common)
-    if not any(common) or (len(common) == 1 and others < FEWEST_PERSONS):
-        return f"has fewer than two values that {FEWEST_PERSONS} persons share"
+    if not any(common) or (len(common) == 1 and others < MIN_PERSONS):
+        return f"has fewer than two values that {MIN_PERSONS} persons share"
     return {"kind": "category", "levels": common}
 
 
@@ -169,7 +169,7 @@ def find_shared_format(sites: Sites, name: str) -> dict[str, str]:
     for iso_by_text in sites.standardise(name, is_target=False):
         examples += [(text, iso) for text, iso in islice(iso_by_text.items(), _DATE_EXAMPLES) if iso]
     for form in FORMATS:
-        if all(day(text, form) == day(iso, None) for text, iso in examples):
+        if all(cell_to_day(text, form) == cell_to_day(iso, None) for text, iso in examples):
             return {"format": form} if form else {}
     return {}
 
@@ -194,7 +194,7 @@ def without_range(column: dict[str, Any]) -> dict[str, Any]:
 
 def describe_doubt(counts: ValueCounts) -> str | None:
     """Return why a column that is proposed as a category may be numeric; None if nothing suggests that."""
-    others = sorted(text for text in counts.words if math.isnan(number(text)))
+    others = sorted(text for text in counts.words if math.isnan(cell_to_number(text)))
     numbers = counts.words.total() - sum(counts.words[text] for text in others)
     if others and 2 * numbers > counts.words.total() and not find_number_range(counts):
         return f"is read as a category, though most cells are numbers: others are such as {others[0]!r}"
@@ -206,7 +206,7 @@ def _is_row_number(counts: ValueCounts, files: int, sampled_from: int) -> bool:
 
     Measurements repeat by chance, so integers that lie close together and never repeat are row numbers with gaps.
     """
-    values = [number(text) for text in counts.words]
+    values = [cell_to_number(text) for text in counts.words]
     if len(values) <= MIN_EVIDENCE or not all(value.is_integer() for value in values):
         return False
     if max(counts.words.values()) > files:
@@ -223,8 +223,8 @@ def is_measurement(name: str, counts: ValueCounts, files: int) -> bool:
         return False
     if not find_number_range(counts):
         return False
-    rows = {text: count for text, count in counts.words.items() if not math.isnan(number(text))}
-    values = [number(text) for text in rows]
+    rows = {text: count for text, count in counts.words.items() if not math.isnan(cell_to_number(text))}
+    values = [cell_to_number(text) for text in rows]
     low, lower_quartile, upper_quartile, high = find_quantiles(values, list(rows.values()), [0.01, 0.25, 0.75, 0.99])
     if COUNTED.search(name):
         return bool(high < 10**8)  # a cell number may be a telephone number

@@ -8,7 +8,7 @@ from itertools import islice, pairwise
 from pathlib import Path
 
 from fedbucket.protocol.errors import TaskError
-from fedbucket.tables.formats.cells import is_absent, number, word
+from fedbucket.tables.formats.cells import cell_to_level, cell_to_number, is_absent
 from fedbucket.tables.schema.value_counts import MIN_EVIDENCE, ValueCounts
 
 
@@ -38,22 +38,22 @@ def _are_named_after_levels(cells: Sequence[str], counts: Mapping[str, ValueCoun
 
 def _looks_like_heading(name: str, counts: ValueCounts) -> bool:
     """Return whether a name cannot be a cell: it is a word above numbers, or above a few frequent levels."""
-    if not name[:1].isalpha() or is_absent(name) or counts.words[word(name)]:
+    if not name[:1].isalpha() or is_absent(name) or counts.words[cell_to_level(name)]:
         return False
-    holds_numbers = not any(math.isnan(number(text)) for text in counts.words)
+    holds_numbers = not any(math.isnan(cell_to_number(text)) for text in counts.words)
     return holds_numbers or all(_is_frequent_level(text, counts) for text in counts.words)
 
 
 def _is_frequent_level(text: str, counts: ValueCounts) -> bool:
-    return counts.words[word(text)] > max(MIN_EVIDENCE, counts.present / 100)
+    return counts.words[cell_to_level(text)] > max(MIN_EVIDENCE, counts.present / 100)
 
 
 def _looks_like_cell(name: str, counts: ValueCounts) -> bool:
     if _is_frequent_level(name, counts):
         return True
-    value = number(name)
+    value = cell_to_number(name)
     if not math.isnan(value):
-        numbers = [cell for cell in map(number, counts.words) if not math.isnan(cell)]
+        numbers = [cell for cell in map(cell_to_number, counts.words) if not math.isnan(cell)]
         if not numbers:
             return False
         low = min(numbers)

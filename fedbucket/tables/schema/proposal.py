@@ -10,7 +10,7 @@ from fedbucket.protocol.errors import RequestError, TaskError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table, validate
 from fedbucket.protocol.settings.tables.models import SUM_MODELS
-from fedbucket.tables.formats.reading import unnamed
+from fedbucket.tables.formats.reading import default_column_name
 from fedbucket.tables.schema.column_kinds import (
     COUNTED,
     adapt_to_sums,
@@ -32,17 +32,25 @@ from fedbucket.tables.schema.persons import (
 )
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.target_shapes import find_rare_class, is_count
-from fedbucket.tables.schema.value_counts import FEWEST_PERSONS, MAX_LEVELS, ValueCounts, count_values
-from fedbucket.tables.schema.width import MOST_COLUMNS, refuse_wide_table
+from fedbucket.tables.schema.value_counts import MAX_LEVELS, MIN_PERSONS, ValueCounts, count_values
+from fedbucket.tables.schema.width import MAX_COLUMNS, refuse_wide_table
 
-__all__ = ["FEWEST_PERSONS", "MOST_COLUMNS", "Proposal", "ValueCounts", "choose_target", "count_values", "propose"]
+__all__ = [
+    "MAX_COLUMNS",
+    "MIN_PERSONS",
+    "SchemaProposal",
+    "ValueCounts",
+    "choose_target",
+    "count_values",
+    "propose",
+]
 
 _TARGET_NAMES = ("target", "label", "class", "outcome", "y")
 _MAX_LISTED_COLUMNS = 5  # in an error message
 
 
 @dataclass(frozen=True)
-class Proposal:
+class SchemaProposal:
     """A proposed section.
 
     Attributes:
@@ -51,7 +59,7 @@ class Proposal:
         rare: the classes whose few rows could be identified. Their rows are left out.
         unknown: the number of rows without a target. They are left out.
         doubtful: for each column whose proposed type may be wrong, the reason.
-        rare_levels: for each input, the number of levels left out because fewer than `FEWEST_PERSONS` have them.
+        rare_levels: for each input, the number of levels left out because fewer than `MIN_PERSONS` have them.
         persons: the counts of persons, if a column identifies them.
         without_rows: the clients that have no usable row.
         notices: what else the files show about the study.
@@ -86,7 +94,7 @@ def propose(
     *,
     requested: Collection[str] = (),
     is_prediction: bool = False,
-) -> Proposal:
+) -> SchemaProposal:
     """Return a schema for the columns that all `files` have.
 
     Args:
@@ -142,7 +150,7 @@ def propose(
     if person is None and person_column is None:
         doubtful |= describe_repeated_identifiers(sites, list(ignored))
     rare_levels, surplus_levels = _count_unused_levels(features, input_counts)
-    return Proposal(
+    return SchemaProposal(
         table=validate(Table, content, str(first_file)),
         ignored=ignored | sites.partial,
         rare=sorted(target_counts.words.keys() - classes) if classes else (),
@@ -337,5 +345,5 @@ def _guess_target(names: Sequence[str]) -> str:
         for name in names:
             if name.lower() == usual_name:
                 return name
-    with_name = [name for place, name in enumerate(names, start=1) if name != unnamed(place)]
+    with_name = [name for place, name in enumerate(names, start=1) if name != default_column_name(place)]
     return with_name[-1] if with_name else names[-1]

@@ -31,7 +31,7 @@ from fedbucket.tables.schema.site_files import CsvFile, ParquetFolder
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import join_first_few, make_id
 
-MOST_SITES = 100
+MAX_SITES = 100
 _DOTTED_CODE = re.compile(r"\d+\.0*[1-9]\d*")  # 1.1 and 1.10 may be two sites, unlike 1 and 1.0
 _MICROSECONDS_PER_DAY = 86_400e6
 _NO_SITE = -1  # the site index of a row that names none
@@ -70,12 +70,12 @@ def divide_by_column(whole: Sites, column: str) -> Division:
         if first != name and _DOTTED_CODE.fullmatch(name):
             problem = f"{first!r} and {name!r} in {column!r} are the same number: spell them alike, or add a letter"
             raise RequestError("site", problem)
-    if not 2 <= len(spellings) <= MOST_SITES:
+    if not 2 <= len(spellings) <= MAX_SITES:
         if len(spellings) > 1:
             remedy = "group them, or name another column"
         else:
             remedy = "deal the rows out at random"
-        problem = f"expected 2 to {MOST_SITES} sites in {column!r}, got {len(spellings):,}: {remedy}"
+        problem = f"expected 2 to {MAX_SITES} sites in {column!r}, got {len(spellings):,}: {remedy}"
         raise RequestError("site", problem, related=["sites"])
     keys = sorted(spellings, key=lambda key: (make_id(key), key))
     index_by_key = {key: index for index, key in enumerate(keys)}
@@ -96,7 +96,7 @@ def _list_site_names(whole: Sites, column: str) -> list[str]:
         texts, _ = _read_column(whole.sources[0], column).distinct()
         return texts
     if whole.is_sampled(column):
-        problem = f"expected 2 to {MOST_SITES} sites in {column!r}, got thousands: group them, or name another column"
+        problem = f"expected 2 to {MAX_SITES} sites in {column!r}, got thousands: group them, or name another column"
         raise RequestError("site", problem, related=["sites"])
     return list(whole.values(column)[0])
 
@@ -109,7 +109,7 @@ def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callab
     if person != "":
         persons = find_persons(whole, whole.names, person)
     if whole.is_large:
-        names = _number_sites(sites, persons.count if persons else MOST_SITES)
+        names = _number_sites(sites, persons.count if persons else MAX_SITES)
         column = persons.column if persons else whole.names[0]
         deal = partial(_deal_block, sites=sites, permute=permute, has_persons=persons is not None)
         return _divide_on_disk(whole, names, column, deal)
@@ -139,7 +139,7 @@ def _deal_block(cells: RawColumn, *, sites: int, permute: Callable[[int], Indice
 
 
 def _number_sites(sites: int, units: int) -> list[str]:
-    most = min(MOST_SITES, units)
+    most = min(MAX_SITES, units)
     if not 2 <= sites <= most:
         raise RequestError("sites", f"expected 2 to {most} sites for this table, got {sites}")
     digits = len(str(sites))

@@ -17,7 +17,7 @@ from fedbucket.tables.detect.detection import MOSTLY, Detection, count_dates, de
 from fedbucket.tables.detect.file_section import column_heading, toml_value
 from fedbucket.tables.detect.numeric_dates import describe_numeric_dates
 from fedbucket.tables.formats import limits
-from fedbucket.tables.formats.cells import word
+from fedbucket.tables.formats.cells import cell_to_level
 from fedbucket.tables.formats.normalising import level_key, name_key, parse_day, parse_number, tidy_text
 from fedbucket.tables.formats.raw import thousands_mark
 from fedbucket.tables.formats.sources import Source, declaration_of, read_names
@@ -262,7 +262,7 @@ def _choose_spellings(counts: Counter[str]) -> dict[str, str]:
     for text, _ in counts.most_common():
         key = level_key(text)
         tidy = tidy_text(text)
-        spellings.setdefault(key, key if _PLAIN.fullmatch(tidy) else word(tidy))
+        spellings.setdefault(key, key if _PLAIN.fullmatch(tidy) else cell_to_level(tidy))
     merged = _merge_booleans(list(spellings))
     return spellings | {key: spellings.get(level, level) for key, level in merged.items()}
 

@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import numpy as np
 
-from fedbucket.tables.formats.cells import number
+from fedbucket.tables.formats.cells import cell_to_number
 from fedbucket.tables.schema.value_counts import ValueCounts
 
 _CLASS_NAME = re.compile(r"(?i)(^|[\W_])(stage|grade|class|digit|category|type|ecog)$")
@@ -27,7 +27,7 @@ _MIN_SITE_ROWS = 30
 
 def is_count(name: str, counts: ValueCounts) -> bool:
     """Return whether a column has consecutive integers from 0, whose frequencies fall away in a tail."""
-    rows = {number(text): count for text, count in counts.words.items()}
+    rows = {cell_to_number(text): count for text, count in counts.words.items()}
     if _CLASS_NAME.search(name) or not all(0 <= value <= _LARGEST_COUNT and value.is_integer() for value in rows):
         return False
     frequencies = []

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from fedbucket.tables.formats.cells import day, is_absent, number, word
+from fedbucket.tables.formats.cells import cell_to_day, cell_to_level, cell_to_number, is_absent
 from fedbucket.tables.formats.raw import RawColumn
 from fedbucket.tables.formats.sources import read_raw
 from fedbucket.tables.rows.parsing import ParsedCells, parse_identifiers
@@ -19,7 +19,7 @@ from fedbucket.tables.schema.sites import Sites
 
 MAX_CLASSES = 50
 MAX_LEVELS = 100
-FEWEST_PERSONS = 20  # a level is published only if this many persons share it, since its name could identify fewer
+MIN_PERSONS = 20  # a level is published only if this many persons share it, since its name could identify fewer
 MIN_EVIDENCE = 5  # the number of values that establish a pattern, and of persons in each of the two largest classes
 _DATE_FORMATS = ("%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%Y/%m/%d", "%d-%m-%Y")
 _TIME_FORMATS = ("%d.%m.%Y %H:%M", "%d.%m.%Y %H:%M:%S", "%m/%d/%Y %H:%M", "%m/%d/%Y %H:%M:%S")
@@ -36,7 +36,7 @@ class ValueCounts:
         words: the number of rows with each value.
         present, absent: the numbers of cells with and without a value.
         markers: texts such as "none", which are missing values among numbers, but levels in a category.
-        persons: by text, up to `FEWEST_PERSONS` of the persons who have it; empty if each row is a person.
+        persons: by text, up to `MIN_PERSONS` of the persons who have it; empty if each row is a person.
     """
 
     words: Counter[str] = field(default_factory=Counter)
@@ -50,28 +50,28 @@ class ValueCounts:
         for cell, rows in Counter(cells).items():
             if not is_absent(cell):
                 self.present += rows
-                self.words[word(cell)] += rows
+                self.words[cell_to_level(cell)] += rows
                 continue
             self.absent += rows
-            marker = word(cell)
+            marker = cell_to_level(cell)
             if marker:
                 self.markers[marker] += rows
 
     def add_persons(self, text: str, persons: Iterable[object]) -> None:
         """Add persons who have a text."""
-        recorded = self.persons.setdefault(word(text), set())
-        if len(recorded) < FEWEST_PERSONS:
+        recorded = self.persons.setdefault(cell_to_level(text), set())
+        if len(recorded) < MIN_PERSONS:
             recorded.update(persons)
 
     def holders(self, text: str) -> int:
-        """Return how many persons have a text, exactly up to `FEWEST_PERSONS`. "" stands for missing cells."""
+        """Return how many persons have a text, exactly up to `MIN_PERSONS`. "" stands for missing cells."""
         if self.persons:
             return len(self.persons.get(text, ()))
         return self.words[text] if text else self.absent
 
     def common(self) -> list[str]:
         """Return the texts that enough persons share to be published, sorted. "" stands for missing cells."""
-        return sorted(text for text in ("", *self.words) if self.holders(text) >= FEWEST_PERSONS)
+        return sorted(text for text in ("", *self.words) if self.holders(text) >= MIN_PERSONS)
 
     def as_category(self) -> "ValueCounts":
         """Return the counts with the markers as levels, for a column that holds neither numbers nor dates."""
@@ -126,7 +126,7 @@ def _record_persons(
             for name, value_counts in counts.items():
                 standard = spellings[name][file_index]
                 for text, keys in _group_persons(block.columns[name], identifiers):
-                    was_counted = text in standard or word(text) in value_counts.words or is_absent(text)
+                    was_counted = text in standard or cell_to_level(text) in value_counts.words or is_absent(text)
                     if was_counted:
                         persons = ((file_index, key) for key in keys)  # identifiers are not matched across files
                         value_counts.add_persons(standard.get(text, text), persons)
@@ -138,7 +138,7 @@ def count_numbers(sites: Sites, name: str) -> list[Counter[float]]:
     for texts, spellings in zip(sites.values(name), sites.standardise(name, is_target=False), strict=True):
         numbers: Counter[float] = Counter()
         for text, rows in texts.items():
-            value = number(spellings[text])
+            value = cell_to_number(spellings[text])
             if math.isfinite(value):
                 numbers[value] += rows
         by_file.append(numbers)
@@ -153,7 +153,7 @@ def _may_be_category(counts: ValueCounts, is_requested: bool) -> bool:
 
 def has_common_codes(counts: ValueCounts) -> bool:
     """Return whether a column's most frequent values cover at least half of its rows."""
-    common = [rows for _, rows in counts.words.most_common(MAX_LEVELS) if rows >= FEWEST_PERSONS]
+    common = [rows for _, rows in counts.words.most_common(MAX_LEVELS) if rows >= MIN_PERSONS]
     return len(common) > 1 and 2 * sum(common) >= counts.present
 
 
@@ -166,18 +166,18 @@ def _group_persons(cells: RawColumn, identifiers: ParsedCells) -> Iterator[tuple
     pairs = np.unique(pair_codes[~identifiers.missing])
     starts = np.searchsorted(pairs, np.arange(len(texts) + 1) * person_count).tolist()
     for text, start, end in zip(texts, starts, starts[1:], strict=False):
-        sample = pairs[start : min(end, start + 4 * FEWEST_PERSONS)] % person_count
+        sample = pairs[start : min(end, start + 4 * MIN_PERSONS)] % person_count
         yield text, [identifiers.keys[index] for index in sample.tolist()]
 
 
 def find_number_range(counts: ValueCounts) -> list[float] | None:
     """Return the range of a numeric column; None for any other column."""
-    return _find_range({text: number(text) for text in counts.words}, counts)
+    return _find_range({text: cell_to_number(text) for text in counts.words}, counts)
 
 
 def propose_date(counts: ValueCounts) -> dict[str, Any] | None:
     """Return the settings of a column of ISO dates; None for any other column."""
-    days = _find_range({text: day(text, None) for text in counts.words}, counts)
+    days = _find_range({text: cell_to_day(text, None) for text in counts.words}, counts)
     if days:
         return {"kind": "date", "range": [date.fromordinal(int(end)).isoformat() for end in days]}
     return None

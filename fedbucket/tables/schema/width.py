@@ -8,15 +8,15 @@ from fedbucket.tables.detect.layout import detect_header
 from fedbucket.tables.formats.normalising import name_key
 from fedbucket.tables.formats.sources import Source, declaration_of, read_names
 
-MOST_COLUMNS = 2000  # noise grows with √columns, and a longer schema cannot be reviewed
+MAX_COLUMNS = 2000  # noise grows with √columns, and a longer schema cannot be reviewed
 _SITE_COLUMNS = 20  # a margin for columns that only name the site: they do not count, and only the rows show them
 
 
 def refuse_wide_table(file: str | Path, columns: int) -> None:
-    """Raise TaskError if a proposal would have to consider more than `MOST_COLUMNS`."""
-    if columns > MOST_COLUMNS:
+    """Raise TaskError if a proposal would have to consider more than `MAX_COLUMNS`."""
+    if columns > MAX_COLUMNS:
         raise TaskError(
-            f"{file}: expected at most {MOST_COLUMNS:,} columns, got {columns:,}: keep only those that the "
+            f"{file}: expected at most {MAX_COLUMNS:,} columns, got {columns:,}: keep only those that the "
             "model needs, because each one adds noise"
         )
 
@@ -27,6 +27,6 @@ def refuse_wide_headers(files: Sequence[str | Path]) -> None:
     for file in files:
         source = detect_header(Source.of(file, declaration_of(file)))
         headers.append({name_key(name) for name in read_names(source)})
-        if len(set.intersection(*headers)) <= MOST_COLUMNS + _SITE_COLUMNS:
+        if len(set.intersection(*headers)) <= MAX_COLUMNS + _SITE_COLUMNS:
             return
     refuse_wide_table(files[0], len(set.intersection(*headers)))

@@ -8,7 +8,7 @@ from itertools import pairwise
 import click
 
 from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 
 WIDTH = 100  # columns
 _MAX_LINES = 3  # of the headline and of each field
@@ -17,19 +17,19 @@ _MAX_LINES = 3  # of the headline and of each field
 def echo_lines(lines: Iterable[str]) -> None:
     """Print lines, with their invisible characters escaped."""
     for line in lines:
-        click.echo(visible(line))
+        click.echo(escape_invisible(line))
 
 
 def echo_notice(notice: Notice) -> None:
     """Print a notice on standard error, without wrapping it."""
-    click.echo(visible(notice.line), err=True)
+    click.echo(escape_invisible(notice.line), err=True)
 
 
 def wrap(text: str, indent: str = "") -> list[str]:
     """Return a text in lines that fit the width. No word is broken, so that names and digests can be copied."""
     hanging = f"{indent}  "
     return textwrap.wrap(
-        visible(text),
+        escape_invisible(text),
         WIDTH,
         initial_indent=indent,
         subsequent_indent=hanging,
@@ -82,7 +82,7 @@ def format_notices(notices: Iterable[Notice]) -> Iterator[str]:
 
 def _shorten(text: str, first: str, hanging: str) -> list[str]:
     return textwrap.wrap(
-        visible(text),
+        escape_invisible(text),
         WIDTH,
         initial_indent=first,
         subsequent_indent=hanging,

@@ -12,11 +12,11 @@ from typing import Any
 
 import click
 
-from fedbucket.extras import own_errors
+from fedbucket.extras import wrap_user_errors
 from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.protocol.errors import FedbucketError
 from fedbucket.protocol.stores.urls import in_bucket
-from fedbucket.protocol.visible import is_visible, visible
+from fedbucket.protocol.visible import escape_invisible, is_visible
 from fedbucket.ui.cli.signals import handle_signal, ignore_further_signals
 
 FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -62,10 +62,10 @@ def plain_errors(extra: str | None = None, after: str = "rerun the command to re
         after: the advice to print after Ctrl-C.
     """
     try:
-        with own_errors(extra):
+        with wrap_user_errors(extra):
             yield
     except FedbucketError as error:
-        raise click.ClickException(visible(str(error))) from error
+        raise click.ClickException(escape_invisible(str(error))) from error
     except KeyboardInterrupt:
         ignore_further_signals()
         with suppress(OSError):  # the terminal may have closed

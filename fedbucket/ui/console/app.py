@@ -13,7 +13,7 @@ from fedbucket.ui.console.guard import Guard
 from fedbucket.ui.console.pages import (
     REQUEST_LIMIT,
     UPLOAD_MEGABYTES,
-    Party,
+    ConsoleUser,
     check_study_name,
     format_day,
     name_controls,
@@ -39,7 +39,7 @@ def create_app(source: str, guard: Guard) -> Flask:
         app = create_app("client.toml", guard)
         app.test_client().get(f"/?secret={guard.secret}", follow_redirects=True)
     """
-    party = Party(source)
+    party = ConsoleUser(source)
     app = Flask(__name__, static_folder=None)
     app.config.update(PARTY=party, MAX_CONTENT_LENGTH=REQUEST_LIMIT, MAX_FORM_MEMORY_SIZE=REQUEST_LIMIT)
 

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from fedbucket.client.attempts import has_failed
 from fedbucket.client.consortium.member import Member
 from fedbucket.deployment.self_hosted.health import Health, HealthFolder, Problem
-from fedbucket.studies.approve.review_summary import Line
+from fedbucket.studies.approve.review_summary import SummaryLine
 from fedbucket.studies.members.member_access import is_deployed
 from fedbucket.studies.monitor.overview import StudyDetails
-from fedbucket.ui.console.pages import Party
+from fedbucket.ui.console.pages import ConsoleUser
 from fedbucket.wording import SPACE, duration, series
 
 _RECENT_POLL = 3600  # seconds; a stopped client that has polled more recently may be one that cron starts
@@ -27,17 +27,17 @@ class ClientState:
         can_retry: whether the client is running and has a failure to retry.
     """
 
-    headline: Line
-    problems: tuple[Line, ...] = ()
+    headline: SummaryLine
+    problems: tuple[SummaryLine, ...] = ()
     can_retry: bool = False
 
 
-def open_health(party: Party) -> HealthFolder:
+def open_health(party: ConsoleUser) -> HealthFolder:
     """Return the folder through which a member's client and its console communicate."""
     return HealthFolder.of_client(party.client_file, os.environ)
 
 
-def describe_client(party: Party, member: Member | None, studies: Sequence[StudyDetails]) -> ClientState:
+def describe_client(party: ConsoleUser, member: Member | None, studies: Sequence[StudyDetails]) -> ClientState:
     """Return the state of the client on this machine. That of a remote client is inferred from private state."""
     folder = open_health(party)
     health = folder.read()
@@ -45,10 +45,10 @@ def describe_client(party: Party, member: Member | None, studies: Sequence[Study
     if member is not None and not is_running:
         memberships = member.client.settings.consortium
         if any(is_deployed(member, membership.name) for membership in memberships):
-            return _describe_remote_client(Line("Our site runs in the cloud."), member, studies)
+            return _describe_remote_client(SummaryLine("Our site runs in the cloud."), member, studies)
     if health is None:
         advice = " Unless it runs elsewhere, start `fedbucket client run`."
-        return _describe_remote_client(Line("Our site has not run here.", advice, tone="warn"), member, studies)
+        return _describe_remote_client(SummaryLine("Our site has not run here.", advice, tone="warn"), member, studies)
 
     now = time.time()
     is_requested = folder.is_retry_requested()
@@ -58,24 +58,24 @@ def describe_client(party: Party, member: Member | None, studies: Sequence[Study
         subjects_by_failure[problem.message, attempt].append(problem.subject)
     problems = []
     for (message, attempt), subjects in subjects_by_failure.items():
-        problems.append(Line(f"{series(subjects)}: ", message, (attempt,)))
+        problems.append(SummaryLine(f"{series(subjects)}: ", message, (attempt,)))
 
     headline = _describe_process(health, is_running, now)
     return ClientState(headline, tuple(problems), can_retry=is_running and bool(problems))
 
 
-def _describe_process(health: Health, is_running: bool, now: float) -> Line:
+def _describe_process(health: Health, is_running: bool, now: float) -> SummaryLine:
     if health.polled_at is None:
         poll = ""
     else:
         poll = f" Last poll {_format_span(now - health.polled_at)} ago."
     if is_running and health.problems:
-        return Line("Our site is running, but has failed.", poll, tone="warn")
+        return SummaryLine("Our site is running, but has failed.", poll, tone="warn")
     if is_running:
-        return Line("Our site is running.", poll, tone="good")
+        return SummaryLine("Our site is running.", poll, tone="good")
     is_recent = health.polled_at is not None and now - health.polled_at < _RECENT_POLL
     schedule = "Unless it runs on a schedule, start" if is_recent else "Start"
-    return Line("Our site is not running.", f"{poll} {schedule} `fedbucket client run`.", tone="warn")
+    return SummaryLine("Our site is not running.", f"{poll} {schedule} `fedbucket client run`.", tone="warn")
 
 
 def _describe_attempt(problem: Problem, health: Health, now: float, is_running: bool, is_requested: bool) -> str:
@@ -91,12 +91,14 @@ def _describe_attempt(problem: Problem, health: Health, now: float, is_running: 
     return f"Next attempt in {_format_span(wait)}, or at once when the table changes."
 
 
-def _describe_remote_client(headline: Line, member: Member | None, studies: Sequence[StudyDetails]) -> ClientState:
+def _describe_remote_client(
+    headline: SummaryLine, member: Member | None, studies: Sequence[StudyDetails]
+) -> ClientState:
     if member is None:
         return ClientState(headline)
     attempt = f"It tries again {duration(member.client.time_limit)} after each failure."
     problems = tuple(
-        Line(f"{name}: ", f"it has failed in round {round_ + 1}. Its log has the reason.", (attempt,))
+        SummaryLine(f"{name}: ", f"it has failed in round {round_ + 1}. Its log has the reason.", (attempt,))
         for name, round_ in _list_open_rounds(studies)
         if has_failed(member.state, name, round_)
     )

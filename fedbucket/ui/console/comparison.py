@@ -3,7 +3,7 @@
 from flask import Blueprint, request
 
 from fedbucket.reports.content import compared
-from fedbucket.reports.figures.forest import Forest
+from fedbucket.reports.figures.forest import ForestPlot
 from fedbucket.ui.console.pages import current_party, render, require_study_name
 from fedbucket.ui.console.study import read_recorded
 from fedbucket.ui.console.study_rows import list_rows
@@ -25,7 +25,7 @@ def show() -> str | tuple[str, int]:
         "comparison.html",
         studies=studies,
         settings=compared.settings_table(compared.compare(studies)),
-        Forest=Forest,
+        Forest=ForestPlot,
     )
 
 

@@ -8,7 +8,7 @@ from fedbucket.protocol.consortium.records import Members
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError, RequestError, StoreError
 from fedbucket.protocol.keys import consortium_of
 from fedbucket.protocol.public import read_settings
-from fedbucket.protocol.settings import by_path
+from fedbucket.protocol.settings import flatten_settings
 from fedbucket.protocol.stores import Store
 from fedbucket.studies.members.membership import find_consortium
 from fedbucket.studies.monitor.stopping import ask_to_stop, describe_ending, stop_federation
@@ -101,7 +101,9 @@ def _read_request(members: Members) -> StudyRequest:
 
 def _refuse_overridden_fields(changes: dict[str, Any]) -> None:
     """Raise RequestError if a setting, or a table of settings, gives a field another value than the typed one."""
-    values = by_path({path: value for path, value in changes.items() if path != "client"})  # a roster may be malformed
+    values = flatten_settings(
+        {path: value for path, value in changes.items() if path != "client"}
+    )  # a roster may be malformed
     for field, path in _FIELDS.items():
         text = read_field(field)
         if not text or path not in values:

@@ -12,10 +12,10 @@ from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.protocol.settings.tables.cohort import Criterion
 from fedbucket.protocol.settings.tables.regression import AUTO, source_column
-from fedbucket.ui.console.study_source import Source
+from fedbucket.ui.console.study_source import DraftSource
 
 
-class Kind(NamedTuple):
+class StudyKindChoice(NamedTuple):
     """A kind of study that the form offers, and its value of `table.model`."""
 
     title: str
@@ -24,12 +24,12 @@ class Kind(NamedTuple):
 
 
 KINDS = {
-    "count": Kind("Count", "How many rows are eligible?", "counts"),
-    "baseline": Kind("Baseline table", "Who are they? “Table 1” of a paper.", "statistics"),
-    "odds": Kind("Odds ratios", "What is associated with an outcome?", "glm"),
-    "survival": Kind("Survival", "How long until an event?", "survival"),
-    "prediction": Kind("Prediction", "What is one case’s risk?", DEFAULT_MODEL),
-    "validation": Kind("Validation", "How well does a given model work?", "validation"),
+    "count": StudyKindChoice("Count", "How many rows are eligible?", "counts"),
+    "baseline": StudyKindChoice("Baseline table", "Who are they? “Table 1” of a paper.", "statistics"),
+    "odds": StudyKindChoice("Odds ratios", "What is associated with an outcome?", "glm"),
+    "survival": StudyKindChoice("Survival", "How long until an event?", "survival"),
+    "prediction": StudyKindChoice("Prediction", "What is one case’s risk?", DEFAULT_MODEL),
+    "validation": StudyKindChoice("Validation", "How well does a given model work?", "validation"),
 }
 CONDITIONS = {
     "=": "is",
@@ -49,7 +49,7 @@ AS_DRAFTED = "draft"
 _SIGNS = {"at_least": ">=", "above": ">", "at_most": "<=", "below": "<"}
 
 
-def find_drafted_kind(source: Source) -> str | None:
+def find_drafted_kind(source: DraftSource) -> str | None:
     """Return the kind whose fields hold all of an uploaded draft's analysis; None for any other source."""
     schema = source.schema
     if not source.is_whole_study:
@@ -66,14 +66,17 @@ def find_drafted_kind(source: Source) -> str | None:
     return kinds.get(schema.model, AS_DRAFTED)
 
 
-def list_kinds(source: Source) -> dict[str, Kind]:
+def list_kinds(source: DraftSource) -> dict[str, StudyKindChoice]:
     """Return the kinds of study that the form offers on a source, by their values."""
     if find_drafted_kind(source) != AS_DRAFTED:
         return KINDS
-    return {AS_DRAFTED: Kind("As drafted", "The analysis in your file, unchanged.", source.schema.model), **KINDS}
+    return {
+        AS_DRAFTED: StudyKindChoice("As drafted", "The analysis in your file, unchanged.", source.schema.model),
+        **KINDS,
+    }
 
 
-def fill_defaults(source: Source) -> MultiDict[str, str]:
+def fill_defaults(source: DraftSource) -> MultiDict[str, str]:
     """Return the fields of a form that starts from the source's own outcome, inputs and criteria."""
     schema = source.schema
     positions = {name: str(position) for position, name in enumerate(schema.columns)}
@@ -131,7 +134,7 @@ def _fill_terms(form: MultiDict[str, str], schema: Table, positions: Mapping[str
         form["by"] = positions[schema.survival.group]
 
 
-def _fill_drafted_analysis(form: MultiDict[str, str], source: Source, positions: Mapping[str, str]) -> None:
+def _fill_drafted_analysis(form: MultiDict[str, str], source: DraftSource, positions: Mapping[str, str]) -> None:
     schema = source.schema
     form["kind"] = find_drafted_kind(source) or form["kind"]
     form["purpose"] = source.draft.get("study", {}).get("purpose", "")
@@ -145,7 +148,7 @@ def _fill_drafted_analysis(form: MultiDict[str, str], source: Source, positions:
         form["privacy"] = "none"
 
 
-def suggest_epsilon(source: Source, kind: str) -> float:
+def suggest_epsilon(source: DraftSource, kind: str) -> float:
     """Return the default ε of a kind of study. An uploaded draft keeps its own."""
     inherited = (source.draft.get("privacy") or {}).get("epsilon")
     if inherited is not None and kind == find_drafted_kind(source):

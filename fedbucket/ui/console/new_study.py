@@ -24,7 +24,7 @@ from fedbucket.ui.console import form_choices, proposals, study_source
 from fedbucket.ui.console.pages import current_party, read_field, render
 from fedbucket.ui.console.study import explain_no_scoring
 from fedbucket.ui.console.study_form import StudyForm
-from fedbucket.ui.console.study_source import Source
+from fedbucket.ui.console.study_source import DraftSource
 from fedbucket.wording import series
 
 pages = Blueprint("new_study", __name__)
@@ -104,14 +104,14 @@ def _open_consortium() -> _Consortium:
     return _Consortium(store, find_consortium(store, request.values.get("consortium") or None))
 
 
-def _require_source(consortium: _Consortium) -> Source:
+def _require_source(consortium: _Consortium) -> DraftSource:
     source = _read_source(consortium)
     if source is None:
         abort(400, "Start again from New study.")
     return source
 
 
-def _read_source(consortium: _Consortium) -> Source | None:
+def _read_source(consortium: _Consortium) -> DraftSource | None:
     if read_field("draft"):
         return study_source.read_carried(read_field("draft"))
     study = request.values.get("source")
@@ -121,7 +121,10 @@ def _read_source(consortium: _Consortium) -> Source | None:
 
 
 def _render_form(
-    consortium: _Consortium, source: Source | None, form: MultiDict[str, str] | None = None, error: str | None = None
+    consortium: _Consortium,
+    source: DraftSource | None,
+    form: MultiDict[str, str] | None = None,
+    error: str | None = None,
 ) -> str:
     values = {"members": consortium.members, "schemas": study_source.list_schemas(consortium.studies), "error": error}
     if source is None:
@@ -161,7 +164,7 @@ def _suggest_name(consortium: _Consortium) -> str:
     return name
 
 
-def _prepare(consortium: _Consortium, source: Source, name: str) -> PreparedStudy:
+def _prepare(consortium: _Consortium, source: DraftSource, name: str) -> PreparedStudy:
     """Return the study that the posted form asks for; raises FedbucketError."""
     store = consortium.store
     members = consortium.members
@@ -213,7 +216,7 @@ def _read_purpose() -> str:
     return read_field("purpose")
 
 
-def _read_table(consortium: _Consortium, source: Source, included: list[str]) -> str:
+def _read_table(consortium: _Consortium, source: DraftSource, included: list[str]) -> str:
     label = read_field("table")
     offered = select_offers(consortium.offers, label)
     missing = [client for client in included if label and client not in offered]
@@ -229,7 +232,7 @@ def _read_table(consortium: _Consortium, source: Source, included: list[str]) ->
     return label
 
 
-def _is_other_table(source: Source) -> bool:
+def _is_other_table(source: DraftSource) -> bool:
     return not source.is_about(read_field("table")) and not read_field("same_columns")
 
 
@@ -263,7 +266,7 @@ def _read_other_settings() -> dict[str, Any]:
     return changes
 
 
-def _keep_sizes(source: Source, members: Members, included: list[str]) -> dict[str, int]:
+def _keep_sizes(source: DraftSource, members: Members, included: list[str]) -> dict[str, int]:
     """Return the sizes that the earlier study declared for the same tables, where they exceed those on the cards."""
     if source.earlier is None or source.table_label or read_field("table"):
         return {}

@@ -14,7 +14,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.errors import ConsentRefused
 from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.stores import Store
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.runs.client_buckets import open_federation
 from fedbucket.reports.runs.lookup import parent_bucket
 from fedbucket.ui.console.reading import Memory
@@ -40,7 +40,7 @@ _CONTROLS = {
 
 
 @dataclass(frozen=True)
-class Party:
+class ConsoleUser:
     """The member or coordinator whom the console serves.
 
     Attributes:
@@ -73,9 +73,9 @@ class Party:
         return store
 
 
-def current_party() -> Party:
+def current_party() -> ConsoleUser:
     """Return the party of the console that serves this request."""
-    party: Party = current_app.config["PARTY"]
+    party: ConsoleUser = current_app.config["PARTY"]
     return party
 
 
@@ -95,7 +95,7 @@ def require_study_name(name: str) -> str:
 
 def render(template: str, /, **values: Any) -> str:
     """Return a page, with others' text escaped and its invisible characters shown."""
-    return visible(render_template(template, **values))
+    return escape_invisible(render_template(template, **values))
 
 
 def render_document(template: str, /, **values: Any) -> str:

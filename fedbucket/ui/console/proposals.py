@@ -19,7 +19,7 @@ from fedbucket.studies.monitor.overview import StudyDetails
 from fedbucket.studies.monitor.spending import TableSpending, sum_spending
 from fedbucket.studies.propose import proposing
 from fedbucket.studies.propose import start as starting
-from fedbucket.studies.propose.changes import Change, parse_value
+from fedbucket.studies.propose.changes import SettingChange, parse_value
 from fedbucket.studies.propose.preparation import PreparedStudy
 from fedbucket.ui.console.pages import current_party, read_field, render, render_notice, require_shown
 from fedbucket.ui.console.surveys import survey_bucket
@@ -95,7 +95,7 @@ def render_preview(
     prepared: PreparedStudy,
     addresses: tuple[str, str],
     fields: Sequence[tuple[str, str]],
-    changes: Sequence[Change] | None = None,
+    changes: Sequence[SettingChange] | None = None,
 ) -> str:
     """Return the study as its members will see it, with its forecasts; raises if it could not be published.
 

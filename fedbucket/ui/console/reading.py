@@ -11,7 +11,7 @@ from fedbucket.protocol.errors import FedbucketError
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import Agreement
 from fedbucket.protocol.stores import Store
-from fedbucket.studies.monitor.overview import Study, StudyDetails, read_details
+from fedbucket.studies.monitor.overview import StudyDetails, StudyOverview, read_details
 from fedbucket.ui.console.snapshot import Contents, Snapshot
 
 
@@ -77,7 +77,7 @@ class Reading:
         try:
             proposal = store.stat(key)
         except FedbucketError as error:
-            return StudyDetails(Study(name, "unreadable", result=str(error)))
+            return StudyDetails(StudyOverview(name, "unreadable", result=str(error)))
         identity = (store.url, name, proposal.version)
         details = self._memory.ended.get(identity)
         if details is None:

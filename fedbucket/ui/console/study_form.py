@@ -34,7 +34,7 @@ from fedbucket.ui.console.form_choices import (
     split_criterion,
     suggest_epsilon,
 )
-from fedbucket.ui.console.study_source import Source
+from fedbucket.ui.console.study_source import DraftSource
 
 _WITHOUT_FIELD = ("ridge", "robust", "ties")  # a regression's settings that the form has no field for
 
@@ -48,7 +48,7 @@ class StudyForm:
     """
 
     fields: MultiDict[str, str]
-    source: Source
+    source: DraftSource
     validated: Table | None = None
 
     @property

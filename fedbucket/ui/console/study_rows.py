@@ -10,7 +10,7 @@ from fedbucket.aggregator.inspection import Status
 from fedbucket.learners.results.study import Answer
 from fedbucket.reports.content.decisions import list_exceptions
 from fedbucket.reports.render.text import mark_notices
-from fedbucket.studies.approve.review_summary import Line, name_kind, shorten
+from fedbucket.studies.approve.review_summary import SummaryLine, name_kind, shorten
 from fedbucket.studies.monitor.overview import StudyDetails
 from fedbucket.wording import capitalize_first, count, full_stop, join_first_few
 
@@ -19,7 +19,7 @@ _TITLE_WORDS = 24
 
 
 @dataclass(frozen=True)
-class Row:
+class StudyRow:
     """One study, as a list shows it.
 
     Attributes:
@@ -32,7 +32,7 @@ class Row:
     title: str
     kind: str
     table: str | None
-    state: Line
+    state: SummaryLine
     answer: Answer
     notes: tuple[str, ...]
     deadline: float | None
@@ -59,7 +59,7 @@ class Row:
         return _needs_decision(self.details)
 
 
-ORDERS: dict[str, Callable[[Row], Any]] = {
+ORDERS: dict[str, Callable[[StudyRow], Any]] = {
     "purpose": lambda row: row.title.casefold(),
     "kind": lambda row: row.kind,
     "date": lambda row: -(row.details.proposed_at or 0.0),
@@ -73,7 +73,7 @@ def read_order() -> str:
     return order if order in ORDERS else "date"
 
 
-def list_rows(studies: Iterable[StudyDetails], order: str = "date") -> list[Row]:
+def list_rows(studies: Iterable[StudyDetails], order: str = "date") -> list[StudyRow]:
     """Return the rows in one of the `ORDERS`. Among equal rows, the newest comes first."""
     rows = sorted(map(_build_row, studies), key=ORDERS["date"])
     return sorted(rows, key=ORDERS[order])
@@ -86,14 +86,14 @@ def is_held_up(status: Status | None) -> bool:
     return status.blocking.since >= HELD_UP_AFTER
 
 
-def _build_row(details: StudyDetails) -> Row:
+def _build_row(details: StudyDetails) -> StudyRow:
     study = details.study
     settings = details.settings
     terms = settings.study if settings else None
     deadline = None
     if terms is not None and details.proposed_at is not None and _needs_decision(details):
         deadline = details.proposed_at + terms.wait
-    return Row(
+    return StudyRow(
         details,
         title=shorten(terms.purpose, _TITLE_WORDS) if terms else study.federation,
         kind=name_kind(settings) if settings else "",
@@ -109,13 +109,13 @@ def _needs_decision(details: StudyDetails) -> bool:
     return details.study.state == "waiting" and details.study.decision == "undecided"
 
 
-def _describe_state(details: StudyDetails) -> Line:
+def _describe_state(details: StudyDetails) -> SummaryLine:
     state = details.study.state
     if _needs_decision(details):
-        return Line("Your decision", tone="warn")
+        return SummaryLine("Your decision", tone="warn")
     if is_held_up(details.status):
-        return Line("Held up", tone="warn")
-    return Line(capitalize_first(state), tone="warn" if state in {"failed", "unreadable"} else "plain")
+        return SummaryLine("Held up", tone="warn")
+    return SummaryLine(capitalize_first(state), tone="warn" if state in {"failed", "unreadable"} else "plain")
 
 
 def _find_answer(details: StudyDetails) -> Answer:

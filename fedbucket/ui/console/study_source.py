@@ -22,7 +22,7 @@ _NO_COLUMNS = "has no agreed columns: a study of a custom task is proposed with 
 
 
 @dataclass(frozen=True)
-class Source:
+class DraftSource:
     """The draft of a new study.
 
     Attributes:
@@ -71,7 +71,7 @@ def choose_widest(studies: Sequence[FederationSettings]) -> FederationSettings:
     return max(studies, key=lambda settings: len(settings.table.columns) if settings.table else 0)
 
 
-def from_study(earlier: FederationSettings) -> Source:
+def from_study(earlier: FederationSettings) -> DraftSource:
     """Return an earlier study as a draft, without what was chosen for its own kind and roster."""
     if earlier.table is None or earlier.study is None:
         raise RequestError("source", _NO_COLUMNS)
@@ -82,10 +82,10 @@ def from_study(earlier: FederationSettings) -> Source:
     draft["study"] = earlier.study.model_dump(include={"table", "wait"})
     if earlier.secure_aggregation is None or earlier.secure_aggregation.colluding <= 1:
         draft.pop("secure_aggregation", None)  # it is then on where possible
-    return Source(draft, earlier)
+    return DraftSource(draft, earlier)
 
 
-def from_upload(upload: FileStorage, members: Members) -> Source:
+def from_upload(upload: FileStorage, members: Members) -> DraftSource:
     """Return the draft in an uploaded invitation or federation.toml; raises RequestError."""
     with private_scratch() as folder:
         path = folder / "upload"
@@ -98,15 +98,15 @@ def from_upload(upload: FileStorage, members: Members) -> Source:
             raise RequestError("upload", message) from error
     if draft.get("table") is None:
         raise RequestError("upload", f"{upload.filename} {_NO_COLUMNS}")
-    return Source(draft)
+    return DraftSource(draft)
 
 
-def read_carried(text: str) -> Source:
+def read_carried(text: str) -> DraftSource:
     """Return the uploaded draft that a form has carried; raises ValueError."""
     draft = json.loads(text)
     if not isinstance(draft, dict):
         raise ValueError("the form has lost its draft: upload it again")
-    return Source(draft)
+    return DraftSource(draft)
 
 
 def _read_invited(path: Path, members: Members) -> dict[str, Any]:

@@ -21,7 +21,7 @@ from fedbucket.studies.monitor.overview import (
 )
 from fedbucket.ui.console.client_health import ClientState, describe_client
 from fedbucket.ui.console.consortium_view import ConsortiumView, view_consortium
-from fedbucket.ui.console.pages import Party
+from fedbucket.ui.console.pages import ConsoleUser
 from fedbucket.ui.console.reading import Reading
 
 
@@ -54,7 +54,7 @@ class BucketSurvey:
     consortiums: list[ConsortiumView]
 
 
-def survey_member(party: Party) -> MemberSurvey:
+def survey_member(party: ConsoleUser) -> MemberSurvey:
     """Return the studies and the budgets of a client.toml, as `fedbucket studies` lists them."""
     path = party.client_file
     client = read_client(path)
@@ -85,7 +85,7 @@ def survey_member(party: Party) -> MemberSurvey:
         )
 
 
-def survey_bucket(party: Party) -> BucketSurvey:
+def survey_bucket(party: ConsoleUser) -> BucketSurvey:
     """Return the studies and the consortiums of a parent bucket."""
     with Reading(party.memory) as reading:
         store = reading.view(open_store(party.source))
@@ -95,7 +95,7 @@ def survey_bucket(party: Party) -> BucketSurvey:
         return BucketSurvey(store.url, studies, consortiums)
 
 
-def list_own_studies(party: Party) -> list[StudyDetails]:
+def list_own_studies(party: ConsoleUser) -> list[StudyDetails]:
     """Return the studies of either party's overview."""
     if party.is_member:
         return survey_member(party).studies

@@ -6,7 +6,7 @@ from os import PathLike
 from pathlib import Path
 from typing import Any, Literal, TypedDict, Unpack
 
-from fedbucket.extras import own_errors
+from fedbucket.extras import wrap_user_errors
 from fedbucket.files import private_scratch
 from fedbucket.learners.proposals.defaults import LARGEST_EPSILON
 from fedbucket.learners.proposals.options import Option
@@ -102,7 +102,7 @@ def new(
         study.run().result.estimates.frame()
     """
     model_options: dict[str, Any] = {key: value for key, value in options.items() if value is not None}
-    with own_errors("tables"), naming_arguments({}):
+    with wrap_user_errors("tables"), naming_arguments({}):
         _check_plain_arguments({"site": site, "target": target, "model": model, "person": person, "name": name}, task)
         request_class = choose_request_class(model, model_options)
         columns = _list_texts("inputs", inputs)

@@ -8,12 +8,12 @@ from typing import Any
 
 from fedbucket.deployment.connect.pytorch import describe_module
 from fedbucket.deployment.connect.trees import flatten_tree
-from fedbucket.extras import own_errors
+from fedbucket.extras import wrap_user_errors
 from fedbucket.learners.tasks.tensor_roles import group_tied_names, list_statistics
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import check_identifier
 from fedbucket.protocol.settings.external import INITIAL_WEIGHTS
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.protocol.weights import layout
 from fedbucket.studies.create.external import (
     DEFAULT_CLIP_NORM,
@@ -79,7 +79,7 @@ def new_from_model(
         share_metrics=share_metrics,
         untrained=[untrained] if isinstance(untrained, str) else list(untrained),
     )
-    with own_errors():
+    with wrap_user_errors():
         request = _add_model(request, model, folder.name)
         settings = write_external_federation(folder, request)
 
@@ -89,7 +89,7 @@ def new_from_model(
         lines.append(f"  {heading:<8} {text}")
     lines += [notice.line for notice in list_script_notices(settings, weights)]
     for line in lines:
-        print(visible(line), file=sys.stderr)
+        print(escape_invisible(line), file=sys.stderr)
     return folder / "federation.toml"
 
 

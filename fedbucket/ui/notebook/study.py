@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TextIO
 
-from fedbucket.extras import own_errors, require_extra
+from fedbucket.extras import require_extra, wrap_user_errors
 from fedbucket.files import private_scratch
 from fedbucket.learners.proposals.request import ModelRequest
 from fedbucket.protocol.errors import RequestError
@@ -132,7 +132,7 @@ class Study:
         if out is not None and Path(out).exists():  # a resumed run could show the result of other rows
             raise RequestError("out", f"expected a new folder, but {out} exists")
         show = None if quiet else DelayedStream(sys.stderr, time.monotonic)
-        with own_errors(), naming_arguments({}), ExitStack() as cleanup, private_scratch() as scratch:
+        with wrap_user_errors(), naming_arguments({}), ExitStack() as cleanup, private_scratch() as scratch:
             if out is None:
                 run_folder = cleanup.enter_context(private_scratch()) / "run"
             else:
@@ -168,7 +168,7 @@ class Study:
             study.save("draft")
         """
         trial = replace(self._trial, folder=Path(folder))
-        with own_errors():
+        with wrap_user_errors():
             if rows:
                 trial.write()
             else:

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from scipy.stats import kstest, norm
 
 from fedbucket.aggregator import rounds as parent_rounds
-from fedbucket.client.device import unshown
+from fedbucket.client.device import find_unverified_device
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.update import Learned
@@ -359,8 +359,8 @@ def test_privacy_statement_is_correct(unit: str, theta: float, time: float):
 def test_unverified_device_is_reported_everywhere(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ):
-    assert [unshown(device) for device in ("cpu", "cuda", "cuda:1")] == [None, "cuda", "cuda"]
-    monkeypatch.setattr(round_training, "unshown", lambda device: unshown("cuda:1"))
+    assert [find_unverified_device(device) for device in ("cpu", "cuda", "cuda:1")] == [None, "cuda", "cuda"]
+    monkeypatch.setattr(round_training, "find_unverified_device", lambda device: find_unverified_device("cuda:1"))
     federation = real(tmp_path, agreed("example"))
     federation.train()
     assert 'on "cuda" it is not verified that a row' in caplog.text

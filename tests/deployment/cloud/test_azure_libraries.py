@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
-from fedbucket.deployment.cloud.azure_libraries import PLACE, libraries, strip_symbols
+from fedbucket.deployment.cloud.azure_libraries import PLACE, list_library_files, strip_symbols
 from fedbucket.protocol.errors import SettingsError
 from tests.support.deployment.packages import RUNS, filled, packaged
 
@@ -25,7 +25,7 @@ print(pyarrow.__file__, *[list(next(read_raw(file, ["dose"])).columns["dose"].te
 def test_trimmed_pyarrow_reads_parquet_and_csv(tmp_path):
     (tmp_path / "full").mkdir()
     subprocess.run(["cp", "-rs", Path(pa.__file__).parent, tmp_path / "full"], check=True)
-    for name, file in libraries(tmp_path / "full", needs_torch=False):
+    for name, file in list_library_files(tmp_path / "full", needs_torch=False):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_bytes(strip_symbols(name, file.read_bytes()))
     parquet.write_table(pa.table({"dose": [1.5, 2.5]}), tmp_path / "a.parquet", compression="zstd")

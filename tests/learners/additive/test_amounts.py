@@ -12,7 +12,7 @@ from fedbucket.learners.additive.kind import AdditiveKind
 from fedbucket.learners.evaluation.presentation import _list_warnings
 from fedbucket.learners.evaluation.total_sums import RATIO, SHARE_ABOVE_CAP
 from fedbucket.learners.prediction.onnx_export import to_onnx
-from fedbucket.learners.sums.learner import Study, Total
+from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
@@ -37,7 +37,7 @@ def draw(count, seed=0, unit=100.0, positive=0.3, spread=0.7):
 def fit(sites, table=TABLE, noise_sd=1.2, absent=None, held_out=None):
     """Return the model. `absent` has the missing sites by the kind of round."""
     size = sum(rows.weights.sum() for rows in sites.values())
-    learner = learner_for(Study(table, 10, round(size), noise_sd, tuple(sites)))
+    learner = learner_for(StudyParameters(table, 10, round(size), noise_sd, tuple(sites)))
     state = learner.initial_state()
     generator = np.random.default_rng(0)
     for round_, planned in enumerate(learner.plan):
@@ -115,7 +115,7 @@ def test_never_negative_clips_the_identity_link():
 def test_no_sum_distinguishes_a_negative_amount_from_zero():
     rows = draw(300)
     refunds = with_values(rows, y=np.where(rows.values["y"] == 0, -50.0, rows.values["y"]))
-    learner = learner_for(Study(TABLE, 2, 300, 1.0, pair_rounds=3))
+    learner = learner_for(StudyParameters(TABLE, 2, 300, 1.0, pair_rounds=3))
     for round_, state in enumerate(honest_states(learner, rows)):
         expected = learner.row_sum(round_, state, Split(rows, rows))
         np.testing.assert_array_equal(learner.row_sum(round_, state, Split(refunds, refunds)), expected)
@@ -131,7 +131,7 @@ def test_negative_amounts_get_a_local_note_and_no_refusal(tmp_path):
 
 @pytest.mark.parametrize("probes", [8, pytest.param(100, marks=pytest.mark.lengthy)])
 def test_row_bound_holds_with_sites_pairs_and_exposure(probes):
-    learner = learner_for(Study(EXPOSED, 2, 300, 1.0, ("a", "b"), pair_rounds=3)).for_site("b")
+    learner = learner_for(StudyParameters(EXPOSED, 2, 300, 1.0, ("a", "b"), pair_rounds=3)).for_site("b")
     generator = np.random.default_rng(0)
     for round_, honest in enumerate(honest_states(learner, draw(300))):
         for _ in range(probes):
@@ -141,7 +141,7 @@ def test_row_bound_holds_with_sites_pairs_and_exposure(probes):
 
 @pytest.mark.parametrize("amount", [0.0, 1e30])
 def test_a_row_beyond_every_cap_stays_within_the_bound(amount):
-    learner = learner_for(Study(TABLE, 2, 300, 1.0))
+    learner = learner_for(StudyParameters(TABLE, 2, 300, 1.0))
     row = with_values(draw(1), y=np.array([amount]))
     inflated = {"model.intercept": np.array([40.0]), "model.ceiling": np.array([40.0])}
     for round_, state in enumerate(honest_states(learner, draw(300))):

@@ -6,7 +6,7 @@ import pytest
 from benchmarks.training.encoders import NOISES, embedding_table, fit_and_measure
 from fedbucket.learners.encoder import learner as head_learner
 from fedbucket.learners.encoder.head import Head
-from fedbucket.learners.sums.learner import Study, Total, run_in_memory
+from fedbucket.learners.sums.learner import StudyParameters, Total, run_in_memory
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
 from fedbucket.tables.rows.columns import Columns, Split
@@ -16,7 +16,7 @@ PRIVATE = NOISES["ε = 4, secure aggregation"]
 
 
 def learner_of(width=24, classes=3, rounds=2, rows=2000, noise_sd=2.0):
-    return learner_for(Study(embedding_table(width, classes), rounds, rows, noise_sd))
+    return learner_for(StudyParameters(embedding_table(width, classes), rounds, rows, noise_sd))
 
 
 def clusters(count, shares, spread, width=32):

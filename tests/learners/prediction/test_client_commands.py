@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 
+from fedbucket.protocol.records import Best
 from fedbucket.protocol.settings import read_federation
 from tests.support.deployment.finished_client import deploy, without_torch
 from tests.support.learners.table_studies import cli, predicted
@@ -29,6 +30,29 @@ def test_a_saved_model_does_not_replace_another_one(trained, tmp_path):
     assert earlier.read_bytes() == b"earlier"
     (saved,) = earlier.parent.glob("*/model.safetensors")
     assert saved.read_bytes() == (trained() / "model.safetensors").read_bytes()
+
+
+def deploy_with_best_model(run, folder, best_round):
+    """Deploy a client of a copy of the run in which early stopping has named a best model."""
+    copied = shutil.copytree(run.parent, folder / "copied") / run.name
+    best = Best(federation="study", round=best_round, model="model", metric="auc", value=0.9)
+    (copied / "buckets/parent/study/public/best.json").write_bytes(best.to_bytes())
+    return deploy(copied, folder)
+
+
+def test_the_best_model_is_saved_beside_its_final_model(trained, tmp_path):
+    earlier = tmp_path / "models/study/model.safetensors"
+    earlier.parent.mkdir(parents=True)
+    earlier.write_bytes(b"earlier")
+    cli("client", "run", deploy_with_best_model(trained(), tmp_path, best_round=1), "--once")
+    (saved,) = earlier.parent.glob("*/model.safetensors")
+    assert list(earlier.parent.rglob("best.safetensors")) == [saved.with_name("best.safetensors")]
+
+
+def test_a_missing_best_model_is_not_reported_as_the_final_one(trained, tmp_path, caplog):
+    cli("client", "run", deploy_with_best_model(trained(), tmp_path, best_round=999), "--once")
+    assert "the best model was not saved" in caplog.text
+    assert "the final model was not saved" not in caplog.text
 
 
 def test_a_model_that_cannot_be_saved_is_reported(trained, tmp_path, caplog):

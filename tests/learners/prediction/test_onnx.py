@@ -13,7 +13,7 @@ from onnx import TensorProto, helper
 import fedbucket
 from fedbucket.learners.prediction.onnx_dates import can_parse, parse_dates
 from fedbucket.learners.prediction.onnx_graph import Graph
-from fedbucket.tables.formats.cells import day
+from fedbucket.tables.formats.cells import cell_to_day
 from tests.support.learners.table_studies import (
     AWKWARD,
     EVERY_MODEL,
@@ -89,7 +89,7 @@ def test_the_graph_reads_dates_as_the_table_reader_does(form):
         None, {"text": np.array(texts, object)}
     )
     assert can_parse(form)
-    np.testing.assert_array_equal(parsed_days, [day(cell, form) for cell in texts])
+    np.testing.assert_array_equal(parsed_days, [cell_to_day(cell, form) for cell in texts])
 
 
 @pytest.mark.parametrize("form", ["%d%b%Y", "%Y-%j"])

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from fedbucket.learners.results import rounding
 from fedbucket.learners.results.flow import add_counts
-from fedbucket.learners.results.intervals import around, between
+from fedbucket.learners.results.intervals import estimate_from_bounds, estimate_from_sd
 
 
 def plain(text):
@@ -27,7 +27,7 @@ def plain(text):
     ],
 )
 def test_a_ratio_has_two_decimals_unless_they_would_hide_it(numbers, expected):
-    assert plain(rounding.format_ratio(between(*numbers))) == expected
+    assert plain(rounding.format_ratio(estimate_from_bounds(*numbers))) == expected
 
 
 @pytest.mark.parametrize(
@@ -39,12 +39,12 @@ def test_a_ratio_has_two_decimals_unless_they_would_hide_it(numbers, expected):
     ],
 )
 def test_an_estimate_has_two_digits_of_its_intervals_width(numbers, expected):
-    assert plain(rounding.format_estimate(between(*numbers))) == expected
+    assert plain(rounding.format_estimate(estimate_from_bounds(*numbers))) == expected
 
 
 @given(st.floats(1e-12, 1e12), st.floats(1e-6, 10), st.sampled_from([rounding.format_estimate, rounding.format_ratio]))
 def test_rounding_error_is_within_half_the_interval(value, reach, write):
-    estimate = between(value, value / (1 + reach), value * (1 + reach))
+    estimate = estimate_from_bounds(value, value / (1 + reach), value * (1 + reach))
     text = plain(write(estimate)).replace(",", "").replace("(", "").replace(")", "").replace("to ", "")
     numbers = [float(word) for word in text.split()]
     assert numbers[1] < numbers[2]
@@ -54,16 +54,16 @@ def test_rounding_error_is_within_half_the_interval(value, reach, write):
 @pytest.mark.parametrize(
     ("count", "expected"),
     [
-        (around(11143.2, 34), "11,140 ± 70"),
-        (around(1053.7, 2.3), "1,054 ± 5"),
-        (around(11143.2, 49), "11,100 ± 100"),
-        (around(1.2, 2.3).within(0), "0 to 6"),
-        (around(-9, 2.3).within(0), "0 to 3"),
-        (around(11143, 0), "11,143"),
-        (around(0, 0), "0"),
-        (around(1, 0), "1†"),
-        (around(4, 0), "4†"),
-        (around(5, 0), "5"),
+        (estimate_from_sd(11143.2, 34), "11,140 ± 70"),
+        (estimate_from_sd(1053.7, 2.3), "1,054 ± 5"),
+        (estimate_from_sd(11143.2, 49), "11,100 ± 100"),
+        (estimate_from_sd(1.2, 2.3).within(0), "0 to 6"),
+        (estimate_from_sd(-9, 2.3).within(0), "0 to 3"),
+        (estimate_from_sd(11143, 0), "11,143"),
+        (estimate_from_sd(0, 0), "0"),
+        (estimate_from_sd(1, 0), "1†"),
+        (estimate_from_sd(4, 0), "4†"),
+        (estimate_from_sd(5, 0), "5"),
     ],
 )
 def test_counts_are_rounded_and_small_exact_counts_marked(count, expected):
@@ -90,6 +90,6 @@ def test_total_covers_despite_parts_clipped_at_zero(generator):
     totals = []
     for _ in range(2000):
         noisy_counts = generator.normal(counts, noise)
-        parts = (around(count, sd).within(0) for count, sd in zip(noisy_counts, noise, strict=True))
+        parts = (estimate_from_sd(count, sd).within(0) for count, sd in zip(noisy_counts, noise, strict=True))
         totals.append(add_counts(parts))
     assert np.mean([total.ends[0] <= counts.sum() <= total.ends[1] for total in totals]) > 0.94

@@ -15,8 +15,8 @@ import pytest
 
 from fedbucket.reports.render.serving import page_server, render_recorded
 from fedbucket.reports.runs.folder import RunFolder
-from fedbucket.reports.runs.lookup import recorded
-from fedbucket.ui.cli.output.results import MOST_LINES, results_in_words
+from fedbucket.reports.runs.lookup import read_recorded_run
+from fedbucket.ui.cli.output.results import MAX_LINES, results_in_words
 from tests.compatibility.make_fixtures import open_fixture
 from tests.compatibility.table_studies import CONSORTIUMS, COUNTING, STUDIES
 from tests.support.studies.member_folders import run
@@ -53,7 +53,7 @@ def unpack(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(("commit", "name"), ALL)
 def test_page_leads_with_the_answer_and_folds_the_protocol(commit, name, unpack):
-    study = recorded(unpack(name, commit))
+    study = read_recorded_run(unpack(name, commit))
     page = render_recorded(study)
     result = study.result
     positions = [
@@ -71,7 +71,7 @@ def test_page_leads_with_the_answer_and_folds_the_protocol(commit, name, unpack)
 
 @pytest.mark.parametrize("name", ANSWERS)
 def test_the_answer_states_the_studys_own_figure(name, unpack):
-    assert re.search(ANSWERS[name], plain(recorded(unpack(name)).result.answer))
+    assert re.search(ANSWERS[name], plain(read_recorded_run(unpack(name)).result.answer))
 
 
 @pytest.mark.parametrize("name", [name for name in STUDIES["92789b4a"] if name not in (*COUNTING, "consortium")])
@@ -79,7 +79,7 @@ def test_a_run_ends_in_fifteen_lines_besides_its_warnings(name, unpack):
     folder = RunFolder(Path(unpack(name)).resolve())
     summary = json.loads(folder.summary.read_text())
     lines = [line for line in results_in_words(folder, summary).splitlines() if not line.startswith("warning: ")]
-    assert len(lines) <= MOST_LINES == 15
+    assert len(lines) <= MAX_LINES == 15
     assert max(map(len, lines)) <= 100
     assert sum(line.startswith("Privacy") for line in lines) == 1
     assert lines[-1].startswith("next: fedbucket ")
@@ -89,7 +89,7 @@ def test_a_run_ends_in_fifteen_lines_besides_its_warnings(name, unpack):
 @pytest.mark.parametrize("name", ANSWERS)
 def test_word_and_svg_exports_match_the_page(name, unpack):
     folder = unpack(name)
-    result = recorded(folder).result
+    result = read_recorded_run(folder).result
     assert run("export", folder, "--to", "docx", "--out", "paper.docx").exit_code == 0
     document = docx.Document("paper.docx")
     assert " ".join(result.methods) in [paragraph.text for paragraph in document.paragraphs]
@@ -112,7 +112,7 @@ def test_word_and_svg_exports_match_the_page(name, unpack):
 
 
 def test_svg_plots_include_ratios_and_numbers_at_risk(unpack):
-    study = recorded(unpack("survival-exact"))
+    study = read_recorded_run(unpack("survival-exact"))
     run("export", "run", "--to", "svg")
     forest, curves = (
         [element.text for element in ElementTree.parse(f"run/svg/{name}.svg").iter()]
@@ -124,7 +124,7 @@ def test_svg_plots_include_ratios_and_numbers_at_risk(unpack):
 
 
 def test_the_downloads_are_inside_the_page(unpack):
-    page = render_recorded(recorded(unpack("glm-exact")))
+    page = render_recorded(read_recorded_run(unpack("glm-exact")))
     files = dict(re.findall(r'download="(.*?)" href="data:.*?;base64,(.*?)"', page))
     assert list(files) == ["study.docx", "study-odds-ratios.svg", "study-flow.svg", "study-csv.zip"]
     run("export", "run", "--to", "csv")
@@ -135,7 +135,7 @@ def test_the_downloads_are_inside_the_page(unpack):
 
 def test_the_live_page_of_a_statistics_study_has_its_table(unpack):
     folder = unpack("statistics")
-    with page_server(lambda: recorded(folder), pause=1) as server:
+    with page_server(lambda: read_recorded_run(folder), pause=1) as server:
         Thread(target=server.serve_forever, daemon=True).start()
         try:
             with urlopen(f"http://127.0.0.1:{server.server_port}/") as answer:
@@ -146,7 +146,7 @@ def test_the_live_page_of_a_statistics_study_has_its_table(unpack):
 
 def test_an_unfinished_study_has_no_answer_and_exports_no_document(unpack):
     folder = unpack("glm", state="unfinished")
-    assert recorded(folder).result.answer is None
+    assert read_recorded_run(folder).result.answer is None
     refused = run("export", folder, "--to", "docx")
     assert refused.exit_code == 1
     assert not list(Path().rglob("*.docx"))
@@ -154,11 +154,11 @@ def test_an_unfinished_study_has_no_answer_and_exports_no_document(unpack):
 
 @pytest.mark.parametrize(("commit", "is_warned"), [("d0f592f", True), ("92789b4a", False)])
 def test_a_private_regression_of_version_1_is_warned_of_once(commit, is_warned, unpack):
-    warnings = recorded(unpack("glm", commit)).result.warnings
+    warnings = read_recorded_run(unpack("glm", commit)).result.warnings
     assert sum("version 1" in warning for warning in warnings) == is_warned
 
 
 def test_outdated_holdout_rule_reports_its_true_epsilon(unpack):
-    result = recorded(unpack("additive")).result
+    result = read_recorded_run(unpack("additive")).result
     assert any("ε = 6.0" in warning for warning in result.warnings)
     assert "ε = 6.0" in result.methods[-1]

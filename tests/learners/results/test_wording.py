@@ -18,7 +18,7 @@ from fedbucket.learners.results.study import StudyResult
 from fedbucket.protocol.settings import read_federation
 from fedbucket.reports.render.text import COLUMNS, describe_table
 from fedbucket.reports.render.word import write_document
-from fedbucket.reports.runs.lookup import recorded
+from fedbucket.reports.runs.lookup import read_recorded_run
 from tests.support.data.tables import PATIENTS, PRIVACY, schema, table_settings
 from tests.support.studies.member_folders import run
 
@@ -47,7 +47,7 @@ def rows(tmp_path, monkeypatch):
 def fit(*options):
     assert run("new", "study", *options, "--from", "a.csv", "b.csv").exit_code == 0
     fedbucket.run("study", out="run", simulate=True, quiet=True)
-    return recorded("run").result
+    return read_recorded_run("run").result
 
 
 def format_ratio(reference, term, step=1.0):

@@ -9,7 +9,7 @@ import pytest
 from benchmarks.tables.coverage import summarise_trials, tabulate_repeatedly
 from fedbucket.learners.results.stored_tables import parse_field
 from fedbucket.learners.statistics.baseline import baseline_table
-from fedbucket.learners.statistics.baseline_cells import Baseline
+from fedbucket.learners.statistics.baseline_cells import BaselineTable
 from fedbucket.learners.statistics.estimates import Counting, count_error
 from fedbucket.learners.statistics.summaries import BinnedColumn
 from fedbucket.learners.sums.learner import run_in_memory
@@ -115,7 +115,7 @@ def test_groups_must_be_the_levels_of_a_category():
 
 def test_names_stay_text_in_the_csv():
     table = tabulate(study_of(RANGED | {"ward": {"kind": "category", "levels": ["=1+1", "<b>", "c"]}}))
-    baseline = parse_field(Baseline, table, "baseline")
+    baseline = parse_field(BaselineTable, table, "baseline")
     csv_text = format_csv(baseline.to_data("baseline"))
     rows = {row["level"]: row for row in csv.DictReader(io.StringIO(csv_text))}
     assert float(rows["'=1+1"]["share"]) == pytest.approx(1 / 3, abs=0.05)

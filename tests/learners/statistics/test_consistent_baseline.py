@@ -8,13 +8,13 @@ import pytest
 
 from fedbucket.learners.proposals.prediction import PredictionRequest
 from fedbucket.learners.proposals.request import Scope
-from fedbucket.learners.results.intervals import around, between
+from fedbucket.learners.results.intervals import estimate_from_bounds, estimate_from_sd
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.rounding import format_by_margin, format_count, margin_of
 from fedbucket.learners.results.stored_tables import parse_field
 from fedbucket.learners.statistics import baseline_cells
 from fedbucket.learners.statistics.baseline import baseline_table
-from fedbucket.learners.statistics.estimates import counting
+from fedbucket.learners.statistics.estimates import plan_statistics_study
 from fedbucket.learners.statistics.table_one import TableOne
 from fedbucket.learners.sums.learner import run_in_memory
 from fedbucket.learners.sums.plans import forecast_study
@@ -35,11 +35,11 @@ def tabulate(folder, is_private, runs):
     FRAME.to_csv(folder / "a.csv", index=False)
     trial = draft_trial(folder / "study", [folder / "a.csv"], PredictionRequest(), Scope("arm", is_private=is_private))
     trial.write()
-    study = counting(trial.settings, 1.0, Baseline(by="arm"))
+    study = plan_statistics_study(trial.settings, 1.0, Baseline(by="arm"))
     random = np.random.default_rng(1)
     split = read_split(folder / "a.csv", study.settings.table)
     tables = (baseline_table(study, run_in_memory(study.learner, split, random.standard_normal)) for _ in range(runs))
-    baselines = (parse_field(baseline_cells.Baseline, table, "baseline") for table in tables)
+    baselines = (parse_field(baseline_cells.BaselineTable, table, "baseline") for table in tables)
     return [TableOne(baseline.without_empty_groups(), Names(study.settings)) for baseline in baselines]
 
 
@@ -99,12 +99,12 @@ def test_a_forecast_charges_nothing(tmp_path):
     [(54.3, 12, "54"), (74.42, 0.3, "74.4"), (134, 10, "134"), (54.4, 1, "54.4"), (0, 1e-9, "0"), (2.34, 30, "2.3")],
 )
 def test_rounding_follows_the_margin(value, margin, text):
-    assert format_by_margin(between(value, value - margin, value + margin)) == text
+    assert format_by_margin(estimate_from_bounds(value, value - margin, value + margin)) == text
 
 
 def test_rounded_count_does_not_exceed_its_group():
-    assert format_count(around(862, 60)) == "860"
-    assert format_count(around(826, 20), most=827) == "827"
+    assert format_count(estimate_from_sd(862, 60)) == "860"
+    assert format_count(estimate_from_sd(826, 20), most=827) == "827"
 
 
 def test_two_exact_groups_get_standardised_differences(tmp_path):

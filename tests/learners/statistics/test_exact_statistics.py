@@ -9,7 +9,7 @@ import pytest
 from fedbucket.aggregator.inspection import verify
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.statistics.baseline import baseline_table
-from fedbucket.learners.statistics.estimates import counting, histograms
+from fedbucket.learners.statistics.estimates import plan_statistics_study, read_histograms
 from fedbucket.learners.sums.learner import Total
 from fedbucket.tables.rows.columns import Split
 from tests.support.data.tables import NUMERIC, PATIENTS, TableFederation, columns_of, schema, table_settings
@@ -35,7 +35,7 @@ STATISTICS["upper quartile"] = "75%"
 
 def run(answering=lambda round_: (0, 1, 2)):
     table = schema(INPUTS, baseline={"by": "arm"})
-    study = counting(table_settings(privacy={"mechanism": "none"}, table=table), 1.0)
+    study = plan_statistics_study(table_settings(privacy={"mechanism": "none"}, table=table), 1.0)
     rows = columns_of(**{name: FRAME[name].to_numpy() for name in FRAME})
     sites = [Split(rows.take(slice(site, None, 3)), rows.take(slice(0))) for site in range(3)]
     state = study.learner.initial_state()
@@ -69,7 +69,7 @@ def test_every_figure_of_every_group_is_that_of_pandas():
 
 
 def test_histograms_count_every_row_in_adapted_bins():
-    by_column = histograms(*run())
+    by_column = read_histograms(*run())
     assert all(sum(histogram.counts.values()) == len(FRAME) for histogram in by_column.values())
     assert max(by_column["offset"].counts.values()) < len(FRAME) / 4
     assert float(by_column["offset"].quantiles["0.95"]) == FRAME.offset.quantile(0.95)

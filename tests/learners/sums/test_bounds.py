@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from fedbucket.learners.additive import fit_sums
-from fedbucket.learners.sums.learner import Study, Total
+from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.protocol.errors import InvalidTensorFile
 from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
@@ -28,7 +28,7 @@ TABLES["exposure"] = table_of(INPUTS, 0, method=2, link="log", exposure_column="
 
 
 def learner_of(name, noise_sd=2.0):
-    return learner_for(Study(TABLES[name], 1 if name.startswith("statistics") else 4, 2000, noise_sd))
+    return learner_for(StudyParameters(TABLES[name], 1 if name.startswith("statistics") else 4, 2000, noise_sd))
 
 
 @pytest.mark.parametrize(

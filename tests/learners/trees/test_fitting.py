@@ -5,7 +5,7 @@ import pytest
 from sklearn.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 
 from fedbucket.learners.evaluation.table_metrics import measure
-from fedbucket.learners.sums.learner import Study
+from fedbucket.learners.sums.learner import StudyParameters
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.learners.trees import learner as learner_module
 from fedbucket.learners.trees.histograms import STEP
@@ -51,7 +51,7 @@ def test_fitting_sums_are_multiples_of_the_step():
     table = tree_table()
     rows = generate(500)
     _, state = fit(table, [rows], 4, absent=lambda round_: (0,) if round_ > 3 else ())
-    total = TreesLearner(Study(table, 4, 500, 0.0)).row_sum(4, state, Split(rows, rows))
+    total = TreesLearner(StudyParameters(table, 4, 500, 0.0)).row_sum(4, state, Split(rows, rows))
     assert np.count_nonzero(total % 1) > 100
     assert not (total / STEP % 1).any()
 
@@ -99,13 +99,15 @@ def test_a_threshold_is_found_at_any_scale(offset, unit):
 @pytest.mark.parametrize(("columns", "classes"), [(5, 2), (30, 2), (30, 0), (1000, 2), (16, 26)])
 def test_no_upload_exceeds_two_million_numbers(columns, classes):
     table = tree_table(classes, {f"x{n}": NUMERIC for n in range(columns)}, method=2)
-    plan = learner_for(Study(table, 26, 1000, 0.0)).plan
+    plan = learner_for(StudyParameters(table, 26, 1000, 0.0)).plan
     assert len(plan) == 26 + table.exact_extra_rounds == 30
     assert max(planned.size for planned in plan) <= 2_000_000
 
 
 def test_bins_are_coarsened_before_columns_are_dropped():
-    schedule = TreesLearner(Study(tree_table(2, {f"x{n}": NUMERIC for n in range(30)}), 26, 1000, 0.0)).schedule
+    schedule = TreesLearner(
+        StudyParameters(tree_table(2, {f"x{n}": NUMERIC for n in range(30)}), 26, 1000, 0.0)
+    ).schedule
     assert 80 <= schedule.bins[0] < 256
     assert {len(growth.columns) for growth in schedule.growths(20)} == {12}
 
@@ -113,11 +115,11 @@ def test_bins_are_coarsened_before_columns_are_dropped():
 def test_a_column_with_too_many_levels_is_refused_by_name():
     wide = {"code": {"kind": "category", "levels": [str(n) for n in range(2000)]}}
     with pytest.raises(SettingsError, match=r"table\.columns\.code"):
-        TreesLearner(Study(tree_table(2, wide), 26, 1000, 0.0))
+        TreesLearner(StudyParameters(tree_table(2, wide), 26, 1000, 0.0))
 
 
 def test_a_sum_that_could_wrap_around_is_not_sent(monkeypatch):
-    learner = TreesLearner(Study(tree_table(), 2, 300, 0.0))
+    learner = TreesLearner(StudyParameters(tree_table(), 2, 300, 0.0))
     rows = generate(300)
     monkeypatch.setattr(learner_module, "_LARGEST_SUM", 100.0)
     with pytest.raises(TaskError, match="wrap around"):
@@ -127,7 +129,7 @@ def test_a_sum_that_could_wrap_around_is_not_sent(monkeypatch):
 @pytest.mark.parametrize("classes", [0, 2, 3])
 @pytest.mark.parametrize("scale", [3.0, 1e3, 1e300, np.nan])
 def test_any_state_gives_finite_sums_and_the_row_count(classes, scale):
-    learner = TreesLearner(Study(tree_table(classes), 3, 200, 0.0))
+    learner = TreesLearner(StudyParameters(tree_table(classes), 3, 200, 0.0))
     rows = generate(200, classes)
     random = np.random.default_rng(1)
     state = {name: scale * random.normal(0.5, 1, tensor.shape) for name, tensor in learner.initial_state().items()}
@@ -139,7 +141,7 @@ def test_any_state_gives_finite_sums_and_the_row_count(classes, scale):
 
 
 def test_a_model_with_other_tensors_is_refused():
-    learner = TreesLearner(Study(tree_table(), 3, 200, 0.0))
+    learner = TreesLearner(StudyParameters(tree_table(), 3, 200, 0.0))
     rows = generate(200)
     state = {**learner.initial_state(), "model.columns": np.zeros((10_000, 47))}
     with pytest.raises(InvalidTensorFile, match=r"model\.columns"):

@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 
 from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.sums.learner import Study, Total, run_in_memory
+from fedbucket.learners.sums.learner import StudyParameters, Total, run_in_memory
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.learners.validation import classes
-from fedbucket.learners.validation.predictions import PINNED, pack_file
+from fedbucket.learners.validation.predictions import PINNED_MODEL_KEY, pack_file
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import InvalidTensorFile
 from fedbucket.protocol.model_file import model_file
@@ -28,14 +28,14 @@ SECTIONS = {
 
 def learner_with(count, section, inputs=INPUTS):
     table = table_of(inputs, count, model="validation", method=2, per_site=True, validation=section)
-    return learner_for(Study(table, 1, 2000, 2.0, ("north", "south"))).for_site("north")
+    return learner_for(StudyParameters(table, 1, 2000, 2.0, ("north", "south"))).for_site("north")
 
 
 def largest_moves(learner, pinned=None, probes=24):
     generator = np.random.default_rng(0)
     table = learner.study.table
     moves = []
-    pinned_state = {} if pinned is None else {PINNED: pack_file(pinned)}
+    pinned_state = {} if pinned is None else {PINNED_MODEL_KEY: pack_file(pinned)}
     honest = {**learner.initial_state(), **pinned_state}
     typical = made_up_rows(table, 200, generator)
     for round_, planned in enumerate(learner.plan):
@@ -91,7 +91,7 @@ def test_search_detects_an_unscaled_part(monkeypatch):
 
 def test_a_count_has_the_bound_too():
     table = table_of(INPUTS, model="counts", method=2)
-    assert 0.99 < largest_moves(learner_for(Study(table, 1, 2000, 2.0))).item() <= 1
+    assert 0.99 < largest_moves(learner_for(StudyParameters(table, 1, 2000, 2.0))).item() <= 1
 
 
 def test_unpinned_model_is_refused_for_any_rows():
@@ -100,7 +100,9 @@ def test_unpinned_model_is_refused_for_any_rows():
     rows = made_up_rows(learner.study.table, 5, np.random.default_rng(0))
     for site_rows in (rows, rows.take(slice(0))):
         with pytest.raises(InvalidTensorFile, match="SHA-256"):
-            learner.row_sum(0, {**learner.initial_state(), PINNED: pack_file(other)}, Split(site_rows, site_rows))
+            learner.row_sum(
+                0, {**learner.initial_state(), PINNED_MODEL_KEY: pack_file(other)}, Split(site_rows, site_rows)
+            )
 
 
 @pytest.mark.parametrize("name", SECTIONS)

@@ -11,7 +11,7 @@ from statsmodels.stats.proportion import proportion_confint
 from benchmarks.tables.few_events import RISKS, judge_sites
 from benchmarks.tables.validation import ALL, make_table, run_study
 from fedbucket.learners.results.few_events import estimate_event_ratio, estimate_share, find_poisson_limits
-from fedbucket.learners.results.intervals import around
+from fedbucket.learners.results.intervals import estimate_from_sd
 from fedbucket.learners.validation.results import ValidationResults
 from tests.support.data.tables import columns_of
 
@@ -37,7 +37,7 @@ def test_count_has_exact_poisson_limits(events):
 
 @pytest.mark.parametrize(("hits", "rows"), [(0, 12), (12, 12), (5, 20), (300, 1000)])
 def test_a_proportion_has_wilsons_interval(hits, rows):
-    share = estimate_share(around(hits, 0.0), around(rows - hits, 0.0))
+    share = estimate_share(estimate_from_sd(hits, 0.0), estimate_from_sd(rows - hits, 0.0))
     assert share.ends == pytest.approx(proportion_confint(hits, rows, method="wilson"), abs=1e-4)
 
 
@@ -47,8 +47,10 @@ def test_intervals_cover_a_small_count_and_its_noise(mean, noise_sd):
     random = np.random.default_rng(0)
     covers = defaultdict(list)
     for events in random.binomial(200, mean / 200, 150):
-        counted, others = (around(random.normal(count, noise_sd), noise_sd) for count in (events, 200 - events))
-        ratio = estimate_event_ratio(counted, around(57.0, 0.0), 200)
+        counted, others = (
+            estimate_from_sd(random.normal(count, noise_sd), noise_sd) for count in (events, 200 - events)
+        )
+        ratio = estimate_event_ratio(counted, estimate_from_sd(57.0, 0.0), 200)
         share = estimate_share(counted, others)
         covers["ratio"].append(ratio.low <= mean / 57 <= ratio.high)
         covers["share"].append(share.low <= mean / 200 <= share.high)

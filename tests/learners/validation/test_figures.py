@@ -15,7 +15,7 @@ from benchmarks.tables.validation import (
     make_table,
     run_study,
 )
-from fedbucket.learners.results.intervals import around
+from fedbucket.learners.results.intervals import estimate_from_sd
 from fedbucket.learners.results.pooling import pool
 from fedbucket.tables.rows.columns import join_columns
 from tests.support.data.tables import columns_of
@@ -119,9 +119,9 @@ def test_the_random_effects_summary_is_dersimonian_and_lairds():
     values = np.array([0.1, 0.9, 0.4, -0.3])
     errors = np.array([0.1, 0.3, 0.2, 0.15])
     expected = combine_effects(values, errors**2, "dl")
-    summary = pool(list(map(around, values, errors)), "identity")
+    summary = pool(list(map(estimate_from_sd, values, errors)), "identity")
     assert (summary.mean.value, summary.tau_squared, summary.i_squared) == pytest.approx(
         (expected.mean_effect_re, expected.tau2, expected.i2)
     )
-    assert pool([around(0.7, 0.1)], "logit") is None
+    assert pool([estimate_from_sd(0.7, 0.1)], "logit") is None
     assert cover_random_effects(4, 0.4, 500) > 0.92

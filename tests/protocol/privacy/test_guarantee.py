@@ -7,7 +7,7 @@ import sys
 import pytest
 from mpmath import mp
 
-from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, gaussian_mu, in_words, release_multiplier
+from fedbucket.protocol.privacy.guarantee import format_guarantee, gaussian_epsilon, gaussian_mu, release_multiplier
 
 EPSILONS = [1e-3, 0.1, 1.0, 4.0, 8.0, 50.0, 600.0, 1e4, 1e8, 1e12]
 DELTAS = [0.1, 1e-3, 1e-5, 1e-10, 1e-15]
@@ -61,7 +61,7 @@ def test_error_names_the_invalid_argument() -> None:
 
 
 def test_statement_gives_unit_adjacency_and_delta() -> None:
-    assert in_words("example", "add-or-remove", 1e-5) == "unit: one example, add-or-remove; δ = 1e-05"
+    assert format_guarantee("example", "add-or-remove", 1e-5) == "unit: one example, add-or-remove; δ = 1e-05"
 
 
 def test_modules_import_no_heavy_library() -> None:

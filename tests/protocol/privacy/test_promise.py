@@ -6,7 +6,7 @@ import pytest
 from fedbucket.client.privacy.accounting import GaussianRelease, epsilon, epsilon_without_masks
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.protocol.model_file import PRIVACY, model_file, read_model_file
-from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail, promise
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail, format_promised_epsilon
 from fedbucket.protocol.weights import layout
 from tests.support.data.tables import table_settings
 from tests.support.federations.masked import masked_settings
@@ -19,7 +19,7 @@ EXAMPLE = PRIVATE | {"unit": "example", "epsilon": 1.0}
 def test_if_masks_fail_one_share_of_the_noise_is_left() -> None:
     settings = masked_settings(TEN, quorum=9, rounds=40, privacy=EXAMPLE)
     unit = "(unit: one example, add-or-remove; δ = 1e-05)"
-    assert promise(settings) == f"ε = 1 {unit}; if secure aggregation fails, ε = 3.186 {unit}"
+    assert format_promised_epsilon(settings) == f"ε = 1 {unit}; if secure aggregation fails, ε = 3.186 {unit}"
     mechanism = mechanism_of(settings, TEN[0])
     assert mechanism is not None
     rounds = mechanism.events * settings.rounds
@@ -28,8 +28,11 @@ def test_if_masks_fail_one_share_of_the_noise_is_left() -> None:
 
 
 def test_without_masks_there_is_one_epsilon() -> None:
-    assert promise(federation_settings()) is None
-    assert promise(federation_settings(privacy=PRIVATE)) == "ε = 8 (unit: one client, replace-one; δ = 1e-05)"
+    assert format_promised_epsilon(federation_settings()) is None
+    assert (
+        format_promised_epsilon(federation_settings(privacy=PRIVATE))
+        == "ε = 8 (unit: one client, replace-one; δ = 1e-05)"
+    )
     assert epsilon_without_masks([GaussianRelease(4.0)], 1e-5) is None
 
 

@@ -7,7 +7,14 @@ import pytest
 
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.protocol.errors import SettingsError
-from fedbucket.protocol.masking.numbers import FixedPoint, fixed_point_of, largest_sum, noises, share_sd, threshold
+from fedbucket.protocol.masking.numbers import (
+    FixedPoint,
+    count_honest_clients,
+    fixed_point_of,
+    largest_sum,
+    share_sd,
+    threshold,
+)
 from fedbucket.protocol.privacy.noise import noise_sd
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.secure_aggregation import SecureAggregation, honest_noises
@@ -57,7 +64,7 @@ def test_every_readable_sum_has_the_promised_noise(clients: int) -> None:
 
 def test_noise_share_and_lattice_step() -> None:
     settings = masked_settings(TEN, quorum=9, privacy=EXAMPLE)
-    assert noises(settings) == 8
+    assert count_honest_clients(settings) == 8
     assert threshold(settings) == 8
     assert share_sd(settings) == pytest.approx(noise_sd(settings, 1) / 8**0.5)
     assert 64 <= share_sd(settings) / fixed_point_of(settings).step < 128

@@ -7,12 +7,12 @@ from xml.etree import ElementTree
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from fedbucket.learners.results.comparison import Result
+from fedbucket.learners.results.comparison import MetricComparison
 from fedbucket.learners.results.exhibits import Axis, DotPlot, Figure, LinePlot, Mark, Point, Row, Series, Table
 from fedbucket.learners.results.scores import Gain
 from fedbucket.reports.content.facts import Span
-from fedbucket.reports.figures.charts import curve_chart, readable, runs_chart
-from fedbucket.reports.figures.forest import Forest
+from fedbucket.reports.figures.charts import choose_axis, curve_chart, runs_chart
+from fedbucket.reports.figures.forest import ForestPlot
 from fedbucket.reports.figures.plots import draw_plot
 from fedbucket.reports.figures.svg import ticks
 from fedbucket.reports.figures.timeline import timeline_chart
@@ -64,7 +64,7 @@ def assert_drawn(svg):
 @given(series())
 @example([0.4321, 0.4321 + 1e-10])
 def test_an_axis_spans_its_values_and_has_distinct_labels(values):
-    scale = readable(values, [])
+    scale = choose_axis(values, [])
     assert scale.low < scale.high
     assert all(-1e-6 <= scale.share(value) <= 1 + 1e-6 for value in values)
     labels = [f"{mark:.6g}" for mark in ticks(scale.low, scale.high, 6)]
@@ -76,9 +76,9 @@ def test_an_axis_spans_its_values_and_has_distinct_labels(values):
 @example("log_loss", [(0, 0.52), (1, 0.5), (2, 0.5 + 1e-12), (3, 0.5)], [0.5] * 6)
 def test_a_metric_by_round(name, scored, others):
     values = dict(zip(("federated", "pooled", "alone"), others, strict=False))
-    result = Result(name, values, {"pooled": Gain(gain=others[3], low=others[4], high=others[5])})
+    result = MetricComparison(name, values, {"pooled": Gain(gain=others[3], low=others[4], high=others[5])})
     assert_drawn(curve_chart(result, scored, [0], "constant", 200).svg)
-    assert_drawn(curve_chart(Result(name, {}, {}), scored, [], "constant", 200).svg)
+    assert_drawn(curve_chart(MetricComparison(name, {}, {}), scored, [], "constant", 200).svg)
 
 
 @few_examples
@@ -99,7 +99,7 @@ def test_a_forest_plot(values, scale):
     marks = [Mark(*values[:3]), None, Mark(values[3]), Mark(1.0, is_reference=True)]
     rows = tuple(Row("term", ("1",), mark) for mark in marks)
     table = Table("table", "A table", ("Term", "Ratio"), rows, axis=Axis("Ratio", scale, reference=1.0))
-    for svg in (Forest(table).draw_head(), Forest(table).draw_cell(rows[0]), draw_exhibit(table)):
+    for svg in (ForestPlot(table).draw_head(), ForestPlot(table).draw_cell(rows[0]), draw_exhibit(table)):
         assert_drawn(svg)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from fedbucket.protocol.visible import is_visible
-from fedbucket.reports.figures.charts import readable
+from fedbucket.reports.figures.charts import choose_axis
 from fedbucket.reports.figures.svg import Scale
 from fedbucket.reports.render.page import render
 from tests.support.reports.report_runs import (
@@ -160,9 +160,9 @@ def test_page_has_date_version_and_loading_code() -> None:
 
 
 def test_axis_zooms_to_the_relevant_values() -> None:
-    assert readable([0.91, 0.94], [0.1, 0.9]) == Scale(0.9, 0.94)
-    assert readable([0.5, 0.9], [0.1]) == Scale(0.0, 1.0)
-    assert readable([3.0], []).low < 3 < readable([3.0], []).high
+    assert choose_axis([0.91, 0.94], [0.1, 0.9]) == Scale(0.9, 0.94)
+    assert choose_axis([0.5, 0.9], [0.1]) == Scale(0.0, 1.0)
+    assert choose_axis([3.0], []).low < 3 < choose_axis([3.0], []).high
 
 
 def test_the_header_says_how_the_data_are_split_and_how_it_ended() -> None:

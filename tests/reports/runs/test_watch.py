@@ -23,7 +23,7 @@ from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.lock import lock_run
 from fedbucket.reports.runs.watch import Watch
 from fedbucket.ui.cli.operate import watch
-from fedbucket.ui.cli.operate.watch import curve, in_words
+from fedbucket.ui.cli.operate.watch import draw_sparkline, format_view
 from tests.support.federations.federation import Federation
 from tests.support.patience import PATIENCE
 from tests.support.reports.recorded_runs import said
@@ -47,7 +47,7 @@ def test_poll_reports_waiting_clients_metrics_and_time_left() -> None:
     assert {answer.client: answer.state for answer in view.status.answers} == dict.fromkeys(CLIENTS, "waiting")
     assert view.metrics == {0: {"accuracy": 0.5}}
     assert view.left == 110
-    text = in_words(view).replace("\N{NO-BREAK SPACE}", " ")
+    text = format_view(view).replace("\N{NO-BREAK SPACE}", " ")
     assert "orchard: round 2/3, open for 10.0 s" in text
     assert "accuracy 50.0 %" in text
     assert "about 1 min 50 s left" in text
@@ -86,8 +86,8 @@ def test_unlocked_run_is_reported_as_interrupted(tmp_path: Path) -> None:
     run = RunFolder(tmp_path)
     watched = Watch(after_one_round().parent_bucket, "orchard", run)
     with lock_run(run):
-        assert "about 1 min 50 s left" in in_words(watched.poll()).replace("\N{NO-BREAK SPACE}", " ")
-    assert in_words(watched.poll()).endswith("interrupted: `fedbucket run` resumes it")
+        assert "about 1 min 50 s left" in format_view(watched.poll()).replace("\N{NO-BREAK SPACE}", " ")
+    assert format_view(watched.poll()).endswith("interrupted: `fedbucket run` resumes it")
 
 
 def test_many_clients_are_grouped_by_state_late_ones_first(
@@ -106,8 +106,8 @@ def test_many_clients_are_grouped_by_state_late_ones_first(
 
 
 def test_a_curve_has_a_bar_for_each_value() -> None:
-    assert curve([0.1, 0.2, 0.8]) == "▁▂█"
-    assert curve([0.5, 0.5]) == "▁▁"
+    assert draw_sparkline([0.1, 0.2, 0.8]) == "▁▂█"
+    assert draw_sparkline([0.5, 0.5]) == "▁▁"
 
 
 def test_terminal_is_redrawn_until_the_federation_ends(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 from fedbucket.protocol.errors import ConsentRefused
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.public import read_settings
-from fedbucket.protocol.settings import by_path, read_client
+from fedbucket.protocol.settings import flatten_settings, read_client
 from fedbucket.studies.approve import decisions
 from fedbucket.studies.approve.review import review_study
 from fedbucket.studies.approve.study_text import describe_study
@@ -88,7 +88,9 @@ def test_the_review_shows_every_value_of_the_schema_and_of_privacy():
     }
     settings = table_settings(rounds=8, table=schema(inputs, model="survival", survival=survival))
     review_text = str(describe_study(settings, brief=False))
-    values = by_path(settings.model_dump(mode="json", include={"table", "privacy", "round"}, exclude_none=True))
+    values = flatten_settings(
+        settings.model_dump(mode="json", include={"table", "privacy", "round"}, exclude_none=True)
+    )
     assert [
         path for path, value in values.items() if f"= {json.dumps(value)}" not in review_text.replace('": ', " = ")
     ] == []

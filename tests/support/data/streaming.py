@@ -10,7 +10,7 @@ def use_tiny_limits(monkeypatch, folder):
     """Lower the limits, and return the scratch folder."""
     monkeypatch.setattr(tally, "_HELD_VALUES", 64)
     monkeypatch.setattr(tally, "_PAGE", 4)
-    monkeypatch.setattr(survey, "_MOST_KEPT", 1000)
+    monkeypatch.setattr(survey, "_MAX_KEPT", 1000)
     monkeypatch.setattr(arrow, "BLOCK_ROWS", 250)
     monkeypatch.setattr(delimited, "_CHUNK_CHARACTERS", 8000)
     return use_tiny_blocks(monkeypatch, folder)

@@ -9,7 +9,7 @@ from fedbucket.aggregator import rounds as parent_rounds
 from fedbucket.client.masking.private_key import public_line
 from fedbucket.learners.additive.methods import choose_learner
 from fedbucket.learners.additive.model import AdditiveModel
-from fedbucket.learners.sums.learner import Study, run_in_memory
+from fedbucket.learners.sums.learner import StudyParameters, run_in_memory
 from fedbucket.learners.sums.table_sums import TableSums
 from fedbucket.protocol import keys
 from fedbucket.protocol.privacy.guarantee import gaussian_mu
@@ -61,7 +61,7 @@ def patients(count, generator):
 def fit(table, rows, epsilon=4.0, clients=4, rounds=15, seed=0, held_out=None):
     """Return the model and the final state of a study in which each client adds its own noise."""
     noise_sd = clients**0.5 / gaussian_mu(epsilon, 1e-5) if epsilon else 0.0
-    learner = choose_learner(Study(table, rounds, round(rows.weights.sum()), noise_sd))
+    learner = choose_learner(StudyParameters(table, rounds, round(rows.weights.sum()), noise_sd))
     split = Split(rows, rows.take(slice(0)) if held_out is None else held_out)
     state = run_in_memory(learner, split, np.random.default_rng(seed).standard_normal)
     return AdditiveModel.from_state(table, state), state

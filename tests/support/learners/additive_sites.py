@@ -3,7 +3,7 @@
 import numpy as np
 
 from fedbucket.learners.additive.kind import AdditiveKind
-from fedbucket.learners.sums.learner import Study, Total
+from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.tables.rows.columns import Split
@@ -26,7 +26,7 @@ def fit_sites(sites, classes=2, noise_sd=1.3, pair_rounds=0, site_effects=True, 
     """Return the model and its tensors. It is evaluated on its training rows."""
     table = table_of(INPUTS, classes, method=2, site_effects=site_effects)
     row_count = sum(map(len, sites.values()))
-    learner = learner_for(Study(table, 15, row_count, noise_sd, tuple(sites), pair_rounds))
+    learner = learner_for(StudyParameters(table, 15, row_count, noise_sd, tuple(sites), pair_rounds))
     state = learner.initial_state()
     generator = np.random.default_rng(0)
     site_learners = {site: learner.for_site(site) for site in sites}

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from fedbucket.learners.sums.learner import Study
+from fedbucket.learners.sums.learner import StudyParameters
 from fedbucket.learners.trees.learner import TreesLearner
 from fedbucket.learners.trees.model import BoostedTrees
 from fedbucket.protocol.sums import Total
@@ -34,7 +34,7 @@ def generate(count, classes=2, seed=0):
 
 def fit(table, sites, rounds=8, held_out=None, absent=lambda round_: ()):
     """Return the model and the final state, from the sums of several sites. `absent` gives those missing in a round."""
-    learner = TreesLearner(Study(table, rounds, sum(map(len, sites)), 0.0))
+    learner = TreesLearner(StudyParameters(table, rounds, sum(map(len, sites)), 0.0))
     if not held_out:
         held_out = [sites[0].take(slice(0))] * len(sites)
     splits = [Split(training, evaluation) for training, evaluation in zip(sites, held_out, strict=True)]

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from fedbucket.protocol.errors import TaskError
-from fedbucket.tables.formats.cells import day, names_somebody, number, word
+from fedbucket.tables.formats.cells import cell_to_day, cell_to_level, cell_to_number, names_somebody
 from fedbucket.tables.formats.reading import read_column_names, read_text_blocks
 
 PLAIN = "months,purpose\n1.5,car\n24,größe\n"
@@ -145,22 +145,26 @@ def test_one_row_changes_no_other_row_whatever_it_holds(tmp_path: Path) -> None:
     ],
 )
 def test_numbers_are_read_as_people_write_them(cell: str, value: float) -> None:
-    assert number(cell) == value
+    assert cell_to_number(cell) == value
 
 
 @pytest.mark.parametrize("cell", ["", "n/a", "seven", "inf", "1,2,3"])
 def test_non_number_becomes_nan(cell: str) -> None:
-    assert number(cell) != number(cell)  # only NaN differs from itself
+    assert cell_to_number(cell) != cell_to_number(cell)  # only NaN differs from itself
 
 
 def test_category_spellings_are_normalised() -> None:
-    categories = [word(cell) for cell in ("1", "1.0", " True ", "true", "N/A", "A 1")]
+    categories = [cell_to_level(cell) for cell in ("1", "1.0", " True ", "true", "N/A", "A 1")]
     assert categories == ["1", "1", "true", "true", "", "A 1"]
 
 
 def test_dates_are_read_in_their_agreed_form() -> None:
-    assert day("2020-02-01", None) == day("2020-02-01T10:30:00", None) == day("01.02.2020", "%d.%m.%Y")
-    assert day("1/2/2020", None) != day("1/2/2020", None), "no date in this form"
+    assert (
+        cell_to_day("2020-02-01", None)
+        == cell_to_day("2020-02-01T10:30:00", None)
+        == cell_to_day("01.02.2020", "%d.%m.%Y")
+    )
+    assert cell_to_day("1/2/2020", None) != cell_to_day("1/2/2020", None), "no date in this form"
 
 
 def test_identifiers_are_known_by_their_names() -> None:

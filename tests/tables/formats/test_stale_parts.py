@@ -8,7 +8,7 @@ import pytest
 
 import emulation
 from fedbucket.client.data import fetch
-from fedbucket.extras import own_errors
+from fedbucket.extras import wrap_user_errors
 from fedbucket.local.emulators.stores.buckets import make_bucket
 from fedbucket.protocol.errors import FedbucketError, TaskError
 from fedbucket.protocol.stores import open_store
@@ -83,5 +83,5 @@ def test_the_footer_of_an_unchanged_object_is_read_once(monkeypatch, tmp_path):
 
 
 def test_running_out_of_memory_is_a_plain_error():
-    with pytest.raises(FedbucketError, match="memory"), own_errors():
+    with pytest.raises(FedbucketError, match="memory"), wrap_user_errors():
         bytearray(2**60)

@@ -12,7 +12,7 @@ from fedbucket.learners.built_in import task_file
 from fedbucket.learners.neural.task import load_task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Category, Table, read_federation, validate
-from fedbucket.tables.rows.encoding import encode_block, parse_level_indices, read_rows, select_held_out, width
+from fedbucket.tables.rows.encoding import encode_block, encoded_width, parse_level_indices, read_rows, select_held_out
 from tests.support.neural.modules import module_file
 
 COLUMNS: dict[str, Any] = {
@@ -39,7 +39,7 @@ def test_each_kind_of_column_becomes_its_inputs() -> None:
     # The inputs: a | car, house, other | c, c is missing | d. With four columns, each input is divided by √4.
     assert (2 * rows.inputs).tolist() == [[1, 1, 0, 0, -1, 0, -1], [0, 0, 0, 1, 0, 1, 1]]
     assert rows.targets.tolist() == [0, 1]
-    assert rows.inputs.shape[1] == width(table())
+    assert rows.inputs.shape[1] == encoded_width(table())
 
 
 def test_outliers_are_clipped_and_missing_values_imputed() -> None:
@@ -106,7 +106,7 @@ def test_copy_of_the_built_in_task_works_as_a_custom_task(tmp_path: Path) -> Non
     copy, original = (load_task(path, table()) for path in (task_file(tmp_path, "task.py"), built_in))
     datasets = [task.data(str(tmp_path / "loans.csv"), "train") for task in (copy, original)]
     assert [len(dataset) for dataset in datasets] == [len(datasets[0])] * 2  # type: ignore[arg-type]
-    assert copy.model(0).state_dict()["weight"].shape == (2, width(table()))
+    assert copy.model(0).state_dict()["weight"].shape == (2, encoded_width(table()))
 
 
 def test_the_built_in_task_needs_the_section(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import tomllib
 import pytest
 
 from fedbucket.protocol.settings import Table
-from fedbucket.studies.create.section import section
+from fedbucket.studies.create.section import format_table_section
 
 
 @pytest.mark.parametrize("name", ["age", "a.b c", 'say "a\\b"', "größe 🦴", "line\nbreak", "\x1b[0m\x7f"])
@@ -17,4 +17,4 @@ def test_any_name_and_category_reads_back(name):
     }
     written = {"task": "regression", "target": "y", "model": "linear", "learned": [name], "columns": columns}
     table = Table.model_validate_json(json.dumps(written))
-    assert Table.model_validate_json(json.dumps(tomllib.loads(section(table))["table"])) == table
+    assert Table.model_validate_json(json.dumps(tomllib.loads(format_table_section(table))["table"])) == table

@@ -19,7 +19,7 @@ from torch.utils.data import Dataset
 
 from fedbucket import load
 from fedbucket.learners.neural.task import load_task
-from fedbucket.protocol.endings import ending
+from fedbucket.protocol.endings import describe_run_end
 from fedbucket.protocol.stores.file import FileStore
 from fedbucket.protocol.weights import layout
 from fedbucket.ui.cli import main
@@ -390,7 +390,7 @@ def test_calibrate_refuses_invalid_options(tmp_path: Path) -> None:
     ],
 )
 def test_each_ending_has_a_description(rounds: int, reason: str, message: str) -> None:
-    assert ending(rounds, reason) == message
+    assert describe_run_end(rounds, reason) == message
 
 
 def test_settings_print_the_digest_that_clients_pin(finished: Path) -> None:

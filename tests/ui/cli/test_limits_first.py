@@ -105,7 +105,7 @@ def test_a_wide_frame_is_refused_before_its_rows_are_surveyed(monkeypatch, colum
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_chosen_inputs_may_come_from_a_wide_frame(monkeypatch):
-    monkeypatch.setattr("fedbucket.tables.schema.width.MOST_COLUMNS", 5)
+    monkeypatch.setattr("fedbucket.tables.schema.width.MAX_COLUMNS", 5)
     monkeypatch.setattr(site_split, "read_names", Mock(wraps=site_split.read_names))
     frame = pd.DataFrame(np.random.default_rng(0).integers(2, size=(200, 40))).add_prefix("gene")
     study = fedbucket.new(frame, sites=2, target="gene0", inputs=["gene1"])

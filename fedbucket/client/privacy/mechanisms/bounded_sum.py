@@ -7,9 +7,9 @@ from typing import Any
 from fedbucket.client.privacy.accounting import SAFETY_FACTOR, GaussianRelease
 from fedbucket.client.privacy.lattice import check_fits_lattice, padded_sensitivity, release_tensors
 from fedbucket.client.privacy.mechanisms.mechanism import Difference, Mechanism
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.privacy.ou import OrnsteinUhlenbeck, calibrate
-from fedbucket.protocol.masking.numbers import noises
+from fedbucket.protocol.masking.numbers import count_honest_clients
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import FederationSettings, Guarantee, OrnsteinUhlenbeckPrivacy
 from fedbucket.protocol.sums import SumRound, longest_sum, sum_multiplier, sum_sensitivity
@@ -20,7 +20,7 @@ def make_sum_mechanism(
 ) -> "SumMechanism":
     """Return the mechanism of `client` for one planned round."""
     assert isinstance(privacy, OrnsteinUhlenbeckPrivacy), "the settings allow no other mechanism with sums"
-    shared_by = noises(settings) if settings.secure_aggregation else 1
+    shared_by = count_honest_clients(settings) if settings.secure_aggregation else 1
     event = GaussianRelease(SAFETY_FACTOR * sum_multiplier(privacy, planned.share), shared_by)
     return SumMechanism(settings, privacy, client, sum_sensitivity(privacy), event, planned)
 
@@ -37,7 +37,7 @@ class SumMechanism(Mechanism):
         """Raise ValueError if the release is impossible. Its size comes from the plan, not from the model."""
         check_fits_lattice(longest_sum(self.entry.examples), self._process.debiased_sd)
 
-    def release(self, difference: Difference, normals: Source) -> tuple[Difference, dict[str, Any]]:
+    def release(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         process = self._process
         noised = release_tensors(difference, process.debiased_sd, normals)
         statement = self.statement | {
@@ -51,7 +51,7 @@ class SumMechanism(Mechanism):
         }
         return noised, statement
 
-    def release_share(self, difference: Difference, normals: Source) -> tuple[Difference, dict[str, Any]]:
+    def release_share(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         noised, statement = self.release(difference, normals)
         sharing_fields = {"noises": self.event.shared_by, "epsilon_if_masks_fail": epsilon_if_masks_fail(self.settings)}
         return noised, statement | sharing_fields

@@ -12,7 +12,7 @@ from fedbucket.client.privacy.accounting import SampledSteps, calibrate_sampled
 from fedbucket.client.privacy.clipping import clip_l2
 from fedbucket.client.privacy.lattice import check_fits_lattice, padded_sensitivity
 from fedbucket.client.privacy.mechanisms.mechanism import Difference, Mechanism
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.protocol.masking.numbers import masked_bound, weight_of
 from fedbucket.protocol.settings import DpSgdPrivacy, FederationSettings
 from fedbucket.protocol.settings.privacy import count_steps as count_steps
@@ -45,12 +45,12 @@ class DpSgdMechanism(Mechanism):
         noise_sd = multiplier * padded_sensitivity(self.sensitivity, multiplier, dimension)
         check_fits_lattice(rows * self.sensitivity, noise_sd)
 
-    def release(self, difference: Difference, normals: Source) -> tuple[Difference, dict[str, Any]]:
+    def release(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         """Return the difference unchanged, because training already added noise, and its privacy statement."""
         steps = {"sampling_probability": self.event.sampling_probability, "steps": self.event.steps}
         return difference, self.statement | steps
 
-    def release_share(self, difference: Difference, normals: Source) -> tuple[Difference, dict[str, Any]]:
+    def release_share(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         """Return n_k·u, clipped to the range of the masks. u has all of its noise, so this is post-processing."""
         examples = self.entry.examples
         dimension = sum(tensor.size for tensor in difference.values())

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.client.privacy.accounting import PrivacyEvent
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.protocol.errors import PrivacyError
 from fedbucket.protocol.settings import ClientEntry, FederationSettings, Guarantee
 from fedbucket.protocol.weights import layout
@@ -49,7 +49,7 @@ class Mechanism(ABC):
         """
 
     @abstractmethod
-    def release(self, difference: Difference, normals: Source) -> tuple[Difference, dict[str, Any]]:
+    def release(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         """Return the privatised difference, and the privacy statement for the update's metadata.
 
         Args:
@@ -57,7 +57,7 @@ class Mechanism(ABC):
             normals: `client.privacy.noise.system_normals` in production.
         """
 
-    def release_share(self, difference: Difference, normals: Source) -> tuple[Difference, dict[str, Any]]:
+    def release_share(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         """Return n_k·u with this client's part of the noise, for a masked update, and its privacy statement.
 
         Raises:
@@ -80,7 +80,7 @@ class Mechanism(ABC):
         """The client's entry on the roster."""
         return self.settings.declared(self.client)
 
-    def release_accuracy(self, correct: int, normals: Source) -> float:
+    def release_accuracy(self, correct: int, normals: NoiseSource) -> float:
         """Return the accuracy, from a noised count of correct predictions. Its cost is in the round's `events`.
 
         Raises:

@@ -11,9 +11,9 @@ from fedbucket.client.privacy.accounting import SAFETY_FACTOR, GaussianRelease, 
 from fedbucket.client.privacy.clipping import clip_l2
 from fedbucket.client.privacy.lattice import check_fits_lattice, padded_sensitivity, release, release_tensors
 from fedbucket.client.privacy.mechanisms.mechanism import Difference, Mechanism
-from fedbucket.client.privacy.noise import LARGEST_NORMAL, Source
+from fedbucket.client.privacy.noise import LARGEST_NORMAL, NoiseSource
 from fedbucket.client.privacy.ou import OrnsteinUhlenbeck, calibrate, release_scale
-from fedbucket.protocol.masking.numbers import fixed_point_of, noises, weight_of
+from fedbucket.protocol.masking.numbers import count_honest_clients, fixed_point_of, weight_of
 from fedbucket.protocol.privacy.guarantee import gaussian_mu, release_multiplier
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import FederationSettings, OrnsteinUhlenbeckPrivacy
@@ -25,7 +25,7 @@ def make_ornstein_uhlenbeck(
     settings: FederationSettings, privacy: OrnsteinUhlenbeckPrivacy, client: str
 ) -> "OrnsteinUhlenbeckMechanism":
     """Return the mechanism of `client`; raises ValueError if none exists for these settings."""
-    shared_by = noises(settings) if settings.secure_aggregation else 1
+    shared_by = count_honest_clients(settings) if settings.secure_aggregation else 1
     event: PrivacyEvent
     if privacy.noise_multiplier is not None:  # `client.consent` checks it with the accountant
         event = SampledSteps(privacy.round_share, privacy.noise_multiplier, steps=1, shared_by=shared_by)
@@ -70,7 +70,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
             return (self.event,)
         return (self.event, GaussianRelease(multiplier))
 
-    def release(self, difference: Difference, normals: Source) -> tuple[Difference, dict[str, Any]]:
+    def release(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         difference = self._enforce_sensitivity(difference)
         dimension = sum(tensor.size for tensor in difference.values())
         process = self._process(dimension)
@@ -87,7 +87,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         }
         return scaled, statement
 
-    def release_share(self, difference: Difference, normals: Source) -> tuple[Difference, dict[str, Any]]:
+    def release_share(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         weight = weight_of(self.settings, self.entry.examples)
         multiplier = self.event.own_multiplier
         scaled = {name: weight * tensor for name, tensor in self._enforce_sensitivity(difference).items()}
@@ -101,7 +101,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         }
         return noised, statement
 
-    def release_accuracy(self, correct: int, normals: Source) -> float:
+    def release_accuracy(self, correct: int, normals: NoiseSource) -> float:
         multiplier = self.settings.metrics.noise_multiplier
         validation_examples = self.entry.validation_examples
         if multiplier is None or validation_examples is None:

@@ -13,7 +13,7 @@ from fedbucket.learners.evaluation.error_figures import evaluate_errors
 from fedbucket.learners.evaluation.error_sums import ErrorSums, read_error_moments
 from fedbucket.learners.evaluation.figures import SHARES, Evaluation
 from fedbucket.learners.evaluation.total_sums import RATIO, WEIGHTS, add_totals, sum_totals
-from fedbucket.learners.sums.learner import State, Study, Total
+from fedbucket.learners.sums.learner import State, StudyParameters, Total
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Columns
@@ -33,7 +33,7 @@ class AmountEvaluationSums:
 
     size = ErrorSums.size + len(WEIGHTS)
 
-    def __init__(self, study: Study) -> None:
+    def __init__(self, study: StudyParameters) -> None:
         self._study = study
         self._errors = ErrorSums()
 

@@ -20,7 +20,7 @@ from fedbucket.learners.additive.amounts.magnitudes import (
 from fedbucket.learners.additive.model import CEILING, AdditiveModel
 from fedbucket.learners.additive.nodes import KNOTS, terms_of
 from fedbucket.learners.additive.state import AmountState
-from fedbucket.learners.sums.learner import State, Study, Total
+from fedbucket.learners.sums.learner import State, StudyParameters, Total
 from fedbucket.protocol.sums import SumRound
 from fedbucket.tables.rows.encoding import Floats
 
@@ -42,7 +42,7 @@ class AmountRounds:
         magnitudes_share, level_share: the shares of μ² for the histogram, and for both level rounds.
     """
 
-    def __init__(self, study: Study, magnitudes_share: float, level_share: float) -> None:
+    def __init__(self, study: StudyParameters, magnitudes_share: float, level_share: float) -> None:
         self._study = study
         self._terms = {term.name: term for term in terms_of(study.table)}
         self.before_fit = (SumRound(MAGNITUDES, len(CENTRES), magnitudes_share),)

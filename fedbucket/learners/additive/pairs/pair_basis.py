@@ -13,7 +13,7 @@ from fedbucket.protocol.settings import Category
 from fedbucket.tables.rows.encoding import Floats
 
 WIDTH = 16  # the most features of a column. A category has one for each of its most frequent levels
-MOST_PAIRS = 12
+MAX_PAIRS = 12
 _SQUARED_NORM = 1.4  # scales a number's cosines to about the length of a category's features
 
 
@@ -30,7 +30,7 @@ FITTED = Waves(WIDTH, 0.7)
 
 def count_pairs(inputs: int) -> int:
     """Return the number of pairs in a model with `inputs` input columns."""
-    return min(MOST_PAIRS, math.comb(inputs, 2))
+    return min(MAX_PAIRS, math.comb(inputs, 2))
 
 
 def count_features(term: Term, waves: Waves) -> int:

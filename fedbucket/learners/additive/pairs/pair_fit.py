@@ -12,7 +12,7 @@ from fedbucket.learners.additive.pairs.pair_basis import FITTED, SCREENED, build
 from fedbucket.learners.additive.pairs.pair_screening import choose_pairs
 from fedbucket.learners.additive.pairs.pair_sums import LEVEL, PairSums, PairWeights
 from fedbucket.learners.additive.state import PairState
-from fedbucket.learners.sums.learner import State, Study, Total
+from fedbucket.learners.sums.learner import State, StudyParameters, Total
 from fedbucket.protocol.settings.tables.pairs import SCREENING_ROUNDS
 from fedbucket.protocol.sums import PAIRS, SumRound
 from fedbucket.tables.rows.encoding import Floats
@@ -41,7 +41,7 @@ class PairFit:
         share: the share of μ² for all these rounds.
     """
 
-    def __init__(self, study: Study, terms: list[Term], sites: int, share: float) -> None:
+    def __init__(self, study: StudyParameters, terms: list[Term], sites: int, share: float) -> None:
         self._study = study
         self._terms = terms
         self._steps = study.pair_rounds - SCREENING_ROUNDS

@@ -30,7 +30,7 @@ _INPUT_ELEMENTS = 2**16  # per batch; a layer may make a hundred times as many
 _OUTPUT_ELEMENTS = 2**22  # per batch; a language model has far more outputs than inputs
 
 
-class Tally(NamedTuple):
+class MetricCounts(NamedTuple):
     """The per-row counts from which the default metrics are computed.
 
     Attributes:
@@ -105,7 +105,7 @@ def _run_other_size(task: Task, module: Module, dataset: Dataset[Any], device: s
 
 def tally_split(
     task: Task, module: Module, dataset: Dataset[Any], device: str, constant: Tensor | None = None
-) -> Tally:
+) -> MetricCounts:
     """Return the counts behind the default metrics; raises TaskError.
 
     Args:
@@ -126,11 +126,11 @@ def tally_split(
             columns.append(losses.reshape(len(labels), -1).sum(dim=1, keepdim=True).double())
         rows.append(torch.cat(columns, dim=1).cpu())
         is_finite = is_finite or bool(scores.isfinite().any())
-    return Tally(torch.cat(rows), is_finite)
+    return MetricCounts(torch.cat(rows), is_finite)
 
 
 def metrics_of_tally(rows: Tensor) -> Metrics:
-    """Return the default metrics of some rows of a `Tally`; NaN if none of their labels counts."""
+    """Return the default metrics of some rows of a `MetricCounts`; NaN if none of their labels counts."""
     right, counted, *loss = rows.sum(dim=0)
     metrics = {"accuracy": (right / counted).item()}
     if loss:

@@ -11,7 +11,7 @@ from torch.nn import Module
 from torch.utils.data import Dataset
 
 from fedbucket.learners.neural.assessment.evaluation import (
-    Tally,
+    MetricCounts,
     metrics_of_tally,
     predictions,
     run_batches,
@@ -139,7 +139,7 @@ def _score_with_own_metrics(task: Task, dataset: Dataset[Any], output: Any, targ
     return _jackknife(_find_examples(task, dataset, count_rows(target)), measure)
 
 
-def _score_tally(task: Task, dataset: Dataset[Any], tally: Tally) -> Scores:
+def _score_tally(task: Task, dataset: Dataset[Any], tally: MetricCounts) -> Scores:
     def measure(mask: torch.Tensor | None) -> Metrics:
         rows = tally.rows if mask is None else tally.rows[mask]
         return metrics_of_tally(rows)

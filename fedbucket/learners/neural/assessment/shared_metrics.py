@@ -4,7 +4,7 @@ from collections.abc import Sized
 from typing import cast
 
 from fedbucket.client.assignment import Assignment
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.learners.neural.checks.model_checks import (
     drop_undefined_metrics,
     refuse_unfit_metrics,
@@ -19,7 +19,7 @@ from fedbucket.protocol.settings import ClientSettings
 
 
 def evaluate_global_model(
-    task: Task, source: str, assignment: Assignment, client: ClientSettings, models: GlobalModels, uniforms: Source
+    task: Task, source: str, assignment: Assignment, client: ClientSettings, models: GlobalModels, uniforms: NoiseSource
 ) -> tuple[Metrics, int | None]:
     """Return the metrics and the number of correct answers on the held-out rows. Only what is shared is computed."""
     settings = assignment.settings

@@ -15,7 +15,7 @@ from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row
 from fedbucket.learners.neural.privacy.batch_norm import lacks_statistics
 from fedbucket.learners.neural.privacy.derived_buffers import list_derived_buffers
 from fedbucket.learners.neural.tensor_digests import checksum_of
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 
 DEPENDS_ON_ORDER = (
     'the gradient of an example depends on the example before it, so unit "example" cannot bound the effect of one. '
@@ -76,8 +76,9 @@ def note_changed_buffers(names: set[str]) -> Iterator[str]:
     if names:
         yield (
             f"training changes buffers that keep their initial values under differential privacy: "
-            f"{visible(', '.join(sorted(names)))}. If the model reads them, its predictions may be wrong: make them "
-            "trained weights or public constants, or compute them in a parametrisation (torch.nn.utils.parametrize)"
+            f"{escape_invisible(', '.join(sorted(names)))}. If the model reads them, its predictions may be wrong: "
+            f"make them trained weights or public constants, or compute them in a parametrisation "
+            f"(torch.nn.utils.parametrize)"
         )
 
 

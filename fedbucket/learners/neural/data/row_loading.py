@@ -36,7 +36,7 @@ def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int |
     return LazyRows(size, load, block, shares_passes=may_differ, is_common=is_common)
 
 
-def stacked(task: Task, dataset: Dataset[Any]) -> tuple[Any, Any]:
+def stack_examples(task: Task, dataset: Dataset[Any]) -> tuple[Any, Any]:
     """Return all inputs and all targets of `dataset`, examples in front; raises TaskError if their shapes differ."""
     with task.blamed("data()"):
         batch, *others = next(iter(load_batches(task, dataset, batch_size=len(dataset))))  # type: ignore[arg-type]

@@ -8,7 +8,7 @@ import torch
 
 from fedbucket.client.data import client_source
 from fedbucket.client.device import check_device
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.learners.built_in import task_file
 from fedbucket.learners.neural.checks.examples import training_data
 from fedbucket.learners.neural.distributed.rank_messages import (
@@ -47,7 +47,7 @@ class RankWorker:
         folder: Path,
         cache: Path | None,
         find_task: Callable[[ClientSettings, FederationSettings], str],
-        uniforms: Source,
+        uniforms: NoiseSource,
     ) -> None:
         self._client = client
         self._folder = folder

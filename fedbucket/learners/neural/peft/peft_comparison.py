@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from fedbucket.learners.neural.peft.peft_models import Adapted
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 
 _TOKENS = 12
 _TOLERANCE = 1e-4  # relative L2 error; half precision is allowed four times its resolution
@@ -30,7 +30,7 @@ def find_difference(trained: Adapted, base: nn.Module, folder: Path) -> str | No
             return next(_list_differences(trained, loaded), None)
     except Exception as error:  # noqa: BLE001 - whatever fails here would fail for the user
         first_line = str(error).splitlines()[0][:200]
-        return f"PEFT cannot load or run it ({type(error).__name__}: {visible(first_line)})"
+        return f"PEFT cannot load or run it ({type(error).__name__}: {escape_invisible(first_line)})"
 
 
 def _list_differences(trained: Adapted, loaded: Adapted) -> Iterator[str]:
@@ -47,14 +47,14 @@ def _list_differences(trained: Adapted, loaded: Adapted) -> Iterator[str]:
     for name, tensor in trained.base.state_dict().items():
         is_compared = name in state and ".original_module." not in name
         if is_compared and not _is_close(tensor, state[name], tolerance):
-            yield f"its weight {visible(name)} differs from the trained model's"
+            yield f"its weight {escape_invisible(name)} differs from the trained model's"
     for name, layer in trained.base.named_modules():
         inputs = _draw_layer_input(layer)
         if inputs is None:
             continue
         loaded_layer = loaded.base.get_submodule(name)
         if not _is_close(layer(inputs), loaded_layer(inputs), tolerance):
-            yield f"the outputs of its layer {visible(name)} differ from the trained model's"
+            yield f"the outputs of its layer {escape_invisible(name)} differ from the trained model's"
 
 
 def _list_dtypes(model: nn.Module) -> set[torch.dtype]:

@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from torch.func import vjp, vmap
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
-from fedbucket.client.privacy.secret_slots import rounding as rounding
+from fedbucket.client.privacy.secret_slots import rounding_margin as rounding_margin
 from fedbucket.learners.neural.data.structures import as_batch, count_rows, list_tensors, map_tensors
 from fedbucket.learners.neural.per_example import float32_sum
 from fedbucket.learners.neural.per_example.gradients import Dense, Gradient, Product, add_clipped
@@ -52,7 +52,7 @@ from fedbucket.learners.neural.per_example.slots import (
 from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_statistics, refuse_unbatchable_layers
 from fedbucket.learners.neural.snapshots import resume, snapshot
 from fedbucket.protocol.errors import UnsupportedModel
-from fedbucket.protocol.privacy.checks import count, positive
+from fedbucket.protocol.privacy.checks import count, require_positive
 
 log = logging.getLogger(__name__)
 
@@ -119,7 +119,7 @@ class ClippedGradients:
         self._loss = loss
         self._in_float64 = in_float64
         self._load_base = load_base
-        self._clip_norm = positive("clip_norm", clip_norm)
+        self._clip_norm = require_positive("clip_norm", clip_norm)
         self._micro_batch = None if micro_batch is None else count("micro_batch", micro_batch)
         self._layers: dict[str, Layer] | None = None  # the tapped layers, found on first use
         self._functions: set[str] = set()  # the torch functions that the model and the loss have called
@@ -174,8 +174,8 @@ class ClippedGradients:
         device = input_tensors[0].device
         example_size = sum(tensor.shape[1:].numel() for tensor in input_tensors)
         dimension = sum(total.numel() for total in sums.values())
-        rounding_margin = rounding(all_slots or len(slots), dimension)
-        max_norm = self._clip_norm * (1 - rounding_margin)
+        relative_margin = rounding_margin(all_slots or len(slots), dimension)
+        max_norm = self._clip_norm * (1 - relative_margin)
         pin_threads()
 
         checkpointed = {**sums, SLOTS: torch.from_numpy(slots.copy())}
@@ -232,7 +232,7 @@ class ClippedGradients:
     ) -> int:
         """Add one micro-batch to `sums`, and return how many of its examples count as 0."""
         with torch.no_grad():  # tensors other than parameters may require a gradient too
-            if not self._in_float64 and float32_sum.suits(sums, gradients, max_norm):
+            if not self._in_float64 and float32_sum.is_supported(sums, gradients, max_norm):
                 return float32_sum.add_clipped(sums, gradients, present, max_norm)
             return add_clipped(sums, gradients, present, max_norm)
 

@@ -6,7 +6,7 @@ The rounding error is bounded, and the clip norm is reduced by the share `SLACK`
 - A norm is taken over 256 coordinates at a time, and is too small by a share of less than 131·u.
 - The examples of 16 slots are added up before they go into the sum in float64. That is off by less than 18·u·16·C.
   Neighbours differ in one such group, and all other groups have the same bits: together less than 576·u·C.
-- Underflow loses less than 2⁻¹²⁶ per coordinate or per square. That is less than u·C for any C that `suits` accepts.
+- Underflow loses less than 2⁻¹²⁶ per coordinate or per square. That is less than u·C for any supported C.
 """
 
 from collections.abc import Sequence
@@ -27,7 +27,7 @@ _CLIP_NORM_RANGE = (2.0**-20, 2.0**20)  # here underflow is negligible, and no s
 _OVERFLOW_SCALE = 2.0**70  # divided by this, 256 finite numbers have a finite sum of squares
 
 
-def suits(sums: Sums, gradients: Sequence[Gradient | Product], target: float) -> bool:
+def is_supported(sums: Sums, gradients: Sequence[Gradient | Product], target: float) -> bool:
     """Return whether `add_clipped` supports these gradients. Only shapes and settings decide that, never a value."""
     products = [gradient for gradient in gradients if isinstance(gradient, Product)]
     for product in products:

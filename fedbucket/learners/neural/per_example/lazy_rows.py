@@ -27,7 +27,7 @@ from fedbucket.learners.neural.per_example.clipped_sum import (
     SLOTS,
     ClippedGradients,
     ClippedSum,
-    rounding,
+    rounding_margin,
     warn_of_zeros,
 )
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, allocate_sums, draw_key
@@ -37,7 +37,7 @@ from fedbucket.learners.neural.per_example.slots import HOLE, Slots, fill_slots,
 from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_statistics
 from fedbucket.learners.neural.snapshots import resume, snapshot
 from fedbucket.protocol.errors import UnsupportedModel
-from fedbucket.protocol.privacy.checks import positive
+from fedbucket.protocol.privacy.checks import require_positive
 
 _SHARED_SLOTS = 512  # the most slots whose rows share passes; a checkpoint can be saved only after all of them
 _SHARED_BYTES = 2**24  # the memory for rows that wait for their pass
@@ -173,7 +173,7 @@ class LazyClippedGradients:
             raise UnsupportedModel("model: expected a parameter with requires_grad, got none")
         self._model = model
         self._loss = loss
-        self._clip_norm = positive("clip_norm", clip_norm)
+        self._clip_norm = require_positive("clip_norm", clip_norm)
         self._own = own or copy_trained(model)
         self._by_shape: dict[tuple[Hashable, int], ClippedGradients] = {}
         self.singles = 0
@@ -201,7 +201,7 @@ class LazyClippedGradients:
             total, sums: the flat sum and its views by parameter, from `allocate_sums`.
             all_slots: the length of the whole sum, of which `slots` may be a span. It sets the margin for rounding.
         """
-        clip_norm = self._clip_norm * (1 - rounding(all_slots, len(total)))
+        clip_norm = self._clip_norm * (1 - rounding_margin(all_slots, len(total)))
         checkpointed = {**sums, SLOTS: torch.from_numpy(slots.copy())}
         progress: dict[str, Any] = {"slots": 0, "non_finite": 0, "key": draw_key().hex()}
         progress |= resume(saves, checkpointed, optimizer=None)

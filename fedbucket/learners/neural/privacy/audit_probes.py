@@ -32,7 +32,7 @@ class Probe(NamedTuple):
     targets: Tensor
 
 
-def neighbours(probe: Probe, adjacency: Adjacency) -> dict[bool, Task]:
+def make_neighbouring_tasks(probe: Probe, adjacency: Adjacency) -> dict[bool, Task]:
     """Return two tasks with neighbouring data, by whether they contain the first row.
 
     The task without that row lacks it or has a copy of the second row instead, depending on `adjacency`.
@@ -64,7 +64,7 @@ def one_thread() -> Iterator[None]:
         torch.set_num_threads(threads)
 
 
-def probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
+def make_probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
     """Yield `count` probes of a network whose first layer sees several tokens per row.
 
     The processor decides for which shapes a row's position affects its rounding, so each probe has different shapes.
@@ -84,7 +84,7 @@ def probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
             elif number == len(_WEIGHT_SCALES):
                 norm.bias.fill_(-1e9)  # GELU then lets nothing through
             elif number % 4 == 0 and width > tokens:
-                first_layer.weight.copy_(residues(distinct_rows[0], hidden, generator))
+                first_layer.weight.copy_(make_null_space_weights(distinct_rows[0], hidden, generator))
             else:
                 _make_orthogonal(head, body(distinct_rows), generator)
 
@@ -97,7 +97,7 @@ def probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
 def _make_orthogonal(head: nn.Linear, features: Tensor, generator: torch.Generator) -> None:
     """Set the weights of a two-class head so that only rounding error decides its scores on `features`."""
     first_class = torch.zeros(1, head.in_features)
-    second_class = residues(features, 1, generator)
+    second_class = make_null_space_weights(features, 1, generator)
     head.weight.copy_(torch.cat([first_class, second_class]))
     scores = features @ head.weight.T
     head.bias.copy_(-scores.mean(0))
@@ -137,7 +137,9 @@ class _StatefulModel(nn.Module):
             getattr(self, self.place).data.neg_()
 
 
-def residues(features: Tensor, outputs: int, generator: torch.Generator, scale: float = _MAGNIFICATION) -> Tensor:
+def make_null_space_weights(
+    features: Tensor, outputs: int, generator: torch.Generator, scale: float = _MAGNIFICATION
+) -> Tensor:
     """Return weights (outputs, d) that map all `features` (n, d), n < d, to 0, except for rounding error."""
     span = torch.linalg.qr(features.double().T).Q
     weights = torch.randn(outputs, features.shape[1], dtype=torch.float64, generator=generator)

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.client.privacy.lattice import padded_sensitivity, release
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.learners.neural.distributed.rank_sums import save_if_rank_is_lost
 from fedbucket.learners.neural.optimizer import LocalOptimizer
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
@@ -28,7 +28,14 @@ from fedbucket.learners.neural.per_example.path_choice import OwnModel
 from fedbucket.learners.neural.per_example.slots import Slots, enough_slots, random_slots
 from fedbucket.learners.neural.privacy.derived_buffers import refresh_buffers
 from fedbucket.learners.neural.snapshots import resume, snapshot
-from fedbucket.protocol.privacy.checks import count, inside_unit_interval, non_negative, one_of, positive, probability
+from fedbucket.protocol.privacy.checks import (
+    count,
+    inside_unit_interval,
+    non_negative,
+    one_of,
+    require_positive,
+    require_probability,
+)
 from fedbucket.protocol.settings.train import OptimizerName
 
 
@@ -66,10 +73,10 @@ class DpSgd:
     weight_decay: float = 0.0
 
     def __post_init__(self) -> None:
-        positive("clip_norm", self.clip_norm)
-        positive("noise_multiplier", self.noise_multiplier)
-        probability("sampling_probability", self.sampling_probability)
-        positive("learning_rate", self.learning_rate)
+        require_positive("clip_norm", self.clip_norm)
+        require_positive("noise_multiplier", self.noise_multiplier)
+        require_probability("sampling_probability", self.sampling_probability)
+        require_positive("learning_rate", self.learning_rate)
         non_negative("proximal_mu", self.proximal_mu)
         one_of("optimizer", self.optimizer, ("sgd", "adam", "adamw"))
         non_negative("weight_decay", self.weight_decay)
@@ -87,8 +94,8 @@ def dp_sgd(
     targets: Tensor | None,
     settings: DpSgd,
     *,
-    normals: Source,
-    uniforms: Source,
+    normals: NoiseSource,
+    uniforms: NoiseSource,
     saves: Checkpointer = NO_CHECKPOINTS,
     own: OwnModel | None = None,
     divide: Divide | None = None,
@@ -182,7 +189,7 @@ def one_step(
         UnsupportedModel: a layer keeps statistics of the batch, or nothing is to be trained.
         ValueError: more examples than were declared, or a number out of its range.
     """
-    rate = positive("learning_rate", learning_rate) / count("declared_examples", declared_examples)
+    rate = require_positive("learning_rate", learning_rate) / count("declared_examples", declared_examples)
     _refuse_undeclared(inputs, declared_examples)
     local_sums = bind_rows(model, loss, clip_norm, micro_batch, inputs, targets, own)
     sum_clipped = divide(local_sums) if divide else local_sums
@@ -195,13 +202,13 @@ def _refuse_undeclared(inputs: Tensor | LazyRows, declared_examples: int) -> Non
         raise ValueError(f"inputs: expected at most the {declared_examples} declared examples, got more")
 
 
-def _draw_poisson_sample(row_count: int, settings: DpSgd, uniforms: Source) -> NDArray[np.int64]:
+def _draw_poisson_sample(row_count: int, settings: DpSgd, uniforms: NoiseSource) -> NDArray[np.int64]:
     """Return the indices of one step's examples. The number of draws does not depend on the true number of rows."""
     draws = uniforms(settings.declared_examples)
     return np.flatnonzero(draws[:row_count] < settings.sampling_probability)
 
 
-def _add_noise(clipped_sum: Tensor, noise_sd: float, normals: Source) -> NDArray[np.float64]:
+def _add_noise(clipped_sum: Tensor, noise_sd: float, normals: NoiseSource) -> NDArray[np.float64]:
     """Return the sum as a flat array with Gaussian noise."""
     flat = clipped_sum.cpu().numpy().reshape(-1)
     return release(flat, noise_sd, normals)

@@ -20,7 +20,7 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.client.privacy.mechanisms import Difference, Mechanism
 from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 from fedbucket.client.privacy.mechanisms.ornstein_uhlenbeck import OrnsteinUhlenbeckMechanism
-from fedbucket.client.privacy.noise import Source
+from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.privacy.secret_slots import draw_round_slots
 from fedbucket.learners.neural.data.collation import tensors_of_task
 from fedbucket.learners.neural.data.object_graph import PLAIN_TYPES, walk_objects
@@ -36,7 +36,7 @@ from fedbucket.learners.neural.per_example.supported_layers import (
 from fedbucket.learners.neural.privacy.convex import full_batch_steps, refuse_unknown_convexity
 from fedbucket.learners.neural.privacy.private_steps import DpSgd, dp_sgd, one_step
 from fedbucket.learners.neural.task import Task
-from fedbucket.learners.neural.training import digest, lazy_rows, stacked
+from fedbucket.learners.neural.training import digest, lazy_rows, stack_examples
 from fedbucket.protocol.errors import UnsupportedModel
 from fedbucket.protocol.settings import FederationSettings
 
@@ -62,8 +62,8 @@ class Examples:
     targets: Tensor | None
     loss: Loss
     micro_batch: int | None
-    normals: Source
-    uniforms: Source
+    normals: NoiseSource
+    uniforms: NoiseSource
     saves: Checkpointer
     round: int = 0
     own: OwnModel | None = None
@@ -99,7 +99,7 @@ def private_rows(
     """Return the inputs and targets of `Examples`. Rows are stacked only if they are already in memory."""
     if tensors_of_task(task, dataset) is None:
         return lazy_rows(task, dataset, device, micro_batch), None
-    inputs, targets = stacked(task, dataset)
+    inputs, targets = stack_examples(task, dataset)
     return inputs.to(device), targets.to(device)
 
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from fedbucket.learners.prediction.coefficients import CurvePoint, Estimates
 from fedbucket.learners.regression.planning.time_grid import find_time_unit
 from fedbucket.learners.results.exhibits import CI, Axis, Figure, LinePlot, Point, Row, Series, Table
-from fedbucket.learners.results.intervals import Estimate, around, between
+from fedbucket.learners.results.intervals import Estimate, estimate_from_bounds, estimate_from_sd
 from fedbucket.learners.results.names import Names, name_level
 from fedbucket.learners.results.rounding import NOT_GIVEN, decimals_for, format_count, format_share
 from fedbucket.learners.results.stored_tables import DataTable
@@ -193,7 +193,7 @@ class Curves:
 
     def _format_count(self, count: float) -> str:
         if self.names.settings.guarantee is None:
-            return format_count(around(max(count, 0.0), 0.0))
+            return format_count(estimate_from_sd(max(count, 0.0), 0.0))
         nearest_ten = max(round(count, -1), 0)
         return f"{nearest_ten:,.0f}"
 
@@ -213,10 +213,10 @@ class Curves:
 
 
 def _share(point: CurvePoint) -> Estimate:
-    return between(point.survival, point.low, point.high)
+    return estimate_from_bounds(point.survival, point.low, point.high)
 
 
-class Median(NamedTuple):
+class MedianSurvival(NamedTuple):
     """The time by which half have had the event, and its interval; None where the curve ends before."""
 
     time: float | None
@@ -224,7 +224,7 @@ class Median(NamedTuple):
     high: float | None
 
 
-def find_median(points: Sequence[CurvePoint]) -> Median:
+def find_median(points: Sequence[CurvePoint]) -> MedianSurvival:
     """Return a curve's median. The interval is Brookmeyer and Crowley's (1982), widened to the times of the grid."""
     clearly_above = takewhile(lambda point: point.low > 0.5, points)
     low = max((point.time for point in clearly_above), default=0.0)
@@ -235,13 +235,13 @@ def find_median(points: Sequence[CurvePoint]) -> Median:
     for point in points:
         if point.survival <= 0.5:
             share = (previous_survival - 0.5) / (previous_survival - point.survival)
-            return Median(previous_time + share * (point.time - previous_time), low, high)
+            return MedianSurvival(previous_time + share * (point.time - previous_time), low, high)
         previous_time = point.time
         previous_survival = point.survival
-    return Median(None, low, high)
+    return MedianSurvival(None, low, high)
 
 
-def _format_median(median: Median) -> str:
+def _format_median(median: MedianSurvival) -> str:
     if median.time is None:
         return "NR"
     decimals = max(decimals_for(median.time, 3), 0)

@@ -14,7 +14,7 @@ from fedbucket.learners.regression.output.term_table import TermTable, tabulate_
 from fedbucket.learners.regression.private_fit.clipped import noise_in_cases
 from fedbucket.learners.results.exhibits import Exhibit
 from fedbucket.learners.results.flow import read_counts
-from fedbucket.learners.results.intervals import around
+from fedbucket.learners.results.intervals import estimate_from_sd
 from fedbucket.learners.results.names import Names, name_level
 from fedbucket.learners.results.rounding import describe_count, format_count, format_significant
 from fedbucket.learners.results.stored_tables import ESTIMATE_COLUMNS, DataTable, parse_field
@@ -132,13 +132,13 @@ def _describe_idle_sites(terms: TermTable) -> Iterator[str]:
 def _format_cases(cases: float, settings: FederationSettings) -> str:
     """Return the number of events, or the total of a count, with the margin of its noise."""
     if settings.guarantee is None:
-        return format_count(around(cases, 0.0))
+        return format_count(estimate_from_sd(cases, 0.0))
     study = study_of(settings)
     # These studies count the events in other rounds.
     if study.table.regression.version == 1 or study.table.has_only_curves:
         rounded_cases = float(f"{cases:.2g}")
         return f"about {format_significant(rounded_cases, 1)}"
-    return format_count(around(cases, noise_in_cases(study)), with_margin=True)
+    return format_count(estimate_from_sd(cases, noise_in_cases(study)), with_margin=True)
 
 
 def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:

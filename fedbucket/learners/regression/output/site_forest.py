@@ -8,7 +8,7 @@ from fedbucket.learners.prediction.coefficients import SiteEstimate, list_some
 from fedbucket.learners.regression.design import Term
 from fedbucket.learners.regression.output.term_table import TermTable
 from fedbucket.learners.results.exhibits import CI, Mark, Row, Table
-from fedbucket.learners.results.intervals import Estimate, around
+from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.results.pooling import Pooled, pool
 from fedbucket.learners.results.rounding import NOT_GIVEN, format_count, format_percent
 from fedbucket.learners.results.stored_tables import DataTable
@@ -97,7 +97,7 @@ class SiteForest:
             if site.rows is None:
                 size = NOT_GIVEN
             else:
-                size = format_count(around(site.rows, 0.0))
+                size = format_count(estimate_from_sd(site.rows, 0.0))
             if estimate is None:
                 yield Row(site.site, (f"not fitted: {site.problem}", size), is_indented=True)
             else:
@@ -113,7 +113,7 @@ class SiteForest:
         if term in self.terms.coefficients:
             joint = self.terms.effect(term)
         if joint is not None:
-            yield self._make_row("Joint model", joint, format_count(around(self.terms.estimates.rows, 0.0)))
+            yield self._make_row("Joint model", joint, format_count(estimate_from_sd(self.terms.estimates.rows, 0.0)))
 
     def _make_row(self, label: str, effect: Estimate, size: str) -> Row:
         return Row(label, (self.terms.format_effect(effect), size), Mark(effect.value, *effect.ends), is_indented=True)
@@ -122,4 +122,4 @@ class SiteForest:
 def _to_estimate(site: SiteEstimate) -> Estimate | None:
     if site.estimate is None or site.standard_error is None:
         return None
-    return around(site.estimate, site.standard_error)
+    return estimate_from_sd(site.estimate, site.standard_error)

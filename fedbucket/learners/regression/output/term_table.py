@@ -9,7 +9,7 @@ from typing import NamedTuple
 from fedbucket.learners.prediction.coefficients import Coefficient, Estimates
 from fedbucket.learners.regression.design import SITE, Design, Factor, Term
 from fedbucket.learners.results.exhibits import CI, Axis, Mark, Row, Table
-from fedbucket.learners.results.intervals import Estimate, between
+from fedbucket.learners.results.intervals import Estimate, estimate_from_bounds
 from fedbucket.learners.results.names import Names, name_level
 from fedbucket.learners.results.rounding import (
     NOT_GIVEN,
@@ -28,7 +28,7 @@ _DAYS_PER_YEAR = 365.25  # days
 _LARGEST_LOG = 700.0  # its exponential is still a finite float
 
 
-class Step(NamedTuple):
+class EffectUnit(NamedTuple):
     """The change of a numeric input that its effect is stated for: in the term's own unit, and in words."""
 
     size: float
@@ -80,7 +80,7 @@ class TermTable:
         coefficient = self.coefficients[term]
         if coefficient.low is None or coefficient.high is None:
             return None
-        return self.per_step(term, between(coefficient.estimate, coefficient.low, coefficient.high))
+        return self.per_step(term, estimate_from_bounds(coefficient.estimate, coefficient.low, coefficient.high))
 
     def per_step(self, term: Term, coefficient: Estimate) -> Estimate:
         """Return the ratio or difference per step for a term's coefficient per unit."""
@@ -88,7 +88,7 @@ class TermTable:
         figures = [size * figure for figure in (coefficient.value, *coefficient.ends)]
         if self.estimates.ratio:
             figures = [math.exp(min(figure, _LARGEST_LOG)) for figure in figures]
-        return between(*figures)
+        return estimate_from_bounds(*figures)
 
     def format_effect(self, effect: Estimate, interval_name: str = "") -> str:
         """Return an effect with its interval."""
@@ -96,24 +96,24 @@ class TermTable:
             return format_ratio(effect, interval_name)
         return format_estimate(effect, interval_name)
 
-    def step(self, name: str) -> Step:
+    def step(self, name: str) -> EffectUnit:
         """Return a round step for a numeric input: 1 unless its values typically differ by much more or much less."""
         if name != self.design.source(name):
-            return Step(math.log(2), "per doubling")
+            return EffectUnit(math.log(2), "per doubling")
         spread = self.estimates.spreads.get(name, 1.0)
         if isinstance(self.design.inputs[name], Date):
             if spread > _DAYS_PER_YEAR / 4:
-                return Step(_DAYS_PER_YEAR, "per year")
-            return Step(7.0, "per week")
+                return EffectUnit(_DAYS_PER_YEAR, "per year")
+            return EffectUnit(7.0, "per week")
         # Report per unit, unless the input's spread calls for another power of ten.
         size = 1.0 if 0.1 <= spread < 5 else 10.0 ** -decimals_for(2 * spread)
         amount = format_number(size, decimals_for(size))
         unit = self.names.unit(name)
         if unit is None:
-            return Step(size, "per unit" if size == 1 else f"per {amount} units")
+            return EffectUnit(size, "per unit" if size == 1 else f"per {amount} units")
         if size == 1 and unit in ("seconds", "minutes", "hours", "days", "weeks", "months", "years"):
-            return Step(size, f"per {unit.removesuffix('s')}")
-        return Step(size, f"per {amount} {unit}")
+            return EffectUnit(size, f"per {unit.removesuffix('s')}")
+        return EffectUnit(size, f"per {amount} {unit}")
 
     def reference(self, name: str) -> str:
         """Return the reference level of a category, or the reference site."""

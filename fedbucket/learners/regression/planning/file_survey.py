@@ -12,7 +12,7 @@ from fedbucket.learners.sums.distribution import round_between
 from fedbucket.protocol.errors import RequestError, TaskError
 from fedbucket.protocol.settings import Category, Numeric, Table
 from fedbucket.tables.blocks.tally import find_quantiles
-from fedbucket.tables.formats.cells import is_absent, number, word
+from fedbucket.tables.formats.cells import cell_to_level, cell_to_number, is_absent
 from fedbucket.tables.formats.sources import Source, read_raw
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.parsing import ParsedCells, parse_raw
@@ -26,13 +26,13 @@ _INTERVALS = 5  # the intervals of a private study's grid. Each costs a paramete
 def is_flag(sites: Sites, name: str) -> bool:
     """Return whether a column holds only 0 and 1."""
     texts = chain.from_iterable(_count_cells(sites, name))
-    return all(number(text) in (0, 1) for text in texts)
+    return all(cell_to_number(text) in (0, 1) for text in texts)
 
 
 def require_numbers(sites: Sites, name: str, expected: str, lowest: float = 0.0) -> None:
     """Raise TaskError unless each cell is a number of at least `lowest`. `expected` describes that in the error."""
     for file, source, cells in zip(sites.files, sites.sources, _count_cells(sites, name), strict=True):
-        invalid = [text for text in cells if not number(text) >= lowest]  # includes NaN
+        invalid = [text for text in cells if not cell_to_number(text) >= lowest]  # includes NaN
         example = invalid[0] if invalid else ""
         rows = sum(cells[text] for text in invalid)
         if sites.is_large and sites.is_sampled(name):
@@ -60,7 +60,7 @@ def _find_invalid(source: Source, name: str, column: Numeric, lowest: float) -> 
 
 def read_event_levels(sites: Sites, name: str) -> list[str]:
     """Return the two codes of an event column; raises RequestError if it has more or fewer."""
-    levels = sorted({word(text) for cells in _count_cells(sites, name) for text in cells})
+    levels = sorted({cell_to_level(text) for cells in _count_cells(sites, name) for text in cells})
     if len(levels) != 2:
         codes = ", ".join(map(repr, levels[:8])) or "none"
         expected = f"two codes in {name!r}, one for an event and one for censoring"
@@ -72,7 +72,7 @@ def propose_grid(sites: Sites, time: str) -> list[float]:
     """Return round, equally spaced times that cover most of the follow-up."""
     cells = sum(_count_cells(sites, time), Counter[str]())
     if cells:
-        times = [number(text) for text in cells]
+        times = [cell_to_number(text) for text in cells]
         (end,) = find_quantiles(times, list(cells.values()), [FOLLOWED])
     else:
         end = 0.0
@@ -90,7 +90,7 @@ def find_possible_codes(sites: Sites, table: Table) -> dict[str, list[float]]:
     for name in sorted(design.numbers.keys() & design.inputs.keys() & table.columns.keys()):
         numbers: set[float] = set()
         for cells in sites.values(name):
-            numbers.update(map(number, islice(cells, 10 * _MAX_CODES)))
+            numbers.update(map(cell_to_number, islice(cells, 10 * _MAX_CODES)))
         values = sorted(filter(np.isfinite, numbers))
         if 2 < len(values) <= _MAX_CODES and all(value.is_integer() for value in values):
             codes[name] = values

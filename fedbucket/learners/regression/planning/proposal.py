@@ -19,13 +19,13 @@ from fedbucket.learners.regression.planning import drafts, file_survey, site_adj
 from fedbucket.learners.regression.planning.forecast import measure_event_rate
 from fedbucket.learners.regression.planning.options import OPTIONS
 from fedbucket.learners.regression.planning.references import choose_references
-from fedbucket.learners.regression.planning.specification import Specification, change_section, specify_table
+from fedbucket.learners.regression.planning.specification import RegressionSpecification, change_section, specify_table
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.protocol.settings.tables.regression import (
     AUTO,
-    MOST_STEPS,
+    MAX_STEPS,
     PRIVATE_ROUNDS,
     WITHHOLDING_VERSION,
     order_sites,
@@ -34,7 +34,7 @@ from fedbucket.protocol.settings.tables.regression import (
 from fedbucket.tables.blocks.streaming import PooledRows, StoredRows
 from fedbucket.tables.schema.codes import find_numeric_codes
 from fedbucket.tables.schema.column_options import split_level
-from fedbucket.tables.schema.proposal import Proposal, propose
+from fedbucket.tables.schema.proposal import SchemaProposal, propose
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import count
 
@@ -43,15 +43,17 @@ _ANY_SITE = "site"  # stands for the site effects until the roster is known
 
 
 @dataclass(frozen=True)
-class RegressionProposal(Proposal):
+class RegressionProposal(SchemaProposal):
     """A proposal, with the share of the files' rows that have an event."""
 
     event_rate: float | None = None
 
 
 @dataclass(frozen=True)
-class RegressionRequest(Specification, ModelRequest):
-    """Odds ratios, rate ratios, mean differences or a survival analysis. `Specification` describes most fields.
+class RegressionRequest(RegressionSpecification, ModelRequest):
+    """Odds ratios, rate ratios, mean differences or a survival analysis.
+
+    `RegressionSpecification` describes most fields.
 
     Attributes:
         event_rate: the expected share of rows with the outcome. Only the forecast reads it.
@@ -81,8 +83,8 @@ class RegressionRequest(Specification, ModelRequest):
         for field in ("group", "horizon", "steps"):
             if getattr(self, field) and not self.time:
                 raise RequestError(field, "applies only to a survival model", related=["time", "event"])
-        if self.steps is not None and not 1 <= self.steps <= MOST_STEPS:
-            raise RequestError("steps", f"expected 1 to {MOST_STEPS}, got {self.steps}")
+        if self.steps is not None and not 1 <= self.steps <= MAX_STEPS:
+            raise RequestError("steps", f"expected 1 to {MAX_STEPS}, got {self.steps}")
         if self.horizon is not None and not 0 < self.horizon < math.inf:
             raise RequestError("horizon", f"expected a time above 0, got {self.horizon}")
         if self.per_site and self.private and scope.is_private:
@@ -92,7 +94,7 @@ class RegressionRequest(Specification, ModelRequest):
             if value and self.time:
                 raise RequestError(field, "does not apply to a survival model", related=["time"])
 
-    def propose_from_files(self, sites: Sites, scope: Scope) -> Proposal:
+    def propose_from_files(self, sites: Sites, scope: Scope) -> SchemaProposal:
         request = self._resolve(scope, sites.names)
         valid_terms = [*sites.names, *(f"log({name})" for name in sites.names)]
         for term in request.inputs or ():
@@ -139,7 +141,7 @@ class RegressionRequest(Specification, ModelRequest):
     def count_rounds(self, table: Table, is_private: bool) -> int:
         return count_rounds(table, is_private)
 
-    def expect_event_rate(self, proposal: Proposal) -> float | None:
+    def expect_event_rate(self, proposal: SchemaProposal) -> float | None:
         if self.event_rate is None and isinstance(proposal, RegressionProposal):
             return proposal.event_rate
         return self.event_rate
@@ -184,7 +186,7 @@ def propose_regression(
     include: Sequence[str] = (),
     event_level: str | None = None,
     time_unit: str | None = None,
-) -> Proposal:
+) -> SchemaProposal:
     """Return the proposal; raises TaskError or SettingsError for data or options that such a model cannot have.
 
     Args:
@@ -236,7 +238,7 @@ def propose_regression(
     )
 
 
-def _find_doubts(sites: Sites, table: Table, rows: PooledRows, request: Specification) -> dict[str, str]:
+def _find_doubts(sites: Sites, table: Table, rows: PooledRows, request: RegressionSpecification) -> dict[str, str]:
     """Return a remark on each column that the user should check."""
     doubtful = _describe_codes(sites, table) | file_survey.describe_incomplete_rows(table, rows)
     for name in table.non_negative:  # a prediction may have ignored these columns
@@ -280,14 +282,16 @@ def describe_regression(settings: FederationSettings) -> Iterator[str]:
         yield "The model is adjusted for site."
 
 
-def _propose_site_effects(table: Table, request: Specification) -> Table:
+def _propose_site_effects(table: Table, request: RegressionSpecification) -> Table:
     is_default = request.site_effects is None and not table.has_only_curves
     if is_default:
         return change_section(table, site_effects=AUTO)
     return table
 
 
-def _adjust_for_site(table: Table, sites: list[StoredRows], request: Specification) -> tuple[Table, list[Notice]]:
+def _adjust_for_site(
+    table: Table, sites: list[StoredRows], request: RegressionSpecification
+) -> tuple[Table, list[Notice]]:
     """Return the table with the default site effects, unless the files show that an input is inseparable from site."""
     is_required = bool(request.site_effects) or (table.survival is not None and not request.private)
     if request.site_effects is False and not is_required:
@@ -301,7 +305,9 @@ def _adjust_for_site(table: Table, sites: list[StoredRows], request: Specificati
     return table, [site_adjustment.warn_of_inseparable(inseparable, is_required)]
 
 
-def _adapt_grid(table: Table, rows: PooledRows, request: Specification, is_given: bool, unit: str | None) -> Table:
+def _adapt_grid(
+    table: Table, rows: PooledRows, request: RegressionSpecification, is_given: bool, unit: str | None
+) -> Table:
     """Return the table with a grid that suits the rows. A private study keeps its coarse grid without `steps`."""
     if table.survival is None:
         return table
@@ -313,7 +319,7 @@ def _adapt_grid(table: Table, rows: PooledRows, request: Specification, is_given
     return _set_grid(table, grid, request, is_chosen=is_given)
 
 
-def _set_grid(table: Table, grid: Sequence[float], request: Specification, is_chosen: bool) -> Table:
+def _set_grid(table: Table, grid: Sequence[float], request: RegressionSpecification, is_chosen: bool) -> Table:
     """Store the grid with the horizon in it. `is_chosen` means that it comes from the user or from a schema."""
     asks_for_fine_grid = request.steps is not None or (is_chosen and time_grid.is_fine(grid))
     is_fine = not request.private and asks_for_fine_grid
@@ -327,7 +333,9 @@ def _find_unit(table: Table, requested_unit: str | None) -> str | None:
     return time_grid.find_time_unit(requested_unit or getattr(table.columns[time], "unit", None) or time)
 
 
-def _adapt_files(sites: Sites, proposed: Table, request: Specification, events: list[str] | None) -> dict[str, Any]:
+def _adapt_files(
+    sites: Sites, proposed: Table, request: RegressionSpecification, events: list[str] | None
+) -> dict[str, Any]:
     """Return the content of the table that was proposed for a prediction, with the columns as a regression takes them.
 
     Args:
@@ -360,7 +368,7 @@ def _adapt_files(sites: Sites, proposed: Table, request: Specification, events: 
     return content
 
 
-def _adapt_schema(schema: Table, target: str | None, request: Specification) -> dict[str, Any]:
+def _adapt_schema(schema: Table, target: str | None, request: RegressionSpecification) -> dict[str, Any]:
     """Return the content of a table with the request's outcome, on the columns of a schema."""
     if request.event:
         event, _ = split_level(request.event, schema.columns)

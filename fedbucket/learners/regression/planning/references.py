@@ -8,7 +8,7 @@ import numpy as np
 
 from fedbucket.learners.regression.design import Design
 from fedbucket.protocol.settings import Category, Table
-from fedbucket.tables.formats.cells import number
+from fedbucket.tables.formats.cells import cell_to_number
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.schema.levels import find_baseline
 
@@ -62,8 +62,8 @@ def _choose_level(sizes: Mapping[str, int], is_ordered: bool) -> str:
 
 def _find_lowest_grade(levels: Sequence[str]) -> str | None:
     """Return the lowest of levels such as 2 and 10, "<40" and "40-59", or "stage I" and "stage II"."""
-    if not any(math.isnan(number(level)) for level in levels):
-        return min(levels, key=number)
+    if not any(math.isnan(cell_to_number(level)) for level in levels):
+        return min(levels, key=cell_to_number)
     if all(map(_GRADED.fullmatch, levels)):
         return min(levels, key=_rank_grade)
     return None

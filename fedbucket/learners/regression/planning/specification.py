@@ -15,7 +15,7 @@ from fedbucket.protocol.settings.tables.regression import (
     choose_version,
     source_column,
 )
-from fedbucket.tables.formats.cells import word
+from fedbucket.tables.formats.cells import cell_to_level
 from fedbucket.tables.rows.inclusion import parse_criteria, with_criteria
 from fedbucket.tables.schema.column_options import match_leading_name, match_term, split_level
 from fedbucket.tables.schema.levels import find_event
@@ -27,7 +27,7 @@ FIELDS |= {"reference": "references", "range": "bounds"}
 
 
 @dataclass(frozen=True)
-class Specification:
+class RegressionSpecification:
     """A generalised linear model or, with `time` and `event`, a survival model.
 
     Attributes:
@@ -90,7 +90,7 @@ class Specification:
 
 
 def specify_table(
-    content: dict[str, Any], ignored: Mapping[str, str], asked: Specification, include: Sequence[str] | None
+    content: dict[str, Any], ignored: Mapping[str, str], asked: RegressionSpecification, include: Sequence[str] | None
 ) -> tuple[Table, dict[str, str]]:
     """Return the regression's table, and the columns that it does not use with the reason; raises RequestError.
 
@@ -123,7 +123,7 @@ def specify_table(
     for reference in asked.references:
         name, level = split_level(reference, names)
         _require_inputs("references", [name], columns, {**ignored, **unused})
-        columns[name] |= {"reference": word(level or "")}
+        columns[name] |= {"reference": cell_to_level(level or "")}
 
     table = build_table(content, FIELDS)
     if include is not None:
@@ -138,12 +138,14 @@ def change_section(table: Table, **changes: Any) -> Table:
     return build_table(content, FIELDS)
 
 
-def _specify_survival(content: dict[str, Any], request: Specification, names: Collection[str]) -> dict[str, Any]:
+def _specify_survival(
+    content: dict[str, Any], request: RegressionSpecification, names: Collection[str]
+) -> dict[str, Any]:
     target, level = split_level(request.event or "", names)
     levels = content["columns"][content["target"]].get("levels", ())
     if len(levels) != 2:
         raise RequestError("event", f"expected a category with two levels, and {target!r} has {len(levels)}")
-    event = _guess_event(target, levels) if level is None else word(level)
+    event = _guess_event(target, levels) if level is None else cell_to_level(level)
     return {"time": request.time, "event": event, "group": request.group, "grid": list(request.grid)}
 
 
@@ -154,7 +156,7 @@ def _guess_event(name: str, levels: Sequence[str]) -> str:
     raise RequestError("event", f"which of {levels[0]!r} and {levels[1]!r} is the event? Give it as {name}=LEVEL")
 
 
-def _specify_glm(content: dict[str, Any], request: Specification) -> dict[str, Any]:
+def _specify_glm(content: dict[str, Any], request: RegressionSpecification) -> dict[str, Any]:
     target = content["columns"][content["target"]]
     family = request.choose_family(has_classes=target["kind"] == "category")
     if family == "binomial" and request.bounds:
@@ -168,7 +170,7 @@ def _specify_glm(content: dict[str, Any], request: Specification) -> dict[str, A
 
 
 def _select_inputs(
-    content: dict[str, Any], ignored: Mapping[str, str], request: Specification, include: Sequence[str] | None
+    content: dict[str, Any], ignored: Mapping[str, str], request: RegressionSpecification, include: Sequence[str] | None
 ) -> dict[str, str]:
     """Move the columns that neither an input nor a criterion needs to `ignore`, and return them with the reason.
 

@@ -10,7 +10,7 @@ from fedbucket.learners.regression.life_table import LifeTable
 from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, Table
-from fedbucket.protocol.settings.tables.regression import MOST_STEPS
+from fedbucket.protocol.settings.tables.regression import MAX_STEPS
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
@@ -72,7 +72,7 @@ def add_horizon(grid: Sequence[float], horizon: float | None, steps: int | None 
         return list(grid)
     nearest = min(grid, key=lambda time: abs(time - horizon))
     is_near = abs(nearest - horizon) < grid[0] / 2
-    is_full = len(grid) >= (steps or MOST_STEPS)
+    is_full = len(grid) >= (steps or MAX_STEPS)
     if is_near or is_full:
         grid = [time for time in grid if time != nearest]
     return sorted([horizon, *grid])
@@ -129,7 +129,7 @@ def _list_grids(end: float, unit: str | None, is_whole: bool) -> Iterator[list[f
 
     for step in steps:
         count = max(round(end / step), 1)
-        if count > MOST_STEPS:
+        if count > MAX_STEPS:
             continue
         times = [step * index for index in range(1, count + 1)]
         if step >= 1:

@@ -20,8 +20,8 @@ from fedbucket.learners.regression.private_fit.clipped_newton import MEASUREMENT
 from fedbucket.learners.regression.private_fit.clipped_sums import EDGES, ClippedSums
 from fedbucket.learners.regression.private_fit.responses import BoundedResponses
 from fedbucket.learners.regression.private_fit.state import ClippedState
-from fedbucket.learners.regression.status import Status, model_tensors
-from fedbucket.learners.sums.learner import State, Study, SumLearner, Total
+from fedbucket.learners.regression.status import FitStatus, model_tensors
+from fedbucket.learners.sums.learner import State, StudyParameters, SumLearner, Total
 from fedbucket.learners.sums.ranges import RangeFinder
 from fedbucket.learners.sums.row_flow import read_flow
 from fedbucket.protocol.settings import Table
@@ -56,7 +56,7 @@ def fit_share(table: Table) -> float:
     return share
 
 
-def noise_in_cases(study: Study) -> float:
+def noise_in_cases(study: StudyParameters) -> float:
     """Return the standard deviation of the noise in the number of events, or in the total of a count."""
     sums = ClippedSums(Design(study.table))
     per_total = study.noise_at(
@@ -86,7 +86,7 @@ class ClippedLearner(SumLearner):
 
     adds_up = True
 
-    def __init__(self, study: Study) -> None:
+    def __init__(self, study: StudyParameters) -> None:
         super().__init__(study)
         self._table = study.table
         self._design = Design(study.table)
@@ -199,24 +199,24 @@ class ClippedLearner(SumLearner):
             updates = self._newton.approach(state, full_total, int(fit.fitted_rounds))
             updates |= self._newton.squeeze({**state, **updates})
             updates |= publish_point(self._sums, state, ClippedState(updates).point)
-            status = Status.INCOMPLETE
+            status = FitStatus.INCOMPLETE
         else:
             updates, status = self._take_measurement(state, full_total, total.coverage)
         updates["model.status"] = np.array([float(status)])
         updates["model.fitted_rounds"] = np.array([fit.fitted_rounds + 1])
         return updates
 
-    def _take_measurement(self, state: State, total: Total, coverage: float) -> tuple[dict[str, Floats], Status]:
+    def _take_measurement(self, state: State, total: Total, coverage: float) -> tuple[dict[str, Floats], FitStatus]:
         updates = self._newton.measure(state, total, coverage)
         solution = self._newton.solve({**state, **updates})
         if self._newton.is_too_noisy(state):
             updates |= publish_point(self._sums, state, solution.point)
-            return updates, Status.TOO_NOISY
+            return updates, FitStatus.TOO_NOISY
 
         updates |= conclude(self._sums, state, solution)
         if ClippedState(updates).tally.rounds > self._measurements / 2:
-            return updates, Status.CONVERGED
-        return updates, Status.INCOMPLETE
+            return updates, FitStatus.CONVERGED
+        return updates, FitStatus.INCOMPLETE
 
 
 def _choose_centre_and_scale(quantiles: Floats) -> tuple[float, float]:

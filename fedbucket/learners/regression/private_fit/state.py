@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from fedbucket.learners.regression.state import RegressionState
-from fedbucket.learners.sums.state_view import Tensor
+from fedbucket.learners.sums.state_view import TensorField
 
 
 class Caps(NamedTuple):
@@ -32,18 +32,18 @@ class LateTally(NamedTuple):
 class ClippedState(RegressionState):
     """The state of `ClippedLearner`. The parameters are the slopes, followed by the intercepts."""
 
-    point = Tensor("fit.point")  # (parameters,): where the clients evaluate their scores
-    anchor = Tensor("fit.anchor")  # (parameters,): the last point before the late rounds
-    whitening = Tensor("fit.whitening")  # (parameters, parameters)
-    squeeze = Tensor("fit.squeeze")  # (parameters, parameters): shortens scores along terms with outliers
-    reach = Tensor("fit.reach")  # (slopes,): see `tails.estimate_reach`
-    excess = Tensor("fit.excess")  # (slopes,): see `LongTail.find_excess`
+    point = TensorField("fit.point")  # (parameters,): where the clients evaluate their scores
+    anchor = TensorField("fit.anchor")  # (parameters,): the last point before the late rounds
+    whitening = TensorField("fit.whitening")  # (parameters, parameters)
+    squeeze = TensorField("fit.squeeze")  # (parameters, parameters): shortens scores along terms with outliers
+    reach = TensorField("fit.reach")  # (slopes,): see `tails.estimate_reach`
+    excess = TensorField("fit.excess")  # (slopes,): see `LongTail.find_excess`
 
     # Sums over the late rounds.
-    late_points = Tensor("late.points")
-    late_score = Tensor("late.score")
-    late_information = Tensor("late.information")
-    late_meat = Tensor("late.meat")
+    late_points = TensorField("late.points")
+    late_score = TensorField("late.score")
+    late_information = TensorField("late.information")
+    late_meat = TensorField("late.meat")
 
     @property
     def caps(self) -> Caps:

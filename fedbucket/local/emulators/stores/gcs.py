@@ -49,7 +49,7 @@ _RESUME_INCOMPLETE = 308  # Cloud Storage's status for an upload that needs more
 _HTTP_CANCELLED = 499
 
 
-class Guard(RequestHandler):  # type: ignore[misc]
+class CheckingHandler(RequestHandler):  # type: ignore[misc]
     """Handles one connection. It checks each request as Cloud Storage does, before the emulator serves it."""
 
     protocol_version = "HTTP/1.1"
@@ -350,7 +350,7 @@ def main() -> None:
     logging.disable(logging.CRITICAL)
     port, *folder = sys.argv[1:]
     storage = PersistentStorage(Path(folder[0])) if folder else MemoryStorage()
-    serve(LoopbackServer(int(port), partial(Guard, storage)))
+    serve(LoopbackServer(int(port), partial(CheckingHandler, storage)))
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from fedbucket.protocol.settings.tables.table import Table
 
 SCREENING_ROUNDS = 2
-MOST_INPUTS = 100  # screening all their pairs is an update of up to 10 MB
+MAX_INPUTS = 100  # screening all their pairs is an update of up to 10 MB
 MANY_ROWS = 10_000  # from here on, the number of steps limits the fit more than the noise does
 _MIN_ROWS = 2_500
 _MIN_ROWS_PER_NOISE = {"classification": 150.0, "regression": 50.0}
@@ -24,7 +24,7 @@ def can_have_pairs(table: Table) -> bool:
     """Return whether the table's model, target and inputs allow interactions."""
     if table.model != "additive" or len(table.classes) > 2:
         return False
-    return 2 <= len(table.features) <= MOST_INPUTS
+    return 2 <= len(table.features) <= MAX_INPUTS
 
 
 def count_pair_rounds(settings: FederationSettings) -> int:
@@ -46,7 +46,7 @@ def count_pair_rounds(settings: FederationSettings) -> int:
 def find_pair_conflicts(table: Table) -> Iterator[str]:
     """Yield the conflict of an additive model that must have interactions, and cannot."""
     if table.pairs is True and table.model == "additive" and not can_have_pairs(table):
-        yield f"table.pairs: needs 2 to {MOST_INPUTS} inputs, and a number or two classes as the target: leave it out"
+        yield f"table.pairs: needs 2 to {MAX_INPUTS} inputs, and a number or two classes as the target: leave it out"
 
 
 def _estimate_noise(settings: FederationSettings) -> float:

@@ -12,11 +12,11 @@ Family = Literal["gaussian", "binomial", "poisson"]
 Ridge = Annotated[float, Field(ge=0, le=LARGEST)]
 Interactions = tuple[tuple[Text, Text], ...]
 
-FEWEST_PRIVATE_ROUNDS = 6  # half of them approach the solution, and half average it
+MIN_PRIVATE_ROUNDS = 6  # half of them approach the solution, and half average it
 PRIVATE_ROUNDS = 25  # the number of rounds for which the coverage of versions 2 and 3 is measured
 NEWEST_VERSION = 3  # of a private fit
 WITHHOLDING_VERSION = 4  # of an exact fit that withholds aliased terms
-MOST_STEPS = 50  # of a time grid
+MAX_STEPS = 50  # of a time grid
 AUTO: Final = "auto"
 
 
@@ -80,7 +80,7 @@ class Survival(Regression):
     """The numeric column with the time to the event or to censoring."""
     event: Text
     """The level of the target that stands for an event."""
-    grid: Annotated[tuple[Magnitude, ...], Field(min_length=1, max_length=MOST_STEPS)]
+    grid: Annotated[tuple[Magnitude, ...], Field(min_length=1, max_length=MAX_STEPS)]
     """The increasing times at which curves are estimated. With privacy, hazards are constant between them."""
     group: Text | None = None
     """The category for whose levels separate curves are estimated."""

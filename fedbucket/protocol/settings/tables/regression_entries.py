@@ -9,7 +9,7 @@ from fedbucket.protocol.settings.tables.columns import Category, Numeric
 from fedbucket.protocol.settings.tables.model_entry import RANGE_ROUNDS, ModelEntry
 from fedbucket.protocol.settings.tables.regression import (
     AUTO,
-    FEWEST_PRIVATE_ROUNDS,
+    MIN_PRIVATE_ROUNDS,
     WITHHOLDING_VERSION,
     Glm,
     Regression,
@@ -147,8 +147,8 @@ def _find_family_conflicts(table: Table, glm: Glm) -> Iterator[str]:
 def _find_privacy_conflicts(settings: FederationSettings, table: Table) -> Iterator[str]:
     if table.per_site:
         yield 'table.per_site: the estimates of a regression are per site only with privacy.mechanism = "none"'
-    if settings.rounds < FEWEST_PRIVATE_ROUNDS and not table.has_only_curves:
-        yield f"rounds: a private regression needs at least {FEWEST_PRIVATE_ROUNDS}, got {settings.rounds}"
+    if settings.rounds < MIN_PRIVATE_ROUNDS and not table.has_only_curves:
+        yield f"rounds: a private regression needs at least {MIN_PRIVATE_ROUNDS}, got {settings.rounds}"
     if table.person is not None and not settings.protects_persons:
         yield 'privacy.unit: expected "person" with table.person, or the intervals would take its rows as independent'
     target = table.columns.get(table.target)

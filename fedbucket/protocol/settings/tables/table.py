@@ -38,8 +38,8 @@ __all__ = [
     "Table",
 ]
 
-MOST_SITE_EFFECTS = 200  # of the additive model: each is a row and a column of its curvature
-FEWEST_PATTERNS = 200  # combinations of inputs, below which a fifth of them is no fair sample
+MAX_SITE_EFFECTS = 200  # of the additive model: each is a row and a column of its curvature
+MIN_PATTERNS = 200  # combinations of inputs, below which a fifth of them is no fair sample
 
 
 class Table(ModelSections):
@@ -174,7 +174,7 @@ class Table(ModelSections):
         columns = self.features.values()
         if self.encoder or not all(isinstance(column, Category) for column in columns):
             return False
-        return math.prod(len(column.levels) for column in columns) < FEWEST_PATTERNS
+        return math.prod(len(column.levels) for column in columns) < MIN_PATTERNS
 
     @property
     def divides_identical_rows(self) -> bool:
@@ -286,7 +286,7 @@ class Table(ModelSections):
         """Return whether its model has an effect for each of so many sites."""
         if self.is_regression:
             return bool(self.regression.site_effects)
-        return self.model == "additive" and self.site_effects and 1 < sites <= MOST_SITE_EFFECTS
+        return self.model == "additive" and self.site_effects and 1 < sites <= MAX_SITE_EFFECTS
 
     def without_labels(self) -> "Table":
         """Return the table without its noun, and its columns' labels and units. They do not affect a fit."""

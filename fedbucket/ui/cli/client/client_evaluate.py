@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from fedbucket.files import private_scratch
-from fedbucket.learners.results.comparison import BEST_ALONE, Result, metric_order
+from fedbucket.learners.results.comparison import BEST_ALONE, MetricComparison, metric_order
 from fedbucket.learners.results.scores import ClientEvaluation, gains
 from fedbucket.protocol.errors import NotFound, SettingsError
 from fedbucket.protocol.keys import consortium_of
@@ -15,7 +15,7 @@ from fedbucket.protocol.privacy.statement import NOT_NOISED
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import ClientSettings, read_client
 from fedbucket.protocol.stores import Store, open_store
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.runs.client_buckets import find_federation, list_own_studies, open_federation
 from fedbucket.reports.runs.watch import status_of
 from fedbucket.studies.evaluate.client_evaluation import can_evaluate, evaluate_global_model
@@ -49,7 +49,7 @@ def command(client: Path, federation: str | None, as_json: bool) -> None:
                 evaluation = _evaluate_study(client, name)
             else:
                 evaluation = evaluate(settings, client.resolve().parent, name)
-            click.echo(_format_json(evaluation) if as_json else in_words(evaluation))
+            click.echo(_format_json(evaluation) if as_json else format_evaluation(evaluation))
 
 
 def _format_json(evaluation: ClientEvaluation) -> str:
@@ -97,7 +97,7 @@ def _evaluate_in(parent: Store, settings: ClientSettings, folder: Path, federati
         return evaluate_global_model(settings, federation, parent, folder, data)
 
 
-def in_words(found: ClientEvaluation) -> str:
+def format_evaluation(found: ClientEvaluation) -> str:
     """Format an evaluation as a table of the global model and its baselines."""
     if found.alone is None:
         return _describe_fit(found)
@@ -105,12 +105,12 @@ def in_words(found: ClientEvaluation) -> str:
     title = f"on {found.federated.rows} held-out rows"
     lines = [f"{found.federation}, model {found.round}:"]
     lines += results_table(title, constant, _compare_models(found))
-    lines += [visible(notice.line) for notice in found.notices]
+    lines += [escape_invisible(notice.line) for notice in found.notices]
     lines.append(f"privacy: {NOT_NOISED}")
     return "\n".join(lines)
 
 
-def _compare_models(evaluation: ClientEvaluation) -> dict[str, Result]:
+def _compare_models(evaluation: ClientEvaluation) -> dict[str, MetricComparison]:
     """Return, by metric, each model's value and the global model's gain over each baseline."""
     candidates = {
         "alone": evaluation.alone,
@@ -126,7 +126,7 @@ def _compare_models(evaluation: ClientEvaluation) -> dict[str, Result]:
     for name in metric_order(evaluation.federated.metrics):
         values = {model: scores.metrics[name] for model, scores in all_scores.items() if name in scores.metrics}
         metric_gains = {model: by_metric[name] for model, by_metric in all_gains.items() if name in by_metric}
-        results[name] = Result(name, values, metric_gains)
+        results[name] = MetricComparison(name, values, metric_gains)
     return results
 
 

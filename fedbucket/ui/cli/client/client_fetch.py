@@ -9,7 +9,7 @@ import click
 from fedbucket.deployment.connect.connection import Connection
 from fedbucket.deployment.connect.files import fetch_to_file
 from fedbucket.protocol.endings import PAUSED
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.ui.cli.naming import STUDY
 from fedbucket.ui.cli.terminal import FILE, plain_errors
 
@@ -55,9 +55,11 @@ def command(client: Path, federation: str | None, out: Path, timeout: int | None
             }
             click.echo(json.dumps(content))
         elif round_ is None:
-            click.echo(visible(f"{connection.study}: wrote the final model to {out}"))
+            click.echo(escape_invisible(f"{connection.study}: wrote the final model to {out}"))
         else:
             click.echo(
-                visible(f"{connection.study}: round {round_.number + 1}/{round_.total}: wrote its model to {out}")
+                escape_invisible(
+                    f"{connection.study}: round {round_.number + 1}/{round_.total}: wrote its model to {out}"
+                )
             )
         raise SystemExit(_EXIT_FINISHED if round_ is None else 0)

@@ -19,11 +19,11 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.public import FINAL
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_client
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.protocol.weights import layout
 from fedbucket.reports.runs.client_buckets import find_federation
 from fedbucket.reports.runs.folder import RunFolder
-from fedbucket.reports.runs.lookup import parent_bucket, recorded, run_path
+from fedbucket.reports.runs.lookup import parent_bucket, read_recorded_run, run_path
 from fedbucket.studies.evaluate.own_study import open_agreed_study
 from fedbucket.studies.evaluate.personalization import (
     Personalization,
@@ -89,7 +89,7 @@ def _open(path: Path, federation: str | None, run: str | None) -> _Federation:
     if run is not None:
         return _open_run(client, run, federation)
     name = find_federation(client, federation, str(path))
-    if not keys.consortium_of(name) and consent.agreed(client, name).parent is None:
+    if not keys.consortium_of(name) and consent.require_agreement(client, name).parent is None:
         return _open_run(client, name, name)
     store, client = open_agreed_study(path, name)
     settings, model = read_newest_model(client, store, name)
@@ -106,7 +106,7 @@ def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Fede
             return _Federation(client, settings, model)
         return _Federation(client, settings, model, folder.trial_holdout_key(client.id, settings))
 
-    summary = recorded(str(folder.path)).fields  # a simulated run has only its results
+    summary = read_recorded_run(str(folder.path)).fields  # a simulated run has only its results
     settings = summary.parse_settings(str(folder.summary))
     if federation not in (None, settings.name):
         raise SettingsError(run, [f"expected a run of {federation}, got one of {settings.name}"])
@@ -158,4 +158,4 @@ def _describe(federation: str, personalized: Personalization, out: Path) -> str:
     for notice in personalized.notices:
         lines += wrap(notice.line)
     lines += [f"privacy: {NOT_COVERED}", f"model: {out}"]
-    return visible("\n".join(lines))
+    return escape_invisible("\n".join(lines))

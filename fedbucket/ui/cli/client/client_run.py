@@ -28,9 +28,9 @@ from fedbucket.protocol.endings import FAILED
 from fedbucket.protocol.errors import FedbucketError, SettingsError
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_client
 from fedbucket.protocol.settings.external import EXTERNAL
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.tables.blocks.scratch import scratch_root, temporary_folder
-from fedbucket.ui.cli.client.client_evaluate import evaluate, in_words
+from fedbucket.ui.cli.client.client_evaluate import evaluate, format_evaluation
 from fedbucket.ui.cli.operate.console import PORT, run_beside
 from fedbucket.ui.cli.polling import EVERY
 from fedbucket.ui.cli.signals import handle_signal
@@ -108,7 +108,7 @@ def _participate(client: Path, data: Path, once: bool, every: int | None, out: P
         try:
             status = _run(watched, data, once, every, out, until)
         except (SettingsError, FileNotFoundError) as error:
-            log.error("%s\nNothing is sent until %s is corrected", visible(str(error)), client)
+            log.error("%s\nNothing is sent until %s is corrected", escape_invisible(str(error)), client)
             problem = Problem(subject=client.name, message=str(error), retry_at=None)
             _open_health(client).write(Health(problems=(problem,)))
             while not watched.has_changed():
@@ -173,7 +173,7 @@ def _run(watched: WatchedFile, data: Path, once: bool, every: int | None, out: P
 
 
 def _describe_evaluation(settings: ClientSettings, folder: Path, federation: str) -> str:
-    return in_words(evaluate(settings, folder, federation))
+    return format_evaluation(evaluate(settings, folder, federation))
 
 
 def _run_stand_alone(

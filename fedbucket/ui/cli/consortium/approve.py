@@ -12,11 +12,11 @@ from typing import Any, get_args
 import click
 
 from fedbucket.client.consortium.member import Member
-from fedbucket.extras import own_errors
+from fedbucket.extras import wrap_user_errors
 from fedbucket.protocol.consortium.records import DeclineCode
 from fedbucket.protocol.errors import ConsentRefused, FedbucketError, UpgradeNeeded
 from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.studies.approve import decisions, questions
 from fedbucket.studies.approve.local_checks import run_local_checks
 from fedbucket.studies.approve.review import Review, review_study
@@ -296,7 +296,7 @@ def _save_sheet(
     """
     path = named or default or client.with_name(f"approval-{review.settings.name}.html")
     try:
-        with own_errors("report"):
+        with wrap_user_errors("report"):
             keeps_existing = named is None and keep and path.exists()
             if not keeps_existing:
                 write_sheet(path, review, member.clock())
@@ -330,7 +330,7 @@ def _print_review(review: Review, sheet: Path | None, is_full: bool) -> None:
     if review.checks is not None and review.checks.data == "unfit":
         _print_sections({"Data": sections["Data"]})
     alternative = f", or {sheet}" if sheet else ""
-    click.echo(visible(f"Full review: --show{alternative}"))
+    click.echo(escape_invisible(f"Full review: --show{alternative}"))
 
 
 def _print_sections(sections: Mapping[str, Sequence[str]]) -> None:
@@ -345,6 +345,6 @@ def _print_wrapped(paragraph: str, prefix: str, indent: int = 2) -> None:
     """Print a paragraph after a prefix. The parent's line breaks are dropped, so its text cannot forge a line."""
     width = min(get_terminal_size().columns - 1, _WIDTH)
     width = max(width, _MIN_WIDTH)
-    text = " ".join(visible(paragraph).split()).replace(" = ", _UNBROKEN)
+    text = " ".join(escape_invisible(paragraph).split()).replace(" = ", _UNBROKEN)
     lines = fill(text, width, initial_indent=prefix, subsequent_indent=" " * indent, break_on_hyphens=False)
     click.echo(lines.replace(_UNBROKEN, " = "))

@@ -26,7 +26,7 @@ from fedbucket.learners.built_in import BUILT_IN
 from fedbucket.learners.kinds import kind_named
 from fedbucket.protocol.consortium.invitations import Card, Invitation
 from fedbucket.protocol.errors import SettingsError
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.studies.members.joining import Draft
 from fedbucket.ui.cli.consortium.cloud_options import CloudOptions
 
@@ -66,7 +66,9 @@ def write_root(root: Root, record: Record, draft: Draft, invitation: Invitation,
     root.write(record, variables)
     root.write_card(record.consortium, card)
     draft.write()
-    click.echo(visible(f"The coordinator's {describe_identity(card)} may create and read tickets in your inbox."))
+    click.echo(
+        escape_invisible(f"The coordinator's {describe_identity(card)} may create and read tickets in your inbox.")
+    )
     if record.cloud == "azure" and card["azure"]:
         click.echo(
             "If that is not your tenant, you get no inbox, and the apply registers an application for your functions. "

@@ -10,7 +10,7 @@ import click
 
 from fedbucket.deployment.cloud.prerequisites import AZURE_CLI
 from fedbucket.deployment.cloud.terraform_root import Cloud, Record, Root, Side
-from fedbucket.deployment.cloud.terraform_variables import Placement
+from fedbucket.deployment.cloud.terraform_variables import DeploymentTarget
 from fedbucket.protocol.settings import validate
 
 Command = Callable[..., None]
@@ -78,9 +78,9 @@ class CloudOptions:
     job_scratch: int | None = None
 
     @property
-    def placement(self) -> Placement:
+    def placement(self) -> DeploymentTarget:
         """The options that become Terraform variables."""
-        return Placement(
+        return DeploymentTarget(
             self.account, self.region, self.alert_emails, self.approvers, self.operators, self.timer_region
         )
 

@@ -17,7 +17,7 @@ from fedbucket.protocol.consortium.invitations import Card, Invitation, read_inv
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.stores import Store
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.studies.approve.questions import ASK_FOR_MIN_ROWS, ASK_TO_REQUIRE_PRIVACY
 from fedbucket.studies.budget.budget_text import describe_typical_studies
 from fedbucket.studies.members import joining, table_drafts
@@ -238,7 +238,7 @@ def check_data(draft: Draft, invitation: Invitation, examples: int | None) -> tu
 
     require_fit(draft, fitness)
     counted = count_for_card(settings.data, fitness.checked, table, invitation.guarantee)
-    click.echo(visible(f"{settings.data} fits the draft schema: {fitness.checked.rows} rows"))
+    click.echo(escape_invisible(f"{settings.data} fits the draft schema: {fitness.checked.rows} rows"))
     return draft, examples or counted
 
 

@@ -13,7 +13,7 @@ from fedbucket.protocol.endings import FAILED
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import read_client
 from fedbucket.protocol.stores import open_store
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.studies.budget.balances import (
     Balance,
     FurtherStudies,
@@ -22,7 +22,7 @@ from fedbucket.studies.budget.balances import (
 from fedbucket.studies.budget.restoration import describe_missing_charges
 from fedbucket.studies.members.member_access import open_member
 from fedbucket.studies.monitor.overview import (
-    Study,
+    StudyOverview,
     describe_rejections,
     list_bucket_studies,
     read_client_overview,
@@ -36,7 +36,7 @@ from fedbucket.ui.cli.terminal import plain_errors
 class _Overview:
     """The content of the output. A parent bucket has only `studies`."""
 
-    studies: Sequence[Study]
+    studies: Sequence[StudyOverview]
     budgets: Sequence[tuple[Balance, FurtherStudies | None]] = ()
     missing_charges: str | None = None
     without_dp: list[str] | None = None
@@ -120,7 +120,7 @@ def _describe_budget(balance: Balance, further_studies: FurtherStudies | None) -
         yield str(further_studies)
 
 
-def _format_table(studies: Sequence[Study]) -> Iterator[str]:
+def _format_table(studies: Sequence[StudyOverview]) -> Iterator[str]:
     names = [study.federation for study in studies]
     name_width = max(len(text) for text in ["study", *names])
     decisions = [study.decision for study in studies if study.decision]
@@ -138,10 +138,10 @@ def _format_table(studies: Sequence[Study]) -> Iterator[str]:
         yield format_row(study.federation, study.state, rounds, study.decision or "", _describe_outcome(study))
 
 
-def _describe_outcome(study: Study) -> str:
+def _describe_outcome(study: StudyOverview) -> str:
     """Return a study's table, result and warnings on one line."""
     table = f"table {study.table}" if study.table else None
     parts = [table, study.result, study.terms_warning, study.table_warning, study.budget_warning]
     parts.extend(describe_rejections(study.rejected))
     text = "; ".join(part for part in parts if part)
-    return visible(" ".join(text.split()))
+    return escape_invisible(" ".join(text.split()))

@@ -3,7 +3,7 @@
 import click
 
 from fedbucket.protocol.settings import read_client
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.studies.members.joining import Draft
 from fedbucket.studies.members.table_drafts import ask_about_persons
 from fedbucket.ui.cli.consortium.deciding import confirm
@@ -22,4 +22,4 @@ def confirm_same_persons(draft: Draft, is_confirmed: bool) -> None:
     saved_settings = read_client(draft.path) if draft.path.exists() else None
     question = ask_about_persons(saved_settings, draft)
     if question is not None:
-        confirm(visible(question), "--same-persons", is_confirmed, is_interactive())
+        confirm(escape_invisible(question), "--same-persons", is_confirmed, is_interactive())

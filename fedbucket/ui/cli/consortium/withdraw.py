@@ -5,7 +5,7 @@ from pathlib import Path
 import click
 
 from fedbucket.client.consortium.deciding import record_withdrawal
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.studies.approve.decisions import is_known_to_be_over, select_study_to_leave
 from fedbucket.studies.approve.questions import ask_to_withdraw
 from fedbucket.studies.members.member_access import describe_relay, open_member, relay_decision
@@ -36,4 +36,4 @@ def command(client: Path, study: str | None, yes: bool, approver: str | None) ->
         record_withdrawal(member, name, name_approver(approver))
         click.echo(f"{member.id} has withdrawn from {name}: no further round is charged, and its reservation is free.")
         relay_error = relay_decision(client, member, name)
-        click.echo(visible(describe_relay(relay_error)))
+        click.echo(escape_invisible(describe_relay(relay_error)))

@@ -19,7 +19,7 @@ from fedbucket.deployment.cloud.cost import (
     list_left_out,
 )
 from fedbucket.protocol.settings import read_settings_file
-from fedbucket.reports.runs.lookup import recorded
+from fedbucket.reports.runs.lookup import read_recorded_run
 from fedbucket.ui.cli.naming import RUN, STUDY, NamingCommand, Renamed
 from fedbucket.ui.cli.terminal import FILE, plain_errors
 
@@ -74,7 +74,7 @@ def command(
         container_job = Job(gpu=job == "gpu", every_minutes=job_every)
 
     with plain_errors():
-        records = recorded(run, federation)
+        records = read_recorded_run(run, federation)
         price_list = read_settings_file(Prices, prices)
         parent_cloud = cloud_of(run, parent)
         costs = [

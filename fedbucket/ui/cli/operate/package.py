@@ -5,7 +5,7 @@ from zipfile import is_zipfile
 
 import click
 
-from fedbucket.deployment.cloud.packaging import describe_excess, package, unpacked
+from fedbucket.deployment.cloud.packaging import describe_excess, measure_unpacked, package
 from fedbucket.deployment.cloud.requirements import list_requirements
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.notices import Notice
@@ -91,7 +91,7 @@ def command(
 def _has_libraries(path: Path) -> bool:
     if not is_zipfile(path):
         return False
-    _, has_libraries = unpacked(path)
+    _, has_libraries = measure_unpacked(path)
     return has_libraries
 
 
@@ -104,7 +104,7 @@ def _report_azure_client(client: Path, tasks: tuple[Path, ...], libraries: Path 
 
     excess = describe_excess(client)
     if excess is None:
-        size, _ = unpacked(client)
+        size, _ = measure_unpacked(client)
         click.echo(f"{client} has {size / 1e6:.0f} MB when it is unpacked.")
     else:
         echo_notice(Notice("cloud-setup", excess))

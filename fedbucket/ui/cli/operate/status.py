@@ -12,7 +12,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.statement import privacy_statement
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import FederationSettings
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.content.bucket import read_assessment
 from fedbucket.reports.content.reader import read_findings
 from fedbucket.reports.render.text import describe_result
@@ -56,7 +56,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
             click.echo(json.dumps(content, indent=2))
         else:
             lines = [status_table(status)]
-            lines += [visible(Notice("unused-update", text).line) for text in describe_stray_uploads(strays)]
+            lines += [escape_invisible(Notice("unused-update", text).line) for text in describe_stray_uploads(strays)]
             lines += describe_own_part(run, store, name)
             if outcome is None:
                 lines += _list_table_warnings(run, settings)
@@ -75,5 +75,5 @@ def _list_table_warnings(run: str, settings: FederationSettings) -> list[str]:
     review = review_table(open_member(Path(run)), settings, with_query=True)
     warning = describe_changes(review, settings.name)
     if warning:
-        return [visible(Notice("table-changed", warning).line)]
+        return [escape_invisible(Notice("table-changed", warning).line)]
     return []

@@ -14,7 +14,7 @@ import click
 from fedbucket.learners.results.comparison import metric_order
 from fedbucket.protocol.endings import AS_INTENDED
 from fedbucket.protocol.records import Metrics
-from fedbucket.reports.runs.lookup import parent_bucket, recorded, run_folder
+from fedbucket.reports.runs.lookup import parent_bucket, read_recorded_run, run_folder
 from fedbucket.reports.runs.watch import View, Watch, choose_poll_interval
 from fedbucket.studies.monitor.overview import describe_own_part
 from fedbucket.studies.monitor.status_text import status_table
@@ -54,7 +54,7 @@ def command(run: str, federation: str | None, once: bool, web: bool) -> None:
                 if live:
                     click.echo(_CLEAR_SCREEN + _fit_to_terminal(view, client_lines))
                 else:
-                    click.echo("\n".join([in_words(view), *client_lines]))
+                    click.echo("\n".join([format_view(view), *client_lines]))
                 if not live or view.status.finished:
                     break
                 time.sleep(pause)
@@ -68,14 +68,14 @@ def _serve(run: str, federation: str | None, pause: int) -> NoReturn:
     """Serve the page until Ctrl-C."""
     from fedbucket.reports.render.serving import page_server  # imports Jinja
 
-    with page_server(lambda: recorded(run, federation), 5 * pause) as server:
+    with page_server(lambda: read_recorded_run(run, federation), 5 * pause) as server:
         click.echo(f"open http://127.0.0.1:{server.server_port}/ (Ctrl-C stops the server)")
         with suppress(KeyboardInterrupt):
             server.serve_forever()
     raise SystemExit(AS_INTENDED)
 
 
-def in_words(view: View, by_state: bool = False) -> str:
+def format_view(view: View, by_state: bool = False) -> str:
     """Return the view as lines: the round and its clients, then each metric's curve, ε, and the time left."""
     lines = [status_table(view.status, by_state), *_format_curves(view.metrics)]
     if view.privacy:
@@ -91,11 +91,11 @@ def _format_curves(metrics: Mapping[int, Metrics]) -> list[str]:
     lines = []
     for name in metric_order({name for round_metrics in metrics.values() for name in round_metrics}):
         values = [round_metrics[name] for round_metrics in metrics.values() if name in round_metrics]
-        lines.append(f"{label(name)} {metric(name, values[-1])}  {curve(values[-_CURVE_ROUNDS:])}")
+        lines.append(f"{label(name)} {metric(name, values[-1])}  {draw_sparkline(values[-_CURVE_ROUNDS:])}")
     return lines
 
 
-def curve(values: Sequence[float]) -> str:
+def draw_sparkline(values: Sequence[float]) -> str:
     """Return a sparkline with one bar per value, and a gap for a value that is not finite."""
     finite = [value for value in values if isfinite(value)]
     low = min(finite, default=0.0)
@@ -115,9 +115,9 @@ def _fit_to_terminal(view: View, client_lines: Sequence[str] = ()) -> str:
     size = get_terminal_size()
     footer = _wrap_lines("\n".join(client_lines), size.columns)
     room = size.lines - 2 - len(footer)
-    lines = _wrap_lines(in_words(view), size.columns)
+    lines = _wrap_lines(format_view(view), size.columns)
     if len(lines) > room:
-        lines = _wrap_lines(in_words(view, by_state=True), size.columns)
+        lines = _wrap_lines(format_view(view, by_state=True), size.columns)
     return "\n".join([*lines[:room], *footer])
 
 

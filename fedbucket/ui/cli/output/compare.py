@@ -4,10 +4,10 @@ from pathlib import Path
 
 import click
 
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.content import compared
 from fedbucket.reports.render.text import align
-from fedbucket.reports.runs.lookup import recorded
+from fedbucket.reports.runs.lookup import read_recorded_run
 from fedbucket.ui.cli.naming import NamingCommand, study_option
 from fedbucket.ui.cli.terminal import format_readable_json, plain_errors
 
@@ -32,9 +32,9 @@ def command(run: tuple[str, ...], page: Path | None, as_json: bool, federation: 
         if len(names) < 2:
             raise click.UsageError("name two runs or more, or one bucket with --study twice")
         if federation:
-            records = {name: recorded(run[0], name) for name in names}
+            records = {name: read_recorded_run(run[0], name) for name in names}
         else:
-            records = {name: recorded(name) for name in names}
+            records = {name: read_recorded_run(name) for name in names}
         comparison = compared.compare(records)
 
         if page:
@@ -44,10 +44,10 @@ def command(run: tuple[str, ...], page: Path | None, as_json: bool, federation: 
         if as_json:
             click.echo(format_readable_json(comparison.in_json))
         else:
-            click.echo(visible(in_words(comparison)))
+            click.echo(escape_invisible(format_comparison(comparison)))
 
 
-def in_words(found: compared.Compared) -> str:
+def format_comparison(found: compared.Compared) -> str:
     """Format a comparison as a table of results, a table of the settings that differ, and notes."""
     lines = list(align(compared.results_table(found)))
     if found.settings:

@@ -9,7 +9,7 @@ from fedbucket.learners.prediction.site_format import find_client_file, list_una
 from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import read_client
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.content.ending import ending
 from fedbucket.reports.content.recorded import Recorded
 from fedbucket.reports.render.text import list_warnings
@@ -22,7 +22,7 @@ from fedbucket.reports.runs.export_files import (
     find_recorded_task,
     write_model,
 )
-from fedbucket.reports.runs.lookup import is_bucket, model_file, recorded, run_path
+from fedbucket.reports.runs.lookup import is_bucket, model_file, read_recorded_run, run_path
 from fedbucket.reports.runs.table_models import find_table_model
 from fedbucket.ui.cli.naming import RUN, STUDY, NamingCommand
 from fedbucket.ui.cli.terminal import FILE, TASK, plain_errors
@@ -99,7 +99,7 @@ def _export_metrics(run: str, federation: str | None, form: str, out: str | None
     while follow and is_bucket(run) and awaits_model(run, federation):
         time.sleep(_PAUSE_SECONDS)
     while True:
-        records = recorded(run, federation)
+        records = read_recorded_run(run, federation)
         destination = export_metrics(records, model_file(run, federation), form, out or _default_folder(run, form))
         if records.finished or not follow:
             break
@@ -112,7 +112,7 @@ def _export_publication(run: str, federation: str | None, form: str, out: str | 
     """Return the files that were written, one per line."""
     if out is None and is_bucket(run):
         raise click.UsageError("for a bucket name the folder with --out FOLDER")
-    records = recorded(run, federation)
+    records = read_recorded_run(run, federation)
     paths = export_publication(records, form, _choose_output(run, form, out))
     _print_warnings(records)
     return "\n".join(map(str, paths))
@@ -166,7 +166,7 @@ def _export_onnx(run: str, federation: str | None, out: str | None, client: Path
         f"privacy: {model.privacy}",
         *(notice.line for notice in notices),
     ]
-    click.echo(visible("\n".join(lines)), err=True)
+    click.echo(escape_invisible("\n".join(lines)), err=True)
     return path
 
 
@@ -186,7 +186,7 @@ def _export_xgboost(run: str, federation: str | None, out: str | None) -> Path:
         f"privacy: {model.privacy}",
         *(notice.line for notice in notices),
     ]
-    click.echo(visible("\n".join(lines)), err=True)
+    click.echo(escape_invisible("\n".join(lines)), err=True)
     return path
 
 

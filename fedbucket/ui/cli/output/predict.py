@@ -18,7 +18,7 @@ from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.protocol.errors import FedbucketError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import read_client
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.runs.client_buckets import read_client_for
 from fedbucket.reports.runs.table_models import find_table_model
 from fedbucket.tables.formats.progress import show_reading
@@ -94,7 +94,7 @@ def command(
             rows = _open_source(table, client, study, scratch)
             rows, detected = complete_declaration(rows, table_model.table)
             if detected:
-                click.echo(visible(detected), err=True)
+                click.echo(escape_invisible(detected), err=True)
 
             is_personalized = table_model.privacy == NOT_COVERED
             with replacing(out or scratch / "predictions", is_private=is_personalized) as draft:
@@ -106,7 +106,7 @@ def command(
                         remedy += _DECLARE
                     check.refuse_mismatch(str(table), _OVERRIDE, remedy)
         except FedbucketError as error:
-            raise FedbucketError(visible(str(error))) from error
+            raise FedbucketError(escape_invisible(str(error))) from error
         if out is None:
             _print_file(scratch / "predictions")
         _report(table_model, check, out)
@@ -159,7 +159,7 @@ def _print_file(path: Path) -> None:
     stdout = sys.stdout.buffer
     with path.open("rb") as file:
         if is_terminal:
-            stdout.writelines(visible(line.decode()).encode() for line in file)
+            stdout.writelines(escape_invisible(line.decode()).encode() for line in file)
         else:
             stdout.writelines(file)
     stdout.flush()
@@ -176,4 +176,4 @@ def _report(model: TableModel, check: InputCheck, out: Path | None) -> None:
     lines = [headline, f"privacy: {privacy}"]
     lines += [notice.line for notice in model.notices]
     lines += [Notice("unfamiliar-inputs", note).line for note in check.list_notes()]
-    click.echo(visible("\n".join(lines)), err=True)
+    click.echo(escape_invisible("\n".join(lines)), err=True)

@@ -7,7 +7,7 @@ import click
 
 from fedbucket.reports.render.text import describe_answer
 from fedbucket.reports.runs.folder import RunFolder
-from fedbucket.reports.runs.lookup import is_bucket, recorded, run_path
+from fedbucket.reports.runs.lookup import is_bucket, read_recorded_run, run_path
 from fedbucket.ui.cli.naming import RUN, STUDY, NamingCommand
 from fedbucket.ui.cli.terminal import plain_errors
 
@@ -28,7 +28,7 @@ def command(run: str, federation: str | None, out: Path | None, as_json: bool) -
             out = out or RunFolder(run_path(run)).report
         elif out is None and not as_json:
             raise click.UsageError("for a bucket name the page with --out FILE.html, or use --json")
-        records = recorded(run, federation)
+        records = read_recorded_run(run, federation)
         if not records.finished:
             click.echo("the run has not finished: the page shows what its shared bucket holds so far", err=True)
         if as_json or out is None:

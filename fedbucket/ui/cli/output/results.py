@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from fedbucket.learners.kinds import kind_of
-from fedbucket.learners.results.comparison import MODEL_ORDER, Result
+from fedbucket.learners.results.comparison import MODEL_ORDER, MetricComparison
 from fedbucket.learners.results.rounding import describe_count
-from fedbucket.protocol.endings import ending
+from fedbucket.protocol.endings import describe_run_end
 from fedbucket.protocol.privacy.statement import SCRATCH_LEDGERS, list_subjects
 from fedbucket.reports.content.ending import has_failed
 from fedbucket.reports.content.reader import read_settings
@@ -25,9 +25,9 @@ from fedbucket.reports.render.text import (
 )
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.journal import read_rounds
-from fedbucket.wording import DASH, count, duration, gained, metric, model_label
+from fedbucket.wording import DASH, count, duration, format_gain, metric, model_label
 
-MOST_LINES = 15
+MAX_LINES = 15
 """The most lines of a run's results, besides its warnings. Only the table is shortened to meet this limit."""
 _MAX_TABLE_LINES = 7
 _MAX_METRICS = 3  # metrics side by side
@@ -58,7 +58,7 @@ def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool =
         if text:
             lines += wrap_line(str(text))
     note_count = sum(notice.severity == "note" for notice in study_result.notices)
-    table_lines = MOST_LINES - len(lines) - note_count - len(foot) - 2  # a blank line precedes the table and the foot
+    table_lines = MAX_LINES - len(lines) - note_count - len(foot) - 2  # a blank line precedes the table and the foot
     lines += list_warnings(study_result)
 
     main_table = next(study_result.list_tables(), None)
@@ -73,7 +73,7 @@ def _describe_ending(recorded: Recorded) -> str:
     run = recorded.run
     if run.finished != "rounds" or has_failed(run):
         rounds = recorded.fields.rounds or 0
-        return f"{run.name} {ending(rounds, str(run.finished))}"
+        return f"{run.name} {describe_run_end(rounds, str(run.finished))}"
     elapsed = f" in {duration(run.seconds)}" if run.seconds else ""
     sites = count(len(run.clients), "site")
     return f"Finished {run.name}{elapsed}: {sites}, {_describe_size(recorded)}"
@@ -152,7 +152,7 @@ def relative_path(path: Path) -> Path:
     return path
 
 
-def results_table(title: str, constant: str, results: Mapping[str, Result]) -> list[str]:
+def results_table(title: str, constant: str, results: Mapping[str, MetricComparison]) -> list[str]:
     """Return a table of each model's metrics on the same rows, and the federated model's gain over it.
 
     Args:
@@ -181,13 +181,13 @@ def results_table(title: str, constant: str, results: Mapping[str, Result]) -> l
     return table(rows)
 
 
-def _format_value_and_gain(comparison: Result, model: str) -> tuple[str, str]:
+def _format_value_and_gain(comparison: MetricComparison, model: str) -> tuple[str, str]:
     value = DASH
     if model in comparison.values:
         value = metric(comparison.metric, comparison.values[model])
     gain = ""
     if model in comparison.gains:
-        gain = gained(comparison.metric, comparison.gains[model])
+        gain = format_gain(comparison.metric, comparison.gains[model])
     return value, gain
 
 

@@ -8,7 +8,7 @@ import click
 
 from fedbucket.client.privacy.noise import system_normals, system_uniforms
 from fedbucket.extras import require_extra
-from fedbucket.protocol.privacy.guarantee import in_words
+from fedbucket.protocol.privacy.guarantee import format_guarantee
 from fedbucket.protocol.settings import FederationSettings, read_federation
 from fedbucket.ui.cli.terminal import FILE, plain_errors
 
@@ -95,7 +95,7 @@ def _to_json(audit: "Audited") -> dict[str, Any]:
 
 
 def _describe_audit(audit: "Audited", trials: int) -> str:
-    unit = in_words(audit.unit, audit.adjacency, audit.delta)
+    unit = format_guarantee(audit.unit, audit.adjacency, audit.delta)
     if audit.round:
         number, kind = audit.round
         title = f"round {number}, {kind}"

@@ -11,8 +11,8 @@ from fedbucket.client.privacy.mechanisms.dp_sgd import count_steps
 from fedbucket.client.privacy.ou import DEFAULT_THETA, DEFAULT_TIME, calibrate
 from fedbucket.client.privacy.step_noise import StepNoise
 from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.privacy.checks import positive
-from fedbucket.protocol.privacy.guarantee import gaussian_epsilon, in_words
+from fedbucket.protocol.privacy.checks import require_positive
+from fedbucket.protocol.privacy.guarantee import format_guarantee, gaussian_epsilon
 from fedbucket.protocol.privacy.sensitivity import client_sensitivity, one_step_sensitivity
 from fedbucket.protocol.settings import MAX_ROUNDS
 from fedbucket.protocol.settings.secure_aggregation import SecureAggregation, honest_noises
@@ -81,11 +81,11 @@ def command(
             steps = rounds * count_steps(local_epochs or 1, sampling_probability)
             noise = StepNoise(
                 calibrate_sampled(target, delta, sampling_probability, steps),
-                positive("--clip-norm", clip_norm),
+                require_positive("--clip-norm", clip_norm),
                 steps,
                 clients or 1,
                 batch=sampling_probability * examples * (clients or 1),
-                step_size=None if learning_rate is None else positive("--learning-rate", learning_rate),
+                step_size=None if learning_rate is None else require_positive("--learning-rate", learning_rate),
             )
             click.echo(_describe_dp_sgd(noise, target, delta, examples, weights, as_json))
             return
@@ -149,7 +149,7 @@ def _describe_dp_sgd(
         ratio = noise.signal_to_noise(weights) if weights else None
         return json.dumps(guarantee | sizes | {"signal_to_noise": ratio, "warnings": warnings}, indent=2)
     lines = [
-        f"ε = {target:g} after {noise.steps} steps of DP-SGD ({in_words('example', 'add-or-remove', delta)})",
+        f"ε = {target:g} after {noise.steps} steps of DP-SGD ({format_guarantee('example', 'add-or-remove', delta)})",
         f"  z  noise multiplier     {noise.multiplier:.6g}",
         f"  s  noise per coordinate {noise.sd:.6g}, in a step's mean gradient",
     ]
@@ -192,7 +192,7 @@ def _list_noise_shares(
 
 
 def _describe_calibration(calibration: dict[str, Any]) -> str:
-    unit = in_words(calibration["unit"], calibration["adjacency"], calibration["delta"])
+    unit = format_guarantee(calibration["unit"], calibration["adjacency"], calibration["delta"])
     rounds = calibration["epsilon_by_round"]
     lines = [
         f"ε = {calibration['epsilon']:.6g} after {len(rounds)} rounds ({unit})",

@@ -18,7 +18,7 @@ from fedbucket.client.table_choice import select_table
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.privacy.guarantee import in_words
+from fedbucket.protocol.privacy.guarantee import format_guarantee
 from fedbucket.protocol.settings import ClientSettings, FederationSettings, read_client, read_federation
 from fedbucket.protocol.settings.client import DEFAULT_TABLE
 from fedbucket.protocol.stores import Store
@@ -149,7 +149,7 @@ def _summarize_ledger(
 
 
 def _describe_ledger(ledger: dict[str, Any]) -> str:
-    unit = in_words(ledger["unit"], ledger["adjacency"], ledger["delta"])
+    unit = format_guarantee(ledger["unit"], ledger["adjacency"], ledger["delta"])
     charged_rounds = Counter(charge["federation"] for charge in ledger["charges"])
     lines = [f"data set {ledger['dataset']!r} of {ledger['client']} ({unit})"]
     if set(ledger["tables"]) - {DEFAULT_TABLE}:

@@ -28,7 +28,7 @@ from fedbucket.protocol.settings import (
 )
 from fedbucket.protocol.settings.reading import read_toml
 from fedbucket.protocol.stores.urls import in_bucket
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.reports.runs.folder import find_client_files
 from fedbucket.studies.check.agreed_settings import find_agreed_settings, find_task_file
 from fedbucket.studies.check.preflight import run_preflight
@@ -68,7 +68,7 @@ def command(client: Path, federation: str | None, as_json: bool, fix: bool = Fal
             raise click.UsageError(
                 f"{client} is a federation.toml: leave out --study and --table, or name a client.toml"
             )
-        click.echo(format_readable_json(report) if as_json else visible("\n".join(lines)))
+        click.echo(format_readable_json(report) if as_json else escape_invisible("\n".join(lines)))
         if not report["fits"]:
             raise SystemExit(1)
 
@@ -193,4 +193,4 @@ def _write_declaration(client: Path, declared: FileFormat, table: str) -> None:
         draft.write_bytes(text.encode())
         shutil.copymode(client, draft)
     section = place_headings(format_declaration(declared), table)
-    click.echo(visible(f"updated {client}:\n\n{section}"), err=True)
+    click.echo(escape_invisible(f"updated {client}:\n\n{section}"), err=True)

@@ -11,7 +11,7 @@ import click
 from fedbucket.learners.results.stored_notices import read_notices
 from fedbucket.local.emulators.azure_tools import require_azure_tools
 from fedbucket.local.emulators.run_folder import EmulatedRun, claim_folder
-from fedbucket.protocol.endings import ending
+from fedbucket.protocol.endings import describe_run_end
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.privacy.statement import SCRATCH_LEDGERS
 from fedbucket.reports.content.run_summary import parse_run_summary
@@ -102,7 +102,7 @@ def _describe_end(local: "LocalCloud", run: EmulatedRun, summary: dict[str, Any]
     if settings.is_external:
         fields = parse_run_summary(summary)
         assert fields.finished is not None, "results are saved after the run has ended"
-        yield f"{settings.name}: {ending(fields.rounds or 0, str(fields.finished.reason))}"
+        yield f"{settings.name}: {describe_run_end(fields.rounds or 0, str(fields.finished.reason))}"
         if fields.warning:
             yield Notice("abnormal-ending", fields.warning).line
         yield from format_notices(add_study_notices(settings, read_notices(summary)))

@@ -14,7 +14,7 @@ from fedbucket.client.data import find_query_digest
 from fedbucket.protocol.errors import FedbucketError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.stores.urls import in_bucket, split
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 from fedbucket.tables.sql.query import read_query
 from fedbucket.ui.cli.brief import echo_notice
 from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
@@ -63,7 +63,7 @@ def command(sql: Path, out: str | None) -> None:
 
         with _show_progress() as on_rows:
             extract = extract_table(database, query, target, on_rows)
-        click.echo(visible(f"Wrote {target}: {extract.rows:,} × {len(extract.columns):,} (rows × columns)"))
+        click.echo(escape_invisible(f"Wrote {target}: {extract.rows:,} × {len(extract.columns):,} (rows × columns)"))
         click.echo(f"Query digest: {query.sha256[:16]}")
 
         for warning in extract.warnings:

@@ -12,7 +12,7 @@ from fedbucket.learners.proposals.prediction import DEFAULT_MODEL
 from fedbucket.learners.proposals.request import Scope
 from fedbucket.protocol.settings.tables.models import VALIDATION_EPSILON
 from fedbucket.reports.runs.lookup import find_fitted_model
-from fedbucket.studies.create import DEFAULT_SITES, MOST_SITES, new_federation
+from fedbucket.studies.create import DEFAULT_SITES, MAX_SITES, new_federation
 from fedbucket.studies.create.deployed import deployed_federation
 from fedbucket.studies.create.protection import DEFAULT_EPSILON
 from fedbucket.studies.create.templates import DP_SGD, FULL_BATCH, TEMPLATES
@@ -52,7 +52,7 @@ _DATA = [
     ),
     click.Option(
         ["--sites"],
-        type=click.IntRange(2, MOST_SITES),
+        type=click.IntRange(2, MAX_SITES),
         metavar="N",
         help=f"Deal one table out to N sites at random. Without --from: the "
         f"number of sites, by default {DEFAULT_SITES}.",

@@ -6,7 +6,7 @@ from pathlib import Path
 from fedbucket.learners.proposals.request import ModelRequest
 from fedbucket.protocol.settings import FederationSettings, read_federation
 from fedbucket.reports.content.study_notices import list_study_notices
-from fedbucket.studies.create.templates import DP_SGD, Kind
+from fedbucket.studies.create.templates import DP_SGD, TaskTemplate
 from fedbucket.studies.create.trial import Trial
 from fedbucket.studies.create.trial_sites import DATA_FOLDER
 from fedbucket.studies.propose.preparation import PreparedStudy
@@ -52,7 +52,7 @@ def format_table_study(file: Path, request: ModelRequest, trial: Trial, prepared
     yield from format_command("next: ", ["fedbucket", "run", str(file)])
 
 
-def format_task_study(file: Path, template: Kind | None) -> Iterator[str]:
+def format_task_study(file: Path, template: TaskTemplate | None) -> Iterator[str]:
     """Yield the output for a federation of a task, on synthetic data."""
     settings = read_federation(file)
     fields = {

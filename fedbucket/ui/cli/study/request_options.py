@@ -12,7 +12,7 @@ from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.protocol.errors import FedbucketError, RequestError
 from fedbucket.protocol.settings.tables.models import MODELS
-from fedbucket.protocol.visible import visible
+from fedbucket.protocol.visible import escape_invisible
 
 REQUEST_CLASSES = list_request_classes()
 _SELECTED_MODELS = {option.selects for kind in REQUEST_CLASSES for option in (*kind.options, *kind.study_options)}
@@ -57,7 +57,7 @@ class Choice:
             request = self.request_class.from_options(self.model, values, find_model)
             request.check(scope)
         except RequestError as error:
-            raise click.UsageError(visible(self._describe_error(error))) from error
+            raise click.UsageError(escape_invisible(self._describe_error(error))) from error
         return request
 
     @contextmanager

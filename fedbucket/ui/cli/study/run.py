@@ -14,10 +14,10 @@ from fedbucket.protocol.settings import FederationSettings, read_federation
 from fedbucket.reports.content.compared import compare
 from fedbucket.reports.content.run_summary import parse_run_summary
 from fedbucket.reports.runs.folder import RunFolder, read_folder
-from fedbucket.reports.runs.lookup import recorded
+from fedbucket.reports.runs.lookup import read_recorded_run
 from fedbucket.tables.formats.progress import show_reading
 from fedbucket.ui.cli.changes import parse_change
-from fedbucket.ui.cli.output.compare import in_words
+from fedbucket.ui.cli.output.compare import format_comparison
 from fedbucket.ui.cli.output.results import results_in_words
 from fedbucket.ui.cli.study.emulators import run_on_emulators
 from fedbucket.ui.cli.terminal import FILE, INIT, plain_errors
@@ -145,7 +145,7 @@ def _compare_seeds(runs: list[RunFolder], settings: FederationSettings, as_json:
     """Return the comparison of the seeds' runs, and their combined privacy cost."""
     from fedbucket.local.run import composed_guarantee
 
-    comparison = compare({f"seed {seed}": recorded(str(run.path)) for seed, run in enumerate(runs)})
+    comparison = compare({f"seed {seed}": read_recorded_run(str(run.path)) for seed, run in enumerate(runs)})
     guarantee = composed_guarantee(settings, len(runs))
     cost = None
     if guarantee:
@@ -154,7 +154,7 @@ def _compare_seeds(runs: list[RunFolder], settings: FederationSettings, as_json:
     if as_json:
         return json.dumps(comparison.in_json | {"composed": cost}, indent=2)
 
-    lines = [in_words(comparison)]
+    lines = [format_comparison(comparison)]
     if cost:
         lines += [f"all {len(runs)} runs together: {cost['statement']}", SCRATCH_LEDGERS]
     lines += [f"results: {run.path}" for run in runs]

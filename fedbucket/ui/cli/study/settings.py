@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 
 from fedbucket.protocol.documents import sha256
-from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail, promise
+from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail, format_promised_epsilon
 from fedbucket.protocol.settings import FederationSettings, read_federation
 from fedbucket.ui.cli.terminal import FILE, plain_errors
 
@@ -33,7 +33,7 @@ def command(federation: Path, fingerprints: bool) -> None:
             return
         click.echo(settings.to_bytes(), nl=False)
         if epsilon_if_masks_fail(settings) is not None:
-            click.echo(f"privacy: {promise(settings)}", err=True)
+            click.echo(f"privacy: {format_promised_epsilon(settings)}", err=True)
         click.echo(settings.sha256, err=True)
 
 

@@ -10,7 +10,7 @@ from fedbucket.learners.additive.kind import AdditiveKind
 from fedbucket.learners.additive.pairs.pair_sums import PairSums
 from fedbucket.learners.evaluation.table_metrics import measure
 from fedbucket.learners.prediction.onnx_export import to_onnx
-from fedbucket.learners.sums.learner import Study, Total
+from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.sums.plans import learner_for, learner_of
 from fedbucket.protocol.errors import InvalidTensorFile, SettingsError
 from fedbucket.protocol.model_file import TableModelFile
@@ -119,7 +119,7 @@ def test_a_damaged_file_is_refused(name):
 def small_learner(classes, noise_sd=2.0):
     many_levels = {"kind": "category", "levels": [f"code {index}" for index in range(20)]}
     table = table_of(sensitivity.INPUTS | {"code": many_levels}, classes, method=2, site_effects=True)
-    return learner_for(Study(table, 2, 2000, noise_sd, ("a", "b"), 4)).for_site("b")
+    return learner_for(StudyParameters(table, 2, 2000, noise_sd, ("a", "b"), 4)).for_site("b")
 
 
 def largest_move_under_any_pairs(classes):

@@ -168,7 +168,9 @@ def test_shared_passes_keep_positions_and_use_float64(monkeypatch):
                 seats.append((int(shared_pass.inputs[row, 0, 0]), position))
     assert sorted(seats) == sorted((row, slot % 16) for slot, row in enumerate(slots) if row != HOLE)
     assert len(passes) < 30
-    monkeypatch.setattr(float32_sum, "suits", lambda *_: pytest.fail("its bound needs rows to stay in their passes"))
+    monkeypatch.setattr(
+        float32_sum, "is_supported", lambda *_: pytest.fail("its bound needs rows to stay in their passes")
+    )
     assert flat_sum(Text(), texts(), slots.clip(max=39), 16, shares_passes=True).any()
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from fedbucket.learners.regression.methods import choose_method
 from fedbucket.learners.regression.private_fit.clipped_sums import _Rows
-from fedbucket.learners.sums.learner import Study, Total
+from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.superseded.weighted_sums import PrivateSums
 from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
 from fedbucket.tables.rows.columns import Columns, Split, person_weights
@@ -36,7 +36,7 @@ TABLES["logarithms"] = changed(
 
 
 def learner_of(name, noise_sd=2.0):
-    return choose_method(Study(TABLES[name], 6, 2000, noise_sd))
+    return choose_method(StudyParameters(TABLES[name], 6, 2000, noise_sd))
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_person_bound_holds_across_chunks(name, monkeypatch):
     ],
 )
 def test_extreme_settings_keep_the_bound(table, version):
-    learner = choose_method(Study(changed(table, version=version), 6, 2000, 2.0))
+    learner = choose_method(StudyParameters(changed(table, version=version), 6, 2000, 2.0))
     assert (largest_moves(learner, 2) <= 1).all()
 
 

@@ -14,7 +14,7 @@ from fedbucket.learners.regression.model import RegressionModel
 from fedbucket.learners.regression.planning.forecast import PlannedFit
 from fedbucket.learners.regression.private_fit.clipped import noise_in_cases
 from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
-from fedbucket.learners.sums.learner import Study, Total
+from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.tables.rows.columns import Split, person_weights
 from tests.support.learners.private_regression import NOISE, fit, misfit
@@ -132,7 +132,7 @@ def test_the_predicted_risk_matches_the_true_one():
 @pytest.mark.parametrize(("void", "is_given"), [((3,), True), ((18, 28), True), (range(23, 29), False)])
 def test_a_few_void_rounds_cost_no_interval_and_many_do(void, is_given):
     table, rows = misfit("binomial", spread=0.3)
-    learner = choose_method(Study(table, 25, len(rows), NOISE))
+    learner = choose_method(StudyParameters(table, 25, len(rows), NOISE))
     random = np.random.default_rng(0)
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
@@ -162,7 +162,7 @@ def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_perso
         table = table.model_copy(update={"person": "id"})
         persons = np.arange(len(rows)) // rows_per_person
         rows = replace(rows, persons=persons, weights=person_weights(persons))
-    study = Study(table, 10, 4000, NOISE)
+    study = StudyParameters(table, 10, 4000, NOISE)
     learner = learner_for(study)
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
@@ -184,7 +184,7 @@ def test_the_stated_noise_of_the_cases_is_their_spread(kind):
     table = simulated_table(kind)
     random = np.random.default_rng(0)
     rows = simulate_rows(kind, 500, random)[0]
-    study = Study(table, 25, 500, NOISE)
+    study = StudyParameters(table, 25, 500, NOISE)
     learner = learner_for(study)
     state = learner.initial_state()
     sd = study.noise_at(learner.plan[0].share)

@@ -12,7 +12,7 @@ from scipy.stats import norm
 from fedbucket.client import consent
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger.without_dp import record_without_dp
-from fedbucket.learners.statistics.estimates import agreed, counting, histograms
+from fedbucket.learners.statistics.estimates import apply_private_ranges, plan_statistics_study, read_histograms
 from fedbucket.learners.superseded.fixed_histograms import bins, total
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import ConsentRefused
@@ -129,13 +129,13 @@ def test_every_output_discloses_learned_ranges(said):  # noqa: F811
 
 @pytest.mark.parametrize("epsilon", [0.5, 1.0, 4.0])
 def test_rare_level_passes_with_probability_below_delta(fb, epsilon):
-    study = counting(read_federation(SETTINGS), epsilon)
+    study = plan_statistics_study(read_federation(SETTINGS), epsilon)
     assert len(study.table.columns) * norm.sf((study.threshold - 20) / study.error) <= 1.0001e-5
 
 
 def test_statistics_inherit_neither_a_contraction_nor_a_sample(fb):
     changes = {"privacy.debias": "none", "round.sample": 2}
-    study = counting(read_federation(SETTINGS, changes), 1.0).settings
+    study = plan_statistics_study(read_federation(SETTINGS, changes), 1.0).settings
     assert study.privacy.debias == "exact"
     assert study.round.sample is None
 
@@ -183,14 +183,14 @@ def test_a_client_gives_no_shares_for_a_round_beyond_the_last(tmp_path):
 
 def test_only_levels_above_the_threshold_are_kept(said):  # noqa: F811
     said("new", "loans", "--model", "logistic", "--from", write("a", 400))
-    study = counting(read_federation(SETTINGS), 1.0)
+    study = plan_statistics_study(read_federation(SETTINGS), 1.0)
     name = next(name for name in study.table.learned if study.table.columns[name].kind == "category")
     first, second, *_ = study.table.columns[name].levels
     counts = np.zeros(total(study.table))
     start = bins(study.table)[name].start
     counts[start : start + 2] = study.threshold + 1, study.threshold - 1
-    assert agreed(study, counts).columns[name].levels == (first,)
-    assert second not in histograms(study, counts)[name].counts
+    assert apply_private_ranges(study, counts).columns[name].levels == (first,)
+    assert second not in read_histograms(study, counts)[name].counts
 
 
 def test_rows_of_a_schema_without_ranges_are_bounded_and_distinct(fb):

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from fedbucket.client.ledger.ledger import Ledger, Spending
 from fedbucket.client.masking.private_key import public_line
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.protocol.privacy.promise import promise
+from fedbucket.protocol.privacy.promise import format_promised_epsilon
 from fedbucket.protocol.settings import FederationSettings, read_client, read_federation
 from fedbucket.protocol.stores import open_store
 from fedbucket.protocol.weights import layout
@@ -66,7 +66,7 @@ def invoke(*arguments: object) -> str:
 
 
 def read_guarantee(federation: Path) -> str:
-    guarantee = promise(read_federation(federation))
+    guarantee = format_promised_epsilon(read_federation(federation))
     assert guarantee is not None
     assert guarantee.startswith(f"ε = 2 ({UNIT}); if secure aggregation fails, ε = ")
     assert guarantee.endswith(f" ({UNIT})")

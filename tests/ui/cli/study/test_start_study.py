@@ -7,7 +7,7 @@ import pytest
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import list_studies
 from fedbucket.protocol.documents import sha256
-from fedbucket.protocol.masking.numbers import noises
+from fedbucket.protocol.masking.numbers import count_honest_clients
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.task_files import read_task_files
@@ -57,7 +57,7 @@ def test_draft_becomes_a_masked_study_of_the_members(parties):
     assert settings.study.purpose == "Audit"
     assert settings.study.members_sha256 == parties.members.sha256
     assert settings.round.quorum == 3
-    assert noises(settings) == 2
+    assert count_honest_clients(settings) == 2
     assert settings.guarantee.epsilon == 4
     assert "all must approve" in output
     assert "plus computing time" in output
@@ -151,7 +151,7 @@ def test_parent_reads_a_statistics_study(parties, monkeypatch, caplog):
     caplog.set_level("WARNING", "fedbucket")
     parties.parent(f"{FIRST} --statistics")
     assert study(parties).total_rounds == 1
-    assert noises(study(parties)) == 2
+    assert count_honest_clients(study(parties)) == 2
     assert "has not finished" in parties.parent("statistics", 1)
     for client in study(parties).roster:
         parties.run(client, f"approve client.toml readmission --yes --fingerprint {parties.members.fingerprint}")

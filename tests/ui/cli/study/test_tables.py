@@ -10,7 +10,7 @@ import pytest
 
 from fedbucket.client.ledger.ledger import Ledger, events_of
 from fedbucket.client.privacy.accounting import epsilon
-from fedbucket.learners.statistics.estimates import agreed, counting
+from fedbucket.learners.statistics.estimates import apply_private_ranges, plan_statistics_study
 from fedbucket.learners.sums.learner import run_in_memory
 from fedbucket.protocol.settings import read_federation
 from fedbucket.reports.runs.folder import RunFolder
@@ -72,12 +72,12 @@ def test_statistics_have_the_expected_noise_and_charge(said: Said) -> None:
 
 def test_pure_noise_yields_no_range(said: Said) -> None:
     said("new", "loans", "--model", "logistic", "--from", write("north", 300))
-    study = counting(read_federation(Path("loans/federation.toml")), 1.0)
+    study = plan_statistics_study(read_federation(Path("loans/federation.toml")), 1.0)
     draw = np.random.default_rng(0)
     changed_ranges = 0
     no_rows = read_split(Path("north.csv"), study.table).training.take(slice(0))
     for _ in range(60):
-        after = agreed(study, run_in_memory(study.learner, Split(no_rows, no_rows), draw.standard_normal))
+        after = apply_private_ranges(study, run_in_memory(study.learner, Split(no_rows, no_rows), draw.standard_normal))
         if after.columns["months"] != study.table.columns["months"]:
             changed_ranges += 1
     assert changed_ranges <= 1, "of 60"
