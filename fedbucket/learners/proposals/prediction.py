@@ -53,7 +53,7 @@ class PredictionRequest(ModelRequest):
         Option(
             "--link",
             "link",
-            "log predicts amounts and counts by factors, and identity by sums.  [default: by the target]",
+            "Effects multiply with log (for amounts), and add up with identity.  [default: by the target]",
             "LINK",
             choices=("identity", "log"),
         ),

@@ -34,10 +34,10 @@ def test_a_saved_model_does_not_replace_another_one(trained, tmp_path):
 
 def deploy_with_best_model(run, folder, best_round):
     """Deploy a client of a copy of the run in which early stopping has named a best model."""
-    copied = shutil.copytree(run.parent, folder / "copied") / run.name
+    client = deploy(run, folder)
     best = Best(federation="study", round=best_round, model="model", metric="auc", value=0.9)
-    (copied / "buckets/parent/study/public/best.json").write_bytes(best.to_bytes())
-    return deploy(copied, folder)
+    (folder / "parent/study/public/best.json").write_bytes(best.to_bytes())
+    return client
 
 
 def test_the_best_model_is_saved_beside_its_final_model(trained, tmp_path):

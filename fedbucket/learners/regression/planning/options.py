@@ -12,7 +12,7 @@ OPTIONS = (
         choices=("gaussian", "binomial", "poisson"),
     ),
     Option("--exposure", "exposure", "Poisson: the person-time or population at risk (offset).", "COLUMN"),
-    Option("--bounds", "bounds", "Public bounds on a numeric target, which ε needs.", "LOW HIGH", float, length=2),
+    Option("--bounds", "bounds", "Public bounds on a numeric target, for a private fit.", "LOW HIGH", float, length=2),
     Option(
         "--time",
         "time",

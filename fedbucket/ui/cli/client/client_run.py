@@ -52,8 +52,10 @@ _EXIT_TERMINATED = 143  # the shell's exit status after SIGTERM
 )
 @UNTIL
 @click.option("--console", is_flag=True, help="Also serve `fedbucket console`, and print its link.")
-@click.option("--console-port", type=PORT, default=0, help="Its port on 127.0.0.1  [default: a free one]")
-@click.option("--console-origin", metavar="URL", help="The https address under which your own proxy serves it.")
+@click.option("--console-port", type=PORT, default=0, help="The console's port on 127.0.0.1  [default: a free one]")
+@click.option(
+    "--console-origin", metavar="URL", help="The https address under which your own proxy serves the console."
+)
 def command(
     client: Path,
     once: bool,

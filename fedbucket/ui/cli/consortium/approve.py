@@ -79,9 +79,7 @@ def _parse_epsilon(value: str) -> float:
 @click.option("--fingerprint", help="The member list's fingerprint, as the other members see it.")
 @click.option("--partial", is_flag=True, help="Approve although the budget pays for only the first rounds.")
 @click.option("--unchecked-data", is_flag=True, help="Approve although you cannot read the data.")
-@click.option(
-    "--confirm-table", is_flag=True, help="Before its first release, let an approval hold for a changed table."
-)
+@click.option("--confirm-table", is_flag=True, help="Approve a changed table, if nothing has been sent yet.")
 @click.option(
     "--other-budget", type=_parse_epsilon, metavar="EPSILON", help="Grant a separate ledger for the study's unit."
 )

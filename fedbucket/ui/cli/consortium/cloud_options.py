@@ -44,7 +44,7 @@ LIBRARIES = click.option(
     help="Azure: libraries to package  [default: installed with pip]",
 )
 JOB = (
-    click.option("--job", metavar="IMAGE", help="Cloud: train in a container job with this image; '' ends that."),
+    click.option("--job", metavar="IMAGE", help="Cloud: train in a container job with this image; '' removes the job."),
     click.option("--registry", metavar="ID", help="Azure: the resource id of that image's container registry."),
     click.option(
         "--job-scratch",

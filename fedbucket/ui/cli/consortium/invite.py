@@ -38,7 +38,11 @@ from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
 @click.option("--coordinator", metavar="NAME", help="Your organisation, which members' approval sheets name.")
 @click.option("--endpoint", metavar="URL", help="The S3 endpoint that members use  [default: $AWS_ENDPOINT_URL]")
 @click.option("--cloud-card", type=FILE, help="The coordinator's Terraform card, for members with cloud functions.")
-@click.option("--out", type=click.Path(dir_okay=False, path_type=Path), help="[default: CONSORTIUM.invitation.json]")
+@click.option(
+    "--out",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="The invitation file  [default: CONSORTIUM.invitation.json]",
+)
 @click.option("--yes", is_flag=True, help="Include a table's schema without asking.")
 @with_cloud_options(*PLACEMENT, LIBRARIES, *TERRAFORM)
 def command(

@@ -65,9 +65,15 @@ _USUAL_MIN_ROWS = 5
 @click.option(
     "--client", type=_PATH, default="client.toml", show_default=True, help="The settings to create or extend."
 )
-@click.option("--state", metavar="PATH|URL", help="Private state  [default: private/ID/state]")
-@click.option("--approvals", metavar="PATH|URL", help="Decisions on studies  [default: private/ID/approvals]")
-@click.option("--masking-keys", metavar="PATH|URL", help="Keys of studies  [default: private/ID/masking-keys]")
+@click.option(
+    "--state", metavar="PATH|URL", help="Where your ledger and checkpoints are kept  [default: private/ID/state]"
+)
+@click.option("--approvals", metavar="PATH|URL", help="Where your decisions are kept  [default: private/ID/approvals]")
+@click.option(
+    "--masking-keys",
+    metavar="PATH|URL",
+    help="Where the keys for secure aggregation are kept  [default: private/ID/masking-keys]",
+)
 @click.option("--dataset", metavar="NAME", help="The ledger's name in private state  [default: data]")
 @click.option("--new-ledger", is_flag=True, help="Confirm that no earlier ledger covers the persons in these data.")
 @click.option(

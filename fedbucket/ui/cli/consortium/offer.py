@@ -38,12 +38,26 @@ _COUNT = click.IntRange(1)
 @click.option(
     "--examples", type=_COUNT, metavar="N", help="Rows to declare  [default: the next of 100, 200, 500, 1,000, …]"
 )
-@click.option("--persons", type=_COUNT, metavar="N", help="Persons to declare, with --person  [default: likewise]")
-@click.option("--new-ledger", is_flag=True, help="Give it its own ledger: none of its persons is in your other tables.")
-@click.option("--budget", type=click.FloatRange(0, min_open=True), metavar="EPSILON", help="The ε of that ledger.")
-@click.option("--dataset", metavar="NAME", help="Its ledger  [default: yours; with --new-ledger, the table's name]")
+@click.option(
+    "--persons",
+    type=_COUNT,
+    metavar="N",
+    help="Persons to declare, with --person  [default: rounded up like --examples]",
+)
+@click.option(
+    "--new-ledger", is_flag=True, help="Give the table its own ledger. None of its persons may be in your other tables."
+)
+@click.option(
+    "--budget",
+    type=click.FloatRange(0, min_open=True),
+    metavar="EPSILON",
+    help="With --new-ledger: the ε that all studies on the table may spend.",
+)
+@click.option(
+    "--dataset", metavar="NAME", help="The table's ledger  [default: yours; with --new-ledger, the table's name]"
+)
 @click.option("--consortium", metavar="NAME", help="The consortium, if you have joined several.")
-@click.option("--retract", is_flag=True, help="End the offer. The table then answers no study of that name.")
+@click.option("--retract", is_flag=True, help="End the offer. Studies can then no longer ask for the table.")
 @click.option("--yes", is_flag=True, help="Confirm the declared size, or the retraction.")
 def command(
     client: Path,

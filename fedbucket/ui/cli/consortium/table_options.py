@@ -13,7 +13,7 @@ PERSON = click.option(
     "--person", metavar="COLUMN", help="The column that identifies a person. Studies that name another are refused."
 )
 SAME_PERSONS = click.option(
-    "--same-persons", is_flag=True, help="Confirm that it identifies the same persons as those of its ledger's tables."
+    "--same-persons", is_flag=True, help="Confirm that --person identifies persons as the ledger's other tables do."
 )
 
 

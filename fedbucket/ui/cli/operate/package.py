@@ -38,8 +38,10 @@ from fedbucket.ui.cli.terminal import FILE, TASK, plain_errors
     help="Google Cloud site: a requirements file for the task's other imports.",
 )
 @click.option("--task", "tasks", type=TASK, multiple=True, help="A task's file or folder, or `table`. Repeatable.")
-@click.option("--tables", is_flag=True, help="Build a site for the table studies that need no PyTorch.")
-@click.option("--encoders", is_flag=True, help="Build a site that runs pretrained encoders, for images and text.")
+@click.option("--tables", is_flag=True, help="Build a site's package for the table studies that need no PyTorch.")
+@click.option(
+    "--encoders", is_flag=True, help="Build a site's package that runs pretrained encoders, for images and text."
+)
 def command(
     cloud: str,
     out: Path,
@@ -58,7 +60,7 @@ def command(
     """
     if tables and (tasks or requirements or encoders):
         raise click.UsageError(
-            "--tables builds a site without PyTorch: leave out --task, --requirements and --encoders"
+            "--tables builds a package without PyTorch: leave out --task, --requirements and --encoders"
         )
     builds_client = bool(tasks or tables or encoders)
     if libraries and (cloud != "azure" or not builds_client):

@@ -14,7 +14,7 @@ from fedbucket.ui.cli.terminal import format_readable_json, plain_errors
 
 @click.command(name="compare", cls=NamingCommand)
 @click.argument("run", nargs=-1, required=True, metavar="(RUN... | --parent URL)")
-@study_option(multiple=True, help="A study to compare, of one RUN. Repeatable.")
+@study_option(multiple=True, help="With a single RUN: a study to compare. Repeatable.")
 @click.option(
     "--page", type=click.Path(dir_okay=False, path_type=Path), help="Also write an HTML page with the curves."
 )

@@ -24,7 +24,9 @@ _LARGE_EPSILON = 10  # above, the guarantee says little: an attacker's odds may 
 @click.command(name="calibrate")
 @click.option("--epsilon", "target", type=float, required=True, help="ε of all rounds together.")
 @click.option("--delta", type=float, required=True, help="δ of the guarantee.")
-@click.option("--rounds", type=click.IntRange(1, MAX_ROUNDS), required=True, help="Releases that share the budget.")
+@click.option(
+    "--rounds", type=click.IntRange(1, MAX_ROUNDS), required=True, help="The number of rounds that share the budget."
+)
 @click.option("--clip-norm", type=float, required=True, help="L2 bound C on the update, or on one example's gradient.")
 @click.option(
     "--unit", type=click.Choice(["client", "example"]), default="client", show_default=True, help="What is protected."

@@ -54,7 +54,7 @@ _DATA = [
         ["--sites"],
         type=click.IntRange(2, MAX_SITES),
         metavar="N",
-        help=f"Deal one table out to N sites at random. Without --from: the "
+        help=f"Divide one table among N sites at random. Without --from: the "
         f"number of sites, by default {DEFAULT_SITES}.",
     ),
     click.Option(
