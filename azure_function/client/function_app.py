@@ -20,7 +20,7 @@ app = func.FunctionApp()
 
 
 def steps() -> Steps[Any]:
-    """Return the handler of each kind of key. Imported lazily, so that an unrelated object costs no cold start."""
+    """Return the handler of each kind of key. The import is lazy, so that an unrelated object does not pay for it."""
     from fedbucket.client.rounds import STEPS
 
     return STEPS
@@ -28,7 +28,7 @@ def steps() -> Steps[Any]:
 
 @cache
 def side() -> dispatch.Side:
-    """Open the stores, once per instance. Imported lazily, because most objects trigger no step."""
+    """Return the client's handlers with their stores opened. This runs once per instance, when a step needs it."""
     from fedbucket.deployment.runtime.client_side import side
 
     return side(os.environ, Path(__file__).parent, Path(gettempdir()) / "data")

@@ -22,7 +22,7 @@ os.environ.setdefault("HF_HOME", str(Path(gettempdir()) / "huggingface"))  # the
 
 
 def steps() -> Steps[Any]:
-    """Return the handler of each kind of key. Imported lazily, so that an unrelated object costs no cold start."""
+    """Return the handler of each kind of key. The import is lazy, so that an unrelated object does not pay for it."""
     from fedbucket.client.rounds import STEPS
 
     return STEPS
@@ -30,7 +30,7 @@ def steps() -> Steps[Any]:
 
 @cache
 def side() -> dispatch.Side:
-    """Open the stores, once per instance. Imported lazily, because most objects trigger no step."""
+    """Return the client's handlers with their stores opened. This runs once per instance, when a step needs it."""
     from fedbucket.deployment.runtime.client_side import side
 
     return side(os.environ, Path(__file__).parent, Path(gettempdir()) / "data")
@@ -38,7 +38,11 @@ def side() -> dispatch.Side:
 
 @functions_framework.http
 def on_object(request: Request) -> tuple[str, int]:
-    """Handle a new object. If training pauses, have the event redelivered, or finally leave it to the timer."""
+    """Run the step that a new object triggers.
+
+    If training pauses, ask Pub/Sub to redeliver the event. After `_MAX_PAUSED_DELIVERIES`, the timer resumes it
+    instead.
+    """
 
     def read_event() -> list[ObjectCreated]:
         return from_gcs(dict(request.headers), parse_json(request.get_data()))

@@ -15,7 +15,7 @@ logs.log_as_json()
 
 
 def steps() -> Steps[Any]:
-    """Return the handler of each kind of key. Imported lazily, so that an unrelated object costs no cold start."""
+    """Return the handler of each kind of key. The import is lazy, so that an unrelated object does not pay for it."""
     from fedbucket.aggregator.rounds import STEPS
 
     return STEPS
@@ -23,7 +23,7 @@ def steps() -> Steps[Any]:
 
 @cache
 def side() -> dispatch.Side:
-    """Open the stores, once per instance. Imported lazily, because most objects trigger no step."""
+    """Return the parent's handlers with their stores opened. This runs once per instance, when a step needs it."""
     from fedbucket.deployment.runtime.parent_side import side
 
     return side(os.environ)
