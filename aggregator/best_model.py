@@ -8,9 +8,10 @@ from fedbucket.protocol.stores import Store
 
 
 def find_best(store: Store, settings: FederationSettings, rounds: int) -> Best | None:
-    """Return the best model of a federation that ended after `rounds` rounds; None unless a later one was worse.
+    """Return the best model of a federation that ended after `rounds` rounds.
 
-    Clients evaluate model R in round R, so the final model has no shared metric.
+    Return None without early stopping, or if the last evaluated model was the best. Clients evaluate model R in round
+    R, so the final model has no shared metric.
     """
     if not settings.stop.patience or rounds == 0:
         return None

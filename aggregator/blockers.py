@@ -22,7 +22,8 @@ class _Holdup(NamedTuple):
 def with_blockers(store: Store, settings: FederationSettings, status: Status) -> Status:
     """Return the status with `blocking` and `parent_due` filled in.
 
-    With a client's permissions, only a parent that has exceeded every deadline can be detected.
+    A caller with a client's permissions cannot see the receipts. For that caller, the parent counts as overdue only
+    once the round has exceeded every deadline.
     """
     if status.finished or status.copied:
         return status
@@ -84,7 +85,7 @@ def _holdup_in_open_round(store: Store, settings: FederationSettings, status: St
     answers = [answer for answer in status.answers if answer.state not in {"waiting", "late"}]
     answer_ages = [answer.since or 0.0 for answer in answers]
     num_usable = sum(answer.state in {"uploaded", "accepted"} for answer in answers)
-    # Collect the delay of each step that the parent could have taken, starting with the missing receipts.
+    # Collect how long each step of the parent has been overdue. An upload without a receipt is such a step.
     delays = [answer.since or 0.0 for answer in answers if answer.state == "uploaded"]
 
     if not awaited or num_usable + len(awaited) < status.quorum:
@@ -104,6 +105,7 @@ def _holdup_in_open_round(store: Store, settings: FederationSettings, status: St
 
 
 def _holdup_after_cohort(store: Store, settings: FederationSettings, round_: int, cohort_age: float) -> _Holdup:
+    """Find who holds up a round whose cohort is frozen: the parent, or the clients that still owe their shares."""
     name = settings.name
     if settings.secure_aggregation is None:
         return _Holdup(parent_due=cohort_age)
@@ -155,6 +157,7 @@ def _read_ages(store: Store, object_keys: Iterable[keys.Key]) -> list[float]:
 
 
 def _read_age(store: Store, key: keys.Key) -> float | None:
+    """Return an object's age in seconds, or None if it does not exist."""
     try:
         return store.stat(str(key)).age
     except NotFound:

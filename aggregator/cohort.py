@@ -65,7 +65,11 @@ def discard(
     frozen_by: str,
     abandoned: bool = False,
 ) -> Cohort:
-    """Return the void cohort that ends a stopped federation; the arguments are those of `close`."""
+    """Return the void cohort that ends a stopped federation.
+
+    Set `abandoned` if the aggregator requested the stop because too few clients remained. `close` describes the other
+    arguments.
+    """
     cohort = close(settings, round_, asked, receipts, settings.longest_wait, frozen_by)
     assert cohort is not None, "every round closes after the longest wait"
     return cohort.model_copy(update={"members": (), "void": True, "stopped": True, "abandoned": abandoned or None})

@@ -1,10 +1,12 @@
 """Decide which clients to exclude after secure aggregation faults that two clients blame on each other.
 
-A client that reports an invalid share is in dispute with its dealer, if that made the round void. One of the two is at
-fault, but nobody can tell which. The parent excludes the smallest set of clients that covers all disputes, and revises
-that set as disputes are added. On its own, this would let a Byzantine client get an honest one excluded from a
-federation that can spare one client, and then stay silent itself. A client therefore becomes a suspect once its silence
-has voided a round in which its opponent was excluded, and suspects are excluded first.
+If a round is void because a client reports an invalid secret share, that client (the complainant) is in dispute with
+the client that sent the share (the dealer). One of the two is at fault, but nobody can tell which. The parent excludes
+the smallest set of clients that contains a party to every dispute, and revises that set as disputes are added.
+
+That rule alone could be abused. In a federation that can spare one client, a Byzantine client could get an honest
+client excluded and then stay silent, which voids every round. A client therefore becomes a suspect once its silence has
+voided a round in which its opponent was excluded, and suspects are excluded first.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -37,7 +39,7 @@ def add_faults(
     faulty: Collection[str] = (),
     silent: Collection[str] = (),
 ) -> Outcome:
-    """Add a void round's new faults to `outcome`, which holds only those of earlier rounds.
+    """Return `outcome`, which holds the faults of earlier rounds, with the new faults of a void round added.
 
     Args:
         colluding: f, the largest number of faulty clients.
@@ -74,7 +76,7 @@ def disputes_of(lacking: Mapping[str, int], refused: Mapping[str, Collection[str
     """Return the complaints that made the round void. Other complaints exclude nobody, because they may be false.
 
     Args:
-        lacking: by dealer, how many more shares its masks need.
+        lacking: by dealer, the number of further shares that are needed to remove the dealer's masks.
         refused: by dealer, the clients that report an invalid share.
     """
     disputes: set[Dispute] = set()
@@ -89,11 +91,11 @@ def smallest_cover(
 ) -> set[str]:
     """Return a set of clients that includes a party to every dispute, with as few non-suspects as possible.
 
-    Ties go to the smallest set, then to the one with the most dealers, then to the first by id.
+    Ties go to the smallest set, then to the set with the most dealers, then to the first set in order of client ids.
 
     Args:
-        disputes: each as (dealer, complainant).
-        colluding: a set larger than this is chosen only if there is no other.
+        disputes: pairs of (dealer, complainant).
+        colluding: the largest number of faulty clients. A larger set is chosen only if no set within this limit exists.
 
     Returns:
         The set; empty if it would need more than `_MAX_FAULTY` clients.

@@ -31,7 +31,11 @@ class Frozen(Generic[_Record]):
         return self.info is None or self.info.is_younger_than(seconds)
 
     def falls_to(self, event_id: str, time_limit: float) -> bool:
-        """Return whether a call must act on the record: its event froze it, or the call that did has timed out."""
+        """Return whether the call that handles `event_id` is responsible for acting on the record.
+
+        It is responsible if the same event froze the record. After `time_limit` seconds, the call that froze the record
+        must have ended, so any call may take over.
+        """
         return self.record.frozen_by == event_id or not self.is_younger_than(time_limit)
 
 

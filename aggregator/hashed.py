@@ -6,8 +6,8 @@ from fedbucket.protocol.errors import StoreError, VersionMismatch
 from fedbucket.protocol.stores import ObjectInfo, Readable
 
 # Bytes per block digest: smaller blocks need more digests in memory, larger ones make short reads costlier.
-_BLOCK = 2**17
-_BLOCKS = 64  # blocks per read while hashing: 8 MiB
+_BLOCK_BYTES = 2**17
+_BLOCKS_PER_READ = 64  # 8 MiB per request while hashing
 _DIGEST_BYTES = 32
 
 
@@ -28,8 +28,8 @@ class HashedObject:
         self._store = store
         self._digests = bytearray()
         object_hash = hashlib.sha256()
-        for begin in range(0, self.info.size, _BLOCKS * _BLOCK):
-            data = self._read(begin, min(begin + _BLOCKS * _BLOCK, self.info.size))
+        for begin in range(0, self.info.size, _BLOCKS_PER_READ * _BLOCK_BYTES):
+            data = self._read(begin, min(begin + _BLOCKS_PER_READ * _BLOCK_BYTES, self.info.size))
             object_hash.update(data)
             self._digests += _hash_blocks(data)
         self.sha256 = object_hash.hexdigest()
@@ -49,13 +49,13 @@ class HashedObject:
         if end > self.info.size:
             raise StoreError(f"{self.info.key} in {self.url}: ends before byte {end}")
 
-        first_block = offset // _BLOCK
-        end_block = (end + _BLOCK - 1) // _BLOCK
-        data = self._read(first_block * _BLOCK, min(end_block * _BLOCK, self.info.size))
+        first_block = offset // _BLOCK_BYTES
+        end_block = (end + _BLOCK_BYTES - 1) // _BLOCK_BYTES
+        data = self._read(first_block * _BLOCK_BYTES, min(end_block * _BLOCK_BYTES, self.info.size))
         expected_digests = self._digests[_DIGEST_BYTES * first_block : _DIGEST_BYTES * end_block]
         if _hash_blocks(data) != expected_digests:
             raise VersionMismatch(f"{self.info.key} in {self.url}: changed after it was hashed")
-        start = offset - first_block * _BLOCK
+        start = offset - first_block * _BLOCK_BYTES
         buffer[:] = data[start : start + len(buffer)]
 
     def _read(self, begin: int, end: int) -> memoryview:
@@ -66,5 +66,5 @@ class HashedObject:
 
 def _hash_blocks(data: memoryview) -> bytes:
     """Return the concatenated SHA-256 digests of the blocks of `data`."""
-    blocks = (data[begin : begin + _BLOCK] for begin in range(0, len(data), _BLOCK))
+    blocks = (data[begin : begin + _BLOCK_BYTES] for begin in range(0, len(data), _BLOCK_BYTES))
     return b"".join(hashlib.sha256(block).digest() for block in blocks)

@@ -27,8 +27,8 @@ class AnswerStatus:
         state: the receipt's outcome (accepted, rejected or withdrawn); "uploaded" for an update without a receipt;
             "waiting" without an update, or "late" once the deadline has passed.
         detail: why an update was rejected.
-        since: seconds since the receipt, else since the upload, or since the deadline for a late client; None for a
-            waiting one.
+        since: seconds since the client entered this state, that is, since the receipt, the upload or the deadline. It
+            is None in the state "waiting".
     """
 
     client: str
@@ -44,7 +44,7 @@ class Standing:
     Attributes:
         state: approved, undecided, declined, withdrawn, expired, or invalid for a damaged or wrongly signed decision.
         code: the reason for declining.
-        rounds: how many rounds it has approved, if not all.
+        rounds: how many rounds the client has approved; None if it has approved all rounds.
     """
 
     client: str
@@ -75,19 +75,21 @@ class Status:
 
     Attributes:
         round: the open round; once finished, the number of the final model.
-        age, deadline: seconds since the round opened, and the age after which a quorum closes it.
-        finished: why it ended; None while it runs.
-        answers: by client, sorted; empty once finished.
-        outcome: its result; None while it runs.
+        age: seconds since the round opened.
+        deadline: the age from which a quorum is enough to close the round.
+        finished: why the federation ended; None while it runs.
+        answers: the state of each asked client, sorted by client; empty once finished.
+        outcome: the federation's result; None while it runs.
         last_void: with secure aggregation, why the previous round was void, as text; None if it was not.
         stopping: whether a stop was requested and the final model does not exist yet.
-        limited: whether it was read with a client's permissions, which hide the receipts and the other clients.
-        copied: whether it was read from a member's copies. `round` is then the last one that the member answered.
-        waiting: whether a study waits for approvals. `quorum`, `age` and `deadline` are then those of the approvals.
+        limited: whether the status was read with a client's permissions, which hide the receipts and the other clients.
+        copied: whether the status was read from the copies in a member's private state, instead of the parent bucket.
+            `round` is then the last round that the member answered.
+        waiting: whether a study waits for approvals. `quorum`, `age` and `deadline` then refer to the approvals.
         decisions: the decisions of a study's clients, as far as the caller can read them.
         missing: the clients without which a study was abandoned.
         blocking: the clients that the federation waits for; None if there are none, or the caller cannot see them.
-        parent_due: for how many seconds a step of the parent has been possible and not taken; None if none is.
+        parent_due: for how many seconds the parent could have taken its next step; None if it has no step to take.
         liveness: for an unfinished study, when its parties were last seen and with which version; None if `copied`.
     """
 
@@ -173,8 +175,8 @@ def _explain_last_void(store: Store, settings: FederationSettings, round_: int, 
 def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str) -> RunOutcome:
     """Return the result of a federation that ended after `rounds` rounds.
 
-    Summaries are read newest first. The last one is usually enough, because it averaged every client and changed the
-    model.
+    Summaries are read newest first, and only as far back as needed. Usually the last round averaged every client and
+    changed the model, so one summary is enough.
     """
 
     @cache

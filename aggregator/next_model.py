@@ -46,7 +46,8 @@ class NextModel:
     Attributes:
         header: the model's header.
         state_header: the optimizer state's header; None without state.
-        model, decision: the previous model, and the rule that computes the new data.
+        model: the previous global model.
+        decision: the aggregation rule that computes the new weights.
         before: the previous round's summary; None for the first round.
         outcome: whether the masks of the cohort's sum could be removed; None without secure aggregation.
         too_long: whether the norm of that sum exceeds what honest clients can produce, so that the model is kept.
@@ -77,7 +78,7 @@ class NextModel:
         return summarise(settings, cohort, change, self.before, self.decision.left_out, self.outcome, self.too_long)
 
     def digests(self, workers: int) -> tuple[str, str | None, Change | None]:
-        """Return the SHA-256 of the model, that of the optimizer state if there is one, and the model's change."""
+        """Return the model's SHA-256, the optimizer state's SHA-256 (None without state) and the model's change."""
         model_hash = hashlib.sha256()
         state_hash = hashlib.sha256()
         change = self.write(model_hash.update, workers, state_hash.update)
@@ -106,7 +107,8 @@ def commit(store: Store, settings: FederationSettings, cohort: Cohort, workers: 
                 summary = planned.summary(settings, cohort, change)
                 store.create(str(keys.Summary(settings.name, cohort.round)), summary.to_bytes())
     except AlreadyExists:
-        if not exists(store, key):  # the state exists: another call is working on this round, or crashed there
+        if not exists(store, key):
+            # The conflict was with the optimizer state, which a concurrent or crashed call has written.
             commit(store, settings, cohort, workers, too_long=too_long)
             return
         stored_model = open_weights(store, key)
@@ -226,7 +228,8 @@ def _plan_from_weights(
     decision = decide(inputs)
     change = None
     if settings.stop.tolerance is not None and decision.rule:
-        # The header states whether the run ends, which depends on the data after it. That takes an extra pass.
+        # The header states whether the run ends, which depends on how much the weights change. The header is written
+        # before the weights, so measuring the change takes an extra pass.
         change = write_data(inputs.model, decision.rule, discard, inputs.workers)
     summary = summarise(settings, cohort, change, previous_summary, decision.left_out, outcome, too_long=too_long)
 
@@ -259,7 +262,7 @@ def _metadata(
 
 
 def make_finished(model: WeightFile, settings: FederationSettings, round_: int, sha256: str) -> Finished:
-    """Return the document that ends a run with this last model, whose file has that SHA-256."""
+    """Return the content of `finished.json` for the final `model`, whose file has the digest `sha256`."""
     fields = {
         "federation": settings.name,
         "round": round_,

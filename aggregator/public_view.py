@@ -120,7 +120,7 @@ def _read_answer(store: Store, settings: FederationSettings, client: str, round_
 def _explain_never_averaged(
     store: Store, settings: FederationSettings, client: str, rounds: int, reason: str
 ) -> str | None:
-    """Return how the client's last answer ended if none can have been averaged; otherwise None."""
+    """Return why none of the client's answers was averaged, or None if an answer may have been averaged."""
     if reason in DISCARDING:
         rounds -= 1
     answers = [key for key in _list_answers(store, settings.name, client) if key.round < rounds]

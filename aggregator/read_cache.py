@@ -6,7 +6,7 @@ from typing import Any, TypeVar, cast
 
 from fedbucket.protocol.weights.file import WeightFile, digest
 
-_MAX_ENTRIES = 10_000  # cached objects; most are receipts, and this many take about 10 MB
+_MAX_ENTRIES = 10_000  # about 10 MB, because most entries are receipts
 _T = TypeVar("_T")
 
 

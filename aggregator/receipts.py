@@ -38,6 +38,7 @@ from fedbucket.protocol.weights.layout import Tensor
 
 _BLOCK_ELEMENTS = 2**18  # read at a time: at most 2 MiB
 _MAX_OUT_OF_ORDER = 1000  # tensors that may be out of order: alternating dtypes produce many
+_HEADER_SLACK_BYTES = 2**16  # room for an update's own metadata
 _DETAIL_CHARACTERS = 300  # limits how much client-controlled text a receipt repeats
 
 
@@ -129,7 +130,7 @@ def _check_norm(norm: float, limit: float | None) -> None:
 def _open_update(store: Store, key: keys.Answer, model: WeightFile, expected: Mapping[str, Tensor]) -> WeightFile:
     info = store.stat(str(key))
     # Twice the model's header leaves room for other dtypes and metadata. The widest dtype has 8 bytes per element.
-    max_header = 2 * model.layout.data_begin + 2**16
+    max_header = 2 * model.layout.data_begin + _HEADER_SLACK_BYTES
     max_size = max_header + 8 * sum(tensor.count for tensor in expected.values())
     if info.size > max_size:
         raise UpdateRejected(RejectionCode.TOO_LARGE, f"{info.size} bytes, expected at most {max_size}")
@@ -168,8 +169,8 @@ def _check_tensors(update: WeightFile, expected: Mapping[str, Tensor]) -> None:
 def _check_order(update: WeightFile, model: WeightFile, expected: Mapping[str, Tensor]) -> None:
     """Reject an update whose tensor order would force one request per tensor.
 
-    Aggregation reads all updates in the model's order. An update that was written in another dtype may be sorted by
-    name instead.
+    Aggregation reads all updates in the model's order, and fetches adjacent tensors with one request. An honest update
+    that was written in another dtype may be sorted by name instead, so the limit allows for that order.
     """
     read_order = [tensor.name for tensor in layout.written_order(model.layout) if tensor.name in expected]
     allowed = _MAX_OUT_OF_ORDER + _count_out_of_order(read_order, sorted(read_order))
@@ -318,11 +319,11 @@ def _measure_stripe(update: WeightFile, model: WeightFile, pieces: list[Piece]) 
     return [data for _, data in runs], squared_distance
 
 
-def _concatenate(runs: list[NDArray[Any]]) -> NDArray[Any]:
-    """Return the runs as one array in the widest of their dtypes; a single run is not copied."""
-    if len(runs) == 1:
-        return runs[0]
-    return np.concatenate(runs)
+def _concatenate(arrays: list[NDArray[Any]]) -> NDArray[Any]:
+    """Join the arrays in the widest of their dtypes. A single array is returned without a copy."""
+    if len(arrays) == 1:
+        return arrays[0]
+    return np.concatenate(arrays)
 
 
 def _check_finite(values: NDArray[Any], pieces: list[Piece], model: WeightFile) -> None:

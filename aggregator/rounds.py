@@ -65,8 +65,8 @@ class Parent:
         workers: threads for validating an update or computing the mean.
         tickets: how many inboxes are written concurrently.
         cache: this instance's parsed receipts and digests. Every receipt and sweep needs all receipts of a round.
-        heartbeats: shows its consortiums that the parent runs, and with which version.
-        contents: the small objects that this instance has read or written.
+        heartbeats: writes the heartbeats that show a consortium's members that the parent runs, and with which version.
+        contents: a cache of the small objects that this instance has read or written.
         models: finds the newest model for a sweep.
     """
 
@@ -81,7 +81,7 @@ class Parent:
     models: ModelFinder = field(default_factory=ModelFinder)
 
     def begin_step(self) -> "Parent":
-        """Return the parent for one step, in which it reads no object twice."""
+        """Return a copy for one step, whose store caches reads so that no object is requested twice."""
         return replace(self, store=StepView(self.store, self.contents))
 
 
@@ -116,8 +116,8 @@ def start(store: Store, settings: FederationSettings, model: bytes) -> None:
 def request_stop(store: Store, settings: FederationSettings) -> None:
     """Request the end of a federation: clients start no new release, and the next round to freeze is discarded.
 
-    A cohort that is already frozen is still aggregated. Its clients have paid for it, and with secure aggregation no
-    second cohort may follow it.
+    A cohort that is already frozen is still aggregated. Its clients have already spent their privacy budget, and secure
+    aggregation forbids a second cohort for the same round.
     """
     stop = Stop(federation=settings.name, settings_sha256=settings.sha256)
     with suppress(AlreadyExists):  # the first request wins
@@ -128,7 +128,7 @@ def publish(parent: Parent, federation: str, round_: int, *, is_new: bool = Fals
     """Send a ticket to every asked client that has an inbox. After the final model, write `finished.json` instead.
 
     Args:
-        is_new: whether the round has probably just opened, so that its tickets need not be looked for first.
+        is_new: whether the round has probably just opened. Tickets are then created without checking if they exist.
 
     Raises:
         ExceptionGroup: some inboxes failed; all others have their tickets.
@@ -242,7 +242,8 @@ def sweep(parent: Parent, event_id: str, only: Sequence[str] | None = None) -> N
         with collect_failures(failures):
             federations += _advance(parent, federation, event_id)
 
-    # Tickets come last: an unreachable inbox takes a minute, and a few of them use up the function's time.
+    # Send tickets last. An unreachable inbox blocks for a minute, so a few such inboxes would use up the function's
+    # time before the other federations' rounds were closed.
     for federation in federations:
         with collect_failures(failures):
             newest = _newest_if_unfinished(parent, federation)
@@ -284,14 +285,22 @@ def _log_ending(finished: Finished) -> None:
 
 
 def _publish_rejections(store: Store, cohort: Cohort) -> None:
-    """Publish the code of each rejected update. It precedes the next model, so that a crash cannot lose it."""
+    """Publish the code of each rejected update.
+
+    Call this before writing the next model. A round whose next model exists is not repeated, so a crash in between
+    would lose the codes.
+    """
     for client, code in cohort.rejected.items():
         notice = Rejection(federation=cohort.federation, round=cohort.round, client=client, code=code)
         put(store, str(keys.Rejection(cohort.federation, client, cohort.round)), notice.to_bytes())
 
 
 def _advance(parent: Parent, federation: str, event_id: str) -> list[str]:
-    """Close the open round, or open a waiting study. For the name of a consortium, return its studies instead."""
+    """Close the open round of a federation, or open a waiting study.
+
+    Returns:
+        The names of the studies to advance next, if `federation` names a consortium. Otherwise, an empty list.
+    """
     if exists(parent.store, str(keys.Finished(federation))):
         return []
     round_ = parent.models.find_newest(parent.store, federation)

@@ -1,7 +1,8 @@
 """The secret shares that a cohort's members dealt, and the reconstruction of masks from the clients' answers.
 
-Each share is checked against the commitment that its dealer published with the update, and so is the secret that t
-shares reconstruct. Any t answers therefore give the same masks and the same model.
+Each member is the dealer of its own secrets. A share is checked against the commitment that its dealer published with
+the update, and so is the reconstructed secret. With the threshold t, any t valid answers therefore give the same masks
+and the same model.
 
 Clients are numbered from 1 in the order of the roster. A dealer's secret number k is its pair secret with client k, and
 client k holds the value of each secret's polynomial at point k.
@@ -56,10 +57,15 @@ class Unmasking:
         if sorted(answer.shares) != self.members:
             return False
         point = self._number_of(answer.client)
-        return all(shares is None or self._are_dealt(dealer, point, shares) for dealer, shares in answer.shares.items())
+        return all(
+            shares is None or self._match_commitments(dealer, point, shares) for dealer, shares in answer.shares.items()
+        )
 
     def lacking(self, answers: Sequence[UnmaskAnswer]) -> dict[str, int]:
-        """Return how many more shares each member's masks need. If none is above 0, all masks can be removed."""
+        """Return, by member, the number of further shares that are needed to remove its masks.
+
+        A count of 0 or less means that the answers hold enough shares.
+        """
         missing_shares = {}
         for dealer in self.members:
             count = sum(answer.shares[dealer] is not None for answer in answers)
@@ -85,7 +91,7 @@ class Unmasking:
             pair_secrets[client] = _reconstruct(pair_shares)
 
         secrets = Shares(own=own_secret, pairs=pair_secrets)
-        if not self._are_dealt(dealer, _SECRET_POINT, secrets):
+        if not self._match_commitments(dealer, _SECRET_POINT, secrets):
             return None
         return secrets
 
@@ -93,7 +99,7 @@ class Unmasking:
         """Return whether these are the secrets of all masks that are left in the sum, by member."""
         if sorted(secrets) != self.members:
             return False
-        return all(self._are_dealt(dealer, _SECRET_POINT, secrets[dealer]) for dealer in secrets)
+        return all(self._match_commitments(dealer, _SECRET_POINT, secrets[dealer]) for dealer in secrets)
 
     @property
     def members(self) -> list[str]:
@@ -142,7 +148,7 @@ class Unmasking:
             client=self.members[member_index], body_sha256=body, row=b64encode(row), commitments=b64encode(commitments)
         )
 
-    def _are_dealt(self, dealer: str, point: int, shares: Shares) -> bool:
+    def _match_commitments(self, dealer: str, point: int, shares: Shares) -> bool:
         """Return whether `shares` cover exactly the dealer's remaining masks, and match its commitments at `point`."""
         if sorted(shares.pairs) != self._absent:
             return False

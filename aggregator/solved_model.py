@@ -1,8 +1,9 @@
 """The next global model of a table learner: the cohort's sums are added up, and the learner takes one step.
 
-The total is exact to the byte on every machine, and the model names its digest. The step solves linear systems, whose
-last digits differ between LAPACK builds, so a recomputed model is compared within `TOLERANCE`. The round's summary
-holds nothing that comes from the step, so it fits the model of either of two racing aggregators.
+The total is identical to the byte on every machine, and the model's metadata holds the total's digest. The step solves
+linear systems, whose last digits differ between LAPACK builds, so a recomputed model is compared within `TOLERANCE`.
+The round's summary does not depend on the step. If two aggregators race, one's summary therefore matches the other's
+model.
 """
 
 import math
@@ -27,6 +28,7 @@ from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import Piece, WeightFile, read_all
 
 TOLERANCE = 1e-6  # relative to an element, or to the typical element of its tensor
+_ABSOLUTE_TOLERANCE = 1e-9  # for a tensor that is zero apart from rounding
 
 
 @dataclass(frozen=True)
@@ -66,14 +68,14 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
     """Return the total of the cohort's sums; None for a void round.
 
     Raises:
-        SumTooLong: a masked total is longer than honest clients can make it.
+        SumTooLong: the norm of a masked total exceeds what honest clients can produce.
     """
     if not inputs.members:
         return None
     settings = inputs.settings
     planned = find_kind(inputs.settings).plan[round_]
     declared_rows = [member.record.num_examples for member in inputs.members]
-    own_noise_sd = client_noise_sd(settings, planned)
+    noise_sd_per_client = client_noise_sd(settings, planned)
 
     parts = {}
     if inputs.masks is None:
@@ -82,7 +84,7 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
             client_sum = read_all(member.file, [Piece(SUM, 0, planned.size)])
             values += client_sum
             if settings.table is not None and settings.table.per_site:
-                parts[member.record.client] = Total(client_sum.astype(np.float64), own_noise_sd)
+                parts[member.record.client] = Total(client_sum.astype(np.float64), noise_sd_per_client)
     else:
         values = _unmask(inputs, planned)
         norm = math.sqrt(float(np.square(values[planned.declared_part]).sum()))
@@ -90,7 +92,7 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
         if norm > limit:
             raise SumTooLong(f"the total has an L2 norm of {norm:.6g}, expected at most {limit:.6g}")
 
-    noise_sd = own_noise_sd * math.sqrt(len(inputs.members))
+    noise_sd = noise_sd_per_client * math.sqrt(len(inputs.members))
     coverage = sum(declared_rows) / sum(entry.examples for entry in settings.client)
     present = {member.record.client for member in inputs.members}
     absent = sorted(set(settings.roster) - present)
@@ -102,7 +104,8 @@ def solve(inputs: Inputs, total: Total | None, summary: Summary, metadata: Mappi
     kind = find_kind(inputs.settings)
     state = kind.advance(summary.round, _read_state(inputs.model), total)
 
-    # Model 0's wording is kept, so that a version that words the statement differently verifies the same files.
+    # Carry over the schema and privacy statement of model 0. Otherwise, a version that words the statement differently
+    # would recompute other bytes, and verification would fail.
     new_metadata = {name: text for name, text in inputs.model.layout.metadata.items() if name in (TABLE, PRIVACY)}
     new_metadata.update(metadata)
     if total:
@@ -144,4 +147,4 @@ def _read_state(model: WeightFile) -> State:
 def _is_close(actual: NDArray[np.float64], expected: NDArray[np.float64]) -> bool:
     magnitudes = np.abs(expected[expected != 0])
     typical = float(np.median(magnitudes)) if magnitudes.size else 0.0
-    return bool(np.allclose(actual, expected, rtol=TOLERANCE, atol=TOLERANCE * typical + 1e-9))
+    return bool(np.allclose(actual, expected, rtol=TOLERANCE, atol=TOLERANCE * typical + _ABSOLUTE_TOLERANCE))

@@ -28,7 +28,8 @@ class StrayUploads:
 
     Attributes:
         client: None for files outside the folders of the roster.
-        names: the keys of the first few, shortened.
+        count: the number of misnamed files.
+        names: the keys of the first `MAX_NAMES` files, shortened.
         expected: the key of the client's update to the open round; None if no round is open.
     """
 
@@ -54,7 +55,7 @@ def find_stray_uploads(store: Store, federation: str, names: Iterable[str] | Non
     """Return a federation's misnamed files by client, as far as the caller may list them.
 
     Args:
-        names: the keys to judge; None lists the clients' folders.
+        names: the keys to check; None checks all keys in the clients' folders.
     """
     roster = read_settings(store, federation).roster
     if names is None:
@@ -101,7 +102,7 @@ class StrayLog:
         self._log(federation, find_stray_uploads(self._store, federation)[:MAX_CLIENTS])
 
     def check_object(self, name: str) -> bool:
-        """Log a new object if it is misnamed, for each federation that it may be meant for; return whether it is."""
+        """Return whether a new object is misnamed. If so, log it for each federation that it may be meant for."""
         federations = self._list_candidate_federations(name.partition("/")[0])
         strays = {federation: find_stray_uploads(self._store, federation, [name]) for federation in federations}
         for federation in federations:

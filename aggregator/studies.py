@@ -109,11 +109,11 @@ def read_decisions(store: Store, settings: FederationSettings) -> Decisions:
 def decide_opening(
     settings: FederationSettings, decisions: Decisions, *, is_late: bool, stopped: bool
 ) -> Opening | None:
-    """Return whether the study starts; None while it waits.
+    """Return the opening, which states whether the study starts. Return None while the study must keep waiting.
 
-    A masked study needs its whole roster, because every client's key enters the masks. Any other study starts with a
-    quorum, once everybody has answered or `study.wait` has passed. No study starts whose approved rounds cannot give a
-    model.
+    A study with secure aggregation needs its whole roster, because every client's key enters the masks. Any other study
+    starts with a quorum, once all clients have answered or `study.wait` has passed (`is_late`). A study does not start
+    if the clients have approved too few rounds to produce a model.
     """
     needed = settings.needed_to_start
     declined = decisions.declined
@@ -151,7 +151,10 @@ def _has_too_few_rounds(settings: FederationSettings, round_limits: list[int | N
 
 
 def list_awaited(store: Store, settings: FederationSettings, opening: Opening) -> list[str]:
-    """Return the clients that are ready but silent, if the study cannot start without them; otherwise nobody."""
+    """Return the clients that have approved the study but have stopped sending heartbeats.
+
+    The list is empty if the study can start without these clients.
+    """
     if opening.outcome != "started":
         return []
     consortium = keys.consortium_of(settings.name) or ""
@@ -199,7 +202,7 @@ def has_departed(store: Store, federation: str, client: str) -> bool:
 
 
 def list_departed(store: Store, federation: str, round_: int, clients: Collection[str]) -> list[str]:
-    """Return those of `clients` that have left a started study, or whose approved rounds end before `round_`."""
+    """Return the `clients` that have left a started study, or whose approved rounds end before `round_`."""
     if not clients:
         return []
     limits = {client: decision.rounds for client, decision in read_opening(store, federation).ready.items()}
@@ -218,7 +221,7 @@ def record_departures(store: Store, federation: str, round_: int, unanswered: Co
 
 
 def abandon_if_blocked(store: Store, settings: FederationSettings, round_: int, overdue: Sequence[str] = ()) -> None:
-    """Request a stop if no round from this one on can reach its quorum, so that the remaining clients pay for none.
+    """Request a stop if too few clients remain for a quorum, so that the others spend no budget on void rounds.
 
     Args:
         overdue: clients for which the study has waited `study.wait` in vain.

@@ -1,4 +1,7 @@
-"""The status of a consortium's study: its approvals, and its rounds as a relayed member's copies show them."""
+"""The status of a consortium's study: its approvals and its rounds.
+
+The status is read from the parent bucket, or from the copies that a member's function keeps in private state.
+"""
 
 from collections.abc import Collection
 from dataclasses import replace
@@ -23,7 +26,10 @@ COPIED = "Limited view: these are the function's copies, as of its last sweep. T
 
 
 def is_copy(store: Store, federation: str) -> bool:
-    """Return whether `store` is a member's private state with copies of a study. The initial weights are not copied."""
+    """Return whether `store` is a member's private state with copies of a study, instead of the parent bucket.
+
+    The copies include the proposal but never the initial model, which tells the two apart.
+    """
     return (
         keys.consortium_of(federation) is not None
         and exists(store, proposal_key(federation))
@@ -95,7 +101,10 @@ def _status_before_rounds(store: Store, settings: FederationSettings, opening: O
 def _read_standings(
     store: Store, settings: FederationSettings, opening: Opening | None, readable: Collection[str]
 ) -> list[Standing]:
-    """Return every client's decision once the opening has published them, and before that the readable ones."""
+    """Return the clients' decisions on a study.
+
+    The opening publishes every decision. Until it exists, only the clients in `readable` are included.
+    """
     if opening is None and not readable:
         return []
     decisions = opening or read_decisions(store, settings)

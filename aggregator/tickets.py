@@ -26,7 +26,7 @@ def send_ticket(inbox: Store, ticket: Ticket, cache: ReadCache, *, is_new: bool 
     """Create a ticket, or check that the existing one is the same. Its content is read only once.
 
     Args:
-        is_new: whether it probably does not exist, so that creating it is tried first.
+        is_new: whether the ticket probably does not exist yet. It is then created without a check first.
 
     Raises:
         DifferentContent: a different ticket exists.

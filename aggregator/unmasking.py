@@ -64,7 +64,8 @@ def send_requests(
     Args:
         cache: records the requests and tickets that exist, because every answer repeats this call.
         at_once: how many inboxes are written concurrently.
-        is_first: whether this call has just frozen the cohort, so that no request needs to be looked for.
+        is_first: whether this call has just frozen the cohort. Requests are then created without checking if they
+            exist.
 
     Raises:
         ExceptionGroup: some inboxes failed; all others have their tickets.
@@ -89,7 +90,7 @@ def send_requests(
 
 
 def _publish_requests(store: Store, requests: Iterator[UnmaskRequest]) -> None:
-    """Create the requests in batches, because those of many clients do not fit into memory together."""
+    """Create the requests in batches, because the requests to a large roster do not fit into memory together."""
 
     def publish(request: UnmaskRequest) -> None:
         key = keys.UnmaskRequest(request.federation, request.client, request.round)
@@ -174,7 +175,10 @@ def select_accepted(unmasking: Unmasking, answers: Mapping[str, tuple[UnmaskAnsw
 
 
 def unmask_deadline(store: Store, settings: FederationSettings) -> int:
-    """Return the seconds for which a frozen cohort waits for answers. A study waits long, unless it was stopped."""
+    """Return how many seconds a frozen cohort waits for the clients' shares.
+
+    A consortium's study waits for `study.wait`, or only for the round's deadline once a stop was requested.
+    """
     if settings.study is None:
         return secure_aggregation(settings).unmask_deadline
     if is_stopped(store, settings.name):
@@ -250,7 +254,8 @@ def read_answers(
     an object counts as an invalid answer.
 
     Raises:
-        Refused: no answer is readable and there are more than `colluding` of them, so the clients are not the cause.
+        Refused: more than `colluding` answers exist and all are unreadable. That many clients are assumed not to be
+            faulty, so the cause must lie with the store or the parent's permissions.
     """
     answers: dict[str, tuple[UnmaskAnswer, str] | None] = {}
     refusals: list[Refused] = []
@@ -292,13 +297,14 @@ def open_unmasking(
 
 def _answer_limit(settings: FederationSettings) -> int:
     """Return the largest size of an answer in bytes, which bounds the memory that a client can make the parent use."""
+    # With n clients, an answer has at most n shares for each of n members. The margin covers its other fields.
     return _SHARE_CHARACTERS * (len(settings.client) + 2) ** 2
 
 
 def _has_enough_answers(
     store: Store, settings: FederationSettings, cohort: Cohort, asked: Sequence[str], cache: ReadCache
 ) -> bool:
-    """Return whether at least t answers exist. The search stops once too many are missing."""
+    """Return whether enough answers exist to reach the secret-sharing threshold, without validating them."""
 
     def download(key: str) -> None:
         """Raise NotFound for a missing answer. An existing one stays in the step's cache for `read_answers`."""

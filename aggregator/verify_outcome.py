@@ -20,8 +20,8 @@ from fedbucket.protocol.stores import Store
 def find_outcome_discrepancy(store: Store, settings: FederationSettings, cohort: Cohort) -> str | None:
     """Return what is wrong with the outcome of a round; None if nothing is.
 
-    A parent that declares a round void before its clients have answered is not detected, because they then never
-    answer.
+    One fault cannot be detected: a parent that declares a round void before the clients have answered. Clients do not
+    answer a closed round, so no answer remains as evidence.
 
     Raises:
         CohortUnreadable: an update of the cohort, or an outcome, is missing or changed.

@@ -1,4 +1,4 @@
-"""The interface of an aggregation strategy, and the dispatch to the one in the settings."""
+"""The interface of an aggregation strategy, and the dispatch to the strategy that the settings name."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

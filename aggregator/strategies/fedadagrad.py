@@ -14,7 +14,7 @@ def decide(strategy: FedAdagrad, inputs: Inputs) -> AggregationPlan:
 
 
 def optimizer(strategy: FedAdagrad, model: WeightFile, before: WeightFile | None) -> Optimizer:
-    """Return the optimizer of a round, whose state is m and v."""
+    """Return a round's optimizer. `before` holds the moments m and v so far, and is None for the first step."""
 
     def update_second_moment(v: Values, squared_delta: Values) -> Values:
         return v + squared_delta

@@ -18,7 +18,7 @@ def decide(strategy: FedAvgM, inputs: Inputs) -> AggregationPlan:
 
 
 def optimizer(strategy: FedAvgM, model: WeightFile, before: WeightFile | None) -> Optimizer:
-    """Return the optimizer of a round, whose state is m."""
+    """Return a round's optimizer. `before` holds the momentum m so far, and is None for the first step."""
 
     def advance(moments: Moments, delta: Values) -> tuple[Moments, Values]:
         velocity = strategy.momentum * moments[:, 0] + delta

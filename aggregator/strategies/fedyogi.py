@@ -16,7 +16,7 @@ def decide(strategy: FedAdaptive, inputs: Inputs) -> AggregationPlan:
 
 
 def optimizer(strategy: FedAdaptive, model: WeightFile, before: WeightFile | None) -> Optimizer:
-    """Return the optimizer of a round, whose state is m and v."""
+    """Return a round's optimizer. `before` holds the moments m and v so far, and is None for the first step."""
 
     def update_second_moment(v: Values, squared_delta: Values) -> Values:
         return v - (1 - strategy.beta_2) * squared_delta * np.sign(v - squared_delta)

@@ -1,7 +1,8 @@
 """The mean of masked updates: their integer sum, minus the masks that remain in it.
 
-w = w_R + g·(Σ y_k − masks) / Σ n_k, where the sum is taken modulo 2³² or 2⁶⁴ and read as a signed integer. The sum is
-exact, so the order of clients, stripes or threads cannot change the result.
+The new weights are w = w_R + g·(Σ y_k − masks) / Σ n_k. Here w_R is the round's global model, g is the fixed-point
+step, y_k is client k's masked update, and n_k is that client's weight. The sum is taken modulo 2³² or 2⁶⁴ and read as a
+signed integer. It is exact, so the order of clients, stripes or threads cannot change the result.
 """
 
 from collections.abc import Mapping, Sequence
@@ -31,8 +32,8 @@ def unmasked_mean(inputs: Inputs) -> Rule:
     examples = [member.record.num_examples for member in inputs.members]
     total_weight = sum(weight_of(inputs.settings, num_examples) for num_examples in examples)
     mean = partial(_unmask_stripe, inputs, fixed_point_of(inputs.settings), total_weight, offsets)
-    reach = largest_sum(inputs.settings, examples, num_elements) / total_weight
-    return Rule(mean, _STRIPE_ELEMENTS, reach=reach)
+    max_distance = largest_sum(inputs.settings, examples, num_elements) / total_weight
+    return Rule(mean, _STRIPE_ELEMENTS, reach=max_distance)
 
 
 def _unmask_stripe(

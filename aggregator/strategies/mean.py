@@ -11,7 +11,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from fedbucket.aggregator.strategies.decision import AggregationPlan, Inputs
-from fedbucket.aggregator.strategies.precision import weights as by_precision
+from fedbucket.aggregator.strategies.precision import weights as compute_precision_weights
 from fedbucket.aggregator.strategies.server_optimizers import Optimizer
 from fedbucket.aggregator.strategies.stripes import BLOCK, Rule, Values, Workspace, discard, write_data
 from fedbucket.protocol.weights.file import Piece, WeightFile
@@ -19,7 +19,7 @@ from fedbucket.protocol.weights.file import Piece, WeightFile
 STRIPE_ELEMENTS = 2**19  # 4 MiB of accumulators: large enough for few requests, small enough for a shared CPU cache
 
 Weighted = tuple[WeightFile, int]  # an update and its integer weight
-_STEP_SHARE = 2  # an optimizer step holds more arrays than a mean, so its stripes are smaller by this factor
+_STRIPE_DIVISOR = 2  # an optimizer step holds more arrays than a mean, so its stripes are smaller by this factor
 
 
 def mean_of(members: Sequence[Weighted]) -> Rule:
@@ -42,14 +42,14 @@ def weighted_mean(inputs: Inputs, weights: str) -> Rule:
     uniform_change = write_data(inputs.model, uniform_mean, discard, inputs.workers)
     records = [member.record for member in inputs.members]
     num_elements = sum(tensor.count for tensor in inputs.model.layout.floating)
-    precision_weights = by_precision(inputs.settings, records, uniform_change.moved, num_elements)
+    precision_weights = compute_precision_weights(inputs.settings, records, uniform_change.moved, num_elements)
     return mean_of(list(zip(inputs.files, precision_weights, strict=True)))
 
 
 def stepped_mean(inputs: Inputs, weights: str, optimizer: Optimizer) -> AggregationPlan:
     """Return a step of `optimizer` along the weighted mean of the cohort."""
     mean = weighted_mean(inputs, weights)
-    rule = Rule(mean.combine, mean.elements // _STEP_SHARE, optimizer.step, mean.reach)
+    rule = Rule(mean.combine, mean.elements // _STRIPE_DIVISOR, optimizer.step, mean.reach)
     return AggregationPlan(rule, optimizer=optimizer)
 
 

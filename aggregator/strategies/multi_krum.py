@@ -28,7 +28,9 @@ _DIFFERENCE_BITS = 18  # magnitude bits of a rounded difference
 _LARGEST_DIFFERENCE = float(2**_DIFFERENCE_BITS)
 _MAX_DOT_LENGTH = 2**16  # elements per dot product: each term is at most 2³⁶, and their sum at most 2⁵²
 _BLOCK = 2**19  # values per matrix product, over all updates: 4 MiB of float64
-_HEADROOM_BITS = 2  # above the cohort's median norm, which bounds each honest element; larger ones are clipped
+# The integer range covers about 2² times the cohort's median norm, which bounds the elements of a typical honest
+# update. Larger elements are clipped.
+_HEADROOM_BITS = 2
 _MAX_EXPONENT = 500  # bound on the scale's exponent, so that its products with any reasonable weight fit float64
 
 ExactMatrix = NDArray[np.object_]  # Python integers, which do not overflow
@@ -70,7 +72,7 @@ def select_nearest(
     _, median_exponent = frexp(median_low(norms))
     exponent = _DIFFERENCE_BITS - _HEADROOM_BITS - median_exponent
     scale = 2.0 ** max(-_MAX_EXPONENT, min(exponent, _MAX_EXPONENT))
-    gram = _products(model, members, scale, workers)
+    gram = _compute_gram_matrix(model, members, scale, workers)
     squared_norms = np.diagonal(gram)
     squared_distances = squared_norms[:, None] + squared_norms[None, :] - 2 * gram
 
@@ -89,12 +91,12 @@ def select_nearest(
     return sorted(ranking[:select])
 
 
-def _products(model: WeightFile, members: Sequence[WeightFile], scale: float, workers: int) -> ExactMatrix:
+def _compute_gram_matrix(model: WeightFile, members: Sequence[WeightFile], scale: float, workers: int) -> ExactMatrix:
     """Return the exact Gram matrix of the rounded differences, shape (members, members)."""
     total: ExactMatrix = np.zeros((len(members), len(members)), dtype=object)
     floating = [tensor for tensor in in_order(model) if tensor.floating]
     jobs = (
-        partial(_stripe_products, model, members, scale, pieces)
+        partial(_compute_stripe_gram_matrix, model, members, scale, pieces)
         for pieces in stripes(floating, stripe_elements(len(members)))
     )
     for products in run_in_order(jobs, workers):
@@ -102,7 +104,7 @@ def _products(model: WeightFile, members: Sequence[WeightFile], scale: float, wo
     return total
 
 
-def _stripe_products(
+def _compute_stripe_gram_matrix(
     model: WeightFile, members: Sequence[WeightFile], scale: float, pieces: Sequence[Piece]
 ) -> NDArray[np.int64]:
     rows = gather(members, pieces)

@@ -19,8 +19,11 @@ from fedbucket.protocol.privacy.noise import noise_sd
 from fedbucket.protocol.records import StoredUpdate
 from fedbucket.protocol.settings import FederationSettings
 
-_sum = partial(reduce, add)  # unlike `sum`, the same in every Python version; a Byzantine total may be infinite
-_MAX_WEIGHT = 2**20  # the largest weight: the mean takes integers (docs/specification/decisions/0003), and none is 0
+# Plain left-to-right addition. The built-in `sum` of floats differs between Python versions, and `math.fsum` raises if
+# a Byzantine client's norm makes the total overflow.
+_sum = partial(reduce, add)
+# The mean takes integer weights (docs/specification/decisions/0003), so precisions are scaled to 1 … this value.
+_MAX_WEIGHT = 2**20
 _MAX_HETEROGENEITY = 1e300  # Byzantine float64 norms may sum to infinity, which would make all weights 0
 
 

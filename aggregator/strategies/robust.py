@@ -37,7 +37,7 @@ def stripe_elements(members: int) -> int:
 
 
 def gather(members: Sequence[WeightFile], pieces: Sequence[Piece]) -> Matrix:
-    """Return the elements of `pieces`, one row per update, in float32, or in float64 if any update is."""
+    """Return the elements of `pieces`, one row per update. The dtype is float32, unless an update uses float64."""
     dtype = "f4"
     for member in members:
         if any(member.layout.tensors[piece.name].dtype == "F64" for piece in pieces):

@@ -8,8 +8,8 @@ Reddi, Charles, Zaheer, Garrett, Rush, Konečný, Kumar, McMahan, "Adaptive Fede
 FedAdagrad, FedAdam and FedYogi differ in how v follows Δ², and each has its own module.
 
 All arithmetic is element-wise in float64. The state is a weight file with the model's floating-point tensors under the
-same names, and an extra last dimension for m and, if there is one, v. It is stored in float32, or in float64 where the
-model is.
+same names, and an extra last dimension for the moments: m alone, or m and v. The state of a float64 tensor is stored in
+float64, and any other state in float32.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -30,12 +30,12 @@ Moments = NDArray[np.float64]  # elements × 1 (m) or elements × 2 (m, v)
 
 @dataclass(frozen=True)
 class Optimizer:
-    """One round's step.
+    """A server optimizer's step for one round.
 
     Attributes:
         learning_rate: η, the server's learning rate.
         first: the initial moments of an element: m, and v if there is one.
-        advance: (moments, Δ) → the moments after the step, and its direction.
+        advance: a function from (moments, Δ) to the new moments and the direction of the step.
         model: the round's global model.
         before: the state after the last non-void round; None for the first step.
     """
@@ -59,7 +59,8 @@ class Optimizer:
         with np.errstate(over="ignore"):
             moments, direction = self.advance(self._read_moments(pieces), mean - old)
             new = old + self.learning_rate * direction
-        if self._buffers:  # momentum would take a batch norm's variance below 0
+        # Buffers are only averaged, because momentum could make a batch norm's running variance negative.
+        if self._buffers:
             piece_is_buffer = [piece.name in self._buffers for piece in pieces]
             is_buffer = np.repeat(piece_is_buffer, [piece.count for piece in pieces])
             new[is_buffer] = mean[is_buffer]
@@ -97,7 +98,7 @@ def make_adaptive_optimizer(
     """Return an optimizer with adaptive steps.
 
     Args:
-        second: (v, Δ²) → v after the step.
+        second: the update of the second moment, as a function from (v, Δ²) to the new v.
     """
 
     def advance(moments: Moments, delta: Values) -> tuple[Moments, Values]:

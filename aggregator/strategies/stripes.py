@@ -119,17 +119,18 @@ def discard(_: bytes | memoryview) -> None:
 
 
 def write_data(model: WeightFile, rule: Rule | None, out: Out, workers: int = 1, state_out: Out = discard) -> Change:
-    """Write the data section of the next global model, and that of the optimizer's state.
+    """Write the data sections of the next global model and of the optimizer state, and return the model's change.
 
     Args:
         model: the round's global model; its integer tensors are kept as they are.
-        rule: None keeps the whole model.
+        rule: computes the new values; None copies the whole model unchanged.
         out, state_out: receive the bytes, in the order of the headers.
         workers: threads, each with a stripe of its own.
 
     Raises:
         StoreError: an update, the model or the state can no longer be read at its version.
-        SumTooLong: the aggregate exceeded the rule's reach, which is known only at the end.
+        SumTooLong: the aggregate is further from the model than `rule.reach`. This is known only after all stripes have
+            been written.
     """
     moved_square = old_square = shift_square = 0.0
     for stripe in run_in_order(_stripe_jobs(model, rule, workers), workers):
@@ -199,7 +200,7 @@ def run_in_order(jobs: Iterator[Callable[[], _T]], workers: int, caller_works: b
 def _compute_stripe(
     model: WeightFile, rule: Rule, pieces: list[Piece], dtype: str, workspaces: list[Workspace]
 ) -> _Stripe:
-    work = workspaces.pop()  # there is one for each worker
+    work = workspaces.pop()  # never empty: the list has one workspace per worker
     try:
         new_values = rule.combine(pieces, work)
         old_runs: Iterable[NDArray[Any]]

@@ -22,8 +22,8 @@ class Assignment:
         saves: the checkpoints from which interrupted training resumes.
         is_first: whether the client has not been charged for this federation yet; without privacy, whether this is
             round 0.
-        began_earlier: where `min_rows` applies, whether the client's first answer came from a version that did not
-            yet apply it to groups. Such a study is finished under the old rule.
+        began_earlier: whether the client first answered this study with a version of fedbucket that did not yet apply
+            `min_rows` to groups. Such a study is finished under the old rule. False where `min_rows` does not apply.
         client: the client's settings with this federation's table and ledger selected; None for the default ones.
     """
 
@@ -42,4 +42,4 @@ class Learn(Protocol):
     """Local training: computes an update from an assignment and the client's data."""
 
     def __call__(self, assignment: Assignment, /) -> Learned:
-        """Train the assignment's model on the client's data. Errors of its `saves` propagate."""
+        """Train the assignment's model on the client's data. Errors from `assignment.saves` propagate."""

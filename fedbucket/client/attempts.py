@@ -32,7 +32,7 @@ def begin_attempt(state: Store, federation: str, round_: int) -> None:
     try:  # most rounds need one attempt, and then no listing
         state.create(str(keys.Attempt(federation, round_, 0)), first.to_bytes())
     except AlreadyExists:
-        _mark(state, federation, round_, failed=None)
+        _append_marker(state, federation, round_, failed=None)
 
 
 def has_failed(state: Store, federation: str, round_: int) -> bool:
@@ -51,8 +51,7 @@ def _count_markers(state: Store, federation: str, round_: int) -> int:
     return len(list(state.list(keys.attempts(federation, round_))))
 
 
-def _mark(state: Store, federation: str, round_: int, failed: bool | None) -> None:
-    """Append one more marker."""
+def _append_marker(state: Store, federation: str, round_: int, failed: bool | None) -> None:
     number = _count_markers(state, federation, round_)
     attempt = Attempt(federation=federation, round=round_, number=number, failed=failed)
     with suppress(AlreadyExists):  # another process started at the same moment, and its marker is enough
@@ -63,7 +62,7 @@ def _mark(state: Store, federation: str, round_: int, failed: bool | None) -> No
 def attempting(state: Store, federation: str, round_: int, time_limit: float) -> Iterator[None]:
     """Mark the start of training, and renew the marker twice per time limit while it runs.
 
-    The renewal is needed because a task's own train() writes no checkpoints.
+    Checkpoints also show that training is still running, but a task's own train() writes no checkpoints.
 
     Args:
         time_limit: the limit of one attempt, in seconds; 0 if no other process could start the same training.
@@ -74,7 +73,7 @@ def attempting(state: Store, federation: str, round_: int, time_limit: float) ->
     def renew() -> None:
         while not training_ended.wait(time_limit / 2):
             try:
-                _mark(state, federation, round_, failed=None)
+                _append_marker(state, federation, round_, failed=None)
             except StoreError as error:
                 log.warning("%s: round %d: could not record the start of this attempt: %s", federation, round_, error)
 
@@ -93,7 +92,7 @@ def attempting(state: Store, federation: str, round_: int, time_limit: float) ->
             renewal_thread.join()
         if failed:
             with suppress(StoreError):  # the training's error is the one to report
-                _mark(state, federation, round_, failed=True)
+                _append_marker(state, federation, round_, failed=True)
 
 
 def is_attempt_running(state: Store, federation: str, round_: int, time_limit: float) -> bool:
@@ -102,9 +101,9 @@ def is_attempt_running(state: Store, federation: str, round_: int, time_limit: f
     Training does not count as running if its process saved a checkpoint and shut down on request. If an attempt and a
     checkpoint have the same timestamp, the attempt counts as newer.
     """
-    marks = list(state.list(keys.attempts(federation, round_)))
-    marks += state.list(keys.checkpoints(federation, round_))
-    if not any(info.is_younger_than(time_limit) for info in marks):
+    signs_of_life = list(state.list(keys.attempts(federation, round_)))
+    signs_of_life += state.list(keys.checkpoints(federation, round_))
+    if not any(info.is_younger_than(time_limit) for info in signs_of_life):
         return False
-    newest_mark = max(marks, key=lambda info: info.created)
-    return not is_shutdown_checkpoint(state, newest_mark.key)
+    newest_sign = max(signs_of_life, key=lambda info: info.created)
+    return not is_shutdown_checkpoint(state, newest_sign.key)

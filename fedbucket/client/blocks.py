@@ -54,7 +54,7 @@ class ClientBlocks:
         return {folder.name.split("+")[1] for folder in list_folders(self._root, f"{self._owner}+")}
 
     def delete(self, study: str, but: Path | None = None) -> None:
-        """Delete a study's blocks, except the folder `but`. The round of a process that is summing them then fails."""
+        """Delete a study's blocks, except the folder `but`. If a process is still summing them, its round fails."""
         for folder in list_folders(self._root, f"{self._owner}+{study}+"):
             if folder != but:
                 empty_folder(folder)

@@ -1,7 +1,8 @@
 """Images that stay in their bucket. Each is downloaded when its content is first needed, and is not kept.
 
-A table is read from an outline of the prefix: a local folder with its manifest, and an empty file for every other
-object. So the rows are exactly those of a full copy, which `approve` and `check` read.
+The table of images is read from an *outline* of the bucket's prefix. An outline is a local folder with a real copy of
+the manifest, and an empty file in place of every other object. It yields exactly the same rows as the full copy that
+`approve` and `check` read.
 """
 
 import hashlib
@@ -28,7 +29,9 @@ _HASH_BYTES = 32
 
 
 class DigestCache:
-    """The SHA-256 of each image's content, by its stamp, which is a hash of the object's name, version and size.
+    """A cache that maps an image's stamp to the SHA-256 of its content.
+
+    A stamp is a hash of the object's name, version and size, so it is known without a download.
 
     The digests are as sensitive as the embeddings, and are deleted with them.
 
@@ -78,8 +81,8 @@ class BucketImages:
 
     Args:
         objects: the objects' metadata, by their paths below the prefix.
-        after_download: gets the stamp and the content of an image that was downloaded for its digest, so that nobody
-            downloads it again. It may raise TrainingPaused.
+        after_download: called with the stamp and the content of an image that was downloaded to compute its digest, so
+            that the caller can use the content without a second download. It may raise TrainingPaused.
     """
 
     def __init__(
@@ -115,7 +118,8 @@ class BucketImages:
         except AccessDenied:
             raise  # permissions cover the whole bucket, so no image could be read
         except (NotFound, VersionMismatch, Refused) as error:  # erased or replaced since the listing, or archived
-            del self._objects[posixpath.normpath(path)]  # so that the hold-out and the encoder agree on it
+            # Forget the image, so that the hold-out split and the encoder both treat it as missing.
+            del self._objects[posixpath.normpath(path)]
             raise UnreadableInput(f"cannot be read: {error}") from error
         self._digests.add(stamp, hashlib.sha256(content).digest())
         return bytes(content)

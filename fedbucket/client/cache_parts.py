@@ -21,7 +21,7 @@ class CacheParts:
         self._seen_parts: set[tuple[str, str]] = set()  # the key and version of each part that was read or written
 
     def read_new(self, parse: Callable[[bytes], None]) -> None:
-        """Call `parse` with each part that is new to this object. One that is damaged or has expired is skipped."""
+        """Call `parse` with each part that this instance has not seen yet. Damaged or expired parts are skipped."""
         for info in self._state.list(self._kind.prefix(federation=self._federation)):
             if (info.key, info.version) in self._seen_parts:
                 continue

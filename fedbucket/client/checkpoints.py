@@ -27,8 +27,8 @@ log = logging.getLogger(__name__)
 _SAVE_EVERY = 1 / 4  # a share of the time limit; a killed function loses at most this much work, plus its current step
 _STOP_AFTER = 3 / 4  # a share of the time limit; the last quarter covers a cold start, the current step and the save
 _FORMAT_VERSION = "2"  # the checkpoint format; a version of fedbucket with another format must not resume from it
-_PLACE = "place"  # metadata that holds `Checkpoint.place` as JSON
-_ENDED = "ended"  # metadata that marks the last checkpoint of a process that was asked to shut down
+_PROGRESS_FIELD = "place"  # metadata that holds `Checkpoint.place` as JSON
+_SHUTDOWN_FIELD = "ended"  # metadata that marks the last checkpoint of a process that was asked to shut down
 
 
 @dataclass(frozen=True)
@@ -50,25 +50,36 @@ class Pace:
 
 
 def pace_of_function(clock: Callable[[], float], time_limit: float, killed_after: float | None = None) -> Pace:
-    """Return the pace of a function that is killed after `killed_after` seconds, by default `time_limit`.
+    """Return the checkpoint schedule of a cloud function.
 
-    It saves every quarter of `time_limit` however long it may run, which shows other processes that it is alive.
+    Training saves a checkpoint every `time_limit` / 4 seconds, which also shows other processes that it is alive. It
+    pauses after 3/4 of the platform's timeout.
+
+    Args:
+        killed_after: the platform's timeout in seconds; None if it equals `time_limit`.
     """
     lifetime = killed_after or time_limit
     return Pace(clock, save_every=_SAVE_EVERY * time_limit, stop_after=_STOP_AFTER * lifetime)
 
 
 def pace_of_machine(clock: Callable[[], float], time_limit: float) -> Pace:
-    """Return the pace of a process without a time limit. Its checkpoints show other processes that it is alive."""
+    """Return the checkpoint schedule of a process that no platform times out, and that therefore never pauses.
+
+    Training saves a checkpoint every `time_limit` / 4 seconds, which also shows other processes that it is alive.
+    """
     return Pace(clock, save_every=_SAVE_EVERY * time_limit)
 
 
 def is_shutdown_checkpoint(state: Store, mark: str) -> bool:
-    """Return whether the key `mark` is the last checkpoint of a process that shut down on request."""
+    """Return whether an object is the last checkpoint of a process that shut down on request.
+
+    Args:
+        mark: the key of a checkpoint or of an attempt's marker.
+    """
     if not isinstance(keys.parse(mark), keys.Checkpoint):
         return False
     try:
-        return _ENDED in open_weights(state, mark).layout.metadata
+        return _SHUTDOWN_FIELD in open_weights(state, mark).layout.metadata
     except InvalidTensorFile:
         return False
 
@@ -98,7 +109,10 @@ class Checkpointer(Protocol):
         """Return the last checkpoint of this training; None if there is none."""
 
     def step_done(self, now: Callable[[], Checkpoint]) -> None:
-        """Report a finished step. Save `now()` if a checkpoint is due, and pause if the time is up.
+        """Report a finished step. Save a checkpoint if one is due, and pause if the time is up.
+
+        Args:
+            now: a function that returns the current state of training. It is called only to save a checkpoint.
 
         Raises:
             TrainingPaused: the time is up, and a checkpoint was saved.
@@ -204,10 +218,10 @@ class Checkpoints:
     def _save(self, make_checkpoint: Callable[[], Checkpoint], *, is_shutting_down: bool) -> None:
         if not self._is_open():
             raise RoundClosed(f"round {self._round} of {self._federation} closed; the unfinished update is discarded")
-        arrays, place = make_checkpoint()
-        metadata = self._identifying_metadata | {_PLACE: json.dumps(place)}
+        arrays, progress = make_checkpoint()
+        metadata = self._identifying_metadata | {_PROGRESS_FIELD: json.dumps(progress)}
         if is_shutting_down:
-            metadata[_ENDED] = "true"
+            metadata[_SHUTDOWN_FIELD] = "true"
         data = layout.dump(arrays, metadata)
 
         while True:
@@ -231,9 +245,9 @@ class Checkpoints:
         """Return the checkpoint at `key`; None if it belongs to another training."""
         file = open_weights(self._state, key)
         metadata = dict(file.layout.metadata)
-        place = metadata.pop(_PLACE, "")
-        metadata.pop(_ENDED, None)
+        progress_json = metadata.pop(_PROGRESS_FIELD, "")
+        metadata.pop(_SHUTDOWN_FIELD, None)
         if metadata != self._identifying_metadata:
             return None
         arrays = layout.load(self._state.read(key, file.version, ANY_SIZE))
-        return Checkpoint(arrays, json.loads(place))
+        return Checkpoint(arrays, json.loads(progress_json))

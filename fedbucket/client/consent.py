@@ -54,9 +54,10 @@ def require_agreement(client: ClientSettings, federation: str) -> Agreement:
 
 
 def bind_settings(state: Store, client: str, settings: FederationSettings) -> bool:
-    """Bind the federation's name to these settings; raises ConsentRefused if it is bound to others.
+    """Record in private state that the federation's name stands for these settings.
 
-    Otherwise, releases to an earlier federation of the same name would be taken for releases to this one.
+    Raise ConsentRefused if the name is already bound to other settings. Without this check, the releases to an earlier
+    federation of the same name would be mistaken for releases to the new federation.
 
     Returns:
         Whether the client sees this federation for the first time.
@@ -210,7 +211,7 @@ def _unmasked_objections(
 
 
 def list_warnings(client: ClientSettings, settings: FederationSettings) -> list[str]:
-    """Return the risks that an agreement accepts without naming them."""
+    """Return warnings about risks that the client's agreement allows without stating them explicitly."""
     agreement = require_agreement(client, settings.name)
     warnings = []
     if agreement.max_epsilon_if_masks_fail is None and epsilon_if_masks_fail(settings) is not None:

@@ -55,8 +55,8 @@ class Client:
     Attributes:
         settings: the client's own settings.
         open_parent: returns the parent bucket of an agreement.
-        inbox: its bucket for tickets, if it has one.
-        state: its private state.
+        inbox: the client's bucket for tickets; None if it has no inbox.
+        state: the client's private state.
         learn: the local training.
         normals: standard normals for the noise; `client.privacy.noise.system_normals` in production.
         time_limit: how many seconds a function may run. A younger attempt may still be running.
@@ -66,11 +66,11 @@ class Client:
         study: the verified terms of a consortium's study, if the client acts for one (`client.consortium`).
         known_entries: a cache of ledger entries to reuse.
         erasable_state: `state`, if the client may delete its working files there; None for functions and jobs.
-        has_external_weights: whether `learn` returns what a user's own code has trained. Only such a client makes the
-            releases of a federation with `trainer = "external"`, and it makes no others.
+        has_external_weights: whether `learn` returns weights from the user's own training loop. If True, the client
+            trains only for federations with `trainer = "external"`. If False, it trains only for the others.
         downloaded_model: the round's global model, if the caller has read it already.
         on_release: called when this process, and no other, has stored a round's release.
-        contents: the small objects that this instance has read or written.
+        contents: a cache of the small objects that this instance has read or written.
         models: finds the newest model for a sweep.
     """
 

@@ -1,4 +1,4 @@
-"""An ordered map on the site's own Dask cluster. Noise, masks and the ledger never leave the client."""
+"""Map a function over blocks on the site's own Dask cluster. Noise, masks and the ledger never leave the client."""
 
 import logging
 import platform
@@ -35,7 +35,8 @@ _LOCAL_CLUSTER_CONFIG = {
     "distributed.worker.profile.enabled": False,
     "distributed.diagnostics.nvml": False,
     "distributed.admin.tick.interval": "1s",
-    "distributed.nanny.pre-spawn-environ.MALLOC_TRIM_THRESHOLD_": None,  # the default maps each temporary array again
+    # With Dask's default, freed memory returns to the system, and must be mapped again for each temporary array.
+    "distributed.nanny.pre-spawn-environ.MALLOC_TRIM_THRESHOLD_": None,
 }
 
 
@@ -67,7 +68,7 @@ class Cluster:
             self._resources.close()
 
     def map(self, function: Callable[[Item], Result], items: Sequence[Item]) -> Iterator[Result]:
-        """Yield one result per item, in order. Dask repeats a lost worker's tasks, and anything else is an error."""
+        """Yield one result per item, in order. Dask repeats a lost worker's tasks. Any other failure raises."""
         with self._explaining_failures():
             workers = self._check_workers()
             software = describe_software()
@@ -117,12 +118,13 @@ class Cluster:
         if self.client.status != "running":
             raise ConnectionError("the scheduler is gone")
         while not (workers := self.client.nthreads()):
-            # An adaptive cluster starts workers only for tasks. This one holds no data, since no worker is checked yet.
-            demand = self.client.submit(int, pure=False)
+            # An adaptive cluster starts workers only when a task is waiting, so submit a dummy task. It must carry no
+            # data, because the new workers have not been checked yet.
+            dummy_task = self.client.submit(int, pure=False)
             try:
                 self.client.wait_for_workers(1, timeout=self._settings.timeout)
             finally:
-                demand.release()
+                dummy_task.release()
         return dict(workers)
 
     def _wait_for(self, future: Any) -> Any:
@@ -162,7 +164,10 @@ def describe_software() -> str:
 
 
 def run_task(expected: str, function: Callable[[Item], Result], item: Item) -> Result:
-    """Run on a worker. Every task compares versions, because workers may join at any time."""
+    """Call `function` on a worker, if the worker's `describe_software()` equals `expected`.
+
+    Every task repeats this check, because workers may join at any time.
+    """
     if describe_software() != expected:
         raise _describe_mismatch("a Dask worker", describe_software(), expected)
     return function(item)

@@ -42,7 +42,10 @@ def client_source(folder: Path, settings: ClientSettings, cache: Path | None) ->
 
 
 def choose_download_scratch(settings: ClientSettings) -> str | None:
-    """Return the scratch folder for downloads; None for a local table, which must be readable without that disk."""
+    """Return the `scratch` setting if the data must be downloaded.
+
+    Return None for a local table, which must stay readable even if the scratch disk is unavailable.
+    """
     if in_bucket(settings.data):
         return settings.scratch
     return None
@@ -123,7 +126,7 @@ def fetch(store: Store, name: str, cache: Path) -> Path:
 
 
 def with_any_names(store: Store) -> Store:
-    """Return a view of a bucket in which objects may have any names, as a client's data do."""
+    """Return a view of a bucket that accepts any object name, and not only the names that are valid protocol keys."""
     if isinstance(store, CloudStore):
         return store.with_any_names()
     return store
@@ -171,7 +174,7 @@ def mirror(
         return copy
 
     paths_to_download = found if only is None else only
-    _copy(store, name, found, copy, cache, paths_to_download)
+    _download_atomically(store, name, found, copy, cache, paths_to_download)
     for other_copy in copies_folder.iterdir():
         if other_copy != copy:
             shutil.rmtree(other_copy, ignore_errors=True)  # another process may be removing it too
@@ -249,7 +252,7 @@ def _check_path(name: str) -> None:
             raise ValueError(f"the object name {name!r} cannot be a local path: rename it")
 
 
-def _copy(
+def _download_atomically(
     store: Store, name: str, objects: dict[str, ObjectInfo], copy: Path, cache: Path, paths_to_download: Container[str]
 ) -> None:
     """Download the objects into a staging folder, and then rename it to `copy` atomically."""

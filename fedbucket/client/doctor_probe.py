@@ -20,7 +20,8 @@ from fedbucket.protocol.stores import Store, exists, open_store
 from fedbucket.protocol.stores.cloud import CloudStore
 from fedbucket.protocol.stores.permissions import Action
 
-# A client id that need not exist: access to its folder implies access to every client's.
+# Stands for any other client in permission tests. The id need not exist: a client that can access this folder can
+# access every client's folder.
 _OTHER_CLIENT = "somebody-else"
 
 
@@ -98,7 +99,10 @@ def _check_membership(client: Client, membership: Membership) -> Finding:
 
 
 def _check_discovery(client: Client, membership: Membership) -> Iterator[Finding]:
-    """Yield whether permissions on a folder allow two requests that Google does not document for managed folders."""
+    """Check that the client can list by a partial name, and gets "not found" for a missing object.
+
+    Finding studies needs both requests. Google does not document whether permissions on a managed folder allow them.
+    """
     name = membership.name
     absent_study = keys.study_name(name, "probe-absent")
 
@@ -121,7 +125,10 @@ def _check_discovery(client: Client, membership: Membership) -> Iterator[Finding
 
 
 def check_final_deletion(masking_keys: Store) -> Iterator[Finding]:
-    """Yield whether a cloud bucket keeps deleted masking keys; nothing if the caller may not see its settings."""
+    """Check that a deleted masking key cannot be restored from its cloud bucket.
+
+    No finding is yielded if the caller may not read the bucket's settings.
+    """
     if not isinstance(masking_keys, CloudStore):
         return
     probe = keys.probe("", "final-deletion")
@@ -181,7 +188,10 @@ def _check_ledger(client: Client) -> Iterator[Finding]:
 
 
 def _find_uncharged(client: Client) -> str | None:
-    """Return which studies lack their charges. An unreachable parent bucket has its own finding."""
+    """Describe the studies whose charges are missing from the ledger, or return None if there are none.
+
+    An unreachable parent bucket is ignored here, because another check reports it.
+    """
     for membership in client.settings.consortium:
         with suppress(StoreError, SettingsError, OSError):
             compare_ledger(client, membership)

@@ -26,7 +26,10 @@ def public_holdout_key(client: str, seed: int = 0) -> bytes:
 
 
 def derive_holdout_key(settings: FederationSettings, client: ClientSettings, state: Store | None = None) -> bytes:
-    """Return the key of a study: under privacy, from the paying ledger's genesis nonce and the settings' digest.
+    """Return the site's hold-out key for a study.
+
+    Under differential privacy, the key is derived from the settings' digest and from the random nonce in the first
+    entry (the genesis) of the ledger that the study is charged to.
 
     A client that has no ledger for the study cannot have released anything to it, and gets the public key.
 
@@ -45,10 +48,10 @@ def derive_holdout_key(settings: FederationSettings, client: ClientSettings, sta
 def derive_partition_key(
     settings: FederationSettings, client: ClientSettings, state: Store | None, given: bytes | None
 ) -> bytes:
-    """Return the key that assigns rows to blocks. Under privacy it is secret, also if no row is held out.
+    """Return the key that assigns rows to blocks. Under differential privacy it is secret, even without a hold-out.
 
     Args:
-        given: the hold-out key of a trial or a check.
+        given: the hold-out key of a trial or a check, to use instead of the key from the ledger.
     """
     try:
         key = given or _derive_key(settings, client, state)
@@ -76,7 +79,10 @@ def _derive_key(settings: FederationSettings, client: ClientSettings, state: Sto
 
 
 def preview_holdout_key(settings: FederationSettings, client: ClientSettings) -> bytes:
-    """Return the study's key for the counts of a check, or the public key if the ledger cannot be read yet."""
+    """Return the hold-out key with which a data check counts training and held-out rows.
+
+    This is the study's real key if the ledger can already be read, and otherwise the public key.
+    """
     has_local_state = client.state is not None and client.state.startswith("file://")
     if settings.study is not None or has_local_state:
         with suppress(FedbucketError, OSError):  # `approve` and the first round report an unreadable ledger

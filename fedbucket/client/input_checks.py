@@ -23,10 +23,10 @@ _FIX_KEY = "set `key` in the agreement to the private key whose public half is i
 
 
 def check_data(settings: ClientSettings, folder: Path) -> Finding:
-    """Read the first byte of the training data. `folder` is the base of a relative path."""
+    """Check that the training data are readable and not empty. `folder` is the base of a relative path."""
     check = f"training data {settings.data}"
     try:
-        has_content = _read_data(settings, folder)
+        has_content = _has_content(settings, folder)
     except (FedbucketError, OSError, ValueError) as error:
         return Finding(check=check, sound=False, came=_format_one_line(error), todo=_FIX_DATA)
     if has_content is None:
@@ -39,20 +39,23 @@ def check_data(settings: ClientSettings, folder: Path) -> Finding:
 def check_keys(client: Client) -> Iterator[Finding]:
     """Yield a finding for each agreement that names a private key, or whose federation needs one."""
     for agreement in client.settings.agreement:
-        published = _read_published(client, agreement)
+        published = _read_published_settings(client, agreement)
         needs_key = published is not None and published.secure_aggregation is not None
         if agreement.key is not None or needs_key:
             yield _check_key(client, agreement, published)
 
 
-def _read_data(settings: ClientSettings, folder: Path) -> bool | None:
-    """Return whether the data have a first byte; None if `data` is text for the task."""
+def _has_content(settings: ClientSettings, folder: Path) -> bool | None:
+    """Return whether the training data are non-empty, by reading one byte.
+
+    Return None if `data` is neither a path nor a bucket, but a string that the task interprets.
+    """
     path = folder / settings.data
     location = in_bucket(settings.data)
     if location:
         bucket, name = location
         store = with_any_names(open_store(bucket, settings.identity))
-        return _read_first_object(store, name)
+        return _has_nonempty_object(store, name)
 
     is_table = any(agreement.task in ("table", "statistics") for agreement in settings.agreement)
     is_path = "://" not in settings.data and (Path(settings.data).is_absolute() or path.suffix in _DATA_SUFFIXES)
@@ -71,8 +74,8 @@ def _read_data(settings: ClientSettings, folder: Path) -> bool | None:
     return False
 
 
-def _read_first_object(store: Store, name: str) -> bool:
-    """Return whether any of the objects that the rounds would read has a first byte."""
+def _has_nonempty_object(store: Store, name: str) -> bool:
+    """Return whether any data object is non-empty. One byte is read, to test the permission too."""
     for info in require_objects(store, name).values():
         if info.size:
             store.read_into(info.key, 0, memoryview(bytearray(1)), info.version)
@@ -80,8 +83,11 @@ def _read_first_object(store: Store, name: str) -> bool:
     return False
 
 
-def _read_published(client: Client, agreement: Agreement) -> FederationSettings | None:
-    """Return the federation's settings; None if it has not started, or is unreachable, which other checks report."""
+def _read_published_settings(client: Client, agreement: Agreement) -> FederationSettings | None:
+    """Return the federation's published settings.
+
+    Return None if the federation has not started or its bucket is unreachable. Other checks report these cases.
+    """
     with suppress(FedbucketError):
         return read_settings(client.open_parent(agreement), agreement.federation)
     return None

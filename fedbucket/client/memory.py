@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-_LIMIT_FILES = ("memory.max", "memory/memory.limit_in_bytes")  # of control groups, versions 2 and 1
+_LIMIT_FILES = ("memory.max", "memory/memory.limit_in_bytes")  # the memory limit in cgroup v2 and in cgroup v1
 
 
 def memory_bytes(groups: Path = Path("/sys/fs/cgroup")) -> int:

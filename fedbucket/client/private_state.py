@@ -25,7 +25,8 @@ def open_state(url: str, identities: Sequence[Identity] = ()) -> PrunableStore:
     """Return the private state at `url`. A state folder of this user that others can read is set to mode 0700.
 
     Raises:
-        SettingsError: as `open_store`; or others can access the folder and it is not safe to change its mode.
+        SettingsError: `open_store` rejects the URL, or other users can access the folder and it is not safe to change
+            its mode.
     """
     store = open_store(url, identities)
     if not isinstance(store, FileStore):

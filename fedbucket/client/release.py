@@ -82,7 +82,8 @@ def compute_release(
 ) -> tuple[keys.Release, bytes] | None:
     """Train, and store the release. Return None, without a charge, if the round closed during training.
 
-    A client that is not the federation's trainer only checks the budget, and returns a withdrawal or None.
+    With `trainer = "external"`, only the user's own training loop trains. Any other process of the client only checks
+    the budget: it returns a withdrawal if the budget is exhausted, and otherwise None.
 
     Args:
         model_sha256: the digest that the global model must have; None if no ticket names it.
@@ -176,7 +177,10 @@ class _Training:
             return model, client.learn(assignment)
 
     def require_still_valid(self) -> None:
-        """Raise RoundClosed or TableChanged if either happened during training. A study's table is then final."""
+        """Raise RoundClosed if the round closed during training, or TableChanged if the study's table changed.
+
+        After this call, the study's table can no longer be replaced.
+        """
         if not is_round_open(self.client, self.parent, self.settings, self.round):
             raise RoundClosed(f"round {self.round} of {self.settings.name} closed; the update is discarded")
         if self.client.study is not None:

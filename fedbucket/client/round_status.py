@@ -46,8 +46,8 @@ def has_answered(client: Client, parent: Store, federation: str, round_: int, *,
     """Return whether the parent bucket has this client's answer to the round, whichever tool uploaded it.
 
     Args:
-        is_likely: whether an update is expected, which one cheap request finds. Otherwise, one listing rules out both
-            an update and a withdrawal.
+        is_likely: whether the answer probably exists. This only selects the cheaper request: a metadata request finds
+            an existing update, while a single listing rules out both an update and a withdrawal.
     """
     answers = [str(keys.Answer(federation, client.settings.id, round_, withdrawn)) for withdrawn in (False, True)]
     if is_likely:

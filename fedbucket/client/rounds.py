@@ -172,7 +172,7 @@ def sweep_federation(
 
     Args:
         begun: the start of this invocation, on the clock of the client's pace; None for now.
-        logs_waiting: whether to log that a recent attempt prevents another.
+        logs_waiting: whether to log that training is skipped because an earlier attempt is too recent.
     """
     parent = client.open_parent(agreement)
     federation = agreement.federation

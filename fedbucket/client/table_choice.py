@@ -8,9 +8,10 @@ from fedbucket.tables.formats.normalising import name_key
 
 
 def find_table_name(client: ClientSettings, settings: FederationSettings) -> str | None:
-    """Return the client's own name of the table that a study uses; None if it has none for the study's label.
+    """Return the client's own name for the table that a study uses.
 
-    The label is only looked up among the names that the member has listed for this consortium.
+    A study asks for a table by a label. The label is looked up only in the member's `tables` for this consortium, so a
+    study cannot select a table that was not offered. Return None if the label is not listed there.
     """
     membership = client.membership_of(keys.consortium_of(settings.name))
     if membership is None or settings.study is None:
@@ -50,9 +51,10 @@ def describe_other_person(client: ClientSettings, settings: FederationSettings) 
 
 
 def list_same_persons(client: ClientSettings) -> frozenset[str]:
-    """Return the keys of the column names that are declared to identify the same persons in the table's ledger.
+    """Return the normalised names of the person columns of all tables that share the selected table's ledger.
 
-    It is empty if the selected table declares no person column.
+    A column that `[file]` renames is included under both names. The set is empty if the selected table declares no
+    person column.
     """
     if client.person is None:
         return frozenset()

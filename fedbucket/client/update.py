@@ -29,7 +29,7 @@ class Learned:
             noise.
         correct: the number of validation examples that the global model predicts correctly; None unless it is shared
             with noise.
-        tied: for tied weights, maps each further name of a tensor to its name in `difference`.
+        tied: for tied weights, maps each alias of a tensor to the tensor's name in `difference`.
         weights: the local weights, instead of `difference`, if neither DP nor secure aggregation needs a difference.
         unshown: the device type that computed a release with unit "example", if the guarantee has not been verified on
             it (`client.device.find_unverified_device`).
@@ -102,7 +102,10 @@ def _apply_difference(
     difference: Mapping[str, NDArray[np.float64]],
     weights: Mapping[str, NDArray[Any]],
 ) -> dict[str, NDArray[Any]]:
-    """Return the model's floating-point tensors, from `weights` or else plus `difference`, in the model's dtypes."""
+    """Return the local weights of the model's floating-point tensors, in the model's dtypes.
+
+    A tensor is taken from `weights` if it is there. Otherwise, it is the model's tensor plus its `difference`.
+    """
     tensors = {}
     for name, tensor in model.items():
         if not np.issubdtype(tensor.dtype, np.floating):

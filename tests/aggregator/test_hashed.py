@@ -18,8 +18,8 @@ SIZE = 1000
 
 @pytest.fixture
 def bucket(monkeypatch: pytest.MonkeyPatch) -> Bucket:
-    monkeypatch.setattr(hashed, "_BLOCK", 64)
-    monkeypatch.setattr(hashed, "_BLOCKS", 3)
+    monkeypatch.setattr(hashed, "_BLOCK_BYTES", 64)
+    monkeypatch.setattr(hashed, "_BLOCKS_PER_READ", 3)
     store = Bucket(Clock())
     store.create("a", os.urandom(SIZE))
     return store

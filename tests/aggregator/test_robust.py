@@ -213,7 +213,7 @@ def test_inner_products_are_exact_for_any_partition(
     model = {"w": np.zeros(333, np.float32)}
     differences = np.stack([np.rint(arrays["w"].astype(np.float64) * 2.0**12) for arrays in members]).astype(object)
     files = files_of(members)
-    products = krum_module._products(opened(file_of(model, {})), files, 2.0**12, workers)
+    products = krum_module._compute_gram_matrix(opened(file_of(model, {})), files, 2.0**12, workers)
     assert np.array_equal(products, differences @ differences.T)
 
 
@@ -221,5 +221,5 @@ def test_the_products_of_few_long_updates_are_exact():
     size = 2**18 + 1  # in one sum the squares would go beyond 2⁵³
     largest = 2**18 - 1
     files = files_of([{"w": np.full(size, largest, np.float32)}] * 3)
-    products = krum_module._products(opened(file_of({"w": np.zeros(size, np.float32)}, {})), files, 1.0, 1)
+    products = krum_module._compute_gram_matrix(opened(file_of({"w": np.zeros(size, np.float32)}, {})), files, 1.0, 1)
     assert (products == size * largest**2).all()

@@ -155,15 +155,15 @@ _MASKED = (
             "    shares = answer(client, parent, agreement, settings, request)\n"
             "    put(parent, str(answer_key), shares)\n",
             "    from fedbucket.client.masking.answer import answer_for\n"
-            "    from fedbucket.client.masking.unmasking import _party\n"
-            "    party = _party(client, agreement, settings, round_, request.model_sha256)\n"
+            "    from fedbucket.client.masking.unmasking import _make_party\n"
+            "    party = _make_party(client, agreement, settings, round_, request.model_sha256)\n"
             "    put(parent, str(answer_key), answer_for(party, request).to_bytes())\n"
             "    answer(client, parent, agreement, settings, request)\n",
         ),
     ),
     _mutant(
         "the hash of a share unchecked",
-        (f"{_SHARES}.accepts", "shares is None or self._are_dealt(dealer, point, shares)", "True"),
+        (f"{_SHARES}.accepts", "shares is None or self._match_commitments(dealer, point, shares)", "True"),
     ),
     _mutant(
         "an outcome before t clients have answered",
@@ -440,8 +440,8 @@ MUTANTS = (
         "sweep doubling what is under way for ever",
         (
             "fedbucket.client.attempts:is_attempt_running",
-            "if not any(info.is_younger_than(time_limit) for info in marks):",
-            "if not marks or max(info.age for info in marks) >= time_limit:",
+            "if not any(info.is_younger_than(time_limit) for info in signs_of_life):",
+            "if not signs_of_life or max(info.age for info in signs_of_life) >= time_limit:",
         ),
     ),
     _mutant(

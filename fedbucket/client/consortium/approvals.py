@@ -22,9 +22,9 @@ class Approval(Document):
     Attributes:
         members: the member list whose fingerprint the person confirmed; None for a refusal.
         task_sha256: the digest of the task module that may run; None for the built-in task.
-        rounds: the number of rounds, from the first, that may be released; None for all.
-        other_budget: the budget of the separate ledger that pays, if the study protects another unit than the
-            client's own budget.
+        rounds: only the first `rounds` rounds may be released; None allows all rounds.
+        other_budget: the budget of a separate ledger, if the study's privacy unit differs from the unit of the client's
+            own budget. The study is then charged to that ledger.
         decided_at, expires_at: seconds since 1970.
     """
 
@@ -72,7 +72,7 @@ def departure_reason(member: Member, federation: str, approval: Approval | None)
 
 
 def find_departure(store: Store, federation: str, client: str) -> DepartureCode | None:
-    """Return the reason of a client's departure in a bucket; None if it has none. A damaged one still counts."""
+    """Return why a client left a study, or None if the bucket has no departure. A damaged record means "withdrawn"."""
     try:
         departure = find(store, str(keys.Departure(federation, client)), Departure)
     except InvalidDocument:
@@ -143,10 +143,10 @@ def check_mechanism(member: Member, settings: FederationSettings) -> None:
             f"{settings.name} understates its privacy cost: {false_claims}. Nothing was sent: decline the study with "
             "the code `privacy`"
         )
-    _check_fallback(member, settings)
+    _check_epsilon_if_masks_fail(member, settings)
 
 
-def _check_fallback(member: Member, settings: FederationSettings) -> None:
+def _check_epsilon_if_masks_fail(member: Member, settings: FederationSettings) -> None:
     """Raise ConsentRefused if the ε that remains when secure aggregation fails exceeds the member's limit."""
     limit = member.membership(settings.name).max_epsilon_if_masks_fail
     guarantee = settings.guarantee
@@ -177,14 +177,14 @@ def check_members(member: Member, settings: FederationSettings, members: Members
     from fedbucket.protocol.consortium.signatures import verifying_key
 
     membership = member.membership(settings.name)
-    strangers = sorted(set(settings.roster) - members.signing_keys.keys())
+    non_members = sorted(set(settings.roster) - members.signing_keys.keys())
     problem = None
     if settings.study is None or members.sha256 != settings.study.members_sha256:
         problem = f"it names another member list than the one with the fingerprint {members.fingerprint}"
     elif (members.consortium, members.id) != (membership.name, membership.id):
         problem = "its member list is of another consortium than the one that was joined"
-    elif strangers:
-        problem = f"its roster has sites that are not on the member list: {', '.join(strangers)}"
+    elif non_members:
+        problem = f"its roster has sites that are not on the member list: {', '.join(non_members)}"
     elif members.signing_keys.get(member.id) != verifying_key(read_signing_key(member.state, membership.name)):
         problem = f"its member list has another signing key for {member.id} than the one on its card"
     if problem is not None:

@@ -1,12 +1,13 @@
-"""An approval holds for the table that was reviewed: its source, its ledger, its query and its declarations.
+"""Bind an approval to the table that was reviewed: its source, its ledger, its SQL query and its declarations.
 
     approvals/S/table.N   the table that a person approved (1), or confirmed before the first release (2, …)
     decisions/S/table.N   in private state: the table as the client first saw it, if the person's record is incomplete
     decisions/S/table     in private state: the table of the first release, which no later record changes
 
-The first and the last record have their declarations in a separate object, `….file`, because earlier versions refuse a
-new field.
-Rows are not bound, so they may be added and erased.
+The declarations are the `[file]` settings that affect values (see `declarations`). For the first and the last kind of
+record, they are stored in a separate object, `….file`, because earlier versions reject a record with a new field.
+
+The rows themselves are not bound, so a site may add and erase rows during a study.
 """
 
 import os
@@ -40,10 +41,10 @@ class BoundTable(Document):
     Attributes:
         name: the member's own name for the table, which may change.
         source, sheet: the setting `data`, and the sheet of a workbook.
-        ledger: the ledger that pays or, without differential privacy, the one that notes the study.
-        query_sha256: the digest of the query, if it is an extract.
-        is_query_known: False if the table could not be read.
-        declarations: None for an approval before 0.4.0, which binds none.
+        ledger: the ledger that the study is charged to. A study without differential privacy is only recorded there.
+        query_sha256: the digest of the SQL query from which the table was extracted; None for any other table.
+        is_query_known: whether the table was read to determine `query_sha256`.
+        declarations: the `[file]` settings of the study's columns; None for an approval from before 0.4.0.
     """
 
     name: Identifier
@@ -81,7 +82,7 @@ def observe_table(member: Member, settings: FederationSettings, *, with_query: b
 def record_table(member: Member, federation: str, table: BoundTable, approver: str) -> None:
     """Store that a person has reviewed this table for a study."""
     record = TableApproval(federation=federation, table=table, approver=approver, decided_at=int(member.clock()))
-    number = _count_records(member, federation) + 1
+    number = _newest_record_number(member, federation) + 1
     while exists(member.approvals, str(keys.ApprovedDeclarations(federation, number))):  # left by an interrupted call
         number += 1
     if table.declarations is not None:
@@ -90,22 +91,26 @@ def record_table(member: Member, federation: str, table: BoundTable, approver: s
 
 
 def find_bound_table(member: Member, federation: str) -> BoundTable | None:
-    """Return the table for which an approval holds; None if an earlier version gave it and nothing has seen it yet."""
+    """Return the table to which a study's approval is bound.
+
+    Return None if the approval comes from a version that recorded no table, and `complete_bound_table` has not run yet.
+    """
     released = _find_released(member, federation)
     if released is not None:
         return released
-    return _find_reviewed(member, federation, _count_records(member, federation))
+    return _find_reviewed(member, federation, _newest_record_number(member, federation))
 
 
 def complete_bound_table(member: Member, settings: FederationSettings) -> BoundTable:
     """Return the table for which an approval holds, after recording any properties that the approval lacks.
 
-    An approval lacks the query if its approver could not read the table. One of an earlier version lacks everything.
+    An approval lacks the query if its approver could not read the table. An approval from an earlier version has no
+    record of the table at all.
     """
     released = _find_released(member, settings.name)
     if released is not None:
         return released
-    number = _count_records(member, settings.name)
+    number = _newest_record_number(member, settings.name)
     bound = _find_reviewed(member, settings.name, number)
     if bound is not None and bound.is_query_known:
         return bound
@@ -118,16 +123,17 @@ def complete_bound_table(member: Member, settings: FederationSettings) -> BoundT
 
 
 def require_bound_table(member: Member, settings: FederationSettings, is_releasing: bool = False) -> str:
-    """Return the digest of the bound table; raises TableChanged unless it is the one that answers the study now.
+    """Return the digest of the approved table; raises TableChanged if the study would now read a different table.
 
     Args:
-        is_releasing: whether a release follows, after which nobody can confirm a change.
+        is_releasing: whether a release follows. The table is then stored as final, so that a person can no longer
+            confirm a change of table.
     """
     bound = complete_bound_table(member, settings)
     current = observe_table(member, settings)
     changes = list_changes(bound, current, member.folder)
     if not changes and is_releasing:
-        bound = _fix_table(member, settings.name, bound)
+        bound = _store_final_table(member, settings.name, bound)
         changes = list_changes(bound, current, member.folder)
     if changes:
         remedy = describe_remedy(settings.name, has_released(member, settings.name))
@@ -202,7 +208,7 @@ def _add_query(member: Member, table: BoundTable) -> BoundTable:
     return table.model_copy(update={"query_sha256": digest, "is_query_known": True})
 
 
-def _count_records(member: Member, federation: str) -> int:
+def _newest_record_number(member: Member, federation: str) -> int:
     records = list_keys(member.approvals, keys.TableApproval.prefix(federation=federation), keys.TableApproval)
     return max((key.number for key in records), default=0)
 
@@ -214,7 +220,7 @@ def _find_released(member: Member, federation: str) -> BoundTable | None:
         return None
     declarations = find(member.state, str(keys.ReleasedDeclarations(federation)), Declarations)
     if declarations is None:
-        declarations = _find_declarations(member, federation, _count_records(member, federation))
+        declarations = _find_declarations(member, federation, _newest_record_number(member, federation))
     return _with_declarations(table, declarations)
 
 
@@ -237,8 +243,8 @@ def _with_declarations(table: BoundTable, declarations: Declarations | None) -> 
     return table.model_copy(update={"declarations": declarations})
 
 
-def _fix_table(member: Member, federation: str, bound: BoundTable) -> BoundTable:
-    """Store the table of the first release unless one is stored, and return the stored one."""
+def _store_final_table(member: Member, federation: str, bound: BoundTable) -> BoundTable:
+    """Store `bound` as the table of the first release, and return the stored table. The first write wins."""
     table = _create_once(member, str(keys.ReleasedTable(federation)), bound)
     if bound.declarations is None:
         return table

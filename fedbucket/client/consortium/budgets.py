@@ -48,7 +48,11 @@ def is_same_unit(budget: Budget | None, guarantee: Guarantee | Budget) -> bool:
 
 
 def dataset_for(client: ClientSettings, guarantee: Guarantee | Budget) -> str:
-    """Return the name of the ledger that pays. A data set has one per unit, so no approval gets a fresh budget."""
+    """Return the name of the ledger that pays for a guarantee.
+
+    A data set has one ledger per privacy unit and adjacency. The name depends only on these, so a later approval for
+    the same unit cannot start with a fresh budget.
+    """
     if is_same_unit(client.budget, guarantee):
         return client.dataset
     return _name_unit_ledger(client.dataset, guarantee.unit, guarantee.adjacency)
@@ -73,20 +77,23 @@ def _name_unit_ledger(dataset: str, unit: str, adjacency: str) -> str:
 
 
 def ledger_for(client: ClientSettings, settings: FederationSettings) -> str:
-    """Return the ledger that pays for a study on the selected table or, without privacy, the one that notes it."""
+    """Return the ledger that a study on the selected table is charged to.
+
+    A study without differential privacy is not charged, but is recorded beside the table's own ledger.
+    """
     if settings.guarantee:
         return dataset_for(client, settings.guarantee)
     return client.dataset
 
 
 def paying_settings(client: ClientSettings, settings: FederationSettings, other: Budget | None) -> ClientSettings:
-    """Return the client's settings with the table that answers a study, and the ledger and budget that pay.
+    """Return the client's settings with the study's table selected, and with the ledger and budget to charge.
 
     Args:
         other: the budget that an approver granted for another unit.
 
     Raises:
-        ConsentRefused: no table answers to the study, or no budget was granted for its unit.
+        ConsentRefused: the client offers no table under the study's label, or has no budget for the study's unit.
     """
     client = select_table(client, settings)
     guarantee = settings.guarantee
@@ -102,8 +109,9 @@ def paying_settings(client: ClientSettings, settings: FederationSettings, other:
 def plan_spending(client: str, settings: FederationSettings, chain: Chain | None = None) -> list[Spending]:
     """Return the privacy cost of each round of a study; empty without differential privacy.
 
-    Under an outdated hold-out rule the evaluation rounds add to the others, unless `chain` shows that an earlier
-    version has reserved or charged the study otherwise.
+    Normally, only the larger of the training and evaluation totals counts. Under an outdated hold-out rule, a row can
+    be in both sets, so the evaluation rounds are planned as training rounds and all costs add up. The exception is a
+    study that an earlier version has already reserved or charged with separate totals in `chain`.
     """
     spendings = []
     for round_ in range(settings.total_rounds):
@@ -111,11 +119,11 @@ def plan_spending(client: str, settings: FederationSettings, chain: Chain | None
         if mechanism is not None:
             spendings.append(spending_of(mechanism, round_))
 
-    has_one_total = False
+    has_separate_totals = False
     if chain:
         charges = [*chain.charges.values(), *chain.reserved_charges()]
-        has_one_total = any(charge.held_out for charge in charges if charge.settings_sha256 == settings.sha256)
-    if has_one_total or not can_cost_both_totals(settings):
+        has_separate_totals = any(charge.held_out for charge in charges if charge.settings_sha256 == settings.sha256)
+    if has_separate_totals or not can_cost_both_totals(settings):
         return spendings
     return [replace(spending, held_out=False) for spending in spendings]
 

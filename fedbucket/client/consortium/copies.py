@@ -81,7 +81,7 @@ def copy_status(member: Member, federation: str) -> None:
 def copy_ending(member: Member, finished: Finished, federation: str) -> None:
     """Copy a study's final model, model 0 and finished.json; raises DifferentContent if the digest is wrong.
 
-    Only model 0 shows whether any round has changed the weights.
+    Model 0 is needed because only a comparison with it shows whether any round has changed the weights.
     """
     parent = member.open_parent(federation)
     key = str(keys.Model(federation, finished.round))

@@ -15,7 +15,7 @@ _SETTINGS_BY_COLUMN_KIND = {"numeric": {"decimal", "thousands"}, "date": {"date_
 
 
 class Declarations(Document):
-    """`table.N.file.json`: by column of a study, the settings that apply to it and are not the default."""
+    """`table.N.file.json`: for each column of a study, the `[file]` settings that differ from their defaults."""
 
     columns: dict[str, dict[str, Any]]
 

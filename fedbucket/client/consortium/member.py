@@ -23,11 +23,11 @@ class Member:
         list_tasks: returns the path of each installed task module, by its SHA-256.
         has_torch: whether this installation can train PyTorch models.
         is_array_task: returns whether a path of `list_tasks` is a NumPy task, which needs no torch.
-        has_encoders: whether it has the libraries of the extra "encoders".
+        has_encoders: whether the libraries of the extra "encoders" are installed.
         load_encoder: loads and checks a study's pretrained encoder, or raises.
         check_header: raises unless a study's table exists and has the agreed columns.
-        folder: the base of the relative paths in its settings.
-        heartbeats: shows the parent that the member runs, and with which version.
+        folder: the base of the relative paths in the client's settings.
+        heartbeats: writes the heartbeats that show the parent that the member runs, and with which version.
     """
 
     client: Client

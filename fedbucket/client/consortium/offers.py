@@ -10,7 +10,7 @@ from fedbucket.protocol.listing import list_keys
 
 
 def record_offer(member: Member, consortium: str, table: str, examples: int | None, persons: int | None) -> Offer:
-    """Sign and store an offer, which replaces earlier ones of that table. Without `examples` it retracts them."""
+    """Sign and store an offer of a table, which replaces any earlier offer. `examples=None` retracts the offer."""
     from fedbucket.client.consortium.private_keys import read_signing_key  # needs the extra "secure"
 
     offer = Offer(
@@ -37,7 +37,10 @@ def list_own_offers(member: Member, consortium: str) -> list[Offer]:
 
 
 def send_offers(member: Member, consortium: str) -> None:
-    """Upload the offers that the parent lacks. An offer waits until the client's own settings have its table."""
+    """Upload the offers that the parent lacks.
+
+    An offer is held back until the running client's settings list its table. A retraction is sent at once.
+    """
     labels = member.membership(consortium).tables
     offers = [offer for offer in list_own_offers(member, consortium) if offer.examples is None or offer.table in labels]
     if not offers:

@@ -56,7 +56,7 @@ from fedbucket.protocol.versions import require_version
 
 log = logging.getLogger(__name__)
 
-_UNSIGNED = "0" * 128
+_UNSIGNED = "0" * 128  # a placeholder with the length of an Ed25519 signature in hexadecimal
 
 
 def handle(member: Member, event: ObjectCreated) -> None:
@@ -71,7 +71,10 @@ def handle(member: Member, event: ObjectCreated) -> None:
 
 
 def send_heartbeats(member: Member) -> None:
-    """Show every parent that the member runs. Call it before anything reads data, so that no row can affect it."""
+    """Send a heartbeat to the parent of every consortium.
+
+    Call this before reading any data, so that a missing or late heartbeat cannot reveal anything about the rows.
+    """
     for membership in member.client.settings.consortium:
         with suppress(FedbucketError, OSError):  # a bucket that cannot be opened fails the sweep itself
             parent = member.open_parent(membership.name)
@@ -92,7 +95,7 @@ def sweep(
     for membership in member.client.settings.consortium:
         with collect_failures(failures):
             record_installed(member, membership.name)
-            for federation in _list_unless_waiting(member, membership.name):
+            for federation in _list_studies_if_admitted(member, membership.name):
                 with collect_failures(failures):
                     client = _advance_study(member, federation, on_ready)
                     if client is not None:
@@ -127,8 +130,11 @@ def list_open_studies(member: Member, consortium: str) -> list[str]:
     return drop_closed_studies(member, consortium, studies)
 
 
-def _list_unless_waiting(member: Member, consortium: str) -> list[str]:
-    """Return the open studies. Until the member has seen one, a denied listing means that it awaits admission."""
+def _list_studies_if_admitted(member: Member, consortium: str) -> list[str]:
+    """Return the open studies, or an empty list if the member has not been admitted yet.
+
+    A denied listing counts as "not admitted yet" only if the member has never copied a study of this consortium.
+    """
     try:
         return list_open_studies(member, consortium)
     except (NotFound, StoreUnavailable):
@@ -147,7 +153,9 @@ def prepare_study(
     on_decided: Callable[[], None] = lambda: None,
     on_ready: Callable[[], None] = lambda: None,
 ) -> Client | None:
-    """Copy a study, relay the decision on it, and return the client for its rounds; None if there are none to answer.
+    """Copy a study, relay the decision on it, and return the client that answers its rounds.
+
+    Return None if the study has not started, or if the member does not take part in it.
 
     Args:
         on_decided: called if a person has decided and the study still waits for others.
@@ -171,7 +179,8 @@ def prepare_study(
     opening = find(member.state, str(keys.Opening(federation)), Opening)
     approval = find_approval(member, federation)
     is_ready = opening is not None and member.id in opening.ready
-    if approval is None and not is_ready:  # a client is ready without an approval only after a restored backup
+    # A client can be ready without an approval only if a restored backup has lost that approval.
+    if approval is None and not is_ready:
         return None
 
     if approval is not None and opening is None:
@@ -221,7 +230,7 @@ def _relay_refusal(member: Member, federation: str) -> bool:
 
 
 def _send_departure(member: Member, federation: str, approval: Approval | None) -> bool:
-    """Inform the parent if the member has withdrawn or its approval has expired; return whether it has."""
+    """Return whether the member has withdrawn or its approval has expired. If so, inform the parent."""
     reason = departure_reason(member, federation, approval)
     if reason is None:
         return False
@@ -238,7 +247,7 @@ def _is_on_roster(member: Member, federation: str) -> bool:
 
 
 def close_if_finished(member: Member, federation: str) -> bool:
-    """If a study has ended, delete its key, free its reservation and copy its result; return whether it has."""
+    """Return whether a study has ended. If so, delete its masking key, free its reservation and copy its result."""
     finished = find(member.open_parent(federation), str(keys.Finished(federation)), Finished)
     if finished is None:
         return False
@@ -278,7 +287,7 @@ def clean_up(member: Member) -> bool:
 def _send_decision(member: Member, federation: str, decide: Callable[[], Decision]) -> Decision | None:
     """Upload and return the client's signed decision; None if the parent already has it.
 
-    It is stored first, so that every attempt uploads the same one.
+    The decision is first stored in private state, so that every attempt uploads the same decision.
     """
     parent = member.open_parent(federation)
     upload_key = str(keys.Decision(federation, member.id))
@@ -296,7 +305,10 @@ def _send_decision(member: Member, federation: str, decide: Callable[[], Decisio
 
 
 def _decide(member: Member, settings: FederationSettings, approval: Approval) -> Decision:
-    """Return the signed decision. Before "ready", table and encoder are checked, the cost reserved and a key made."""
+    """Return the signed decision for an approval.
+
+    Before answering "ready", check the table, task and encoder, reserve the privacy cost, and create the masking key.
+    """
     check_approval(member, settings, approval)
     if approval.answer != "ready":
         return _sign_decision(member, approval, approval.answer)
@@ -304,7 +316,8 @@ def _decide(member: Member, settings: FederationSettings, approval: Approval) ->
         return _sign_decision(member, approval, "declined")
 
     require_version(member.state, settings.name)
-    member.check_header(settings)  # first: a missing table must not be bound as one without a query
+    # Check that the table exists before binding it. A missing table would be recorded as having no SQL query.
+    member.check_header(settings)
     require_bound_table(member, settings)
     task = find_task(installed_here(member), settings)
     study_settings(member, settings, task, approval.other_budget)  # runs the consent checks

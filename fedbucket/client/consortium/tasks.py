@@ -1,4 +1,4 @@
-"""The task modules that a member has installed. A study names one by its digest, and never delivers code."""
+"""The task modules that a member has installed. A study names its task by digest, and never delivers code."""
 
 from collections.abc import Iterable
 from contextlib import suppress
@@ -26,7 +26,7 @@ class Installed(Document):
     Attributes:
         tasks: the path of each module, by its SHA-256.
         array_tasks: the digests of the NumPy tasks among them.
-        lacks_encoders: whether it has PyTorch, but not the libraries for pretrained encoders.
+        lacks_encoders: whether the deployment has PyTorch, but not the libraries for pretrained encoders.
     """
 
     tasks: dict[Sha256, str]
@@ -36,18 +36,20 @@ class Installed(Document):
 
 
 def list_task_files(folder: Path) -> dict[str, str]:
-    """Return the relative path of each task in `folder`/tasks, by its SHA-256. Only these run before an approval.
+    """Return the relative path of each task in `folder`/tasks, by its SHA-256.
 
-    A task's files may lie in tasks/ itself, or in a folder of their own there.
+    A task's files may lie in tasks/ itself or in a subfolder. Only tasks from there may be run before a person has
+    approved them.
     """
     tasks = folder / "tasks"
     return _list_tasks(folder, [tasks, *sorted(tasks.glob("*/*.py")), *sorted(tasks.glob("*"))])
 
 
 def list_approvable_files(folder: Path) -> dict[str, str]:
-    """Like `list_task_files`, but also the tasks in `folder` itself, where a function's package has them.
+    """Return the tasks of `list_task_files`, and also the tasks directly in `folder`.
 
-    Run one of them only if a person has approved its digest.
+    A function's package keeps its tasks directly in that folder. Run such a task only if a person has approved its
+    digest.
     """
     return _list_tasks(folder, sorted(folder.glob("*"))) | list_task_files(folder)
 
@@ -73,12 +75,12 @@ def installed_here(member: Member) -> Installed:
 
 
 def runs_encoder(settings: FederationSettings) -> bool:
-    """Return whether a study's members run a pretrained encoder. Statistics on an encoder's rows do not."""
+    """Return whether a study's members run a pretrained encoder. A statistics study does not, even if it names one."""
     return settings.table is not None and settings.table.encoder is not None and find_kind(settings).needs_torch
 
 
 def find_task(installed: Installed, settings: FederationSettings) -> str:
-    """Return the task of a study as an agreement names it; raises ConsentRefused if it cannot run there."""
+    """Return the value of `Agreement.task` for a study; raises ConsentRefused if the installation cannot run it."""
     if settings.is_external:
         return EXTERNAL
     digest = settings.study.task_sha256 if settings.study else None

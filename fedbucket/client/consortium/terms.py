@@ -24,7 +24,9 @@ _UNLIMITED = sys.float_info.max  # the pinned digest fixes ε, and the ledger en
 
 
 def study_settings(member: Member, settings: FederationSettings, task: str, other: Budget | None) -> ClientSettings:
-    """Return the client's settings as if it had this study's table and one agreement on it; raises ConsentRefused.
+    """Return the client's settings with the study's table selected and an equivalent `[[agreement]]`.
+
+    The code for stand-alone federations can then answer the study's rounds. Failed consent checks raise ConsentRefused.
 
     Args:
         task: the name or path of the installed task, from `find_task`.
@@ -82,7 +84,7 @@ def _count_approved_rounds(member: Member, settings: FederationSettings, approva
     with_quorum = count_rounds_with_quorum(settings, (decision.rounds for decision in opening.ready.values()))
     limits = [approval.rounds, with_quorum]
     if member.id in opening.ready:
-        # After a restored backup, the signed decision can cover fewer rounds than a second approval.
+        # If a restored backup lost the approval, a person may have approved again, for more rounds than were signed.
         limits.append(opening.ready[member.id].rounds)
     return min(limit for limit in limits if limit is not None)
 

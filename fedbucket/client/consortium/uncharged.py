@@ -1,7 +1,8 @@
 """Compare a member's ledgers with its own decisions and uploads in the parent buckets.
 
-Private state that was restored from a backup is consistent in itself, but lacks the studies since then. Such studies
-are recorded in private state, where an approver who cannot read the parent bucket sees them too.
+Private state that was restored from a backup is internally consistent, but lacks the charges of all studies since the
+backup. Each such study gets an `Uncharged` record in private state, so that it is also visible to an approver who
+cannot read the parent bucket.
 """
 
 from collections import defaultdict
@@ -38,7 +39,8 @@ class Uncharged(Document):
     """`decisions/uncharged.json`: the member took part in a study whose charges the ledger lacked.
 
     Attributes:
-        settings_sha256: the digest that the member signed or, without its decision, that of the published settings.
+        settings_sha256: the settings digest in the member's signed decision or, if there is no such decision, the
+            digest of the published settings.
         approved_rounds: how many rounds, from the first, the member may have released.
         uploaded_rounds: the rounds whose updates were in the parent bucket.
     """
@@ -64,7 +66,7 @@ def require_complete_ledger(client: Client, study: str, *, in_round: bool = Fals
     """Raise LedgerError if charges are missing. Only the bucket of this study's consortium must be reachable.
 
     Args:
-        in_round: whether to skip the studies that this process knows to be charged or free; see `compare_ledger`.
+        in_round: whether to skip the studies that are known to be charged or to cost nothing; see `compare_ledger`.
     """
     for membership in client.settings.consortium:
         try:
@@ -81,8 +83,9 @@ def compare_ledger(client: Client, membership: Membership, *, in_round: bool = F
     """Record each study of a consortium whose charges are missing, and copy its settings. Reads the parent bucket.
 
     Args:
-        in_round: skip the studies that this process knows to be charged or free. A round lists the ledgers before its
-            charge, and repeats this comparison if they have lost an entry.
+        in_round: whether to skip the studies that this process already knows to be charged or to cost nothing. This is
+            safe within a round, which lists the ledgers again before its charge, and repeats this comparison if they
+            have lost an entry.
     """
     parent = client.open_parent(Agreement(federation=membership.name, task="", parent=membership.parent))
     uploads = _list_uploads(parent, membership.name, client.settings.id)
@@ -114,7 +117,7 @@ def _record_if_uncharged(
         # A restored backup may lack this record too.
         record_without_dp(client.state, _find_ledger(client, settings), settings)
 
-    uncharged = _examine(client, parent, settings, study, uploaded)
+    uncharged = _make_uncharged_record(client, parent, settings, study, uploaded)
     if uncharged is None:
         if settings.guarantee is None:
             client.entries.free_studies[study] = uploaded
@@ -151,7 +154,10 @@ def describe_uncharged(studies: list[Uncharged]) -> str | None:
 
 
 def _find_ledger(client: Client, settings: FederationSettings) -> str:
-    """Return the ledger that notes a study without privacy: that of its first release, if private state has it."""
+    """Return the ledger beside which a study without differential privacy is recorded.
+
+    This is the ledger of the table in the study's first release or, if that record is lost, of the current table.
+    """
     released = find(client.state, str(keys.ReleasedTable(settings.name)), BoundTable)
     if released is not None:
         return released.ledger
@@ -208,7 +214,7 @@ def _read_records(client: Client) -> Iterator[Uncharged]:
                 yield Uncharged.from_bytes(client.state.read(info.key), info.key)
 
 
-def _examine(
+def _make_uncharged_record(
     client: Client, parent: Store, settings: FederationSettings, study: str, uploaded: tuple[int, ...]
 ) -> Uncharged | None:
     """Return the record of a study that no ledger covers; None if it cannot have cost anything."""
@@ -236,7 +242,7 @@ def _examine(
 
 
 def _names_a_charge(parent: Store, answer: keys.Answer) -> bool:
-    """Return whether an upload is a release. What another tool has uploaded for the client names no ledger entry."""
+    """Return whether an upload's metadata names a ledger entry. An upload made by another tool names no entry."""
     try:
         return ENTRY in open_weights(parent, str(answer)).layout.metadata
     except (InvalidTensorFile, NotFound):

@@ -13,7 +13,7 @@ from fedbucket.protocol.stores import Store, exists
 
 
 def describe_caveats(state: Store, snapshot: LedgerSnapshot, chain: Chain, delta: float) -> list[str]:
-    """Return the caveats of a ledger in `snapshot`. Only a newly charged federation causes requests."""
+    """Return the caveats of a ledger in `snapshot`. The store is read only for a newly charged federation."""
     entries = snapshot.entries
     dataset = chain.genesis.dataset
     newly_charged = chain.federations.keys() - entries.copied_settings.keys()

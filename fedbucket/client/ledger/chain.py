@@ -21,7 +21,7 @@ from fedbucket.protocol.errors import InvalidDocument
 from fedbucket.protocol.settings import AccountName, Count, FederationName, Positive, Sha256
 
 RESTORED = "restored"
-"""The `mechanism` of a charge that replaces one that was lost with a backup. Its round is never released again."""
+"""The `mechanism` of a charge that was added again after a backup had lost it. Its round is never released again."""
 
 
 class Genesis(Document):
@@ -101,7 +101,7 @@ class Charge(Document):
     person: str | None = Field(None, exclude_if=lambda column: column is None)
 
     def add_to(self, costs: dict[str, FederationCost]) -> None:
-        """Add this charge to the costs, which are by settings digest."""
+        """Add this charge to `costs`, which maps each federation's settings digest to its totals."""
         events = [event.to_event() for event in self.events]
         cost = costs.get(self.settings_sha256, NO_COST)
         costs[self.settings_sha256] = cost.plus(events, held_out=self.held_out)
@@ -190,7 +190,7 @@ class Chain:
         first, last: the SHA-256 of the genesis and of the last entry.
         length: the number of entries, genesis included.
         charges: the charges in order, by the SHA-256 of their entries.
-        released: the SHA-256 of each release, by that of its charge.
+        released: the SHA-256 of each release, by the SHA-256 of its charge.
         pruned: the charges whose releases were deleted on purpose.
         unmasked: the digest of the cohort for which shares were revealed, by settings digest and round.
         reservations: the active reservations, by settings digest.
@@ -237,7 +237,7 @@ class Chain:
         return reservation is not None and not any(rounds.held_out for rounds in reservation.rounds)
 
     def reserved_charges(self) -> list[Charge]:
-        """Return the charges that the reservations still expect: their rounds after the last one that was charged."""
+        """Return the charges that the reservations still expect, for each study's rounds after its last charge."""
         charges: list[Charge] = []
         for reservation in self.reservations.values():
             charges.extend(self._expected_charges(reservation))

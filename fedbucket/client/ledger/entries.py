@@ -15,7 +15,7 @@ _PARALLEL_FROM = 32  # read in parallel from this many entries: 500 sequential r
 _PARALLEL_READS = 8
 
 Folder = dict[str, bytes]
-"""The content of each object in one ledger's folder, by key and in order. It is replaced, and never changed."""
+"""The content of each object in one ledger's folder, by key and in order. Treat it as immutable."""
 
 
 def is_extension(folder: Folder, earlier: Folder) -> bool:
@@ -49,10 +49,11 @@ class Entries:
     Attributes:
         chains: by prefix, a ledger's entries when it was last read, and the chain parsed from them.
         last_seen: the folders of all ledgers, by prefix, as this process last saw them; None before the first listing.
-        rewrites: how often an object of `last_seen` then turned out to be changed or gone.
+        rewrites: how often an object in `last_seen` was later found changed or missing.
         headers: the header of each release that was read, by its key and version.
         newest_releases: the newest release of each federation and study that this process has seen, by its folder.
-        copied_settings: by the settings digest of a charged federation; None for a stand-alone one.
+        copied_settings: the facts from each charged study's copied settings, by settings digest. The value is None for
+            a stand-alone federation, which has no copy.
         free_studies: the studies that cannot have cost any budget, with the rounds that were uploaded to them.
     """
 
@@ -80,7 +81,7 @@ class Entries:
         return {prefix: self._read_listed(prefix, listing) for prefix, listing in listings}
 
     def add(self, key: str, version: str, content: bytes) -> None:
-        """Keep an entry that was read or created."""
+        """Cache an entry that was read or created."""
         self._by_digest.setdefault(sha256(content), set()).add((key, content))
         self._contents[key, version] = content
 
@@ -105,7 +106,7 @@ class Entries:
             self.last_seen = folders
 
     def _read_listed(self, prefix: str, listing: Listing) -> Folder:
-        """Return the content of a fresh listing. If it only adds to the previous one, only the additions are read."""
+        """Return the listed objects' content. If the listing extends the previous one, read only the additions."""
         earlier_listing, folder = self._listings.get(prefix, (Listing([], []), {}))
         if not listing.starts_with(earlier_listing):
             folder = {}
@@ -131,10 +132,13 @@ class Entries:
 
 
 class LedgerSnapshot:
-    """All ledgers at one listing, with the entries that this step has appended since.
+    """All ledgers as of one listing, plus the entries that this step has appended since.
 
-    It starts from what the process last saw, which is good enough only for an early check. Call `refresh` before
-    anything is charged or revealed. An append cannot miss a concurrent entry, because that entry has taken its key.
+    A new snapshot starts from the process's last listing, which may be stale and is good enough only for an early
+    check. Call `refresh` before anything is charged or revealed.
+
+    An append cannot overlook an entry that another process has added since: that entry has taken the next key, so the
+    append fails and is retried.
     """
 
     def __init__(self, entries: Entries) -> None:

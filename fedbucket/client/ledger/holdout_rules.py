@@ -1,7 +1,8 @@
 """Studies whose outdated hold-out rule can have cost more than the ledger has charged.
 
-The ledger counts only the larger of a study's training and evaluation totals. Its entries do not show whether the
-study's rule justifies that, so a note beside the chain does, or else the copy of the study's settings.
+The ledger counts only the larger of a study's training and evaluation totals. That is valid only if the study's
+hold-out rule keeps the two sets of rows disjoint, which the ledger's entries do not show. A `DisjointSets` note beside
+the chain records it. Without a note, the copy of the study's settings is consulted.
 """
 
 from collections.abc import Callable
@@ -28,7 +29,7 @@ class DisjointSets(Document):
 
 
 class TrueBound(NamedTuple):
-    """A ledger's ε, at its budget's δ, if both totals of these studies are counted."""
+    """A ledger's ε, at its budget's δ, if the training and evaluation totals of `studies` are added up."""
 
     studies: tuple[str, ...]
     epsilon: float
@@ -47,7 +48,10 @@ def note_disjoint_sets(state: Store, dataset: str, settings: FederationSettings)
 
 
 def find_true_bound(state: Store, chain: Chain, delta: float) -> TrueBound | None:
-    """Return the bound of a ledger that has charged one total where a row can have cost both; None if it has not."""
+    """Return the corrected ε of a ledger that has undercharged studies with an outdated hold-out rule.
+
+    Return None if the ledger has no such study.
+    """
     return compute_true_bound(chain, delta, partial(_has_disjoint_sets, state, chain.genesis.dataset))
 
 

@@ -120,7 +120,7 @@ class Ledger:
         return chain
 
     def _extend(self, earlier: Chain | None, folder: Folder) -> Chain:
-        """Return the chain of all entries in `folder`, of which `earlier` holds the first ones."""
+        """Return the chain of all entries in `folder`. `earlier` is a verified start of that chain, or None."""
         start = earlier.length if earlier else 0
         new_keys = list(islice(folder, start, None))
         if new_keys != [self._key(number) for number in range(start, len(folder))]:
@@ -162,7 +162,7 @@ class Ledger:
         return self._append(lambda chain: self._plan_charge(chain, budget, spending))
 
     def restore(self, spending: Spending) -> None:
-        """Charge a round that may have been released, unless it is charged. This may exceed the budget."""
+        """Add the lost charge of a round that may have been released. The budget is not checked. Idempotent."""
         note_shared_noise(self.state, self._dataset, spending)
 
         def decide(chain: Chain) -> Entry | str:
@@ -203,7 +203,7 @@ class Ledger:
         """Record that the releases of `charges` are deleted on purpose.
 
         Args:
-            charges: the SHA-256 of their entries.
+            charges: the SHA-256 of each charge's entry.
 
         Raises:
             LedgerError: there is no such charge; nothing was recorded.
@@ -280,7 +280,8 @@ class Ledger:
 
         Args:
             decide: given the current chain, returns the entry to append, or a digest if nothing is left to append. It
-                is called again after every attempt, so its checks also cover an entry of a faster process.
+                is called again after every attempt, so its checks also see any entry that another process appended
+                first.
         """
         while True:
             chain = self.chain()
@@ -290,7 +291,7 @@ class Ledger:
             self._create(self._key(chain.length), entry.to_bytes())
 
     def _create(self, key: str, content: bytes) -> None:
-        """Try to create an entry. The next `chain` has either this one, or that of a process that was faster."""
+        """Try to create an entry. If another process took the key first, the next `chain()` shows its entry instead."""
         try:
             version = self.state.create(key, content)
         except AlreadyExists:
@@ -302,7 +303,7 @@ class Ledger:
             self._snapshot.append(key, content)
 
     def _plan_charge(self, chain: Chain, budget: Budget, spending: Spending) -> Charge | str:
-        """Return the new entry that would charge `spending`, or the hash of the existing one."""
+        """Return the new entry that would charge `spending`, or the digest of the entry that already charges it."""
         refuse_other_unit(chain.genesis, "the budget", budget)
         refuse_other_person(chain, spending)
         events = tuple(map(to_stored_event, spending.events))

@@ -11,9 +11,11 @@ from fedbucket.protocol.stores import Store
 
 
 def describe_other_unit_spending(state: Store, budget: Budget) -> list[str]:
-    """Return one line per ledger with unit "person" if the budget has another unit, and vice versa.
+    """Describe what other ledgers have spent under a different privacy unit, in one line per ledger.
 
-    Their ε cannot be added up, but the same people may be in both. Raises LedgerError for a damaged ledger.
+    For a budget with the unit "person", these are all ledgers with another unit. For any other budget, they are the
+    ledgers with the unit "person". The ε of different units cannot be added up, but the same people may be in both data
+    sets. A damaged ledger raises LedgerError.
     """
     entries = list_keys(state, keys.LEDGERS, keys.LedgerEntry)
     lines = []

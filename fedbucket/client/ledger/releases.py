@@ -75,7 +75,7 @@ def list_newest_headers(state: Store, entries: Entries) -> list[ReleaseHeader]:
 
 
 def require_charged_releases(state: Store, snapshot: LedgerSnapshot, witnesses: Sequence[Witness]) -> None:
-    """Raise LedgerError if the charge of a release is missing, and was not restored."""
+    """Raise LedgerError if a release's charge is missing, unless `privacy restore` has charged its round again."""
     try:
         require_entries(snapshot, witnesses)
     except LedgerError:
@@ -158,9 +158,9 @@ def record_release(ledger: Ledger, release: keys.Release, data: bytes) -> None:
 def refuse_second_release(ledger: Ledger, release: keys.Release, settings_sha256: str) -> None:
     """Raise LedgerError if the round's release is gone, because recomputing it would be a second release.
 
-    A charge without a recorded digest belongs to an attempt that crashed before any upload, so that round may still be
-    released. Charges of versions that recorded no digests name no model either, and their releases must be assumed to
-    have been uploaded.
+    A charge without a recorded release digest belongs to an attempt that crashed before any upload, so that round may
+    still be released. The exception is a charge from an early version that never recorded digests, recognisable by its
+    missing `model_sha256`. Its release must be assumed to have been uploaded.
     """
     chain = ledger.chain()
     where = f"{release} in {ledger.state.url}"

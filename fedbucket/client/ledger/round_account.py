@@ -51,8 +51,8 @@ class RoundAccount:
 
         Args:
             parent: the parent bucket. The ledger must cover the client's earlier uploads there.
-            charge_follows: whether `charge` will repeat these checks on a fresh listing. The ledger as this process
-                last saw it is then enough to pass, but never to refuse.
+            charge_follows: whether `charge` will repeat these checks on a fresh listing. If so, passing the checks on
+                the cached ledger is enough. A failure is always confirmed on a fresh listing.
         """
         entries = self._snapshot.entries
         has_cached_ledger = entries.last_seen is not None
@@ -73,7 +73,7 @@ class RoundAccount:
         self._ledger.check(self._budget, self._spending)
 
     def charge(self, model_sha256: str) -> str:
-        """Charge the round, unless it is charged already, and return its entry's SHA-256; raises as `check`.
+        """Charge the round at most once, and return its entry's SHA-256; raises BudgetExceeded or LedgerError.
 
         Args:
             model_sha256: the digest of the global model that was trained.
@@ -82,7 +82,7 @@ class RoundAccount:
         return self._ledger.charge(self._budget, replace(self._spending, model_sha256=model_sha256))
 
     def record_release(self, release: keys.Release, data: bytes) -> None:
-        """Record `data` as the charge's release, before its upload; raises LedgerError if the charge is for another."""
+        """Record the digest of a release before its upload; raises LedgerError if the charge does not match."""
         # A backup may have been restored since the charge: noising, masking and storing a large model take time.
         self._snapshot.refresh_if_rolled_back(keys.ledger(self.client.dataset))
         record_release(self._ledger, release, data)

@@ -1,4 +1,4 @@
-"""Notes beside a ledger's chain on how many clients share the noise of a study's sampled rounds.
+"""Record how many clients share the noise of a study's sampled rounds, in a note beside the ledger's chain.
 
 The spent ε does not depend on that number, but the ε if secure aggregation fails does.
 """
@@ -16,7 +16,7 @@ from fedbucket.protocol.errors import InvalidDocument
 from fedbucket.protocol.settings import Count, FederationName, Sha256
 from fedbucket.protocol.stores import Store, put
 
-_MECHANISM = "ornstein-uhlenbeck"  # DP-SGD samples too, but never shares its noise
+_SHARING_MECHANISM = "ornstein-uhlenbeck"  # DP-SGD samples too, but never shares its noise
 
 _Rounds = TypeVar("_Rounds", Charge, ReservedRounds)
 
@@ -32,7 +32,7 @@ class SharedNoise(Document):
 def note_shared_noise(state: Store, dataset: str, spending: Spending) -> None:
     """Store the note of a study with sampled rounds, unless it exists."""
     for event in spending.events:
-        if isinstance(event, SampledSteps) and spending.mechanism == _MECHANISM:
+        if isinstance(event, SampledSteps) and spending.mechanism == _SHARING_MECHANISM:
             digest = spending.settings_sha256
             note = SharedNoise(federation=spending.federation, settings_sha256=digest, shared_by=event.shared_by)
             put(state, str(keys.SharedNoise(dataset, digest)), note.to_bytes())
@@ -62,7 +62,7 @@ def apply_shared_noise(chain: Chain, dataset: str, entries: Entries, earlier: Ch
     for digest, charge in charges.items():
         if charge.settings_sha256 in shared_by:
             chain.charges[digest] = _with_sharing(charge, shared_by[charge.settings_sha256])
-        elif charge.mechanism == _MECHANISM:
+        elif charge.mechanism == _SHARING_MECHANISM:
             raise InvalidDocument(f"{keys.SharedNoise(dataset, charge.settings_sha256)} is missing; restore it")
 
     # Add the new charges to the totals again, because they were first added without `shared_by`.

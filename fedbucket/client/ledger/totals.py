@@ -13,7 +13,7 @@ from fedbucket.client.privacy.accounting import PrivacyEvent, epsilon_of_repeate
 
 @dataclass(frozen=True)
 class _Total:
-    """How often each event was charged, and the sum of 1/z² over all of them."""
+    """How often each event was charged, and μ² = Σ 1/z² over all charges, where z is the noise multiplier."""
 
     events: Counter[PrivacyEvent] = field(default_factory=Counter)
     mu_squared: float = 0.0
@@ -34,7 +34,7 @@ class FederationCost:
 
     @property
     def evaluation_costs_more(self) -> bool:
-        """Whether the evaluation rounds count, and the training rounds do not."""
+        """Whether the evaluation total exceeds the training total, so that only the evaluation total counts."""
         return self.evaluation.mu_squared > self.training.mu_squared
 
     def plus(self, events: Sequence[PrivacyEvent], *, held_out: bool) -> "FederationCost":
@@ -44,7 +44,7 @@ class FederationCost:
         return replace(self, training=self.training.plus(events))
 
     def with_both_totals(self) -> "FederationCost":
-        """Return the cost if a row can be read by both kinds of rounds."""
+        """Return the cost with both totals added up, as it is if a row can be in both training and evaluation."""
         events = self.training.events + self.evaluation.events
         mu_squared = self.training.mu_squared + self.evaluation.mu_squared
         return FederationCost(training=_Total(events, mu_squared))

@@ -1,4 +1,4 @@
-"""The federations that a data set has served without differential privacy. No ε covers them.
+"""Record the federations that have used a data set without differential privacy. No ε covers them.
 
 Their records lie beside the ledger's chain and not in it, because earlier versions refuse an unknown kind of entry, and
 because a client without a budget has no chain.
@@ -29,7 +29,7 @@ class WithoutDp(Document):
 
 
 def has_begun_earlier(state: Store, dataset: str, federation: str) -> bool:
-    """Return whether the client answered a round of a federation before it kept these records."""
+    """Return whether the client first answered a federation with a version that did not store `WithoutDp` records."""
     record = find(state, str(keys.WithoutDp(dataset, federation)), WithoutDp)
     if record is None:
         return _has_released(state, federation)

@@ -22,10 +22,10 @@ class Party:
 
     Attributes:
         settings: the federation's settings, with the public keys of all clients.
-        client: its id.
-        key: its private key. The first use raises ConsentRefused if it does not match the client's public key.
+        client: the client's id.
+        key: the client's private key. The first use raises ConsentRefused if it does not match the agreed public key.
         binding: the context from which all keys of the round are derived.
-        study_keys: the public keys of a consortium's study, whose settings have none.
+        study_keys: the clients' public keys in a consortium's study, where they are not part of the settings.
     """
 
     settings: FederationSettings
@@ -36,16 +36,16 @@ class Party:
 
     def pair_secret(self, other: str) -> int:
         """Return k_ij, the secret of the mask that the client has in common with `other`."""
-        return self.binding.pair_secret(self._shared[other], self.client, other)
+        return self.binding.pair_secret(self._shared_secrets[other], self.client, other)
 
     def seal(self, recipient: str, row: bytes, body_sha256: str) -> bytes:
         """Encrypt `row` so that only `recipient` can read it, and only this client can have written it."""
-        info = self.binding.seal_info(self._shared[recipient], self.client, recipient, body_sha256)
+        info = self.binding.seal_info(self._shared_secrets[recipient], self.client, recipient, body_sha256)
         return _SEAL.encrypt(row, public_key(self._public_keys[recipient]), info=info)
 
     def open(self, dealer: str, sealed: bytes, body_sha256: str) -> bytes | None:
         """Decrypt the row that `dealer` sealed for this client in that upload; None if it is not authentic."""
-        info = self.binding.seal_info(self._shared[dealer], dealer, self.client, body_sha256)
+        info = self.binding.seal_info(self._shared_secrets[dealer], dealer, self.client, body_sha256)
         try:
             return _SEAL.decrypt(sealed, self.key, info=info)
         except (InvalidTag, ValueError):
@@ -63,6 +63,6 @@ class Party:
         return lines
 
     @cached_property
-    def _shared(self) -> Mapping[str, bytes]:
+    def _shared_secrets(self) -> Mapping[str, bytes]:
         """The X25519 shared secret with each client."""
         return {client: self.key.exchange(public_key(line)) for client, line in self._public_keys.items()}

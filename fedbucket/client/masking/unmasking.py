@@ -32,7 +32,7 @@ class Unmasked(Document):
 
 def masks_of(client: Client, agreement: Agreement, settings: FederationSettings, round_: int, model: bytes) -> Masks:
     """Return the function that masks the client's update; raises ConsentRefused if its key is not the agreed one."""
-    party = _party(client, agreement, settings, round_, sha256(model))
+    party = _make_party(client, agreement, settings, round_, sha256(model))
     _open_ledger(client, settings)  # created before any release, so that a missing ledger later means lost state
     return partial(masked_file, party, client.random_bytes)
 
@@ -44,11 +44,11 @@ def answer(
 
     Raises:
         ConsentRefused: the client must not answer for such a cohort.
-        SecondCohort: it has answered for another one of this round.
+        SecondCohort: the client has already answered for a different cohort of this round.
         LedgerError: private state was lost or rolled back, so it is unknown what was already revealed.
     """
     _refuse_lost_state(client, parent, settings, request.round)
-    party = _party(client, agreement, settings, request.round, request.model_sha256)
+    party = _make_party(client, agreement, settings, request.round, request.model_sha256)
     check_cohort(party, request, _read_own_body_digest(client.state, settings.name, request.round))
     unmask_answer = answer_for(party, request)
 
@@ -73,7 +73,8 @@ def answer(
 def _open_ledger(client: Client, settings: FederationSettings) -> str:
     """Return the name of the ledger that records the cohorts for which the client has revealed shares.
 
-    This is the data set's ledger. Without differential privacy there is none, so the federation gets its own.
+    Under differential privacy, this is the data set's ledger. Otherwise, a separate ledger is created for the
+    federation on first use.
     """
     if settings.guarantee is not None:
         return client.settings.dataset
@@ -82,7 +83,8 @@ def _open_ledger(client: Client, settings: FederationSettings) -> str:
         return name
     for prefix in (keys.releases(settings.name), keys.unmasked(settings.name)):
         if any(client.state.list(prefix)):
-            return name  # the ledger must have existed. A new one would hide its loss, which reading it reports
+            # The ledger must have existed and is lost. Creating it again would hide that, so let the next read fail.
+            return name
     with suppress(LedgerError):  # already opened by another process
         Ledger(client.state, name).open("client", "replace-one", nonce=client.random_bytes(32))
     return name
@@ -92,7 +94,7 @@ def _read_fresh_ledger(client: Client, settings: FederationSettings) -> Ledger:
     """Return the ledger that records the unmasked cohorts, from one fresh listing.
 
     Raises:
-        LedgerError: it was truncated, so a new entry would take the position of one that must be restored.
+        LedgerError: the ledger was truncated, so a new entry would take the position of a lost entry.
     """
     name = _open_ledger(client, settings)
     if settings.guarantee is not None:
@@ -117,7 +119,9 @@ def _refuse_lost_state(client: Client, parent: Store, settings: FederationSettin
         )
 
 
-def _party(client: Client, agreement: Agreement, settings: FederationSettings, round_: int, model_sha256: str) -> Party:
+def _make_party(
+    client: Client, agreement: Agreement, settings: FederationSettings, round_: int, model_sha256: str
+) -> Party:
     if client.study:
         context = client.study.masking_context
         study_keys = client.study.masking_keys

@@ -36,11 +36,11 @@ def masked_file(
     model: bytes,
     metadata: Mapping[str, str],
 ) -> bytes:
-    """Return the weight file to upload: the masked x_i, with the client's sealed shares and commitments.
+    """Return the weight file to upload: the masked update, with the client's sealed shares and commitments.
 
     Args:
-        difference: by tensor, n_i·u_i plus the client's share of the noise, or u_i without DP. Omitted tensors are
-            unchanged.
+        difference: the local weights minus the global model, by tensor. Under DP, it is already multiplied by the
+            client's weight and includes the client's share of the noise. Omitted tensors are unchanged.
         model: the round's global model, a safetensors file.
 
     Raises:
@@ -80,7 +80,9 @@ def _encode_update(party: Party, difference: Mapping[str, NDArray[np.float64]], 
     settings = party.settings
     planned = planned_round(settings, party.binding.round)
     if planned:
-        return _words(settings, sum_fixed_point(settings, planned), difference, scale=1, counts={SUM: planned.size})
+        return _to_fixed_point(
+            settings, sum_fixed_point(settings, planned), difference, scale=1, counts={SUM: planned.size}
+        )
 
     if settings.guarantee:
         scale = 1  # the privacy mechanism has already applied the client's weight
@@ -88,17 +90,20 @@ def _encode_update(party: Party, difference: Mapping[str, NDArray[np.float64]], 
         scale = weight_of(settings, settings.declared(party.client).examples)
     tensors = layout.written_order(layout.layout_of(model))
     counts = {tensor.name: tensor.count for tensor in tensors if tensor.floating}
-    return _words(settings, fixed_point_of(settings), difference, scale, counts)
+    return _to_fixed_point(settings, fixed_point_of(settings), difference, scale, counts)
 
 
-def _words(
+def _to_fixed_point(
     settings: FederationSettings,
     fixed_point: FixedPoint,
     difference: Mapping[str, NDArray[np.float64]],
     scale: int,
     counts: Mapping[str, int],
 ) -> Words:
-    """Return x_i as integer multiples of the step. `counts` gives each tensor's size, in the order of the words."""
+    """Return `scale`·`difference` as one flat array of integer multiples of the fixed-point step.
+
+    `counts` gives each tensor's number of elements, in the order of the array.
+    """
     words = np.zeros(sum(counts.values()), fixed_point.unsigned)
     largest = 2.0**62 / len(settings.client)  # so that the sum over all clients fits int64
     start = 0

@@ -47,8 +47,8 @@ class GaussianRelease:
 class SampledSteps:
     """Steps of DP-SGD, or sampled rounds: each samples every example with probability q, and adds noise of sd zC.
 
-    A step whose sample overflows its slots releases only noise. That has a probability of at most `OVERFLOW`, which
-    each step adds to δ, and never happens at q = 1.
+    A step has a fixed number of slots for examples (`secret_slots`). If the sample is larger, the step releases only
+    noise. This has a probability of at most `OVERFLOW`, which each step adds to δ, and never happens at q = 1.
 
     C is the clip norm. Neighbouring data sets differ by one added or removed example; this analysis does not hold for a
     replaced one.

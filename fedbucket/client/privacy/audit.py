@@ -22,7 +22,9 @@ from scipy.stats import beta, norm
 from fedbucket.protocol.privacy.checks import count, inside_unit_interval
 from fedbucket.protocol.privacy.guarantee import gaussian_epsilon
 
-_CHOOSING_TAIL = 1e-8  # far more conservative than the final test, so that one lucky score cannot pick the threshold
+# The error probability of the bounds that choose the threshold. It is far smaller than in the final test, so that one
+# lucky score cannot decide the choice.
+_TUNING_TAIL = 1e-8
 _NUM_THRESHOLDS = 1001  # candidates, at evenly spaced quantiles of the scores
 
 
@@ -85,8 +87,8 @@ def audited_epsilon(
     """
     tail = (1 - inside_unit_interval("confidence", confidence)) / 2
     inside_unit_interval("delta", delta)
-    tuning_in, test_in = _halves("scores_in", scores_in)
-    tuning_out, test_out = _halves("scores_out", scores_out)
+    tuning_in, test_in = _split_in_half("scores_in", scores_in)
+    tuning_out, test_out = _split_in_half("scores_out", scores_out)
     threshold = _best_threshold(tuning_in, tuning_out)
 
     above_in = (test_in > threshold).sum()
@@ -111,7 +113,7 @@ def _epsilon_from_rates(likely: float, unlikely: float, delta: float) -> float:
     return 0.0
 
 
-def _halves(name: str, scores: NDArray[np.float64]) -> list[NDArray[np.float64]]:
+def _split_in_half(name: str, scores: NDArray[np.float64]) -> list[NDArray[np.float64]]:
     if scores.ndim != 1 or len(scores) < 4 or np.isnan(scores).any():
         raise ValueError(f"{name}: expected at least 4 scores in one dimension, none of them NaN")
     return np.array_split(scores, 2)
@@ -122,13 +124,14 @@ def _best_threshold(scores_in: NDArray[np.float64], scores_out: NDArray[np.float
     candidates = np.quantile(scores, np.linspace(0, 1, _NUM_THRESHOLDS), method="lower")
     above_in = len(scores_in) - np.searchsorted(np.sort(scores_in), candidates, side="right")
     above_out = len(scores_out) - np.searchsorted(np.sort(scores_out), candidates, side="right")
-    true_positive = _lower_bound(above_in, len(scores_in), _CHOOSING_TAIL)
-    false_positive = _upper_bound(above_out, len(scores_out), _CHOOSING_TAIL)
+    true_positive = _lower_bound(above_in, len(scores_in), _TUNING_TAIL)
+    false_positive = _upper_bound(above_out, len(scores_out), _TUNING_TAIL)
     mus = norm.ppf(true_positive) - norm.ppf(false_positive)
     best = float(candidates[np.argmax(mus)])
 
     next_score = float(scores[scores > best].min(initial=math.inf))
-    middle = (best + next_score) / 2  # new scores would often cross a threshold at the edge of this gap
+    # Use the middle of the gap to the next score, because new scores would often cross a threshold at its edge.
+    middle = (best + next_score) / 2
     return middle if middle < next_score else best
 
 

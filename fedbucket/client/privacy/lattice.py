@@ -9,8 +9,9 @@ u/g is exact, since g is a power of two. Since q + rint(x) = rint(q + x) for int
 of gq + (s/a)ξ: the Gaussian mechanism itself, with its exact curve, on gq in place of u. Truncation is towards zero, so
 ‖gq‖₂ ≤ ‖u‖₂ and a bound on the norm still holds; the distance of two neighbours grows by less than `rounding_slack`.
 
-ξ is drawn finely enough to reach every lattice point within 11 sd (`client.privacy.noise`). Everything that happens to
-the released difference afterwards (scaling, adding the global model, rounding to float32) is post-processing.
+Here u is the value, s/a is the noise's standard deviation (`client.privacy.ou`), and ξ is standard normal. ξ is drawn
+finely enough to reach every lattice point within 11 sd (`client.privacy.noise`). Everything that happens to the
+released difference afterwards (scaling, adding the global model, rounding to float32) is post-processing.
 """
 
 import math
@@ -22,7 +23,9 @@ from numpy.typing import NDArray
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.protocol.privacy.checks import count, require_positive
 
-_BITS = 30  # g√d stays far below the noise up to 10⁹ parameters; with 10 bits it is twice the noise at 10⁶
+# The step g is about 2⁻³⁰ of the noise's sd. The rounding error g√d then stays far below that sd up to d = 10⁹
+# parameters. With 10 bits, it would be as large as the sd at d = 10⁶.
+_BITS = 30
 _BLOCK_ELEMENTS = 1 << 14  # 128 KiB of float64: a block and its temporaries stay in the L2 cache
 _MAX_STEPS = 2.0**62  # if |q| and |n| are below this, their sum fits int64
 # Within these limits, the step and its inverse are normal float64 numbers.
@@ -98,7 +101,9 @@ def rounding_slack(dimension: int, noise_sd: float) -> float:
 
 
 def padded_sensitivity(sensitivity: float, noise_multiplier: float, dimension: int) -> float:
-    """Return Δ' ≥ Δ + 2g√d for noise of sd zΔ': the sensitivity to calibrate with and to write into the manifest.
+    """Return the sensitivity Δ' ≥ Δ + 2g√d that allows for rounding, when the noise has the sd zΔ'.
+
+    Calibrate the noise with Δ', and state Δ' in the update's metadata.
 
     g is at most zΔ'·2⁻³⁰, so Δ' = Δ / (1 − 2z√d·2⁻³⁰) is enough.
 

@@ -1,7 +1,7 @@
 """The randomness for differential privacy and masks, which comes only from the operating system.
 
-NumPy's and torch's generators can be predicted from their output, and a frozen layer (u = 0) would publish that output
-directly. No function here takes a seed, and none may. Tests inject their own source.
+NumPy's and torch's generators can be predicted from their output, and the update of a frozen layer is pure noise, so it
+would publish that output directly. No function here may take a seed. Tests inject their own source.
 """
 
 import os
@@ -10,11 +10,11 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-_TAIL_PROBABILITY = (
-    2.0**-10
-)  # the tail beyond 3.1 standard deviations; without extra bits, gaps reach the lattice step at 5.4
+# Draws in this tail, beyond 3.1 standard deviations, get extra random bits. Without these bits, the gaps between
+# possible values would reach the lattice step at 5.4 standard deviations.
+_TAIL_PROBABILITY = 2.0**-10
 LARGEST_NORMAL = 12.0  # an upper bound on the magnitude of `system_normals`
-_SPARE_BITS = 11  # of a 64-bit word, beyond the 53 that a float64 holds
+_SPARE_BITS = 11  # the bits of a 64-bit word that a float64, with its 53 bits, cannot hold
 
 
 class NoiseSource(Protocol):
@@ -50,17 +50,21 @@ def system_bytes(count: int, /) -> bytes:
 
 def system_uniforms(count: int, /) -> NDArray[np.float64]:
     """Return uniforms on [0, 1) from the operating system's randomness: multiples of 2⁻⁵³, shape (count,)."""
-    integers = _words(count).view(np.uint64) >> _SPARE_BITS
+    integers = _random_words(count).view(np.uint64) >> _SPARE_BITS
     return np.asarray(integers, np.float64) * 2.0**-53
 
 
 def _centred_uniforms(count: int) -> NDArray[np.float64]:
-    # 53 signed bits: j + ½ is exact. On (0, 1), k + ½ needs 54 bits: (2⁵³ − ½)·2⁻⁵³ rounds to 1, and Φ⁻¹ to infinity.
-    centred = (_words(count) >> _SPARE_BITS).astype(np.float64)
+    """Return uniforms on (−½, ½) of the form (j + ½)·2⁻⁵³, where j is a signed 53-bit integer.
+
+    Centring keeps j + ½ exact. On (0, 1), it would need 54 bits, so the largest value would round to 1, where Φ⁻¹ is
+    infinite.
+    """
+    centred = (_random_words(count) >> _SPARE_BITS).astype(np.float64)
     centred += 0.5
     centred *= 2.0**-53
     return centred
 
 
-def _words(count: int) -> NDArray[np.int64]:
+def _random_words(count: int) -> NDArray[np.int64]:
     return np.frombuffer(os.urandom(8 * count), dtype=np.int64)  # noqa: TID251 - the only source of noise

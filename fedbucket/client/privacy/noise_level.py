@@ -30,8 +30,8 @@ class NoiseLevel:
     """The size of a round's noise and of its signal.
 
     Attributes:
-        noise: the expected L2 norm of the noise in the average: √d·√(Σ n_k² s_k²)/Σ n_k over all K clients, and about
-            √(K/N) times that if a round samples N of them.
+        noise: the expected L2 norm of the noise in the average: √d·√(Σ n_k² s_k²)/Σ n_k, for d weights and K clients
+            with the weights n_k and noise sds s_k. It is about √(K/N) times as large if a round samples N clients.
         signal: the largest possible L2 norm of one client's update; in sampled rounds, at the expected sample size.
     """
 
@@ -103,7 +103,8 @@ def describe_site_noise(settings: FederationSettings, dimension: int) -> str:
 def list_noise_warnings(settings: FederationSettings, dimension: int) -> list[Notice]:
     """Return a warning for each reason why the noise will spoil a model with `dimension` weights."""
     if settings.privacy.mechanism == "dp-sgd" and find_spec("dp_accounting") is None:
-        return []  # a bare installation still shows a study's status. Proposing and training need that library
+        # Showing a study's status must work without this library. Proposing and training require it, and do warn.
+        return []
     steps = find_step_noise(settings)
     if steps is not None:
         return steps.list_notices(dimension)
@@ -131,6 +132,7 @@ def judge_noise(settings: FederationSettings, dimension: int) -> list[Notice]:
 
 
 def _submits_weights(settings: FederationSettings) -> bool:
+    """Return whether sites submit weights from their own training loops, instead of training with DP per example."""
     return settings.is_external and not settings.protects_examples
 
 
@@ -160,8 +162,8 @@ def _describe_excess_noise(settings: FederationSettings, dimension: int) -> Noti
 def refuse_unreachable_tolerance(settings: FederationSettings, model: Mapping[str, NDArray[Any]]) -> None:
     """Raise SettingsError if stop.tolerance is below the change that noise alone causes in every round.
 
-    The model's norm cannot exceed ‖w₀‖ + rounds·(bound + noise), so its relative change stays above the noise divided
-    by that.
+    The model's norm cannot exceed ‖w₀‖ + rounds·(signal + noise). A round's relative change is therefore at least the
+    norm of the noise divided by this bound.
 
     Args:
         model: global model 0.

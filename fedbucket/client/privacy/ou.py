@@ -62,7 +62,7 @@ class OrnsteinUhlenbeck:
     @property
     def debiased_sd(self) -> float:
         """s/a = σ√((e^(2θt) − 1) / (2θ)): the noise per coordinate of u + (s/a)ξ, in units of the weights."""
-        return self.sigma * _growth(self.theta, self.time)
+        return self.sigma * _debiased_sd_per_sigma(self.theta, self.time)
 
     def noise_multiplier(self, sensitivity: float) -> float:
         """Return z = s/(aΔ), where `sensitivity` is Δ, the L2 sensitivity of u."""
@@ -85,7 +85,7 @@ def calibrate(
     """
     debiased_sd = require_positive("noise_multiplier", noise_multiplier) * require_positive("sensitivity", sensitivity)
     _checked_exponent(theta, time)
-    return OrnsteinUhlenbeck(theta, time, debiased_sd / _growth(theta, time))
+    return OrnsteinUhlenbeck(theta, time, debiased_sd / _debiased_sd_per_sigma(theta, time))
 
 
 def release_scale(
@@ -126,7 +126,7 @@ def _checked_exponent(theta: float, time: float) -> float:
     return exponent
 
 
-def _growth(theta: float, time: float) -> float:
+def _debiased_sd_per_sigma(theta: float, time: float) -> float:
     # √((e^x − 1)/(2θ)) = √(t·(e^x − 1)/x) with x = 2θt; expm1 keeps it exact down to the Brownian limit x = 0.
     exponent = _checked_exponent(theta, time)
     if exponent == 0:

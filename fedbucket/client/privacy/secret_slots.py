@@ -24,11 +24,11 @@ HOLE = -1  # marks a slot that is padding
 LANES = 16
 
 Slots = NDArray[np.int64]
-"""The number of the row in each slot, `HOLE` where there is none: shape (slots,)."""
+"""The index of the row in each slot, or `HOLE` for padding; shape (slots,)."""
 
 
 def enough_slots(declared_examples: int, sampling_probability: float = 1.0) -> int:
-    """Return how many slots hold a sample of the declared examples, a multiple of 16: a public number.
+    """Return the number of slots for a sample of the declared examples. It is public, and a multiple of `LANES`.
 
     A sample has more rows than slots with a probability of at most `accounting.OVERFLOW`, and never without sampling.
     """
@@ -65,7 +65,7 @@ def random_slots(rows: int, slots: int, uniforms: NoiseSource) -> Slots:
 
 
 def draw_round_slots(rows: int, declared_examples: int, share: float, uniforms: NoiseSource) -> Slots:
-    """Return the slots of a one-step round: of all rows, or of a fresh Poisson sample if `share` is below 1.
+    """Return the slots of a one-step round. They hold all rows or, if `share` is below 1, a fresh Poisson sample.
 
     The number of slots and of draws depends only on the declared examples. The slots hold the rows' own numbers, so a
     checkpoint of the slots also fixes the sample.

@@ -8,7 +8,8 @@ from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 from fedbucket.protocol.notices import Notice, list_warning_texts
 from fedbucket.protocol.settings import FederationSettings
 
-# Rules of thumb. Above them a model can still be poor, because the mean gradient is shorter than its bound.
+# Rules of thumb for warnings. A model that passes them can still be poor, because the mean gradient is usually much
+# shorter than the clip norm.
 _MIN_SIGNAL_TO_NOISE = 0.5
 _USUAL_GRADIENT = 10.0  # L2 norm for one example; a larger clip norm seldom admits more signal
 _MAX_DRIFT = 1.0  # most weights of a network are well below 1
@@ -51,7 +52,7 @@ class StepNoise:
         return self.step_size * self.sd * math.sqrt(self.steps)
 
     def signal_to_noise(self, dimension: int) -> float:
-        """Return the largest possible norm of all steps' gradients, TC, over that of their noise, sd·√(Td)."""
+        """Return the bound on the norm of all steps' gradients, TC, divided by the norm of their noise, sd·√(Td)."""
         return self.clip_norm * math.sqrt(self.steps / dimension) / self.sd
 
     def describe(self, dimension: int) -> str:

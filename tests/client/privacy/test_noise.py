@@ -55,7 +55,7 @@ def test_every_lattice_point_in_the_tail_is_reachable(monkeypatch):
     coarse = np.int64(2**52 - 2**53 * ndtr(-5.8)) << 11
     words = np.random.default_rng(0).integers(-(2**63), 2**63 - 1, 100_000)
     batches = iter([np.full(len(words), coarse), words])  # the coarse draws, and then their refinements
-    monkeypatch.setattr(noise, "_words", lambda count: next(batches))
+    monkeypatch.setattr(noise, "_random_words", lambda count: next(batches))
     draws = np.sort(system_normals(len(words)))
     assert -draws[0] == pytest.approx(5.8, abs=1e-3) or draws[0] == pytest.approx(5.8, abs=1e-3)
     assert draws[-1] - draws[0] > 2.0**-30

@@ -51,7 +51,10 @@ class DpSgdMechanism(Mechanism):
         return difference, self.statement | steps
 
     def release_share(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
-        """Return n_k·u, clipped to the range of the masks. u has all of its noise, so this is post-processing."""
+        """Return the weighted difference n_k·u, clipped to the range that the masked sum can hold.
+
+        Training has already added all of the noise, so this clipping is post-processing and costs no privacy.
+        """
         examples = self.entry.examples
         dimension = sum(tensor.size for tensor in difference.values())
         norm_bound = masked_bound(self.settings, examples, dimension)

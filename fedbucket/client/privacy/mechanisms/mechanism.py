@@ -27,7 +27,7 @@ class Mechanism(ABC):
 
     Attributes:
         settings: the federation's settings.
-        privacy: the guarantee that they state.
+        privacy: the guarantee in the settings.
         client: the client's id.
         sensitivity: Δ of the quantity that is noised, before the allowance for rounding.
         event: the noise in the accountant's terms, including its multiplier z.
@@ -45,7 +45,7 @@ class Mechanism(ABC):
 
         Args:
             dimension: d, the number of weights.
-            largest: the largest value of the dtype in which they are uploaded.
+            largest: the largest value of the dtype in which the weights are uploaded.
         """
 
     @abstractmethod
@@ -58,7 +58,9 @@ class Mechanism(ABC):
         """
 
     def release_share(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
-        """Return n_k·u with this client's part of the noise, for a masked update, and its privacy statement.
+        """Return the difference to mask under secure aggregation, and its privacy statement.
+
+        The difference u is multiplied by the client's weight n_k, and gets only this client's share of the noise.
 
         Raises:
             PrivacyError: the mechanism cannot be masked.
@@ -99,12 +101,15 @@ class Mechanism(ABC):
 
     @property
     def whole_step(self) -> "Mechanism":
-        """A variant with one full-batch step per round, whose update shows an audit which direction to test."""
+        """A variant with one full-batch step per round. An audit uses its update to choose the direction to test."""
         return self
 
     @property
     def canary_norm(self) -> float | None:
-        """The L2 norm of the difference that reveals one unit best; None if no single release can be audited."""
+        """The L2 norm of an audit's canary: the difference that best reveals one protected unit.
+
+        It is None if no single release can be audited.
+        """
         return None
 
     @property

@@ -27,7 +27,8 @@ def make_ornstein_uhlenbeck(
     """Return the mechanism of `client`; raises ValueError if none exists for these settings."""
     shared_by = count_honest_clients(settings) if settings.secure_aggregation else 1
     event: PrivacyEvent
-    if privacy.noise_multiplier is not None:  # `client.consent` checks it with the accountant
+    # Sampled rounds state their multiplier in the settings, and `client.consent` checks that it gives the stated ε.
+    if privacy.noise_multiplier is not None:
         event = SampledSteps(privacy.round_share, privacy.noise_multiplier, steps=1, shared_by=shared_by)
     else:
         mu = gaussian_mu(privacy.epsilon, privacy.delta) / SAFETY_FACTOR
@@ -46,10 +47,12 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
     def check(self, dimension: int, largest: float = math.inf) -> None:
         if self.settings.secure_aggregation is not None:
             fixed_point_of(self.settings)  # raises if the quantisation step does not suit the noise
-        process = self._process(dimension)
+        process = self._calibrate_process(dimension)
         own_noise_sd = process.debiased_sd / math.sqrt(self.event.shared_by)
         check_fits_lattice(self.update_bound, own_noise_sd)
-        largest_release = self._scale(process, dimension) * (self.update_bound + LARGEST_NORMAL * process.debiased_sd)
+        largest_release = self._debias_factor(process, dimension) * (
+            self.update_bound + LARGEST_NORMAL * process.debiased_sd
+        )
         if not largest_release < largest:
             raise ValueError(
                 f"noise: expected less than {largest:g}, the largest weight, got up to {largest_release:g}"
@@ -57,7 +60,8 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
 
         metric_multiplier = self.settings.metrics.noise_multiplier
         if metric_multiplier is not None:
-            # This raises for a multiplier of 2²⁹ or more. Below that, the lattice contains all integers.
+            # This call only raises for a multiplier of 2²⁹ or more. Below that, every integer lies on the lattice, so a
+            # count is not rounded and its sensitivity needs no padding.
             padded_sensitivity(1.0, metric_multiplier, dimension=1)
             largest_count = max(entry.validation_examples or 0 for entry in self.settings.client)
             check_fits_lattice(largest_count, metric_multiplier)
@@ -73,9 +77,9 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
     def release(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         difference = self._enforce_sensitivity(difference)
         dimension = sum(tensor.size for tensor in difference.values())
-        process = self._process(dimension)
+        process = self._calibrate_process(dimension)
         noised = release_tensors(difference, process.debiased_sd, normals)
-        scale = self._scale(process, dimension)
+        scale = self._debias_factor(process, dimension)
         scaled = {name: scale * tensor for name, tensor in noised.items()}
         statement = self.statement | {
             "sensitivity": padded_sensitivity(self.sensitivity, self.event.noise_multiplier, dimension),
@@ -111,8 +115,8 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         return float(noised_count) / validation_examples
 
     def noise_sd(self, dimension: int) -> float:
-        process = self._process(dimension)
-        return self._scale(process, dimension) * process.debiased_sd / math.sqrt(self.event.shared_by)
+        process = self._calibrate_process(dimension)
+        return self._debias_factor(process, dimension) * process.debiased_sd / math.sqrt(self.event.shared_by)
 
     @property
     def update_bound(self) -> float:
@@ -147,11 +151,11 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
             log.warning("the update is not finite and is replaced by 0")
         return clipped.tensors
 
-    def _process(self, dimension: int) -> OrnsteinUhlenbeck:
+    def _calibrate_process(self, dimension: int) -> OrnsteinUhlenbeck:
         sensitivity = padded_sensitivity(self.sensitivity, self.event.noise_multiplier, dimension)
         return calibrate(self.event.noise_multiplier, sensitivity, self.privacy.theta, self.privacy.time)
 
-    def _scale(self, process: OrnsteinUhlenbeck, dimension: int) -> float:
+    def _debias_factor(self, process: OrnsteinUhlenbeck, dimension: int) -> float:
         return release_scale(
             self.privacy.debias,
             process,
