@@ -12,7 +12,7 @@ Purpose = Literal["fitting", "other"]
 
 
 class Absences(Document):
-    """Numbers of rounds by purpose. Void rounds are not among them.
+    """Counts of completed and missed rounds, by the rounds' purpose. Void rounds are not counted.
 
     Attributes:
         rounds: the number of completed rounds.
@@ -23,7 +23,7 @@ class Absences(Document):
     missed: dict[str, dict[Purpose, int]] = {}  # noqa: RUF012
 
     def after_round(self, purpose: Purpose, roster: Sequence[str], present: Collection[str]) -> "Absences":
-        """Return the record with one more round."""
+        """Return the counts after a round in which the clients in `present` took part. A void round changes nothing."""
         if not present:
             return self
         missed = dict(self.missed)

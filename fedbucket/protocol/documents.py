@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 
 _MAX_PROBLEMS = 1000  # the most problems that one error lists
 _MAX_QUOTED = 80  # characters of a value in a message
-# The limit per message. The answers of 1,000 masked clients have that many, and each invalid one costs 1 KB of memory.
+# The most JSON values in one message. Secure aggregation with 1,000 clients needs about this many. The limit bounds
+# memory, because the validation error of each invalid value takes 1 KB.
 _MAX_VALUES = 300_000
 _EXPECTED: Mapping[str, str] = {
     "extra_forbidden": "no such field",

@@ -49,8 +49,8 @@ class RunOutcome:
     """The result of a finished run.
 
     Attributes:
-        rounds: the number of rounds after which it ended.
-        reason: why it ended.
+        rounds: the number of rounds after which the run ended.
+        reason: why the run ended, as an `Ending`.
         clients: all clients that any round asked.
         never_averaged: for each client that no round averaged, how its last round ended.
         void_at_last: the number of consecutive void rounds at the end.
@@ -82,7 +82,7 @@ class RunOutcome:
 
     @property
     def learned(self) -> bool:
-        """Whether any round was averaged; otherwise the last model is the first one."""
+        """Whether any round was averaged. If not, the final model equals the initial model."""
         return self.rounds > 0 and len(self.never_averaged) < len(self.clients)
 
     @property
@@ -102,10 +102,10 @@ class RunOutcome:
         sentences = []
         if self.never_averaged:
             sentences.append(self._describe_absences())
-        sentences.extend(self._faults())
+        sentences.extend(self._describe_model_problems())
         return " ".join(sentences) or None
 
-    def _faults(self) -> Iterator[str]:
+    def _describe_model_problems(self) -> Iterator[str]:
         """Yield the problems of the last model, unless no update was averaged at all."""
         if not self.rounds:
             yield "The study did not start, so there is no model and no budget was spent."

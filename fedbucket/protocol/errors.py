@@ -86,8 +86,8 @@ class UpgradeNeeded(InvalidDocument):
     """A study needs a later version of fedbucket. The attributes suffice to decline it.
 
     Attributes:
-        settings_sha256: the digest of its published settings.
-        roster: its clients; None if it does not state them.
+        settings_sha256: the digest of the study's published settings.
+        roster: the study's clients; None if they are unknown.
     """
 
     def __init__(self, message: str, settings_sha256: str = "", roster: Sequence[str] | None = None) -> None:
@@ -137,7 +137,7 @@ class TaskError(FedbucketError):
 class RequestError(SettingsError, TaskError):
     """A study cannot be proposed as it was asked for. It is a TaskError too, because the cause may lie in the data.
 
-    A command words the fields as its flags, and a form as its labels.
+    The CLI shows the field names as flags, and the console shows them as form labels.
 
     Attributes:
         field: the field of the request, or of its scope, to change.
@@ -158,7 +158,7 @@ class UnusableInput(FedbucketError, ValueError):
 
 
 class LimitExceeded(TaskError):
-    """A table is beyond a size limit. No other declaration of its format would help, so none is tried."""
+    """A table exceeds a size limit. Format detection does not retry after this error, because no format would help."""
 
 
 class ScratchError(LimitExceeded):
@@ -174,7 +174,10 @@ class ClusterError(TaskError):
 
 
 class UnreadableInput(TaskError):
-    """One row's image or text cannot be embedded. The message continues a sentence that starts with its name."""
+    """One row's image or text cannot be embedded.
+
+    The message is a fragment such as "is not a file". The caller prefixes it with the input's name.
+    """
 
 
 class TooFewRows(TaskError):
@@ -223,7 +226,7 @@ class BudgetExceeded(PrivacyError):
 
 
 class SecondCohort(PrivacyError):
-    """A parent asks for the shares of a second cohort of a round: with both it could read single updates."""
+    """A parent asks for the shares of a second cohort of a round. Two cohorts' shares can reveal single updates."""
 
 
 class LedgerError(PrivacyError):

@@ -8,8 +8,9 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.sums import State, SumRound, Total
 
-# Kinds are plug-ins: they build on the aggregator and the client, so their table is resolved by name on first use.
-_TABLE_OF_KINDS = "fedbucket.learners.kinds:kind_of"
+# The kinds of model import the aggregator and the client, so this package cannot import them. The function that looks
+# up a kind is resolved by name on first use.
+_KIND_LOOKUP = "fedbucket.learners.kinds:kind_of"
 
 
 class Kind(Protocol):
@@ -35,7 +36,7 @@ class Kind(Protocol):
 
 def find_kind(settings: FederationSettings) -> Kind:
     """Return the federation's kind of model, as far as its settings determine it."""
-    kind_of = resolve_name(_TABLE_OF_KINDS)
+    kind_of = resolve_name(_KIND_LOOKUP)
     return cast(Kind, kind_of(settings))
 
 

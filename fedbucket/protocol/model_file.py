@@ -27,7 +27,7 @@ class TableModelFile:
         table: the agreed schema, with the class names.
         state: the tensors.
         privacy: the privacy statement.
-        is_personalized: whether one client adapted it. It then has no evaluation.
+        is_personalized: whether the model was adapted to one client's rows. Such a model has no evaluation.
         has_moved: whether any round changed the weights, for a model that does not record that itself.
         personalized_for: the client that adapted it.
     """

@@ -13,7 +13,7 @@ from fedbucket.wording import full_stop
 Severity = Literal["danger", "warning", "note"]
 
 DangerCode = Literal["no-privacy", "reconstruction", "positional-split", "dependent-rows"]
-"""No guarantee holds."""
+"""The codes of notices that mean that no privacy guarantee holds."""
 
 WarningCode = Literal[
     # The protection that a study's settings give.
@@ -78,7 +78,7 @@ WarningCode = Literal[
     "missed-round",
     "unused-update",
     "doubtful-update",
-    # Whether an answer is true.
+    # Whether a result is valid.
     "biased-method",
     "site-confounding",
     "narrow-intervals",
@@ -102,7 +102,7 @@ WarningCode = Literal[
     "report-not-written",
     "unfinished",
     "abnormal-ending",
-    # Read from a summary that has only its text, or a later version's code.
+    # A stored warning that has no code, or a code that only a later version knows.
     "recorded",
 ]
 
@@ -121,7 +121,7 @@ NoteCode = Literal[
     "data-remark",
     "task-remark",
 ]
-"""How to read an answer, or what a command has found. A sound study can have these."""
+"""The codes of notices that help to interpret a result or a command's findings. They do not indicate a fault."""
 
 Code = DangerCode | WarningCode | NoteCode
 
@@ -144,7 +144,7 @@ FOLDED_ON_SHEET: Mapping[str, str] = dict.fromkeys(
     ],
     "the detail quotes the member's rows without noise, and the sheet goes to people who may not see these",
 )
-"""Why the approval sheet has only the sentence and the remedy of a notice, by its code."""
+"""The codes of notices whose detail the approval sheet omits, each with the reason."""
 
 FOLDED_IN_RESULTS: Mapping[str, str] = {
     "no-privacy": "every result states that as its privacy, and an output states privacy once",
@@ -152,7 +152,7 @@ FOLDED_IN_RESULTS: Mapping[str, str] = {
     "weak-fallback": "it asks for a decision before the study, and the privacy line of every result has that ε",
     "noised-site-effects": "ε covers that disclosure of every default model, and the methods name the intercepts",
 }
-"""Why results leave out a notice that every member's review has, by its code."""
+"""The codes of notices that appear in a member's review but not in the results, each with the reason."""
 
 
 @dataclass(frozen=True)
@@ -217,7 +217,7 @@ class Notice:
 
 
 def without_repeats(notices: Iterable[Notice]) -> tuple[Notice, ...]:
-    """Return the first notice of each text."""
+    """Return the notices in order, without any that repeats the text of an earlier notice."""
     by_text: dict[str, Notice] = {}
     for notice in notices:
         by_text.setdefault(str(notice), notice)
@@ -225,5 +225,5 @@ def without_repeats(notices: Iterable[Notice]) -> tuple[Notice, ...]:
 
 
 def list_warning_texts(notices: Iterable[Notice]) -> list[str]:
-    """Return the text of each notice that is more than a note, for a field `warnings`."""
+    """Return the texts of the warnings and dangers, for the JSON field `warnings`."""
     return [str(notice) for notice in notices if notice.severity != "note"]

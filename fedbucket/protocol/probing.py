@@ -55,11 +55,11 @@ class ProbeAnswer(Document):
     """A function's answer to a probe.
 
     Attributes:
-        package: the digest of its source code; see `ProbeResponder.package`.
-        time: its own clock, in seconds since 1970.
-        alerts: whether its deployment has alerts; None if it does not know.
-        findings: its permission checks, and other checks that only the function can make.
-        by_schedule: whether only a schedule triggers it, and never an event.
+        package: the digest of the function's source code; see `ProbeResponder.package`.
+        time: the function's clock, in seconds since 1970.
+        alerts: whether the deployment has alerts; None if that is unknown.
+        findings: the results of the permission checks, and of other checks that only the function can make.
+        by_schedule: whether only a schedule triggers the function, and never an event.
     """
 
     package: str
@@ -166,11 +166,13 @@ class ProbeResponder:
         yield from self.checks()
 
     def answer(self, name: str, trigger: Trigger) -> None:
-        """Answer a probe of the party's own operators, once. Nothing is raised, because it is not worth a retry.
+        """Answer a probe at most once. Errors are logged instead of raised, because a probe is not worth a retry.
 
-        A parent can also write into an inbox, but not into the client's home bucket, where the operators put a copy of
-        the probe. An answer that used up a function's time is not started again, because it would keep the next timer
-        call from its sweep.
+        Only probes from the party's own operators are answered. A parent could put a probe into a client's inbox, so
+        the probe must also exist in the home bucket, where only the operators can put it.
+
+        A marker records that the answer was started. If the checks use up the function's time, the marker prevents the
+        next timer call from repeating them instead of sweeping.
         """
         try:
             if exists(self.home, keys.probe("", name)):
@@ -189,7 +191,7 @@ class ProbeResponder:
             log.error("could not answer the probe of `fedbucket doctor`: %s", error)
 
     def answer_waiting(self) -> None:
-        """Answer the unanswered probes of the last hour. Nobody waits for an older one."""
+        """Answer the unanswered probes of the last hour. The doctor no longer waits for older probes."""
         try:
             recent_keys = [info.key for info in self.home.list(keys.PROBES) if info.is_younger_than(_HOUR)]
         except FedbucketError as error:

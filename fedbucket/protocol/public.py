@@ -72,9 +72,10 @@ def open_model(store: Store, federation: str, round_: int, alike: TensorCache | 
 def participants(store: Store, settings: FederationSettings, round_: int) -> list[str]:
     """Return the clients that a round asks for an update, sorted: all, or `round.sample` of them.
 
-    The sample consists of the clients with the smallest SHA-256 of "DIGEST/ROUND/CLIENT". DIGEST is that of the
-    previous model or, for round 0, of the settings, so anybody can compute the sample once the previous round has
-    opened. The metadata field `before` is the parent's claim, which `fedbucket verify` checks against the model.
+    The sample consists of the clients with the smallest SHA-256 of "DIGEST/ROUND/CLIENT". DIGEST is the previous
+    model's digest or, for round 0, the settings' digest. Any party can therefore compute the sample once the previous
+    round has opened. The digest is read from the metadata field `before`, which the parent writes and `fedbucket
+    verify` checks against the previous model.
     """
     clients = starting_clients(store, settings)
     sample = settings.round.sample
@@ -102,7 +103,10 @@ def read_disputed_clients(model: WeightFile) -> list[str]:
 
 
 def name_buffers(settings: FederationSettings, names: Iterable[str]) -> dict[str, str]:
-    """Return the metadata by which model 0 exempts its floating buffers from the server optimizer, if there is one."""
+    """Return the metadata for model 0 that lists the buffers `names`, which the server optimizer only averages.
+
+    The result is empty if there are no buffers or no server optimizer.
+    """
     buffers = sorted(names)
     if buffers and settings.strategy.keeps_state:
         return {BUFFERS: json.dumps(buffers, ensure_ascii=False)}
@@ -110,7 +114,10 @@ def name_buffers(settings: FederationSettings, names: Iterable[str]) -> dict[str
 
 
 def keep_stored_buffers(store: Store, key: str, model: bytes) -> bytes:
-    """Return an initial model with the buffers of the one at `key`, if that exists. Earlier versions listed fewer."""
+    """Return the initial `model` with its list of buffers taken from the model stored at `key`, if one exists.
+
+    Earlier versions listed fewer buffers. Keeping the stored list lets a repeated `start` produce the same bytes.
+    """
     metadata = dict(layout.layout_of(model).metadata)
     if BUFFERS not in metadata or not exists(store, key):
         return model

@@ -1,4 +1,4 @@
-"""Find a federation's newest objects without listing those of all earlier rounds.
+"""Find a federation's newest objects without listing the objects of all earlier rounds.
 
 Keys hold the round as six digits, so the first five digits are a prefix that lists ten consecutive rounds.
 """

@@ -172,7 +172,7 @@ class UnmaskTicket(Message):
 
 
 class Dealt(Document):
-    """The shares that one member of a cohort dealt to one client.
+    """The secret shares that one member of a cohort has sent to one client.
 
     Attributes:
         body_sha256: the digest of the member's masked words and commitments.
@@ -190,7 +190,7 @@ class UnmaskRequest(Message):
     """`public/requests/C/R.json`: the cohort of a round, and what its members dealt to client C.
 
     Attributes:
-        members: sorted by client.
+        members: the shares from each member of the cohort, sorted by the member's id.
     """
 
     federation: FederationName
@@ -204,8 +204,8 @@ class Shares(Document):
     """One client's shares of the masks that one member left in the sum; in an `Outcome`, the secrets themselves.
 
     Attributes:
-        own: the share of b, the secret of the member's own mask.
-        pairs: by absent client, the share of the member's pair secret with it.
+        own: the share of the secret of the member's own mask (b in the specification).
+        pairs: for each absent client, the share of the secret that the member has in common with that client.
     """
 
     own: Sha256
@@ -271,7 +271,7 @@ class Summary(Document):
         best, stale_rounds: the best value so far of the metric that the stopping rule watches, and how many rounds ago
             it was reached.
         void_rounds: how many rounds in a row, up to this one, were void.
-        forgiven: with secure aggregation, how many of these do not count towards ending the run.
+        forgiven: with secure aggregation, how many of these void rounds do not count towards ending the run.
         void_because: with secure aggregation, as in `Outcome`, or "norm" if the norm of the sum exceeded what honest
             clients can produce.
         finished: why the run ends with this round's new model; None if it continues.

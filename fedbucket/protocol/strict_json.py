@@ -24,7 +24,10 @@ def loads(data: bytes) -> Any:
 
 
 def parse_first_value(text: str, start: int) -> tuple[Any, int]:
-    """Parse the value at `start`, and return it and its end. What follows is ignored. Raises as `loads`."""
+    """Parse the JSON value at index `start`, and return the value and the index after it.
+
+    Any further text is ignored. Invalid JSON raises ValueError, as in `loads`.
+    """
     return _parse_strictly(text, partial(json.JSONDecoder(**_HOOKS).raw_decode, text, start))
 
 

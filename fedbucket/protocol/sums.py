@@ -33,9 +33,10 @@ class SumRound:
     Attributes:
         kind: what the round computes, such as "ranges" or "fit".
         size: the number of elements in the sum.
-        share: its share of μ².
-        held_out: whether it reads the held-out rows instead of the training rows.
-        undeclared: how many elements at the end count left-out rows. The declared size does not limit these rows.
+        share: the round's share of the privacy budget, as a fraction of μ².
+        held_out: whether the round reads the held-out rows instead of the training rows.
+        undeclared: the number of elements, at the end of the sum, that count the rows that the study leaves out. A
+            client's declared row count does not include such rows, so the parent's norm check skips these elements.
     """
 
     kind: str
@@ -46,7 +47,7 @@ class SumRound:
 
     @property
     def declared_part(self) -> slice:
-        """The elements whose norm the declared rows limit."""
+        """The slice of the sum whose norm the parent checks against the declared row count."""
         return slice(self.size - self.undeclared)
 
 
@@ -98,7 +99,7 @@ def sum_noise_sd(guarantee: Guarantee, share: float) -> float:
 def longest_sum(declared_rows: int) -> float:
     """Return the largest L2 norm, before noise, that the parent accepts for a sum over this many declared rows.
 
-    A client sums all of its rows, because refusing or dropping some would depend on how many there are. A table may
-    therefore grow to several times its declared size.
+    A client always sums all of its rows. Refusing the round, or dropping rows above a limit, would depend on the
+    private row count. The limit therefore lets a table grow to several times its declared size.
     """
     return _MAX_GROWTH * declared_rows

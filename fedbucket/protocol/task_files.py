@@ -22,7 +22,8 @@ REQUIREMENTS = "requirements.txt"
 
 _RESERVED_MODULES = {"fedbucket", *sys.builtin_module_names}
 _DYNAMIC_IMPORTS = {"import_module", "__import__"}
-_MANIFEST_PREFIX = b"\0fedbucket task 1\n"  # Python rejects a NUL byte, so no task of one file has a manifest's digest
+# Python source cannot contain a NUL byte, so no single-file task can have the same digest as a manifest.
+_MANIFEST_PREFIX = b"\0fedbucket task 1\n"
 
 
 @dataclass(frozen=True)
@@ -112,7 +113,7 @@ def _is_environment(folder: Path) -> bool:
 
 
 def _find_module(folder: Path, module: str) -> Iterator[str]:
-    """Yield the files in `folder` that importing `module` runs, those of its packages included."""
+    """Yield the files in `folder` that importing `module` runs, including each parent package's `__init__.py`."""
     parts = module.split(".")
     if parts[0] in _RESERVED_MODULES or not all(part.isidentifier() for part in parts):
         return
@@ -125,7 +126,10 @@ def _find_module(folder: Path, module: str) -> Iterator[str]:
 
 
 def _exists_as_spelled(file: Path) -> bool:
-    """Return whether a file exists. `from nets import Net` must not find nets/net.py where case is ignored."""
+    """Return whether a file exists with exactly this spelling.
+
+    On a case-insensitive file system, `from nets import Net` would otherwise add nets/net.py to the task.
+    """
     return file.is_file() and any(sibling.name == file.name for sibling in file.parent.iterdir())
 
 

@@ -1,4 +1,4 @@
-"""The version of fedbucket that a study needs, and what a party that is too old can still read of it."""
+"""Record the version of fedbucket that a study needs, in a form that parties with older versions can read."""
 
 from typing import Annotated
 

@@ -1,4 +1,8 @@
-"""Escape invisible and bidirectional characters, with which one name can pass for another, and spreadsheet formulas."""
+"""Escape untrusted text for display.
+
+Invisible and bidirectional characters can make one name look like another, and a spreadsheet runs a CSV cell that looks
+like a formula.
+"""
 
 import re
 from collections.abc import Iterable

@@ -23,8 +23,8 @@ def count_rounds_with_quorum(settings: FederationSettings, limits: Iterable[int 
 def count_rounds_for_model(settings: FederationSettings) -> int:
     """Return the fewest rounds that give a model.
 
-    A plan of sums spreads ε over its rounds on training rows, and needs them all. Averaged weights are a model after
-    any round.
+    A model that is fitted from sums needs all of its plan's rounds on training rows. A model that averages trained
+    weights is usable after the first round.
     """
     training = [number for number, planned in enumerate(find_kind(settings).plan) if not planned.held_out]
     return max(training, default=0) + 1

@@ -1,7 +1,8 @@
 """Heartbeats: the signs of life that a consortium's members and its parent leave in the parent bucket.
 
-A heartbeat holds a version and nothing else. All ages are measured by the store's clock. A sender's own clock only
-names the day in the key, so that nobody lists more than two days' heartbeats of a party that is running.
+A heartbeat holds a version and nothing else. All ages are measured by the store's clock. The sender's own clock only
+determines the day in the key. Thanks to that day, a reader finds a running party's newest heartbeat by listing at most
+two days.
 """
 
 import logging
@@ -51,7 +52,7 @@ class Presence:
 
     @property
     def is_silent(self) -> bool:
-        """Whether the party has sent heartbeats, and none for a day."""
+        """Whether the party used to send heartbeats, but has not sent any for a day."""
         return self.last_seen is not None and self.last_seen >= DAY
 
 
@@ -62,7 +63,7 @@ class HeartbeatSender:
         self._last_sent: dict[str, float] = {}
 
     def send(self, store: Store, consortium: str, client: str | None, now: float) -> None:
-        """Leave a heartbeat, unless there is one of the last hour. A store's failure is only logged.
+        """Write a heartbeat, unless one was written within the last hour. A failure of the store is only logged.
 
         Args:
             client: the member's id; None for the parent.
@@ -74,13 +75,14 @@ class HeartbeatSender:
             newest_age = _send_if_due(store, keys.heartbeats(consortium, client), now)
             self._last_sent[consortium] = now - newest_age
         except (StoreError, OSError) as error:  # expected before a member's admission; the sweep reports the cause
-            if isinstance(error, StoreUnavailable):  # its retries take a minute, which the sweep needs itself
+            # Skip heartbeats for a while: their retries take a minute, which would be missing from the sweep's time.
+            if isinstance(error, StoreUnavailable):
                 self._last_sent[consortium] = now - INTERVAL + _PAUSE_AFTER_OUTAGE
             log.debug("%s: could not leave a heartbeat: %s", consortium, error)
 
 
 def read_presence(store: Store, consortium: str, client: str | None, now: float) -> Presence:
-    """Return when a member was last seen, and with which version. If `client` is None, return that of the parent."""
+    """Return when a party was last seen, and with which version. `client` is a member's id, or None for the parent."""
     prefix = keys.heartbeats(consortium, client)
     heartbeats = _list_recent(store, prefix, now) or list(store.list(prefix))
     newest = _find_newest(heartbeats)
@@ -94,7 +96,10 @@ def read_presence(store: Store, consortium: str, client: str | None, now: float)
 
 
 def list_old_heartbeats(store: Store, consortium: str) -> list[ObjectInfo]:
-    """Return all heartbeats but each party's newest, without which a silent party would look like one of 0.2.0."""
+    """Return the heartbeats that can be deleted: all except each party's newest.
+
+    Without any heartbeat, a silent party would be mistaken for one that runs version 0.2.0, which sends no heartbeats.
+    """
     by_party: defaultdict[str, list[ObjectInfo]] = defaultdict(list)
     for info in (*store.list(keys.heartbeats(consortium, None)), *store.list(f"{consortium}/updates/")):
         if keys.is_heartbeat(info.key):

@@ -19,7 +19,7 @@ class Liveness:
 
     Attributes:
         required_version: the oldest version of fedbucket that can take part.
-        members: by id, those on the roster whose heartbeats the caller may read.
+        members: each member's presence by id, for the members on the roster whose heartbeats the caller may read.
     """
 
     required_version: str
@@ -44,7 +44,7 @@ def read_liveness(store: Store, settings: FederationSettings, required_version: 
 
     Args:
         store: the parent bucket.
-        required_version: for a study that is not published yet; None reads what the study states.
+        required_version: the version that a study needs if it is not published yet; None reads it from the bucket.
 
     Example:
         `read_liveness(store, settings).members["north"].last_seen` is the age of north's newest heartbeat in seconds.

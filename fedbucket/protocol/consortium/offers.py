@@ -1,4 +1,4 @@
-"""A member's signed offer of a table to a consortium. It is an object of its own, so it changes no member list."""
+"""A member's signed offer of a table to a consortium. Offers are stored apart, so the member list does not change."""
 
 from collections.abc import Iterable
 from typing import Self
@@ -16,7 +16,9 @@ _SMALLEST_SIZE = 100
 
 
 class Offer(Message):
-    """`updates/C/_offers/TABLE.N.unmask.json`: a member answers studies that name `table`. The newest one applies.
+    """`updates/C/_offers/TABLE.N.unmask.json`: a member offers data to studies that name `table`.
+
+    The newest offer of a table applies.
 
     Attributes:
         id: the consortium's random id.

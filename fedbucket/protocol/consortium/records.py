@@ -22,7 +22,7 @@ from fedbucket.protocol.settings.study import Organisation
 from fedbucket.protocol.stores import Store
 
 DeclineCode = Literal["declined", "data", "budget", "task", "privacy", "members"]
-"""Why a client does not take part. A person chooses it, so no single row decides it."""
+"""Why a client does not take part. A person chooses the code, so it is not computed from any row."""
 DepartureCode = Literal["withdrawn", "expired"]
 Signature = Annotated[str, Field(pattern="^[0-9a-f]{128}$")]
 
@@ -34,8 +34,8 @@ class MemberEntry(Document):
     """One member of a consortium.
 
     Attributes:
-        examples: the number that it declared when it joined, which is the default for new studies.
-        inbox: its bucket for tickets; None if it polls.
+        examples: the number of examples that the member declared when it joined. It is the default for new studies.
+        inbox: the member's bucket for tickets; None if it polls.
     """
 
     id: Identifier
@@ -48,7 +48,7 @@ class Members(Message):
     """`CONSORTIUM/public/members.N.json`: who belongs to a consortium. List 0 is empty and reserves the name.
 
     Attributes:
-        id: random, chosen with the invitation, so that two consortiums of one name differ.
+        id: a random value that is chosen with the invitation, and distinguishes consortiums with the same name.
         coordinator: the parent's organisation, which each new study names.
     """
 
@@ -93,8 +93,8 @@ class Decision(Message):
     """`updates/C/study.decision.json`: a client's signed answer to a proposal.
 
     Attributes:
-        masking_key: the public half of its key for this study, if it is ready and the study is masked.
-        rounds: how many rounds, from the first, it has approved; omitted if it has approved all.
+        masking_key: the client's public key for this study, if it is ready and the study uses secure aggregation.
+        rounds: the client has approved only the first `rounds` rounds; omitted if it has approved all rounds.
     """
 
     federation: FederationName
@@ -127,8 +127,8 @@ class Opening(Message):
 
     Attributes:
         ready: the decisions of the clients that take part; empty unless the study started.
-        declined: the code of each client that refused. "invalid" stands for a damaged or wrongly signed decision, and
-            "budget" also for a partial approval because of which the study could not give a model.
+        declined: the code of each client that refused. "invalid" stands for a damaged or wrongly signed decision.
+            "budget" is also used for a client that approved only some rounds, if these were too few for a model.
         silent: the clients that had not answered.
     """
 

@@ -104,7 +104,7 @@ class Closed(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Uncharged(BaseKey):
-    """In private state: the parent bucket shows a part in this study for which the ledger has no charges."""
+    """In private state: the parent bucket shows that the member took part in a study, but its ledger has no charges."""
 
     pattern = "{federation}/decisions/uncharged.json"
     federation: str
@@ -137,7 +137,10 @@ class Installed(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Offer(BaseKey):
-    """A member's `number`-th offer of a table, from 0. Its suffix is one that deployed IAM conditions allow."""
+    """A member's `number`-th offer of a table, from 0.
+
+    The key ends in ".unmask.json" only because the IAM conditions of existing deployments allow that suffix.
+    """
 
     pattern = "{consortium}/updates/{client}/_offers/{table}.{number:04d}.unmask.json"
     consortium: str

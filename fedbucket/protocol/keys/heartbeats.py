@@ -8,7 +8,10 @@ _HEARTBEAT = re.compile(rf"{FEDERATION}/(public|updates/{IDENTIFIER})/_heartbeat
 
 
 def heartbeats(consortium: str, client: str | None) -> str:
-    """Return the prefix of a member's heartbeats, or of the parent's. No study's name has an underscore."""
+    """Return the prefix of a member's heartbeats or, if `client` is None, of the parent's heartbeats.
+
+    The folder cannot clash with a study's folder, because a study's name has no underscore.
+    """
     folder = "public" if client is None else f"updates/{client}"
     return f"{consortium}/{folder}/_heartbeats/"
 
@@ -27,5 +30,5 @@ def heartbeat(prefix: str, day: int, number: int) -> str:
 
 
 def is_heartbeat(key: str) -> bool:
-    """Return whether a key is that of a heartbeat."""
+    """Return whether a key belongs to a heartbeat."""
     return _HEARTBEAT.fullmatch(key) is not None

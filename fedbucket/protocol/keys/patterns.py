@@ -9,7 +9,7 @@ IDENTIFIER = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 # "ledger" is reserved, so that a ledger's entry cannot be mistaken for a federation's object.
 FEDERATION = rf"(?!ledger(?:[/.]|\Z)){IDENTIFIER}"
 FEDERATION_OR_STUDY = rf"{FEDERATION}(?:\.{IDENTIFIER})?"
-# The name of a ledger: that of a data set, or that of a masked federation without DP (see `masks_account`).
+# A ledger is named after its data set or, for secure aggregation without DP, its federation (`masks_account`).
 ACCOUNT = rf"{IDENTIFIER}(?:(?:\.{IDENTIFIER})?\.masks)?"
 MAX_ROUND = 999_999
 MAX_NUMBER = 9999  # the highest number of an attempt or a checkpoint
@@ -58,7 +58,10 @@ class BaseKey:
 
     @classmethod
     def prefix(cls, **fields: str | int) -> str:
-        """Return the prefix of all keys of this kind with these leading fields, up to the next field."""
+        """Return the common prefix of all keys of this kind with these leading fields.
+
+        For example, `Answer.prefix(federation="demo", client="north")` is "demo/updates/north/".
+        """
         pattern, fields = _resolve(cls.pattern, fields)
         field_names = (name for _, name, _, _ in Formatter().parse(pattern) if name)
         first_missing = next(name for name in field_names if name not in fields)

@@ -95,7 +95,7 @@ class LedgerEntry(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class WithoutDp(BaseKey):
-    """Beside a ledger's chain: the data set has served the federation or study `name` without differential privacy."""
+    """A note beside a ledger: the federation or study `name` has used the data set without differential privacy."""
 
     pattern = "ledger/{dataset}.notes/{name}.without-dp.json"
     dataset: str
@@ -104,7 +104,7 @@ class WithoutDp(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class DisjointSets(BaseKey):
-    """Beside a ledger's chain: the hold-out rule of `name` keeps a row's cost within the larger of its two totals."""
+    """A note beside a ledger: the study `name` keeps its training rows and evaluation rows disjoint."""
 
     pattern = "ledger/{dataset}.notes/{name}.disjoint-sets.json"
     dataset: str
@@ -113,7 +113,7 @@ class DisjointSets(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class SharedNoise(BaseKey):
-    """Beside a ledger's chain: how many clients share the noise of the sampled rounds with these settings."""
+    """A note beside a ledger: how many clients share the noise of the sampled rounds with these settings."""
 
     pattern = "ledger/{dataset}.notes/{settings_sha256}.shared-noise.json"
     dataset: str

@@ -5,9 +5,9 @@ import re
 from fedbucket.protocol.keys.patterns import FEDERATION
 
 PROBES = "probe-"
-"""The start of the last part of every probe's key."""
+"""The prefix of every probe's file name."""
 
-_QUESTION = re.compile(
+_PROBE_REQUEST = re.compile(
     rf"(?:{FEDERATION}/(?:public/models|inbox)/)?probe-\.(?P<name>[0-9a-f]{{12}})\.unmask\.json", re.ASCII
 )
 
@@ -15,8 +15,9 @@ _QUESTION = re.compile(
 def probe(prefix: str, name: str) -> str:
     """Return the key of a probe.
 
-    It has six characters in place of a round number, and the suffix of an answer. The IAM conditions in
-    `infra/modules/contract` therefore accept it wherever a party may create objects, without any wider permission.
+    The key imitates the shape of an unmasking answer: "probe-" has six characters, like a round number, and the suffix
+    is the same. The IAM conditions in `infra/modules/contract` therefore accept a probe wherever a party may create
+    objects, without any wider permission.
 
     Args:
         prefix: a key prefix that ends with a slash, or "".
@@ -31,5 +32,5 @@ def parse_probe_name(key: str) -> str | None:
     Such a probe is placed where objects trigger functions. No client can put one into the parent bucket. A parent can
     put one into an inbox, so `probing.ProbeResponder.answer` requires a copy in the party's own bucket.
     """
-    match = _QUESTION.fullmatch(key)
+    match = _PROBE_REQUEST.fullmatch(key)
     return match["name"] if match else None

@@ -25,8 +25,8 @@ class Binding:
     """The context to which one round's keys and hashes are bound.
 
     Attributes:
-        settings_sha256: covers the roster, and with it all public keys. For a consortium's study it is
-            `Opening.masking_context`.
+        settings_sha256: the digest of the settings, which covers the roster and all public keys. For a consortium's
+            study, it is `Opening.masking_context` instead.
         model_sha256: the digest of the global model that the round starts from.
     """
 
@@ -35,7 +35,7 @@ class Binding:
     model_sha256: str
 
     def pair_secret(self, shared: bytes, one: str, other: str) -> int:
-        """Return k_ij, the secret of the mask that two clients share; the same for both."""
+        """Return k_ij, the secret of the pair mask of two clients, from their X25519 secret `shared`."""
         names = sorted([one.encode(), other.encode()])
         return int.from_bytes(self._derive(shared, SECRET_BYTES, b"mask", *names))
 
@@ -56,9 +56,9 @@ class Binding:
         """Return the hash of a share, or of the secret itself, 32 bytes.
 
         Args:
-            secret: which of the dealer's secrets: 0 for b, j for that of its pair with the j-th client.
+            secret: the number of the dealer's secret: 0 for its own mask, j for its pair mask with the j-th client.
             place: 0 for the secret itself, j for the share of the j-th client.
-            value: 32 bytes.
+            value: the share or the secret, as 32 bytes.
         """
         digest = _commitment_prefix(self, dealer).copy()
         digest.update(_COMMITMENT_HEADER.pack(4, secret, place, len(value)) + value)

@@ -21,20 +21,21 @@ from fedbucket.protocol.sums import SumRound, longest_sum, sum_noise_sd
 from fedbucket.protocol.weights.file import WeightFile
 from fedbucket.protocol.weights.layout import Tensor
 
-SECRET_BYTES = 31  # the length of a mask's secret; any 31 bytes are below p
+SECRET_BYTES = 31  # the length of a mask's secret; any 31 bytes are below `shamir.PRIME`
 SHARE_BYTES = 32
 HASH_BYTES = 32
 # A masked update's metadata field: the SHA-256 of its words and commitments, to which its shares are bound.
 BODY = "body"
 SEAL_BYTES = 48  # HPKE's overhead: an encapsulated key and a tag
 
-_STEPS_IN_SD = 6  # σ is at least 2^this many steps; the theorem needs 8 steps
+_LOG2_STEPS_PER_SD = 6  # σ spans at least 2⁶ = 64 steps; the privacy proof needs only 8
 _MAX_DEVIATIONS = 12.0  # in standard deviations: a bound on every draw of the noise
-_WIDEST_SUM = 62  # bits, excluding the sign
-_FALSE_ALARM_BITS = 40  # an honest sum is mistaken for a corrupt one with probability 2^−this
+_MAX_SUM_BITS = 62  # excluding the sign
+_FALSE_ALARM_BITS = 40  # an honest sum is mistaken for a corrupt sum with probability 2⁻⁴⁰
 _MAX_NOISE_PADDING = 1.01  # bounds the factor by which clients pad their noise for rounding, up to z√d = 5·10⁶
 _NOISELESS_EXPONENT = -32  # without DP: finer than float32 for any sum, and sums up to 2³¹ fit 64 bits
-# The size of the largest sum of clients that add all of their noise; a corrupt sum is far beyond it.
+# If each client adds all of its noise, the largest honest sum takes this many of a word's 64 bits. A corrupt sum looks
+# like a random word, and so is far larger.
 _FULL_NOISE_BITS = 44
 _NOISELESS_ROW_BOUND = 1e5  # without DP: a bound on what one row adds to any element of a sum
 
@@ -88,7 +89,7 @@ def fixed_point_of(settings: FederationSettings) -> FixedPoint:
     signal_bound = sum(weights) * settings.guarantee.update_bound(settings.train)
     noise_bound = _MAX_DEVIATIONS * sd * math.sqrt(len(weights))
     sum_exponent = _exponent_above(signal_bound + noise_bound)
-    finest = sum_exponent - _WIDEST_SUM
+    finest = sum_exponent - _MAX_SUM_BITS
     if not finest <= exponent <= coarsest:
         problem = f"secure_aggregation.lattice: expected from {finest} to {coarsest}, got {exponent}"
         raise SettingsError(settings.name, [problem])
@@ -107,7 +108,7 @@ def _exponent_above(value: float) -> int:
 
 def _coarsest_exponent(sd: float) -> int:
     """Return the exponent of the power of two in (σ/128, σ/64]."""
-    return _exponent_above(sd) - 1 - _STEPS_IN_SD
+    return _exponent_above(sd) - 1 - _LOG2_STEPS_PER_SD
 
 
 def sum_fixed_point(settings: FederationSettings, planned: SumRound) -> FixedPoint:
@@ -118,7 +119,7 @@ def sum_fixed_point(settings: FederationSettings, planned: SumRound) -> FixedPoi
     if settings.guarantee is None:
         declared_rows = sum(entry.examples for entry in settings.client)
         sum_exponent = _exponent_above(_NOISELESS_ROW_BOUND * declared_rows)
-        return FixedPoint("U64", max(_NOISELESS_EXPONENT, sum_exponent - _WIDEST_SUM))
+        return FixedPoint("U64", max(_NOISELESS_EXPONENT, sum_exponent - _MAX_SUM_BITS))
     return FixedPoint("U64", _coarsest_exponent(client_noise_sd(settings, planned)))
 
 
@@ -138,7 +139,7 @@ def largest_total(settings: FederationSettings, planned: SumRound, num_examples:
     sd = client_noise_sd(settings, planned)
     signal = longest_sum(sum(num_examples))
     noise = _bound_noise_norm(sd, members, planned.size)
-    largest_step = math.ldexp(sd, -_STEPS_IN_SD)
+    largest_step = math.ldexp(sd, -_LOG2_STEPS_PER_SD)
     rounding = members * largest_step * math.sqrt(planned.size)
     return _MAX_NOISE_PADDING * (signal + noise + rounding)
 
@@ -174,7 +175,7 @@ def _bound_noise_norm(sd: float, members: int, elements: int) -> float:
 
 
 def masked_bound(settings: FederationSettings, num_examples: int, elements: int) -> float:
-    """Return the bound on the L2 norm of so many elements of a client's difference, if it has all of its noise."""
+    """Return the bound on the L2 norm of `elements` weights of a difference to which the client added all its noise."""
     assert settings.guarantee is not None, "only a federation with a guarantee bounds its updates"
     return settings.guarantee.masked_bound(settings.train, settings.rounds, num_examples, elements)
 
@@ -186,7 +187,10 @@ def _bound_sum(settings: FederationSettings, num_examples: Sequence[int], elemen
 
 
 def share_sd(settings: FederationSettings) -> float:
-    """Return σ = zΔ/√h, the sd of the noise that each client adds to its x_k. Any h clients add enough together."""
+    """Return σ = zΔ/√h, the sd of the noise that each client adds to its x_k.
+
+    The noise of any h clients together has the full sd zΔ. See `count_honest_clients` for h.
+    """
     return noise_sd(settings, num_examples=1) / math.sqrt(count_honest_clients(settings))
 
 

@@ -8,22 +8,22 @@ from typing import Any
 
 def require_positive(name: str, value: Any) -> float:
     """Return `value`, a finite number above 0; raises ValueError."""
-    return _within(name, value, "a finite number above 0", lambda number: 0 < number < math.inf)
+    return _require_number(name, value, "a finite number above 0", lambda number: 0 < number < math.inf)
 
 
 def non_negative(name: str, value: Any) -> float:
     """Return `value`, a finite number of at least 0; raises ValueError."""
-    return _within(name, value, "a finite number of at least 0", lambda number: 0 <= number < math.inf)
+    return _require_number(name, value, "a finite number of at least 0", lambda number: 0 <= number < math.inf)
 
 
 def inside_unit_interval(name: str, value: Any) -> float:
     """Return `value`, a number above 0 and below 1; raises ValueError."""
-    return _within(name, value, "a number above 0 and below 1", lambda number: 0 < number < 1)
+    return _require_number(name, value, "a number above 0 and below 1", lambda number: 0 < number < 1)
 
 
 def require_probability(name: str, value: Any) -> float:
     """Return `value`, a number above 0 and at most 1; raises ValueError."""
-    return _within(name, value, "a number above 0 and at most 1", lambda number: 0 < number <= 1)
+    return _require_number(name, value, "a number above 0 and at most 1", lambda number: 0 < number <= 1)
 
 
 def count(name: str, value: Any) -> int:
@@ -39,7 +39,7 @@ def one_of(name: str, value: Any, choices: tuple[str, ...]) -> None:
         raise ValueError(f"{name}: expected one of {', '.join(map(repr, choices))}, got {value!r}")
 
 
-def _within(name: str, value: Any, expectation: str, holds: Callable[[float], bool]) -> float:
+def _require_number(name: str, value: Any, expectation: str, holds: Callable[[float], bool]) -> float:
     # NaN fails every comparison, so it is rejected. A bool or a string is not accepted as a number.
     if not isinstance(value, bool | str | bytes):
         with suppress(TypeError, ValueError, OverflowError):

@@ -34,7 +34,7 @@ def if_masks_fail(epsilon: float | None, words: str) -> str:
 
     Args:
         epsilon: None if no noise is shared, which gives an empty clause.
-        words: its unit, adjacency and δ, as `format_guarantee` returns them.
+        words: the unit, adjacency and δ of `epsilon`, as `format_guarantee` returns them.
     """
     if epsilon is None:
         return ""
@@ -116,13 +116,13 @@ def _log_normal_cdf(value: float) -> float:
     return -square / 2 - math.log(-value) - math.log(2 * math.pi) / 2 + math.log1p(series)
 
 
-def _bisect(below: Callable[[float], bool], lower: float, upper: float) -> float:
-    """Return the largest float64 in [lower, upper] for which `below` holds. It must hold up to a threshold."""
+def _bisect(is_below: Callable[[float], bool], lower: float, upper: float) -> float:
+    """Return the largest float64 in [lower, upper] that satisfies `is_below`, which is true up to some threshold."""
     for _ in range(_MAX_BISECTIONS):
         middle = lower + (upper - lower) / 2
         if not lower < middle < upper:
             break
-        if below(middle):
+        if is_below(middle):
             lower = middle
         else:
             upper = middle

@@ -1,4 +1,7 @@
-"""The ε that a federation guarantees, as every party prints it. If clients share their noise, there are two."""
+"""The ε that a federation guarantees, as every party prints it.
+
+If clients share their noise, a second, larger ε states what remains if secure aggregation fails.
+"""
 
 import math
 from typing import NamedTuple
@@ -29,7 +32,8 @@ def format_promised_epsilon(settings: FederationSettings) -> str | None:
 def epsilon_if_masks_fail(settings: FederationSettings) -> float | None:
     """Return the ε of all rounds under only the client's own share of the noise; None if no noise is shared.
 
-    h shares together have the noise multiplier z, and a single one has z/√h. The noise of a metric is never shared.
+    The shares of h honest clients together have the noise multiplier z, so a single share has z/√h. The noise of a
+    metric is never shared.
     """
     guarantee = settings.guarantee
     if guarantee is None or not settings.shares_noise:
@@ -53,9 +57,10 @@ def epsilon_if_masks_fail(settings: FederationSettings) -> float | None:
 def can_cost_both_totals(settings: FederationSettings) -> bool:
     """Return whether one row of a private study can be in both the training sums and the evaluation sums.
 
-    Under the hold-out rules before "secret", that can happen to a row that arrives, or gets its outcome, during the
-    study: if the fitting rounds count left-out rows at full weight, or if a row's set depends on how many identical
-    rows there are.
+    Such a row costs the training total plus the evaluation total, instead of only the larger of the two. This is
+    possible only under the hold-out rules that predate "secret", for a row that is added, or gets its outcome, during
+    the study. It happens if the fitting rounds count left-out rows at full weight (`table.method` 2), or if a row's set
+    depends on how many identical rows there are.
     """
     table = settings.table
     if settings.guarantee is None or table is None or not table.uses_sums or table.holdout == "secret":
@@ -70,7 +75,10 @@ def epsilon_of_both_totals(guarantee: Guarantee) -> float:
 
 
 def state_total_epsilon(settings: FederationSettings) -> TotalEpsilon | None:
-    """Return a study's cost at its own δ, with both totals of an outdated hold-out rule; None without DP."""
+    """Return a study's privacy cost at its own δ; None without DP.
+
+    Under an outdated hold-out rule, the training and evaluation totals are both counted (`can_cost_both_totals`).
+    """
     guarantee = settings.guarantee
     if guarantee is None:
         return None

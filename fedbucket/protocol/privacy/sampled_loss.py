@@ -44,9 +44,10 @@ def calibrate_multiplier(epsilon: float, delta: float, rounds: int) -> float:
 def calibrate_sampled(epsilon: float, delta: float, sampling_probability: float, steps: int) -> float:
     """Return a z at which `steps` Poisson-sampled steps are (ε, δ)-DP, at most 0.1 % above the smallest such z.
 
-    The function bisects with the accountant that a ledger uses, first at a coarse discretisation and then at the one
-    that a ledger takes, so that the two agree. It starts at the central-limit approximation, μ = √steps·`_step_loss`
-    (Bu, Dong, Long, Su, "Deep Learning with Gaussian Differential Privacy", 2020). It never returns less than 0.2.
+    The function bisects with the ledger's accountant: first at a coarse discretisation, and then at the ledger's own
+    discretisation, so that the ledger later computes the same ε. It starts at the central-limit approximation, μ =
+    √steps·`_step_loss_sd` (Bu, Dong, Long, Su, "Deep Learning with Gaussian Differential Privacy", 2020). It never
+    returns less than 0.2.
 
     Raises:
         ValueError: a number is out of range, or ε is too small for the accountant to certify over so many steps.
@@ -107,7 +108,7 @@ def _bracket_upwards(is_enough: Callable[[float], bool], lower: float, stride: f
         stride = stride**2
 
 
-def _step_loss(sampling_probability: float, noise_multiplier: float) -> float:
+def _step_loss_sd(sampling_probability: float, noise_multiplier: float) -> float:
     """Return the standard deviation of a sampled step's privacy loss."""
     exponent = min(noise_multiplier**-2, _MAX_EXPONENT)
     return sampling_probability * math.sqrt(math.expm1(exponent))
@@ -128,7 +129,7 @@ def choose_coarse_interval(mu: float, sampled: tuple[tuple[float, float, int], .
 
 def _accurate_interval(mu: float, sampled: tuple[tuple[float, float, int], ...]) -> float:
     """Return an interval that is small beside the privacy loss of every step, and of the Gaussian releases."""
-    losses = [_step_loss(rate, multiplier) for rate, multiplier, _ in sampled]
+    losses = [_step_loss_sd(rate, multiplier) for rate, multiplier, _ in sampled]
     if mu:
         losses.append(mu)
     return _SHARE_OF_LOSS * min(losses)
@@ -155,7 +156,7 @@ def pld_epsilon(
     query = f"{mu!r} {sampled!r} {delta!r} {interval!r}"
     epsilon = _file_cache.find(query)
     if epsilon is None:
-        epsilon = _composed(mu, sampled, delta, interval)
+        epsilon = _compose_epsilon(mu, sampled, delta, interval)
         _file_cache.add(query, epsilon)
     return epsilon
 
@@ -185,11 +186,11 @@ _file_cache = _FileCache()
 
 
 def share_accountant_cache(path: Path | None) -> None:
-    """Cache the accountant's results in `path`, shared with other processes on this machine. None ends that."""
+    """Cache the accountant's results in `path`, shared with other processes on this machine. None turns this off."""
     _file_cache.path = path
 
 
-def _composed(mu: float, sampled: tuple[tuple[float, float, int], ...], delta: float, interval: float) -> float:
+def _compose_epsilon(mu: float, sampled: tuple[tuple[float, float, int], ...], delta: float, interval: float) -> float:
     """Return the ε of dp-accounting's PLDAccountant, but build each step's distribution only once for all rounds."""
     remaining_delta = delta - OVERFLOW * sum(steps for _, _, steps in sampled)
     if remaining_delta <= 0:

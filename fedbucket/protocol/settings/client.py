@@ -28,7 +28,7 @@ from fedbucket.protocol.settings.file_format import FileFormat
 from fedbucket.protocol.settings.identity import Identity
 
 DEFAULT_TABLE = "default"
-"""The name of the table that `data`, `person`, `dataset`, `budget` and `file` describe."""
+"""The name of the table that the top-level settings `data`, `person`, `dataset`, `budget` and `file` describe."""
 
 
 class Budget(Document):
@@ -82,11 +82,11 @@ class Membership(Document):
     mechanisms: tuple[str, ...] | None = Field(None, exclude_if=absent_unless_used)
     """The values of `privacy.mechanism` that a study may have. None accepts any, including "none"."""
     max_epsilon_if_masks_fail: Positive | None = Field(None, exclude_if=absent_unless_used)
-    """As in an agreement, for each study whose members share their noise. None accepts any."""
+    """The largest ε of a study if its secure aggregation fails, as in `Agreement`. None accepts any."""
     default_table: Identifier | None = Field(None, exclude_if=absent_unless_used)
-    """The table that answers studies which name none. None selects `data`."""
+    """The table to use for a study that does not ask for a particular table. None selects `data`."""
     tables: dict[Identifier, Identifier] = Field({}, exclude_if=lambda tables: not tables)
-    """By the name that a study gives, the table that answers it. `fedbucket offer` adds them."""
+    """Maps the label by which a study asks for a table to the site's own table. `fedbucket offer` adds entries."""
 
 
 class Torchrun(Document):
@@ -104,9 +104,12 @@ class NamedTable(Document):
     data: str
     person: Text | None = None
     dataset: Identifier | None = None
-    """The name of its ledger. None shares that of the default table; another one declares its persons disjoint."""
+    """The name of the table's ledger. None shares the default table's ledger.
+
+    Naming a separate ledger declares that no person in this table is also in the tables of other ledgers.
+    """
     budget: Budget | None = None
-    """The budget of a ledger of its own."""
+    """The budget of the table's ledger, if that ledger is separate."""
     file: FileFormat | None = None
 
 
@@ -140,9 +143,12 @@ class ClientSettings(Document):
     """
     torchrun: Torchrun | None = Field(None, exclude_if=absent_unless_used)
     min_rows: Count | None = Field(None, exclude_if=absent_unless_used)
-    """Without differential privacy, the fewest persons, or else rows, over which a table model's exact sum is sent."""
+    """Without differential privacy, the smallest group over which a table model's exact sum is sent.
+
+    It counts persons if the study identifies them, and otherwise rows.
+    """
     person: Text | None = Field(None, exclude_if=absent_unless_used)
-    """The column that identifies a person. Those of the tables of one ledger identify the same persons."""
+    """The column that identifies a person. Tables that share a ledger must identify the same persons."""
     tables: dict[Identifier, NamedTable] = Field({}, exclude_if=lambda tables: not tables)
     """The organisation's further tables, by its own names for them."""
     file: FileFormat | None = Field(None, exclude_if=absent_unless_used)
@@ -152,7 +158,7 @@ class ClientSettings(Document):
     scratch: Text | None = Field(None, exclude_if=absent_unless_used)
     """The absolute path of a folder for a large table's blocks. None selects $FEDBUCKET_SCRATCH, or else $TMPDIR."""
     dask: DaskSettings | None = Field(None, exclude_if=absent_unless_used)
-    """The workers that sum these blocks. None sums them in the client."""
+    """The workers that sum a large table's blocks. None sums them in the client's own process."""
     agreement: tuple[Agreement, ...] = ()
     consortium: tuple[Membership, ...] = Field((), exclude_if=lambda memberships: not memberships)
     approvals: StoreUrl | None = Field(None, exclude_if=absent_unless_used)
@@ -191,7 +197,7 @@ class ClientSettings(Document):
 
     @property
     def table_name(self) -> str:
-        """The name of the table that `data` is; see `with_table`."""
+        """The name of the table that `data` currently refers to; see `with_table`."""
         return self._table_name
 
     def list_tables(self) -> dict[str, NamedTable]:
@@ -215,7 +221,7 @@ class ClientSettings(Document):
         return resolved_tables
 
     def with_table(self, name: str) -> Self:
-        """Return the settings as if that table were the default one, for code that reads one table.
+        """Return the settings with the table `name` in the top-level fields, for code that reads a single table.
 
         The result still lists all tables, so another one can be selected from it. It is not meant to be stored.
         """

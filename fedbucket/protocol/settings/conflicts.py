@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def list_conflicts(settings: FederationSettings) -> Iterator[str]:
-    """Yield all conflicts. One about the trainer or the unit of privacy ends the list, as the rest depends on both."""
+    """Yield all conflicts. A conflict of the trainer or the privacy unit is the last, as later checks rely on both."""
     yield from _roster_conflicts(settings)
     yield from _study_conflicts(settings)
     yield from list_sampling_conflicts(settings)
@@ -111,7 +111,7 @@ def _study_conflicts(settings: FederationSettings) -> Iterator[str]:
 
 
 def _person_conflict(settings: FederationSettings) -> str | None:
-    """Return why a person cannot be the unit of this federation; None if it can, or is not."""
+    """Return why the privacy unit "person" is impossible here; None if it is possible, or the unit is another."""
     if settings.guarantee is None or settings.guarantee.unit != "person":
         return None
     if not settings.uses_sums:
@@ -144,12 +144,12 @@ def _sum_conflicts(settings: FederationSettings) -> Iterator[str]:
         yield f"privacy: {model} needs {needed}: set these, {instead}"
     if not settings.strategy.takes_sums:
         yield f"strategy: {model} adds up sums and cannot use {settings.strategy.name}: remove it, {instead}"
-    yield from _entry_conflicts(settings, settings.table)
+    yield from _model_conflicts(settings, settings.table)
     if settings.table.per_site and settings.secure_aggregation is not None:
         yield "table.per_site: publishes each site's own figures, which secure aggregation would hide"
 
 
-def _entry_conflicts(settings: FederationSettings, table: Table) -> Iterator[str]:
+def _model_conflicts(settings: FederationSettings, table: Table) -> Iterator[str]:
     """Yield the conflicts with the rules of the table's own model."""
     if table.entry.section is not None and table.model not in table.sections:
         return  # the table's own validation reports the missing section

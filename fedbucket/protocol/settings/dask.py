@@ -18,7 +18,7 @@ class DaskSettings(Document):
     scheduler: Text | None = None
     """The address of the site's own scheduler: tls://HOST:PORT or, on loopback, tcp://127.0.0.1:PORT."""
     tls_ca_file: Text | None = None
-    """The certificate of the cluster's own authority. Like the next two, a path relative to the settings."""
+    """The certificate of the cluster's own authority. All three `tls_` paths are relative to the settings."""
     tls_cert: Text | None = None
     """The client's certificate."""
     tls_key: Text | None = None

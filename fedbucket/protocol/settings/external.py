@@ -13,7 +13,7 @@ INITIAL_WEIGHTS = "initial.safetensors"
 
 
 def list_external_conflicts(settings: "FederationSettings") -> Iterator[str]:
-    """Yield the settings that cannot hold without control of the training."""
+    """Yield the settings that conflict with an external trainer, whose training fedbucket does not control."""
     trainer = f'trainer = "{EXTERNAL}"'
     if settings.protects_persons:
         yield (

@@ -32,9 +32,8 @@ from fedbucket.protocol.settings.train import TrainSettings
 
 MAX_ROUNDS = 10_000  # far more than any real run; keeps round numbers within the key grammar
 UNUSED_RATE = 1.0  # train.learning_rate of a model that does not read it
-_TOLERATED_SIZE_CHANGE = (
-    0.1  # the share of the declared examples by which a table may grow or shrink before the first round
-)
+# The share of the declared examples by which a table may grow or shrink before the first round.
+_TOLERATED_SIZE_CHANGE = 0.1
 
 
 class RoundSettings(Document):
@@ -75,7 +74,10 @@ class ClientEntry(Document):
 
     id: Identifier
     examples: Count
-    """The declared number of examples, which sets the weight, sensitivity and divisor. Further ones are not used."""
+    """The declared number of examples. It sets the client's weight, its sensitivity and the divisor of its gradient.
+
+    Training ignores any further examples; see `FederationSettings.may_train_on`.
+    """
     validation_examples: Count | None = None
     """Declared number of validation examples, by which a noised accuracy is divided."""
     inbox: WatchedUrl | None = None
@@ -84,7 +86,10 @@ class ClientEntry(Document):
     """The public half of the client's key for secure aggregation, as `fedbucket keygen` prints it."""
 
     def fits(self, trained: int, held_back: int = 0) -> bool:
-        """Return whether the declared count is near the client's training examples, or those plus the held-out ones."""
+        """Return whether the declared number of examples is close to the client's actual number.
+
+        The declaration may count either the `trained` examples alone, or the held-out examples (`held_back`) as well.
+        """
         tolerance = _TOLERATED_SIZE_CHANGE * self.examples
         return any(abs(count - self.examples) <= tolerance for count in (trained, trained + held_back))
 
@@ -199,23 +204,27 @@ class FederationSettings(Message):
         return self.round.sample or len(self.client)
 
     def entry(self, client: str) -> ClientEntry | None:
-        """Return the roster's entry of `client`, None if it is not on it."""
+        """Return the roster's entry for `client`; None if the client is not on the roster."""
         return self._entries.get(client)
 
     def declared(self, client: str) -> ClientEntry:
-        """Return the roster's entry of a client that is on it."""
+        """Return the roster's entry for `client`; raises KeyError if the client is not on the roster."""
         return self._entries[client]
 
     def is_within_offer(self, client: str, examples: int) -> bool:
-        """Return whether a client has at most its offered size, which is rounded up far on purpose."""
+        """Return whether the study uses an offered table, and `examples` is at most the client's offered size.
+
+        Offered sizes are rounded up coarsely on purpose, so a much smaller table is not a mistake.
+        """
         is_offered_table = self.study is not None and self.study.table is not None
         return is_offered_table and examples <= self.declared(client).examples
 
     def may_train_on(self, client: str, examples: int) -> bool:
         """Return whether a client may train on a table with this many examples.
 
-        Of more examples than declared, only the first are used. Removing one of them would admit the next, which is a
-        replacement. Under add-or-remove adjacency with unit "example", that would cost twice what was agreed.
+        If a table has more examples than declared, only the first ones are used. Removing one of these would bring in
+        the next example, so a removal would act as a replacement. Under add-or-remove adjacency with unit "example",
+        that would cost twice what was agreed, so such a table is refused.
         """
         if examples <= self.declared(client).examples:
             return True

@@ -11,7 +11,7 @@ from fedbucket.protocol.visible import is_visible
 
 _CURVE_PRIME = 2**255 - 19
 # Points of X25519 that give the same secret with every private key (RFC 7748, section 6.1).
-_LOW_ORDER = {
+_LOW_ORDER_POINTS = {
     0,
     1,
     2**255 - 20,
@@ -46,7 +46,7 @@ def _check_public_key(value: str) -> str:
     match = re.fullmatch(r"x25519:([0-9a-f]{64})", value, re.ASCII)
     if match:
         point = int.from_bytes(bytes.fromhex(match[1]), "little")
-        if point < _CURVE_PRIME and point not in _LOW_ORDER:
+        if point < _CURVE_PRIME and point not in _LOW_ORDER_POINTS:
             return value
     raise ValueError("expected the line that `fedbucket keygen` prints: x25519: and 64 hexadecimal digits")
 
@@ -60,9 +60,9 @@ def absent_unless_used(value: Any) -> bool:
 
 
 Identifier = Annotated[str, _require_pattern(IDENTIFIER, "1 to 63 lower-case letters, digits and inner hyphens")]
-_NAME = "1 to 63 lower-case letters, digits and inner hyphens, and not 'ledger'"
-ConsortiumName = Annotated[str, _require_pattern(FEDERATION, _NAME)]
-FederationName = Annotated[str, _require_pattern(FEDERATION_OR_STUDY, _NAME)]
+_NAME_EXPECTATION = "1 to 63 lower-case letters, digits and inner hyphens, and not 'ledger'"
+ConsortiumName = Annotated[str, _require_pattern(FEDERATION, _NAME_EXPECTATION)]
+FederationName = Annotated[str, _require_pattern(FEDERATION_OR_STUDY, _NAME_EXPECTATION)]
 VerifyingKey = Annotated[str, _require_pattern("ed25519:[0-9a-f]{64}", "ed25519: and 64 hexadecimal digits")]
 AccountName = Annotated[str, _require_pattern(ACCOUNT, "the name of a data set, or a study's followed by .masks")]
 Sha256 = Annotated[str, _require_pattern("[0-9a-f]{64}", "a SHA-256: 64 hexadecimal digits")]

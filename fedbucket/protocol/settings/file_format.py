@@ -18,14 +18,14 @@ class FileColumn(Document):
     decimal: Literal[".", ","] | None = None
     date_format: Text | None = None
     missing: tuple[str, ...] = ()
-    """Codes for a missing value, in addition to those of the file."""
+    """Codes for a missing value in this column, in addition to the file's `missing`."""
     levels: dict[str, str] | None = None
-    """By value in the file, the agreed level that it stands for."""
+    """Maps a value in the file to the agreed level that it stands for."""
     factor: Positive = 1.0
     offset: float = 0.0
     """A number is converted to the agreed unit as value × factor + offset."""
     accept: bool = False
-    """Use the column even if `check` finds that most of it, or a class, is lost."""
+    """Use the column even if `check` finds that most of its values, or a whole class, cannot be read."""
 
 
 class FileFormat(Document):
@@ -51,7 +51,7 @@ class FileFormat(Document):
     date_format: Text | None = None
     missing: tuple[str, ...] = ()
     columns: dict[str, FileColumn] = Field(default_factory=dict)
-    """By agreed name."""
+    """The declarations of single columns, by the column's agreed name."""
 
     @field_validator("encoding")
     @classmethod

@@ -10,7 +10,7 @@ from pydantic import BaseModel
 
 Path = tuple[str | int, ...]  # the location of a setting: ("client", 1, "examples")
 
-_UNKNOWN = "no such field"
+_UNKNOWN_FIELD = "no such field"
 _SECTION = re.compile(r"\s*(\[\[?)\s*([\w.-]+)\s*\]")
 _KEY = re.compile(r"\s*([\w.-]+)\s*=")
 _NO_PRIVACY = """privacy: is missing: every study must choose a mechanism. To turn differential privacy off:
@@ -37,8 +37,8 @@ def add_hints(problem: str, kind: type[BaseModel], text: str | None) -> str:
     """
     setting, _, _ = problem.partition(":")
     path = _parse_path(setting)
-    if _UNKNOWN in problem:
-        hint = _hint(kind.model_json_schema(), path)
+    if _UNKNOWN_FIELD in problem:
+        hint = _suggest_name(kind.model_json_schema(), path)
         if hint:
             problem += f"; {hint}"
     if text is None:
@@ -82,24 +82,24 @@ def _parse_path(setting: str) -> Path:
     return tuple(int(part) if part.isdigit() else part for part in parts)
 
 
-def _hint(schema: Mapping[str, Any], path: Path) -> str | None:
+def _suggest_name(schema: Mapping[str, Any], path: Path) -> str | None:
     """Return a hint for an unknown name: where it belongs, or the most similar name in the same section."""
     name = str(path[-1])
-    valid_names = set(_names(schema, path[:-1]))
+    valid_names = set(_list_valid_names(schema, path[:-1]))
     if name in valid_names:  # from another variant of the section: [privacy] has different settings per mechanism
         return f'"{name}" belongs to a different choice in [{path[0]}]'
-    if path[:-1] and name in _names(schema, ()):
+    if path[:-1] and name in _list_valid_names(schema, ()):
         return f'"{name}" belongs at the top of the file, above the first section'
     similar_names = get_close_matches(name, valid_names, n=1)
     if similar_names:
         return f'did you mean "{similar_names[0]}"?'
-    sections = [section for section in _names(schema, ()) if name in _names(schema, (section,))]
+    sections = [section for section in _list_valid_names(schema, ()) if name in _list_valid_names(schema, (section,))]
     if sections:
         return f'did you mean "{name}" in [{sections[0]}]?'
     return None
 
 
-def _names(schema: Mapping[str, Any], path: Sequence[str | int]) -> list[str]:
+def _list_valid_names(schema: Mapping[str, Any], path: Sequence[str | int]) -> list[str]:
     """Return the names that a section may have, over all its variants."""
     variants = list(_list_variants(schema, schema))
     for part in path:

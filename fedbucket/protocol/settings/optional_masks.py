@@ -31,7 +31,10 @@ def without_markers(content: Mapping[str, Any], source: str) -> Mapping[str, Any
 
 
 def are_masks_optional(content: Mapping[str, Any], changed: Collection[str]) -> bool:
-    """Return whether secure aggregation may be turned off. A user who sets any of its settings has chosen it."""
+    """Return whether secure aggregation may be turned off to resolve a conflict.
+
+    It may not if the user has set any of its settings, in the file or among the `changed` paths.
+    """
     section = content.get(SECTION)
     if not isinstance(section, dict) or any(path.startswith(SECTION) for path in changed):
         return False
@@ -39,7 +42,7 @@ def are_masks_optional(content: Mapping[str, Any], changed: Collection[str]) -> 
 
 
 def find_fallback_quorum(content: Mapping[str, Any]) -> int | None:
-    """Return the quorum that a file would have without masks; None if it names none."""
+    """Return the quorum that a file would have without secure aggregation; None if it has no `fallback_quorum`."""
     section = content.get(SECTION)
     round_ = content.get("round")
     clients = content.get("client")
@@ -54,7 +57,7 @@ def find_fallback_quorum(content: Mapping[str, Any]) -> int | None:
 
 
 def without_masks(content: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the content of a file with optional masks as it would be without them."""
+    """Return the content of a federation.toml with its optional secure aggregation turned off."""
     unmasked = {name: value for name, value in content.items() if name != SECTION}
     if isinstance(content.get("client"), list):
         unmasked["client"] = [_without_key(entry) for entry in content["client"]]

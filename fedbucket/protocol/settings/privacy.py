@@ -64,7 +64,7 @@ class Guarantee(Document, ABC):
 
     @property
     def noises_sums(self) -> bool:
-        """Whether it can protect a sum of bounded per-row contributions (`protocol.sums`)."""
+        """Whether the mechanism can protect a sum of bounded per-row contributions (`protocol.sums`)."""
         return False
 
     @property
@@ -84,8 +84,8 @@ class Guarantee(Document, ABC):
     def epsilon_at(self, delta: float) -> float | None:
         """Return an ε that the federation satisfies at another δ; None if none is known.
 
-        An ε that holds at a smaller δ also holds at a larger one. A mechanism with a closed-form curve gives a tighter
-        one.
+        An ε that holds at a smaller δ also holds at a larger δ. A mechanism with a closed-form privacy curve overrides
+        this method with a tighter ε.
         """
         return self.epsilon if delta >= self.delta else None
 
@@ -110,7 +110,9 @@ class Guarantee(Document, ABC):
         return f"{self.mechanism} does not bound a site's update, which masks need"
 
     def masked_bound(self, train: TrainSettings, rounds: int, num_examples: int, dimension: int) -> float:
-        """Return the L2 norm to which a client that adds all of its noise clips the noised difference, to mask it.
+        """Return the L2 norm to which a client clips its noised difference, so that it fits the range of the masks.
+
+        This applies only to mechanisms in which each client adds all of its own noise.
 
         Args:
             dimension: the number of weights. With 1, the result is the bound on each single weight.
@@ -150,13 +152,17 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
     adjacency: Adjacency
     """How neighbouring data sets differ. The default is "add-or-remove", and "replace-one" for unit "client"."""
     clip_norm: Positive
-    """Unit "example": the largest L2 norm of an example's gradient. Unit "client": of the whole difference."""
+    """The largest L2 norm of an example's gradient (unit "example"), or of the whole difference (unit "client")."""
     theta: Annotated[float, Field(ge=0)] = 1.0
     """θ, the rate at which the process reverts to the global model; ε does not depend on θ."""
     time: Positive = 0.25
     """t, the time for which the process runs. With θ = 1, e^(−θt) = 0.78 of the difference remains."""
     debias: Literal["exact", "none", "optimal"] = "exact"
-    """The factor applied to the release: 1/a, 1 or a*/a. ε does not depend on it."""
+    """How the release is rescaled. ε does not depend on it.
+
+    "exact" undoes the contraction e^(−θt), "none" keeps it, and "optimal" shrinks the release according to its noise.
+    See `client.privacy.ou.release_scale`.
+    """
     sampling_probability: Share | None = Field(None, exclude_if=absent_unless_used)
     """The probability that an example takes part in a round; None for all examples in every round."""
     noise_multiplier: Annotated[float, Field(ge=0.2, le=1e6)] | None = Field(None, exclude_if=absent_unless_used)

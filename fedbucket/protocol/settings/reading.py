@@ -84,7 +84,7 @@ def _validate_changed(content: dict[str, Any], changes: Mapping[str, Any], sourc
 def apply_change(content: dict[str, Any], name: str, value: Any, source: str) -> None:
     """Set the setting with the path `name` in the content of a settings file; raises SettingsError.
 
-    The mechanism "none" has no parameters, so choosing it drops those of the previous one.
+    The mechanism "none" has no parameters, so choosing it drops the previous mechanism's parameters.
     """
     if (name, value) == ("privacy.mechanism", "none"):
         content.pop("privacy", None)
@@ -164,7 +164,10 @@ def _with_calibration(content: Mapping[str, Any], source: str, text: str | None)
 
 
 def _check_calibration(settings: FederationSettings, source: str) -> None:
-    """Raise SettingsError if the noise of sampled rounds does not fit. Without an accountant, only clients check."""
+    """Raise SettingsError if the stated noise of sampled rounds does not match the other settings.
+
+    Without dp-accounting, nothing is checked here. Each client still checks the stated ε before any charge.
+    """
     if not settings.samples_rounds or find_spec("dp_accounting") is None:
         return
     mistakes = list(list_false_claims(settings)) or list(list_stale_figures(settings))

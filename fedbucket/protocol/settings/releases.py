@@ -1,8 +1,9 @@
 """The oldest version of fedbucket that can read a study's settings.
 
 `schemas/VERSION.json` is the JSON Schema of `FederationSettings` in each release that has consortiums. Settings need
-the first release whose schema they satisfy, and otherwise this version. So a new setting, value or range needs no entry
-anywhere. Only a rule between settings that was relaxed does, because no schema has those: see `RELAXED_RULES`.
+the first release whose schema they satisfy or, if they satisfy no schema, this version. A new setting, value or range
+is therefore detected automatically. A schema cannot express rules between settings, so relaxing such a rule needs an
+entry in `RELAXED_RULES`.
 """
 
 import json
@@ -36,7 +37,7 @@ RELAXED_RULES: Mapping[str, Sequence[Callable[[FederationSettings], bool]]] = {
     "0.2.0": [_masks_dp_sgd],
     "0.4.0": [_protects_examples_of_scripts, _shares_metrics_of_scripts],
 }
-"""By release: tests for settings that satisfy its schema, but that one of its validators refuses."""
+"""By release, the predicates that detect settings which satisfy that release's schema but fail its validators."""
 
 _TYPES: Mapping[str, tuple[type, ...]] = {
     "null": (type(None),),

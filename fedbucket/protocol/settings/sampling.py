@@ -22,7 +22,8 @@ CALIBRATED = ("noise_multiplier", "epsilon_if_masks_fail")
 
 _FOUR_DIGITS_UP = Context(prec=4, rounding=ROUND_CEILING)
 _MARGIN = 1 + 1e-6  # the accountant's last digits differ between machines
-_SLACK = 1.05  # a stated figure that is larger than this times the computed one is left over from other settings
+# A stated figure that exceeds the computed figure by more than this factor was computed for other settings.
+_STALE_FACTOR = 1.05
 
 _calibrate_sampled = lru_cache(calibrate_sampled)  # a proposal tries several quorums with the same noise
 
@@ -70,7 +71,7 @@ def compute_sampled_epsilon(settings: "FederationSettings", delta: float, *, mas
 
 
 def calibrate_rounds(settings: "FederationSettings", share: float) -> dict[str, float]:
-    """Return the `CALIBRATED` settings with which rounds of this share meet the ε of `settings`.
+    """Return the `CALIBRATED` settings that meet the ε of `settings`, for the sampling probability `share`.
 
     Raises:
         ValueError: the accountant cannot reach that ε.
@@ -86,7 +87,7 @@ def calibrate_rounds(settings: "FederationSettings", share: float) -> dict[str, 
 
 
 def list_false_claims(settings: "FederationSettings") -> Iterator[str]:
-    """Yield each ε that the settings state lower than the accountant finds it."""
+    """Yield a message for each ε that the settings understate, according to the accountant."""
     privacy = find_sampled_privacy(settings)
     if privacy is None:
         return
@@ -111,13 +112,13 @@ def list_stale_figures(settings: "FederationSettings") -> Iterator[str]:
     if privacy is None:
         return
     needed = {}
-    if _SLACK * compute_sampled_epsilon(settings, privacy.delta) < privacy.epsilon:
+    if _STALE_FACTOR * compute_sampled_epsilon(settings, privacy.delta) < privacy.epsilon:
         needed = calibrate_rounds(settings, privacy.round_share)
     elif settings.shares_noise:
         needed["epsilon_if_masks_fail"] = compute_sampled_epsilon(settings, privacy.delta, masks_fail=True)
     for name, value in needed.items():
         stated = getattr(privacy, name)
-        if stated > _SLACK * value:
+        if stated > _STALE_FACTOR * value:
             yield f"privacy.{name}: is {stated:g}, but the other settings give {value:.4g}"
 
 

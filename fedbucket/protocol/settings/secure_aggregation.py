@@ -24,7 +24,11 @@ class SecureAggregation(Document):
     """Seconds from the freezing of a cohort, after which the round is void if fewer than t clients have answered."""
 
     def best_threshold(self, clients: int, quorum: int) -> int:
-        """Return t. It drops to K − 2f, so that f clients may be silent and f Byzantine, if that adds no noise."""
+        """Return the threshold t: the configured value, or by default the quorum.
+
+        With K clients of which f may collude, the default drops to K − 2f, so that f clients may be silent and f
+        Byzantine. It drops only if that needs no more noise, and still lets only one cohort per round be unmasked.
+        """
         if self.threshold is not None:
             return self.threshold
         f = self.colluding
@@ -58,10 +62,12 @@ class SecureAggregation(Document):
 def honest_noises(clients: int, quorum: int, colluding: int, threshold: int) -> int:
     """Return h, the fewest honest clients whose updates are in any sum that a parent can ever read.
 
-    A parent may show each client a different cohort. The sum over the honest clients A can be read only if each client
-    in A has t − f honest answers that count it present, and each honest client outside A has t − f that count it
+    There are K `clients`, of which f are `colluding`; q is the `quorum`, and t the `threshold`.
+
+    A parent may show each client a different cohort. The sum over a set A of honest clients can be read only if each
+    client in A has t − f honest answers that count it present, and each honest client outside A has t − f that count it
     absent. The K − f honest clients answer once, each with at most K − q absentees. So at most ⌊(K − f)(K − q)/(t − f)⌋
-    of them are missing:
+    honest clients are missing from A:
 
         h = (K − f) − ⌊(K − f)(K − q)/(t − f)⌋
     """

@@ -7,7 +7,7 @@ from pydantic import Field
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings.fields import Identifier, Seconds, Sha256, absent_unless_used
 
-DEFAULT_WAIT = 14 * 86400
+DEFAULT_WAIT = 14 * 86400  # two weeks, in seconds
 
 Organisation = Annotated[str, Field(min_length=1, max_length=200)]
 
@@ -24,6 +24,6 @@ class StudySettings(Document):
     task_sha256: Sha256 | None = Field(None, exclude_if=absent_unless_used)
     """The SHA-256 of the task module. None selects the built-in task "table"."""
     table: Identifier | None = Field(None, exclude_if=absent_unless_used)
-    """The name under which the members have offered the table. It is a label, never a path. None names no table."""
+    """The label under which the members have offered the table, never a path. None uses each member's default."""
     wait: Seconds = DEFAULT_WAIT
     """The longest wait for approvals, for the quorum of a round, and for the answers that unmask a sum."""

@@ -39,14 +39,18 @@ class TrainSettings(Document):
     precision: Literal["full", "bfloat16"] = Field("full", exclude_if=lambda kind: kind == "full")
     """With "bfloat16", forward passes run under autocast. The weights keep their dtype."""
     batch_norm: BatchNormChoice = Field("auto", exclude_if=lambda choice: choice == "auto")
-    """Under differential privacy: stored statistics, GroupNorm, or the former where they are trained."""
+    """What replaces batch statistics under differential privacy.
+
+    "stored" uses the stored running statistics, and "group" uses GroupNorm. "auto" decides for each layer:
+    it keeps stored statistics that have been trained, and usually takes GroupNorm otherwise.
+    """
     untrained: tuple[str, ...] = Field((), exclude_if=lambda patterns: not patterns)
     """Names or patterns of tensors that no gradient trains. A server optimizer only averages them."""
     tied: tuple[Annotated[tuple[str, ...], Field(min_length=2)], ...] = Field((), exclude_if=lambda groups: not groups)
     """With trainer = "external": groups of names that stand for one weight, which is clipped and noised once."""
 
     def list_conflicts(self, unit: str | None) -> Iterator[str]:
-        """Yield the settings that would have no effect under a unit of privacy; None stands for no privacy."""
+        """Yield the conflicts within the section and with the privacy `unit`, which is None without DP."""
         tied_names = [name for group in self.tied for name in group]
         if len(set(tied_names)) < len(tied_names):
             yield "train.tied: expected each name once: put all names of one weight into one group"
@@ -61,7 +65,7 @@ class TrainSettings(Document):
         return self.schedule != "constant" or self.warmup_rounds > 0
 
     def for_round(self, round_: int, rounds: int) -> Self:
-        """Return the settings with the learning rate of one of `rounds` rounds, counted from 0. It is never 0."""
+        """Return the settings with the scheduled learning rate of `round_`, counted from 0. That rate is never 0."""
         learning_rate = self.learning_rate * self._schedule_factor(round_, rounds)
         return self.model_copy(update={"learning_rate": learning_rate})
 

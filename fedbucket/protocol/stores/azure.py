@@ -48,12 +48,12 @@ from fedbucket.protocol.stores.urls import EMULATED_BUCKET, describe_missing_emu
 _Identity = GoogleInAzure | AzureInAzure
 
 PUT_BLOB_LIMIT = 5000 * 2**20  # bytes: the most that Azure accepts in one Put Blob
-_ONLY_NEW: dict[str, Any] = {"match_condition": MatchConditions.IfMissing}
+_CREATE_ONLY: dict[str, Any] = {"match_condition": MatchConditions.IfMissing}
 _CLOCK_TOLERANCE = 15 * 60  # seconds by which Azure lets a request's date differ from its own
 _SCOPE = "https://storage.azure.com/.default"
-_QUEUE = re.compile(r"https?://(?:[\d.:]+/)?(\w+)[^/]*/([\w-]+)")  # an emulator has the account in the path
+_QUEUE_URL = re.compile(r"https?://(?:[\d.:]+/)?(\w+)[^/]*/([\w-]+)")  # an emulator has the account in the path
 _TIMEOUTS: dict[str, Any] = {"connection_timeout": CONNECT, "read_timeout": READ}
-_CLIENT: dict[str, Any] = {
+_CLIENT_OPTIONS: dict[str, Any] = {
     **_TIMEOUTS,
     "retry_total": 0,
     "max_single_put_size": PUT_BLOB_LIMIT,  # always one Put Blob, never the SDK's blocks with index-based names
@@ -75,7 +75,7 @@ def clear_queue(url: str) -> None:
     Raises:
         StoreError: the URL is invalid, the queue is missing or unreachable, or the permission is missing.
     """
-    match = _QUEUE.fullmatch(url)
+    match = _QUEUE_URL.fullmatch(url)
     if match is None:
         raise StoreError(f"{url}: expected the URL of a queue, such as https://account.queue.core.windows.net/queue")
     account, queue = match.groups()
@@ -122,17 +122,17 @@ class AzureStore(CloudStore):
         code_text = str(getattr(code, "value", code))  # the SDK's own codes are members of an enum
         return Fault(status, code_text, login)
 
-    def _put(self, name: str, data: bytes, mark: str) -> str:
+    def _put(self, name: str, data: bytes, write_token: str) -> str:
         blob = self._container.get_blob_client(name)
         try:
-            with _taken_before_denied(blob):
-                response = blob.upload_blob(data, metadata={"mark": mark}, **_ONLY_NEW)
+            with _report_denial_as_existing(blob):
+                response = blob.upload_blob(data, metadata={"mark": write_token}, **_CREATE_ONLY)
                 return _version(response["etag"])
         except ResourceExistsError:
             if blob.exists():
                 raise
         # A crashed writer's uncommitted blocks can block a Put Blob of that name for a week, but not a block upload.
-        blocks = _Blocks(blob, mark)
+        blocks = _Blocks(blob, write_token)
         blocks.send(data)
         return blocks.finish()
 
@@ -149,7 +149,7 @@ class AzureStore(CloudStore):
         clock = _Clock()
         properties = self._container.get_blob_client(name).get_blob_properties(raw_response_hook=clock)
         metadata = properties.metadata or {}
-        return _entry(properties, clock.now, metadata.get("mark", ""))
+        return _to_cloud_object(properties, clock.now, metadata.get("mark", ""))
 
     @contextmanager
     def _range(self, name: str, byte_range: str, version: str | None) -> Iterator[Ranged]:
@@ -181,7 +181,7 @@ class AzureStore(CloudStore):
             if isinstance(blob, BlobPrefix):
                 folders.append(blob.name)
             else:
-                entries.append(_entry(blob, clock.now))
+                entries.append(_to_cloud_object(blob, clock.now))
         return Page(entries, folders, pages.continuation_token)
 
     def _remove(self, name: str) -> None:
@@ -212,23 +212,25 @@ class AzureStore(CloudStore):
         properties: Any = self._container.get_blob_client(name).get_blob_properties()
         return Protection(versions=properties.version_id is not None)
 
-    def _upload(self, name: str, size: int, mark: str) -> Upload:
+    def _upload(self, name: str, size: int, write_token: str) -> Upload:
         blob = self._container.get_blob_client(name)
         if size <= PUT_BLOB_LIMIT:
-            return _PutBlob(blob, self._pipeline, mark)
-        return _Blocks(blob, mark)
+            return _PutBlob(blob, self._pipeline, write_token)
+        return _Blocks(blob, write_token)
 
 
 class _PutBlob:
-    """One Put Blob, streamed from a spool. It needs the add permission only; blocks need write, which may overwrite.
+    """An upload in a single Put Blob request, streamed from a spool.
+
+    Put Blob needs only the "add" permission. A block upload needs "write", which would also allow overwriting.
 
     The request is built here because the SDK reads a whole Put Blob into memory.
     """
 
-    def __init__(self, blob: Any, pipeline: Pipeline[HttpRequest, Any], mark: str) -> None:
+    def __init__(self, blob: Any, pipeline: Pipeline[HttpRequest, Any], write_token: str) -> None:
         self._blob = blob
         self._pipeline = pipeline
-        self._mark = mark
+        self._write_token = write_token
         self._spool = Spool()
 
     def send(self, part: bytes) -> None:
@@ -241,19 +243,19 @@ class _PutBlob:
             "If-None-Match": "*",
             "x-ms-blob-type": "BlockBlob",
             "x-ms-date": formatdate(usegmt=True),
-            "x-ms-meta-mark": self._mark,
+            "x-ms-meta-mark": self._write_token,
             "x-ms-version": self._blob.api_version,
         }
         request = HttpRequest("PUT", self._blob.url, headers)
         request.set_streamed_data_body(self._spool.rewind())
         response = self._pipeline.run(request).http_response
         if response.status_code == 409 and not self._blob.exists():  # uncommitted blocks hold the name, as in `_put`
-            blocks = _Blocks(self._blob, self._mark)
+            blocks = _Blocks(self._blob, self._write_token)
             for part in self._spool.read_parts(PART):
                 blocks.send(part)
             blocks.finish()
         elif response.status_code != 201:
-            with _taken_before_denied(self._blob):
+            with _report_denial_as_existing(self._blob):
                 raise HttpResponseError(response=response)
 
     def abort(self) -> None:
@@ -266,21 +268,21 @@ class _PutBlob:
 class _Blocks:
     """A block upload. Random block names keep two writers apart; Azure drops uncommitted blocks after a week."""
 
-    def __init__(self, blob: Any, mark: str) -> None:
+    def __init__(self, blob: Any, write_token: str) -> None:
         self._blob = blob
-        self._mark = mark
+        self._write_token = write_token
         self._block_ids = list[str]()
 
     def send(self, part: bytes) -> None:
         block = _new_block_id()
-        with _taken_before_denied(self._blob, otherwise="StagedBlocksDenied"):
+        with _report_denial_as_existing(self._blob, otherwise="StagedBlocksDenied"):
             self._blob.stage_block(block, part)
         self._block_ids.append(block)
 
     def finish(self) -> str:
         blocks = [BlobBlock(block_id) for block_id in self._block_ids]
-        with _taken_before_denied(self._blob):
-            response = self._blob.commit_block_list(blocks, metadata={"mark": self._mark}, **_ONLY_NEW)
+        with _report_denial_as_existing(self._blob):
+            response = self._blob.commit_block_list(blocks, metadata={"mark": self._write_token}, **_CREATE_ONLY)
         return _version(response["etag"])
 
     def abort(self) -> None:
@@ -295,7 +297,7 @@ def _new_block_id() -> str:
 
 
 @contextmanager
-def _taken_before_denied(blob: Any, otherwise: str | None = None) -> Iterator[None]:
+def _report_denial_as_existing(blob: Any, otherwise: str | None = None) -> Iterator[None]:
     """In this context, report a 403 on an existing blob as "already exists".
 
     Azure may check permissions before the precondition, and then denies an add-only caller the replacement.
@@ -328,7 +330,10 @@ class _Clock:
 
 
 def _is_clock_wrong(response: Any) -> bool:
-    """Compare the dates of a request and its response. Azure names the cause only in a body, which HEAD lacks."""
+    """Return whether the dates of a request and its response differ by more than Azure allows.
+
+    Azure states this cause only in the response's body, and a response to HEAD has no body.
+    """
     sent = response.request.headers.get("x-ms-date")
     if sent is None or "date" not in response.headers:
         return False
@@ -355,11 +360,15 @@ def _connect(account: str, credential: TokenCredential | None) -> BlobServiceCli
 
     if settings.get("AccountName") != account:
         url = f"https://{account}.blob.core.windows.net"
-        return BlobServiceClient(url, credential or _default_credential(), session=stream_uploads(Session()), **_CLIENT)
+        return BlobServiceClient(
+            url, credential or _default_credential(), session=stream_uploads(Session()), **_CLIENT_OPTIONS
+        )
     has_secret = "AccountKey" in settings or "SharedAccessSignature" in settings
     if not credential and not has_secret:
         credential = _default_credential()
-    return BlobServiceClient.from_connection_string(text, credential, session=stream_uploads(Session()), **_CLIENT)
+    return BlobServiceClient.from_connection_string(
+        text, credential, session=stream_uploads(Session()), **_CLIENT_OPTIONS
+    )
 
 
 @cache
@@ -379,8 +388,8 @@ def _make_pipeline(credential: Any) -> Pipeline[HttpRequest, Any]:
     return Pipeline(transport, policies)
 
 
-def _entry(blob: Any, now: float, mark: str = "") -> CloudObject:
-    return CloudObject(blob.name, blob.size, _version(blob.etag), blob.last_modified.timestamp(), now, mark)
+def _to_cloud_object(blob: Any, now: float, write_token: str = "") -> CloudObject:
+    return CloudObject(blob.name, blob.size, _version(blob.etag), blob.last_modified.timestamp(), now, write_token)
 
 
 def _version(etag: str) -> str:

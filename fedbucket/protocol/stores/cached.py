@@ -17,7 +17,7 @@ from fedbucket.protocol.errors import NotFound
 from fedbucket.protocol.stores.protocol import READ_LIMIT, ObjectInfo, Readable, Store, Writer
 
 SMALL_OBJECT = 2**20  # bytes that take about as long to download as one more request
-_HEAD_BYTES = 2**14  # kept of a larger object: the header of a weight file with about 150 tensors
+_HEAD_BYTES = 2**14  # bytes cached from a larger object: enough for the header of about 150 tensors
 _CAPACITY_BYTES = 16 * 2**20  # bytes: a small share of the memory of the smallest function
 _ENTRY_OVERHEAD = 512  # bytes for an entry's key and bookkeeping
 
@@ -79,7 +79,8 @@ class StepView:
         self._cache = cache
         self._confirmed: dict[str, ObjectInfo] = {}  # the unforgeable versions that the store reported in this step
         self._downloaded: set[str] = set()
-        self._this_step = object()  # stands for the unknown version of an object that was read without one
+        # An object that was read without a version is cached under this token, so that only this step can reuse it.
+        self._this_step = object()
 
     def locate(self, key: str) -> Located:
         """Return an object's size and version, without a request if this step has seen it; raises NotFound."""
@@ -107,7 +108,7 @@ class StepView:
 
     def create(self, key: str, data: bytes) -> str:
         version = self.inner.create(key, data)
-        self._keep(key, version, data)
+        self._cache_if_small(key, version, data)
         return version
 
     def writer(self, key: str, size: int) -> AbstractContextManager[Writer]:
@@ -126,7 +127,7 @@ class StepView:
         content = self._cache.get((self.url, key, cached_as))
         if content is None or len(content) > limit:
             content = self.inner.read(key, version, limit)
-            self._keep(key, cached_as, content)
+            self._cache_if_small(key, cached_as, content)
         return content
 
     def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
@@ -153,7 +154,8 @@ class StepView:
         else:
             address = (self.url, key, version, "head")
         head = self._cache.get(address)
-        # Download at most once per step. Otherwise, every range of a cohort that exceeds the cache would repeat it.
+        # Download at most once per step. If a cohort's updates exceed the cache, each ranged read would otherwise
+        # download the evicted object again.
         if head is None and key not in self._downloaded:
             self._downloaded.add(key)
             head = self._download_head(info, length)
@@ -165,11 +167,14 @@ class StepView:
         self.inner.read_into(info.key, 0, memoryview(head), info.version)
         return bytes(head)
 
-    def _keep(self, key: str, version: Hashable, content: bytes) -> None:
+    def _cache_if_small(self, key: str, version: Hashable, content: bytes) -> None:
         if len(content) <= SMALL_OBJECT and not _is_secret(key):
             self._cache.add((self.url, key, version), bytes(content))
 
 
 def _is_secret(key: str) -> bool:
-    """Return whether an object is a private key or derives from rows without noise. Its deletion must be final."""
+    """Return whether an object is a private key or derives from rows without noise.
+
+    Such an object is never cached, so that no copy survives its deletion.
+    """
     return key.endswith(".key") or "/checkpoints/" in key

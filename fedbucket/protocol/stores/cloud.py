@@ -33,10 +33,11 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True)
 class CloudObject:
-    """An object's metadata, by its full name in the bucket. The other fields are those of `ObjectInfo`.
+    """An object's metadata, with its full `name` in the bucket. `ObjectInfo` describes the other fields.
 
     Attributes:
-        mark: a random token that the creator stored with the object, by which it recognises its own write.
+        mark: the write token: a random value that the creator stored in the object's metadata. After a lost response,
+            it shows the creator whether its own write succeeded.
     """
 
     name: str
@@ -54,8 +55,8 @@ class Protection:
 
     Attributes:
         versions: whether a replaced or deleted object is kept as a version.
-        soft_delete, retention: the days for which a deleted object can be restored, and for which no object can be
-            deleted.
+        soft_delete: for how many days a deleted object can be restored.
+        retention: for how many days a new object cannot be deleted.
     """
 
     versions: bool | None
@@ -76,8 +77,9 @@ class CloudStore(ABC):
     """A bucket behind an SDK.
 
     Attributes:
-        taken: the HTTP statuses and error codes with which the store reports a failed precondition.
-        faults: the exceptions that its SDK raises.
+        taken: the HTTP statuses and error codes with which the store reports a failed precondition, such as a key that
+            is already taken.
+        faults: the exception classes that the store's SDK raises.
         single: the size in bytes up to which a streamed object is buffered and sent in one request.
     """
 
@@ -89,7 +91,8 @@ class CloudStore(ABC):
         self.url = f"{url}/{prefix}" if prefix else url
         self._root = f"{check_key(prefix)}/" if prefix else ""
         self._takes_any_name = False
-        self._real_folders: set[str] = set()  # seen to hold an object, and not only a console's folder marker
+        # The folders that are known to hold an object, and not only the empty marker that a cloud console creates.
+        self._real_folders: set[str] = set()
 
     def with_any_names(self) -> Self:
         """Return a view that also lists and reads objects whose names are not keys, such as a client's data."""
@@ -102,7 +105,7 @@ class CloudStore(ABC):
         """Reduce an error of the SDK to its HTTP status and error code."""
 
     @abstractmethod
-    def _put(self, name: str, data: bytes, mark: str) -> str:
+    def _put(self, name: str, data: bytes, write_token: str) -> str:
         """Create an object in one conditional request, and return its version."""
 
     @abstractmethod
@@ -122,7 +125,7 @@ class CloudStore(ABC):
         """Delete an object."""
 
     @abstractmethod
-    def _upload(self, name: str, size: int, mark: str) -> Upload:
+    def _upload(self, name: str, size: int, write_token: str) -> Upload:
         """Start a conditional multipart upload."""
 
     @abstractmethod
@@ -175,8 +178,8 @@ class CloudStore(ABC):
 
     def create(self, key: str, data: bytes) -> str:
         name = self._name(key)
-        mark = uuid.uuid4().hex
-        version = self._create_once(key, mark, lambda: self._put(name, bytes(data), mark))
+        write_token = uuid.uuid4().hex
+        version = self._create_once(key, write_token, lambda: self._put(name, bytes(data), write_token))
         return version or self.stat(key).version
 
     def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
@@ -196,7 +199,7 @@ class CloudStore(ABC):
 
     def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
         if len(buffer):
-            self._fill(key, offset, buffer, version)
+            self._read_range(key, offset, buffer, version)
         else:
             self._stat_version(key, version)
 
@@ -214,17 +217,17 @@ class CloudStore(ABC):
     @contextmanager
     def _writer_in_parts(self, key: str, size: int) -> Iterator[Writer]:
         name = self._name(key)
-        mark = uuid.uuid4().hex
-        upload = self._retry(key, lambda: self._upload(name, size, mark), AlreadyExists)
+        write_token = uuid.uuid4().hex
+        upload = self._retry(key, lambda: self._upload(name, size, write_token), AlreadyExists)
 
         def send(part: bytes) -> None:
-            self._create_once(key, mark, lambda: upload.send(part))
+            self._create_once(key, write_token, lambda: upload.send(part))
 
         try:
             out = Parts(size, send)
             yield out
             send(out.finish(f"{key} in {self.url}"))
-            self._create_once(key, mark, upload.finish)
+            self._create_once(key, write_token, upload.finish)
         except BaseException:
             with suppress(StoreError):
                 self._retry(key, upload.abort)
@@ -248,7 +251,7 @@ class CloudStore(ABC):
                 yield name
 
     def remove(self, key: str) -> None:
-        with suppress(NotFound):  # possibly by our own request, whose response was lost
+        with suppress(NotFound):  # an earlier attempt, whose response was lost, may have removed it
             self._retry(key, partial(self._remove, self._name(key)))
 
     def _list_unsorted(self, prefix: str) -> Iterator[ObjectInfo]:
@@ -290,9 +293,9 @@ class CloudStore(ABC):
             raise VersionMismatch(f"{key} in {self.url}: expected version {version}, found {info.version}")
         return info
 
-    def _fill(self, key: str, offset: int, buffer: memoryview, version: str | None) -> None:
+    def _read_range(self, key: str, offset: int, buffer: memoryview, version: str | None) -> None:
         try:
-            count = self._retry(key, partial(self._fetch, key, offset, buffer, version))
+            count = self._retry(key, partial(self._fetch_range, key, offset, buffer, version))
         except VersionMismatch:
             self._stat_version(key, version)  # raises a more precise error: the current version, or NotFound
             raise
@@ -317,26 +320,26 @@ class CloudStore(ABC):
         if size > limit:
             raise ObjectTooLarge(f"{key} in {self.url}: {size} bytes, the limit is {limit}")
 
-    def _fetch(self, key: str, offset: int, buffer: memoryview, version: str | None) -> int:
+    def _fetch_range(self, key: str, offset: int, buffer: memoryview, version: str | None) -> int:
         byte_range = f"{offset}-{offset + len(buffer) - 1}"
         with self._range(self._name(key), f"bytes={byte_range}", version) as response:
             return fill(buffer, offset, response, f"bytes {byte_range} of {key} in {self.url}")
 
-    def _retry(self, key: str, call: Callable[[], _T], taken: type[StoreError] = VersionMismatch) -> _T:
-        return with_retries(lambda: self._call(key, call, taken))
+    def _retry(self, key: str, call: Callable[[], _T], precondition_error: type[StoreError] = VersionMismatch) -> _T:
+        return with_retries(lambda: self._call(key, call, precondition_error))
 
-    def _call(self, key: str, call: Callable[[], _T], taken: type[StoreError]) -> _T:
-        """Run one SDK call, and translate its error. A failed precondition raises `taken`."""
+    def _call(self, key: str, call: Callable[[], _T], precondition_error: type[StoreError]) -> _T:
+        """Run one SDK call, and translate its error. A failed precondition raises `precondition_error`."""
         try:
             return call()
         except self.faults as error:
             fault = self._fault(error)
             fault = replace(fault, network=explain_network_fault(error, fault.status, fault.code))
             subject = f"{key} in {self.url}" if key else self.url
-            store_error = to_store_error(subject, fault, taken, self.taken)
+            store_error = to_store_error(subject, fault, precondition_error, self.taken)
         raise store_error  # outside the handler, to drop the SDK's error: its text may hold a signed URL
 
-    def _create_once(self, key: str, mark: str, call: Callable[[], _T]) -> _T | None:
+    def _create_once(self, key: str, write_token: str, call: Callable[[], _T]) -> _T | None:
         """Run the call that creates the object, with retries. Return None if an earlier attempt already created it.
 
         A key that is taken on a retry may be ours, if the response to the first attempt was lost.
@@ -351,19 +354,19 @@ class CloudStore(ABC):
         try:
             return self._retry(key, attempt, AlreadyExists)
         except AlreadyExists:
-            if tries > 1 and self._read_entry(key).mark == mark:
+            if tries > 1 and self._read_entry(key).mark == write_token:
                 return None
             raise
         except NotFound:  # the upload is gone: we or another writer finished, or the bucket is missing
-            self._require_own_write(key, mark)
+            self._require_own_write(key, write_token)
             return None
 
-    def _require_own_write(self, key: str, mark: str) -> None:
+    def _require_own_write(self, key: str, write_token: str) -> None:
         try:
             entry = self._read_entry(key)
         except NotFound:
             raise StoreUnavailable(
                 f"{key} in {self.url}: no such bucket, or the upload is gone; retry the upload"
             ) from None
-        if entry.mark != mark:
+        if entry.mark != write_token:
             raise AlreadyExists(f"{key} in {self.url}")

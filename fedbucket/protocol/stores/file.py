@@ -25,7 +25,7 @@ from fedbucket.protocol.errors import AccessDenied, AlreadyExists, NotFound, Obj
 from fedbucket.protocol.stores.protocol import READ_LIMIT, ObjectInfo, Writer, check_key, check_prefix, is_key
 
 TEMPORARY = ".tmp"
-_NO_ROOM = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
+_DISK_FULL_ERRORS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 # Seconds after which a file with two links is accepted as it is: its creator crashed, or a backup shares it.
 _LINK_TIMEOUT = 0.1
 _POLL_INTERVAL = 0.001  # seconds between polls
@@ -72,7 +72,7 @@ class FileStore:
 
     def stat(self, key: str) -> ObjectInfo:
         with self._open(key, None) as file:
-            return self._info(key, _status(partial(os.fstat, file.fileno())))
+            return self._info(key, _read_settled_status(partial(os.fstat, file.fileno())))
 
     def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
         with self._open(key, version) as file:
@@ -87,7 +87,7 @@ class FileStore:
     @contextmanager
     def writer(self, key: str, size: int) -> Iterator[Writer]:
         path = self._path(key)
-        temporary = self.root / TEMPORARY / f"{_mark(key)}{uuid.uuid4().hex}"
+        temporary = self.root / TEMPORARY / f"{_temporary_prefix(key)}{uuid.uuid4().hex}"
         temporary.parent.mkdir(parents=True, exist_ok=True)
         try:
             with temporary.open("xb") as file:
@@ -97,7 +97,7 @@ class FileStore:
                 self._finish(file)
             self._name(temporary, path)
         except OSError as error:
-            if error.errno not in _NO_ROOM:
+            if error.errno not in _DISK_FULL_ERRORS:
                 raise
             raise StoreError(f"{key} in {self.url}: was not written: {error.strerror}; free some disk space") from error
         finally:
@@ -113,7 +113,7 @@ class FileStore:
         folder, _, name_prefix = check_prefix(prefix).rpartition("/")
         for key in sorted(self._keys(str(self.root / folder), name_prefix)):
             with suppress(FileNotFoundError):  # removed since it was found
-                yield self._info(key, _status(partial(os.stat, f"{self.root}/{key}")))
+                yield self._info(key, _read_settled_status(partial(os.stat, f"{self.root}/{key}")))
 
     def folders(self) -> Iterator[str]:
         for folder in sorted(self.root.glob("*/")):
@@ -121,21 +121,22 @@ class FileStore:
                 yield folder.name
 
     def remove(self, key: str) -> None:
-        self._remove_copies(key)  # first: while the object is listed, a crashed removal is repeated
+        # Remove the temporary files first. After a crash in between, the object is still listed and is removed again.
+        self._remove_temporary_files(key)
         with suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
             self._path(key).unlink()
             self._sync_names(self._path(key).parent)
 
-    def _remove_copies(self, key: str) -> None:
+    def _remove_temporary_files(self, key: str) -> None:
         """Remove the temporary files of `key` that a killed writer has left: they may hold a private key."""
         for temporary in list((self.root / TEMPORARY).glob("*")):
-            with suppress(FileNotFoundError, NotADirectoryError):  # earlier versions left hard links without the mark
-                if temporary.name.startswith(_mark(key)) or temporary.samefile(self._path(key)):
+            with suppress(FileNotFoundError, NotADirectoryError):  # earlier versions left links without the prefix
+                if temporary.name.startswith(_temporary_prefix(key)) or temporary.samefile(self._path(key)):
                     temporary.unlink()
                     self._sync_names(temporary.parent)
 
     def _keys(self, folder: str, name_prefix: str = "") -> Iterator[str]:
-        """Yield the keys below a folder. Of its own entries, only those that start with `name_prefix` are visited."""
+        """Yield the keys below a folder. Only the direct children that start with `name_prefix` are visited."""
         root_length = len(f"{self.root}/")
         for entry in self._entries(folder):
             if not entry.name.startswith(name_prefix):
@@ -164,11 +165,13 @@ class FileStore:
             raise AccessDenied(f"{key} in {self.url}: {error.strerror}; ask its owner for read permission") from error
         with file:
             read_status = partial(os.fstat, file.fileno())
-            current_version = _version(_status(read_status))
+            current_version = _version(_read_settled_status(read_status))
             if version not in (None, current_version):
                 raise VersionMismatch(f"{key} in {self.url}: expected version {version}, found {current_version}")
             yield file
-            if current_version != _version(_status(read_status)):  # another tool, such as cp, may overwrite in place
+            if current_version != _version(
+                _read_settled_status(read_status)
+            ):  # another tool, such as cp, may overwrite in place
                 raise VersionMismatch(f"{key} in {self.url}: overwritten while it was read")
 
     def _finish(self, file: BinaryIO) -> None:
@@ -188,7 +191,7 @@ class FileStore:
             os.link(temporary, path)
         except FileExistsError as error:
             raise AlreadyExists(f"{path.relative_to(self.root)} in {self.url}") from error
-        temporary.unlink()  # immediately: see `_status`
+        temporary.unlink()  # immediately, because readers wait for it: see `_read_settled_status`
         self._sync_names(path.parent)
 
     def _make_folder(self, folder: Path) -> None:
@@ -213,12 +216,12 @@ class FileStore:
         return ObjectInfo(key, status.st_size, _version(status), status.st_mtime, self._clock(), self._is_forgeable)
 
 
-def _mark(key: str) -> str:
+def _temporary_prefix(key: str) -> str:
     """Return the prefix of the names of the temporary files of `key`."""
     return hashlib.sha256(check_key(key).encode()).hexdigest()[:16]
 
 
-def _status(read_status: Callable[[], os.stat_result]) -> os.stat_result:
+def _read_settled_status(read_status: Callable[[], os.stat_result]) -> os.stat_result:
     """Return a file's status, after waiting for its creation to finish.
 
     A new object briefly has its temporary name too. Removing that name changes the ctime, and so the version.

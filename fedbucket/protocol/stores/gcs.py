@@ -26,11 +26,11 @@ from fedbucket.protocol.stores.retries import CONNECT, NO_RESPONSE, READ, REMEDI
 from fedbucket.protocol.stores.transport import stream_uploads
 from fedbucket.protocol.stores.urls import EMULATED_BUCKET, describe_missing_emulator
 
-_ONCE: dict[str, Any] = {"retry": None, "timeout": (CONNECT, READ)}
-_DROPPED = (HTTPError, OSError, TransportError, DataCorruption)
+_NO_RETRY: dict[str, Any] = {"retry": None, "timeout": (CONNECT, READ)}
+_CONNECTION_ERRORS = (HTTPError, OSError, TransportError, DataCorruption)
 _DAY = 24 * 3600
 _PUBSUB = "https://pubsub.googleapis.com/v1"
-_FIELDS = "items(name,size,generation,timeCreated),prefixes,nextPageToken"
+_LISTING_FIELDS = "items(name,size,generation,timeCreated),prefixes,nextPageToken"
 
 
 def open_url(url: str, bucket: str, prefix: str, identity: AzureInGoogle | None) -> "GcsStore":
@@ -52,16 +52,16 @@ class GcsStore(CloudStore):
         self._bucket = self._client.bucket(bucket)
         self._http = self._client._http  # the SDK hides response headers, and we need `Date`
         stream_uploads(self._http)
-        self._http.hooks["response"].append(self._note)
+        self._http.hooks["response"].append(self._remember_headers)
         self._last_response = threading.local()
 
-    def _note(self, response: Any, **_: object) -> None:
+    def _remember_headers(self, response: Any, **_: object) -> None:
         self._last_response.headers = response.headers
 
     def _fault(self, error: Exception) -> Fault:
         response = getattr(error, "response", None)
         status = getattr(error, "code", None) or getattr(response, "status_code", None)
-        # Of a token service's error, only the code is repeated.
+        # Keep only the code of a token service's error, and not its text.
         token_error = re.match(r"Error code (\w+)", _first_argument(error))
         if not status:
             status = _infer_status(error, has_error_code=token_error is not None)
@@ -74,30 +74,30 @@ class GcsStore(CloudStore):
             login = "gcloud auth application-default login"
         return Fault(int(status), code, login)
 
-    def _put(self, name: str, data: bytes, mark: str) -> str:
+    def _put(self, name: str, data: bytes, write_token: str) -> str:
         blob = self._bucket.blob(name)
-        blob.metadata = {"mark": mark}
-        blob.upload_from_string(data, "application/octet-stream", if_generation_match=0, checksum="crc32c", **_ONCE)
+        blob.metadata = {"mark": write_token}
+        blob.upload_from_string(data, "application/octet-stream", if_generation_match=0, checksum="crc32c", **_NO_RETRY)
         return _generation(blob)
 
     def _overwrite(self, name: str, file: BinaryIO, size: int) -> None:
         blob = self._bucket.blob(name, chunk_size=PART)
-        blob.upload_from_file(file, size=size, content_type="application/octet-stream", checksum="crc32c", **_ONCE)
+        blob.upload_from_file(file, size=size, content_type="application/octet-stream", checksum="crc32c", **_NO_RETRY)
 
     def _head(self, name: str) -> CloudObject:
         blob = self._bucket.blob(name)
-        blob.reload(**_ONCE)
-        return self._entry(blob)
+        blob.reload(**_NO_RETRY)
+        return self._to_cloud_object(blob)
 
-    def _entry(self, blob: Any) -> CloudObject:
-        mark = (blob.metadata or {}).get("mark", "")
+    def _to_cloud_object(self, blob: Any) -> CloudObject:
+        write_token = (blob.metadata or {}).get("mark", "")
         return CloudObject(
             name=blob.name,
             size=blob.size or 0,  # Google's test server reports no size for an empty object
             version=_generation(blob),
             created=blob.time_created.timestamp(),
             now=date_of(self._last_response.headers),
-            mark=mark,
+            mark=write_token,
         )
 
     @contextmanager
@@ -108,20 +108,25 @@ class GcsStore(CloudStore):
         query = {"alt": "media"}
         if version is not None:
             query["ifGenerationMatch"] = version
-        options: dict[str, Any] = {"timeout": _ONCE["timeout"], "allow_redirects": False, "stream": True}
+        options: dict[str, Any] = {"timeout": _NO_RETRY["timeout"], "allow_redirects": False, "stream": True}
         with self._http.get(url, params=query, headers={"Range": byte_range}, **options) as response:
             response.raise_for_status()
             yield Ranged(response.headers.get("Content-Range", ""), response.raw)
 
     def _page(self, prefix: str, delimiter: str, token: str | None) -> Page:
         listing = self._client.list_blobs(
-            self._bucket, prefix=prefix, delimiter=delimiter or None, page_token=token, fields=_FIELDS, **_ONCE
+            self._bucket,
+            prefix=prefix,
+            delimiter=delimiter or None,
+            page_token=token,
+            fields=_LISTING_FIELDS,
+            **_NO_RETRY,
         )
-        entries = [self._entry(blob) for blob in next(listing.pages, ())]
+        entries = [self._to_cloud_object(blob) for blob in next(listing.pages, ())]
         return Page(entries, sorted(listing.prefixes), listing.next_page_token)
 
     def _remove(self, name: str) -> None:
-        self._bucket.blob(name).delete(**_ONCE)
+        self._bucket.blob(name).delete(**_NO_RETRY)
 
     def caller(self) -> str:
         credentials = self._client._credentials
@@ -132,7 +137,7 @@ class GcsStore(CloudStore):
         return type(credentials).__name__
 
     def find_missing_trigger(self, key: str) -> str | None:
-        notifications = self._retry("", lambda: list(self._bucket.list_notifications(**_ONCE)))
+        notifications = self._retry("", lambda: list(self._bucket.list_notifications(**_NO_RETRY)))
         topics = set()
         for notification in notifications:
             if self._name(key).startswith(notification.blob_name_prefix or ""):
@@ -145,23 +150,23 @@ class GcsStore(CloudStore):
         return f"no subscription to {' or '.join(sorted(topics))}, which the bucket notifies"
 
     def _has_subscription(self, topic: str) -> bool:
-        response = self._http.get(f"{_PUBSUB}/{topic}/subscriptions", timeout=_ONCE["timeout"])
+        response = self._http.get(f"{_PUBSUB}/{topic}/subscriptions", timeout=_NO_RETRY["timeout"])
         response.raise_for_status()
         return bool(response.json().get("subscriptions"))
 
     def _protection(self, name: str) -> Protection:
-        bucket = self._client.get_bucket(self._bucket.name, **_ONCE)
+        bucket = self._client.get_bucket(self._bucket.name, **_NO_RETRY)
         soft_delete_days = int(bucket.soft_delete_policy.retention_duration_seconds or 0) // _DAY
         retention_days = int(bucket.retention_period or 0) // _DAY
         return Protection(bool(bucket.versioning_enabled), soft_delete_days, retention_days)
 
-    def _upload(self, name: str, size: int, mark: str) -> Upload:
+    def _upload(self, name: str, size: int, write_token: str) -> Upload:
         blob = self._bucket.blob(name)
-        blob.metadata = {"mark": mark}
+        blob.metadata = {"mark": write_token}
         url = blob.create_resumable_upload_session(
-            "application/octet-stream", size=size, if_generation_match=0, **_ONCE
+            "application/octet-stream", size=size, if_generation_match=0, **_NO_RETRY
         )
-        return _Session(self._http, url, size)
+        return _ResumableUpload(self._http, url, size)
 
 
 def _first_argument(error: Exception) -> str:
@@ -169,8 +174,8 @@ def _first_argument(error: Exception) -> str:
 
 
 def _infer_status(error: Exception, *, has_error_code: bool) -> int:
-    """Return the HTTP status that stands for an error without one."""
-    if isinstance(error, _DROPPED):
+    """Return the HTTP status to assume for an error that carries no status."""
+    if isinstance(error, _CONNECTION_ERRORS):
         return NO_RESPONSE
     if isinstance(error, OAuthError) and not has_error_code:
         return NO_RESPONSE
@@ -197,7 +202,7 @@ def _would_replace(response: Any) -> bool:
     return response.request.method != "DELETE" and b"storage.objects.delete" in response.content
 
 
-class _Session:
+class _ResumableUpload:
     """A resumable upload. GCS drops an unfinished one after a week.
 
     `Blob.open` is not used, because it finishes the object even when an exception or the garbage collector closes it.

@@ -14,7 +14,7 @@ import numpy as np
 from fedbucket.protocol.errors import AlreadyExists, NotFound, ObjectTooLarge, StoreError, VersionMismatch
 from fedbucket.protocol.stores.protocol import READ_LIMIT, ObjectInfo, Writer, check_key, check_prefix, is_key
 
-_LAST = chr(0x10FFFF)  # sorts after every character of a key
+_MAX_CHARACTER = chr(0x10FFFF)  # sorts after every character of a key
 
 
 @cache
@@ -105,7 +105,7 @@ class MemoryStore:
                 name, slash, _ = key.partition("/")
                 if slash and is_key(key):
                     names.append(name)
-                    index = bisect_left(self._keys, f"{name}/{_LAST}")  # skips the folder's other keys
+                    index = bisect_left(self._keys, f"{name}/{_MAX_CHARACTER}")  # skips the folder's other keys
                 else:
                     index += 1
         yield from sorted(names)
@@ -118,7 +118,7 @@ class MemoryStore:
     def _find_range(self, prefix: str) -> slice:
         """Return the positions of the keys that start with `prefix`. The caller holds the lock."""
         start = bisect_left(self._keys, prefix)
-        end = bisect_left(self._keys, prefix + _LAST)
+        end = bisect_left(self._keys, prefix + _MAX_CHARACTER)
         return slice(start, end)
 
     def _put(self, key: str, data: bytes) -> str:

@@ -41,9 +41,12 @@ _NO_ROUTE = (
 
 
 def reject_proxy_page(status: int, headers: Mapping[str, str]) -> None:
-    """Raise ConnectionError for a filter's page or redirection, which an SDK would take for the store's answer."""
+    """Raise ConnectionError if a response is an HTML page or a redirect from a proxy or web filter.
+
+    An SDK would otherwise mistake that page for the store's answer.
+    """
     has_body = status != 204 and headers.get("content-length") != "0"  # some stores label empty answers as HTML
-    if status < 400 and has_body and _is_foreign_page(headers):
+    if status < 400 and has_body and _is_proxy_page(headers):
         raise ConnectionError(_PROXY_BLOCK)
 
 
@@ -71,12 +74,13 @@ def _explain_denial(error: BaseException, code: str) -> str | None:
         return _PERIMETER.format(identifier="")
     if code == "AuthorizationFailure":  # a missing role is AuthorizationPermissionMismatch
         return _FIREWALL
-    if _is_foreign_page(_read_headers(error)):
+    if _is_proxy_page(_read_headers(error)):
         return _PROXY_BLOCK
     return None
 
 
-def _is_foreign_page(headers: Mapping[str, str]) -> bool:
+def _is_proxy_page(headers: Mapping[str, str]) -> bool:
+    """Return whether a response is an HTML page without any of the headers that the stores add."""
     lowered = {name.lower(): value for name, value in headers.items()}
     return lowered.get("content-type", "").startswith("text/html") and _STORE_HEADERS.isdisjoint(lowered)
 
@@ -111,7 +115,7 @@ def _explain_connection(causes: list[BaseException]) -> str | None:
 
 
 def _list_causes(error: BaseException) -> Iterator[BaseException]:
-    """Yield an error and those that it wraps, which the SDKs keep as causes or as arguments."""
+    """Yield an error and all errors that it wraps. The SDKs keep wrapped errors as causes or as arguments."""
     pending = [error]
     seen = set()
     while pending:

@@ -17,7 +17,7 @@ class Upload(Protocol):
         """Upload the next part."""
 
     def finish(self) -> object:
-        """Create the object, if the last part has not."""
+        """Create the object, unless sending the last part has already created it."""
 
     def abort(self) -> None:
         """Abort the upload."""

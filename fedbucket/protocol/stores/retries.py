@@ -20,7 +20,7 @@ NO_RESPONSE = 0  # in place of an HTTP status
 TRANSIENT = {NO_RESPONSE, 408, 429, 500, 502, 503, 504}
 _T = TypeVar("_T")
 
-WRONG_CLOCK = "RequestTimeTooSkewed"  # S3's code, which the other stores adopt
+WRONG_CLOCK = "RequestTimeTooSkewed"  # S3's error code, to which the other backends also map a wrong clock
 _EXPIRED = "the login has expired: run"
 _REGION = "the bucket is in another region: run"
 REMEDIES: Mapping[str, str] = {
@@ -42,7 +42,7 @@ REMEDIES: Mapping[str, str] = {
 # These libraries log tokens, signatures and signed URLs at DEBUG, and some log every request at INFO.
 for _library in ("azure.core", "azure.storage", "boto3", "botocore", "google", "msal", "urllib3"):
     logging.getLogger(_library).setLevel(logging.WARNING)
-# This one warns about every failed login method, in a dozen lines. `to_store_error` reports the same in one.
+# azure.identity logs a dozen lines about the failed login methods. `to_store_error` reports the failure in one line.
 logging.getLogger("azure.identity").setLevel(logging.ERROR)
 
 
@@ -78,7 +78,7 @@ def to_store_error(what: str, fault: Fault, taken: type[StoreError], taken_words
         taken: the error class for a failed precondition.
         taken_words: the statuses and codes with which this store reports a failed precondition.
     """
-    if fault.network is not None:  # it says nothing of the object or of the caller's permissions
+    if fault.network is not None:  # its status says nothing about the object or the caller's permissions
         return StoreUnavailable(f"{what}: the store did not answer: {fault.network}")
     if fault.status in TRANSIENT:
         return StoreUnavailable(f"{what}: the store did not answer: {fault.code}")

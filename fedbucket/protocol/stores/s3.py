@@ -47,7 +47,7 @@ _SETTINGS = Config(
 _session = boto3.Session()  # shared, because it caches S3's service description, which takes 0.2 s to load
 _session_lock = Lock()  # a session is not thread-safe, though the clients that it creates are
 _CONFLICT = "ConditionalRequestConflict"
-_DROPPED = (ConnectionError, HTTPClientError, IncompleteReadError, ResponseStreamingError, HTTPError, OSError)
+_CONNECTION_ERRORS = (ConnectionError, HTTPClientError, IncompleteReadError, ResponseStreamingError, HTTPError, OSError)
 
 
 def open_url(url: str, bucket: str, prefix: str, identity: None) -> "S3Store":
@@ -58,14 +58,15 @@ def open_url(url: str, bucket: str, prefix: str, identity: None) -> "S3Store":
 class S3Store(CloudStore):
     """A bucket of S3."""
 
-    taken = frozenset({412})
+    taken = frozenset({412})  # Precondition Failed
     faults = (BotoCoreError, ClientError, HTTPError, OSError)
 
     def __init__(self, bucket: str, prefix: str = "") -> None:
         super().__init__(f"s3://{bucket}", prefix)
         self._bucket = bucket
         self._client: Any = self._call("", _connect, StoreError)
-        # For large bodies: urllib3 sends each block of a body under the connect timeout.
+        # A second client, for large bodies. urllib3 sends each block of a body under the connect timeout, so this
+        # client has a longer one.
         self._uploader: Any = _connect(_SETTINGS.merge(Config(connect_timeout=READ)))
 
     def refuses_overwrite(self, key: str) -> bool:
@@ -89,14 +90,19 @@ class S3Store(CloudStore):
             return Fault(status, code)
         if isinstance(error, NoCredentialsError):
             return Fault(401, type(error).__name__, "aws configure")
-        if isinstance(error, _DROPPED):
+        if isinstance(error, _CONNECTION_ERRORS):
             return Fault(NO_RESPONSE, type(error).__name__)
         return Fault(400, type(error).__name__)
 
-    def _put(self, name: str, data: bytes, mark: str) -> str:
+    def _put(self, name: str, data: bytes, write_token: str) -> str:
         client = self._uploader if len(data) > SMALL_BODY else self._client
         response = client.put_object(
-            Bucket=self._bucket, Key=name, Body=data, ContentMD5=_md5(data), IfNoneMatch="*", Metadata={"mark": mark}
+            Bucket=self._bucket,
+            Key=name,
+            Body=data,
+            ContentMD5=_md5(data),
+            IfNoneMatch="*",
+            Metadata={"mark": write_token},
         )
         return _version(response)
 
@@ -110,7 +116,7 @@ class S3Store(CloudStore):
             if _status(error) == 403 and not self._is_listed(name):
                 error.response["ResponseMetadata"]["HTTPStatusCode"] = 404
             raise
-        mark = response["Metadata"].get("mark", "")
+        write_token = response["Metadata"].get("mark", "")
         version = _version(response)
         return CloudObject(
             name=name,
@@ -118,7 +124,7 @@ class S3Store(CloudStore):
             version=version,
             created=_creation_time(response),
             now=_now(response),
-            mark=mark,
+            mark=write_token,
             forgeable=":" not in version,  # an ETag without a version id
         )
 
@@ -163,8 +169,8 @@ class S3Store(CloudStore):
         versioning = self._client.get_bucket_versioning(Bucket=self._bucket)
         return Protection(versions=versioning.get("Status") == "Enabled")
 
-    def _upload(self, name: str, size: int, mark: str) -> Upload:
-        return _Multipart(self._uploader, {"Bucket": self._bucket, "Key": name}, mark)
+    def _upload(self, name: str, size: int, write_token: str) -> Upload:
+        return _Multipart(self._uploader, {"Bucket": self._bucket, "Key": name}, write_token)
 
 
 class _Multipart:
@@ -173,10 +179,10 @@ class _Multipart:
     After a 409 on completion S3 requires a new upload with every part sent again, so the parts are also spooled.
     """
 
-    def __init__(self, client: Any, bucket_and_key: dict[str, str], mark: str) -> None:
+    def __init__(self, client: Any, bucket_and_key: dict[str, str], write_token: str) -> None:
         self._client = client
         self._bucket_and_key = bucket_and_key
-        self._mark = mark
+        self._write_token = write_token
         self._begin()
         self._spool = Spool()
         self._part_size = 0
@@ -205,7 +211,9 @@ class _Multipart:
         self._spool.close()
 
     def _begin(self) -> None:
-        upload = self._client.create_multipart_upload(**self._bucket_and_key, Metadata={"mark": self._mark})["UploadId"]
+        upload = self._client.create_multipart_upload(**self._bucket_and_key, Metadata={"mark": self._write_token})[
+            "UploadId"
+        ]
         self._upload_arguments = {**self._bucket_and_key, "UploadId": upload}
         self._parts: list[dict[str, object]] = []
 
@@ -254,7 +262,8 @@ def _version(response: dict[str, Any]) -> str:
 
 
 def _creation_time(response: dict[str, Any]) -> float:
-    return float(int(response["LastModified"].timestamp()))  # whole seconds: a listing is more precise than a HEAD
+    # Truncate to whole seconds, so that a listing agrees with a HEAD request, which is less precise.
+    return float(int(response["LastModified"].timestamp()))
 
 
 def _now(response: dict[str, Any]) -> float:

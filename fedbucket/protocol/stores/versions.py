@@ -8,7 +8,7 @@ from fedbucket.protocol.stores.cached import StepView
 from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.protocol.stores.protocol import Store
 
-_LAST = chr(0x10FFFF)  # sorts after every character of a key
+_MAX_CHARACTER = chr(0x10FFFF)  # sorts after every character of a key
 
 
 class Listing(NamedTuple):
@@ -27,7 +27,7 @@ class Listing(NamedTuple):
         start = 0
         while start < len(self.keys):
             prefix = prefix_of(self.keys[start])
-            end = bisect_left(self.keys, prefix + _LAST, start + 1)
+            end = bisect_left(self.keys, prefix + _MAX_CHARACTER, start + 1)
             yield prefix, Listing(self.keys[start:end], self.versions[start:end])
             start = end
 

@@ -1,7 +1,7 @@
 """The table that maps each kind of key to the step that it triggers.
 
-Each side has one in its `rounds.py`. Both its `handle` and `dispatch` use the table, so a step that is not in it is
-never triggered, locally or in a cloud.
+The parent and the client each define such a table in their `rounds.py`. Both their `handle` functions and `dispatch`
+use the table, so a step that is not in it is never triggered, locally or in a cloud.
 """
 
 from collections.abc import Callable, Mapping
@@ -19,8 +19,8 @@ class Step(Generic[Party]):
     """One step of a round.
 
     Attributes:
-        name: its name in logs and reports.
-        take: runs it, given the party, the key of the triggering object and the event.
+        name: the step's name in logs and reports.
+        take: runs the step, given the party, the key of the triggering object and the event.
     """
 
     name: str

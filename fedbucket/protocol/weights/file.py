@@ -58,7 +58,7 @@ class WeightFile:
         Raises:
             VersionMismatch: the file was replaced since its layout was read.
         """
-        for dtype, begin, end in _runs(pieces, self.layout):
+        for dtype, begin, end in _merge_into_runs(pieces, self.layout):
             if buffer is None:
                 data = np.empty(end - begin, np.uint8).data
             else:
@@ -88,7 +88,7 @@ def open_weights(
     max_header_bytes: int = MAX_HEADER_BYTES,
     alike: TensorCache | None = None,
 ) -> WeightFile:
-    """Open the file at `key`, at `version` or else its current one.
+    """Open the file at `key`, pinned to `version` or, by default, to its current version.
 
     Args:
         alike: a cache through which files with the same tensors share their parsed headers.
@@ -105,7 +105,9 @@ def open_weights(
         store.read_into(key, offset, memoryview(data), pinned)
         return bytes(data)
 
-    forgeable = info.forgeable or pinned != info.version  # the store may now report a more precise version
+    # The store may now report a more precise version than the pinned one, as S3 does with a version id. Its claim that
+    # the version is unforgeable then does not cover the pinned version.
+    forgeable = info.forgeable or pinned != info.version
     layout = read_layout(read, info.size, max_header_bytes, alike)
     return WeightFile(store, key, pinned, layout, forgeable=forgeable)
 
@@ -144,7 +146,7 @@ def stripes(found: Sequence[Tensor], elements: int) -> Iterator[list[Piece]]:
         yield stripe
 
 
-def _runs(pieces: Iterable[Piece], layout: Layout) -> Iterator[tuple[str, int, int]]:
+def _merge_into_runs(pieces: Iterable[Piece], layout: Layout) -> Iterator[tuple[str, int, int]]:
     """Merge adjacent pieces, and yield the dtype and the begin and end offsets of each run."""
     dtype = ""
     begin = 0

@@ -20,8 +20,8 @@ from numpy.typing import NDArray
 from fedbucket.protocol import strict_json
 from fedbucket.protocol.errors import InvalidTensorFile
 
-MAX_TENSORS = 50_000  # far more than any real checkpoint, which has a few per model tensor; parsing a million took 30 s
-MAX_HEADER_BYTES = 16 * 2**20  # about 300 per tensor at that limit; the format itself allows 100 MB
+MAX_TENSORS = 50_000  # far more than in any real checkpoint; parsing a million tensors took 30 s
+MAX_HEADER_BYTES = 16 * 2**20  # about 300 bytes for each of MAX_TENSORS; the format itself allows 100 MB
 MAX_METADATA = 1000  # entries; fedbucket writes a dozen, and reading a model with a million took 15 s
 METADATA = "__metadata__"
 _LENGTH_BYTES = 8  # the header's length, at the start of a file
@@ -99,9 +99,9 @@ def read_layout(
     """Return the layout of a file of `size` bytes, whose ranges `read(offset, count)` returns.
 
     Args:
-        alike: a cache of the tensor descriptions in earlier headers, which this call extends. A header with a known
-            description shares that object and is not parsed. Most clients' files have the same one, and it takes 400
-            bytes per tensor.
+        alike: a cache of parsed tensor descriptions, which this call extends. A header whose description is cached is
+            not parsed again, and shares the cached object. That saves 400 bytes per tensor and file, since most
+            clients' files describe the same tensors.
 
     Raises:
         InvalidTensorFile: the file is invalid. The message says why.
@@ -117,7 +117,7 @@ def read_layout(
     if alike is not None:
         metadata, tensors = _parse_header(header, alike)
     elif length <= _MAX_CACHED_HEADER:
-        metadata, tensors = _parse_short(header)
+        metadata, tensors = _parse_short_header(header)
     else:
         metadata, tensors = _parse_header(header, {})
 
@@ -251,7 +251,7 @@ def fits(dtype: str, value: float) -> bool:
 
 
 @lru_cache(maxsize=64)  # a model's header is read several times for each client
-def _parse_short(header: bytes) -> tuple[Mapping[str, str], Mapping[str, Tensor]]:
+def _parse_short_header(header: bytes) -> tuple[Mapping[str, str], Mapping[str, Tensor]]:
     metadata, tensors = _parse_header(header, {})
     return MappingProxyType(metadata), MappingProxyType(tensors)
 

@@ -208,7 +208,7 @@ def test_accountant_results_are_cached_on_disk(tmp_path: Path, monkeypatch: pyte
     try:
         spent = epsilon([event], 1e-5)
         sampled_loss.pld_epsilon.cache_clear()
-        monkeypatch.setattr(sampled_loss, "_composed", lambda *_: pytest.fail("it was found out before"))
+        monkeypatch.setattr(sampled_loss, "_compose_epsilon", lambda *_: pytest.fail("it was found out before"))
         assert epsilon([event], 1e-5) == spent
         (tmp_path / "accounting.txt").write_text("torn")
         assert sampled_loss._file_cache.find("torn") is None

@@ -223,8 +223,8 @@ def shorten_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     from fedbucket.protocol.stores import azure, gcs, s3
 
     monkeypatch.setattr(s3, "_SETTINGS", s3._SETTINGS.merge(Config(read_timeout=0.3)))
-    monkeypatch.setitem(gcs._ONCE, "timeout", 0.3)
-    monkeypatch.setitem(azure._CLIENT, "read_timeout", 0.3)
+    monkeypatch.setitem(gcs._NO_RETRY, "timeout", 0.3)
+    monkeypatch.setitem(azure._CLIENT_OPTIONS, "read_timeout", 0.3)
 
 
 def test_bytes_of_another_range_are_refused(line: ProxiedStore) -> None:

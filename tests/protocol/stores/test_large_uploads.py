@@ -36,8 +36,8 @@ def set_timeouts(monkeypatch, connect, read):
         monkeypatch.setattr(module, "CONNECT", connect)
         monkeypatch.setattr(module, "READ", read)
     monkeypatch.setattr(s3, "_SETTINGS", s3._SETTINGS.merge(Config(connect_timeout=connect, read_timeout=read)))
-    monkeypatch.setitem(gcs._ONCE, "timeout", (connect, read))
-    for options in (azure._CLIENT, azure._TIMEOUTS):
+    monkeypatch.setitem(gcs._NO_RETRY, "timeout", (connect, read))
+    for options in (azure._CLIENT_OPTIONS, azure._TIMEOUTS):
         monkeypatch.setitem(options, "connection_timeout", connect)
         monkeypatch.setitem(options, "read_timeout", read)
 

@@ -13,7 +13,8 @@ from fedbucket.protocol.settings.tables.model_entry import ModelEntry
 if TYPE_CHECKING:
     from fedbucket.protocol.settings.tables.table import Table
 
-_LOG_LINK_ROUNDS = 3  # one counts the amounts by magnitude, and two set the level of the predictions
+# One round counts the amounts by order of magnitude, and two rounds set the overall level of the predictions.
+_LOG_LINK_ROUNDS = 3
 
 
 @dataclass(frozen=True)
@@ -37,7 +38,7 @@ def admits_only_positive(criterion: Criterion | None) -> bool:
 
 
 def find_amount_conflicts(table: Table) -> Iterator[str]:
-    """Yield the conflicts of the link and the exposure. A study that only describes the rows reads neither."""
+    """Yield the conflicts of `link` and `exposure_column`. A study that fits no model ignores both settings."""
     if table.entry.is_report:
         return
     if table.link == "log":

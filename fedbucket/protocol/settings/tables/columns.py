@@ -13,7 +13,7 @@ _LONGEST_FORMAT = 100  # characters
 
 
 def _check_date_format(date_format: str) -> str:
-    """Refuse a format that cannot read what it writes. It would fail only at a site that has a date to read."""
+    """Reject a date format that cannot parse its own output. Otherwise, the error would appear later, at a site."""
     try:
         if len(date_format) > _LONGEST_FORMAT:
             raise ValueError("too long")
@@ -30,7 +30,7 @@ class Numeric(Document):
 
     kind: Literal["numeric"]
     label: Label | None = Field(None, exclude_if=absent_unless_used)
-    """What results call the column."""
+    """The column's name in results."""
     range: tuple[Number, Number] | None = Field(None, exclude_if=absent_unless_used)
     """The minimum and maximum, to which values are clipped. The additive model learns an omitted range."""
     missing: Number | Literal["column"] | None = None
@@ -40,7 +40,7 @@ class Numeric(Document):
     plausible: tuple[Number, Number] | None = Field(None, exclude_if=absent_unless_used)
     """Where most values are expected. `check` fails if most lie outside. It does not affect the model."""
     centre: Number | None = Field(None, exclude_if=absent_unless_used)
-    """A typical value. With `scale`, it saves a private regression the budget for learning them."""
+    """A typical value. If `centre` and `scale` are set, a private regression spends no budget on estimating them."""
     scale: Magnitude | None = Field(None, exclude_if=absent_unless_used)
     """A typical distance from the centre."""
     duration: Literal["days"] | None = Field(None, exclude_if=absent_unless_used)
@@ -52,11 +52,11 @@ class Category(Document):
 
     kind: Literal["category"]
     label: Label | None = Field(None, exclude_if=absent_unless_used)
-    """What results call the column."""
+    """The column's name in results."""
     levels: Annotated[tuple[str, ...], Field(min_length=1)]
-    """The known categories. All others, and empty cells, share one more, unless "" is listed for empty cells."""
+    """The known categories. All other values share one extra category, as do empty cells unless "" is listed."""
     reference: str | None = Field(None, exclude_if=absent_unless_used)
-    """The level that a regression compares the others with; None takes the first. Of a target, the class coded as 0."""
+    """The level with which a regression compares the others; None for the first. For a target, the class coded 0."""
 
 
 class Date(Document):
@@ -64,7 +64,7 @@ class Date(Document):
 
     kind: Literal["date"]
     label: Label | None = Field(None, exclude_if=absent_unless_used)
-    """What results call the column."""
+    """The column's name in results."""
     range: tuple[date, date] | None = Field(None, exclude_if=absent_unless_used)
     """The first and last date, to which values are clipped. The additive model learns an omitted range."""
     format: Annotated[Text, AfterValidator(_check_date_format)] | None = None

@@ -21,7 +21,7 @@ WEIGHTS = "model.safetensors"
 TOKENIZER = "tokenizer.json"
 PREPROCESSOR = "preprocessor_config.json"
 ENCODER_FILES = {"image": (CONFIG, WEIGHTS, PREPROCESSOR), "text": (CONFIG, WEIGHTS, TOKENIZER)}
-"""The only files of an encoder that are ever read, by what it reads."""
+"""The only files of an encoder that are ever read, by the encoder's kind of input."""
 
 _HUB_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
 

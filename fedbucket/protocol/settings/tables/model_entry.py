@@ -20,21 +20,21 @@ MODEL_EPSILON = 4.0  # the default ε of a study that fits a model
 
 @dataclass(frozen=True)
 class ModelEntry:
-    """One value of `table.model`. A kind with rules of its own, or whose rounds depend on its settings, extends it.
+    """The properties of one value of `table.model`. A model with special rules or rounds has a subclass.
 
     Attributes:
-        tasks: the values of `table.task` that it takes.
+        tasks: the values of `table.task` that the model supports.
         uses_sums: whether clients upload bounded sums over their rows instead of trained weights.
-        learns_ranges: whether its first rounds learn the distributions of numbers and dates.
-        other_rounds: how many further rounds it has besides those of the setting `rounds`.
-        has_privacy: whether it can be fitted under differential privacy.
-        is_report: whether it publishes figures on all included rows instead of a model.
-        section: the class of its own settings, `[table.NAME]`, which it then requires.
-        section_kept_by: the other models that may have this section, because they describe this model's rows.
-        is_descriptive: whether it only describes the rows, so that criteria may leave a single class.
-        uses_all_rows: whether a table with its section holds out no rows.
-        groups_persons: whether its sums depend on which rows belong to one person, beyond their weights.
-        oldest_method: the lowest `table.method` that it has.
+        learns_ranges: whether the first rounds learn the distributions of numbers and dates.
+        other_rounds: the number of further rounds, on top of these range rounds and the setting `rounds`.
+        has_privacy: whether the model can be fitted under differential privacy.
+        is_report: whether the study publishes figures on all included rows, instead of a model.
+        section: the class of the model's required section `[table.NAME]`; None if it has no section.
+        section_kept_by: the other models that may keep this section, so as to describe the rows that this model uses.
+        is_descriptive: whether the study only describes the rows, so that inclusion criteria may leave a single class.
+        uses_all_rows: whether a table with this model's section holds out no rows.
+        groups_persons: whether the sums group rows by person, instead of only weighting each person's rows.
+        oldest_method: the lowest `table.method` that supports the model.
         default_epsilon: the ε of a new study, unless the user sets one.
     """
 
@@ -64,13 +64,13 @@ class ModelEntry:
         return 0
 
     def count_extra_rounds(self, table: Table, is_private: bool) -> int:
-        """Return how many rounds a study has besides those of the setting `rounds`."""
+        """Return the number of rounds that a study has on top of the setting `rounds`."""
         return self.count_range_rounds(table) + self.other_rounds
 
     def find_section_conflicts(self, table: Table) -> Iterator[str]:
-        """Yield the conflicts of a table that has this section and a valid target, each with its setting first."""
+        """Yield the conflicts of this model's section, given a valid target. Each message starts with a setting."""
         yield from ()
 
     def find_study_conflicts(self, settings: FederationSettings, table: Table) -> Iterator[str]:
-        """Yield the conflicts between this model and the settings outside `[table]`, each with its setting first."""
+        """Yield the conflicts with the settings outside `[table]`. Each message starts with a setting."""
         yield from ()

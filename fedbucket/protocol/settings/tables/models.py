@@ -19,8 +19,8 @@ NEWEST_SOLVER = 2  # the highest value of `table.solver`
 COUNTS_EPSILON = 0.5  # the default ε of a study that only counts rows
 STATISTICS_EPSILON = 1.0
 VALIDATION_EPSILON = 2.0
-BINNING_ROUNDS = 2  # of boosted trees
-_MARGINAL_ROUNDS = 1  # of the additive model
+BINNING_ROUNDS = 2  # the rounds in which boosted trees find their bins
+_MARGINAL_ROUNDS = 1  # the round in which the additive model counts each input's marginal distribution
 
 MODELS: dict[str, ModelEntry] = {
     "additive": AdditiveEntry(learns_ranges=True, other_rounds=_MARGINAL_ROUNDS + EVALUATION_ROUNDS),
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     ModelName = str
 
     class ModelSections(Document):
-        """The sections that are read by name. Any other is in `Table.sections`."""
+        """The sections that code accesses as attributes, for type checkers. At run time, `SECTIONS` defines them."""
 
         glm: Glm | None = None
         survival: Survival | None = None

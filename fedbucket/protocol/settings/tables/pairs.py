@@ -1,4 +1,8 @@
-"""Whether the additive model has pairwise interactions. The rule reads public values only, and must never change."""
+"""Decide whether the additive model has pairwise interactions.
+
+The rule reads only public settings. It must never change, because it determines a study's number of rounds, on which
+parties with different versions must agree.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +18,9 @@ if TYPE_CHECKING:
     from fedbucket.protocol.settings.tables.table import Table
 
 SCREENING_ROUNDS = 2
-MAX_INPUTS = 100  # screening all their pairs is an update of up to 10 MB
+MAX_INPUTS = 100  # screening all pairs of this many inputs takes an update of up to 10 MB
 MANY_ROWS = 10_000  # from here on, the number of steps limits the fit more than the noise does
+# `pairs = "auto"` needs at least this many declared rows, and this many per standard deviation of the noise.
 _MIN_ROWS = 2_500
 _MIN_ROWS_PER_NOISE = {"classification": 150.0, "regression": 50.0}
 
@@ -44,7 +49,7 @@ def count_pair_rounds(settings: FederationSettings) -> int:
 
 
 def find_pair_conflicts(table: Table) -> Iterator[str]:
-    """Yield the conflict of an additive model that must have interactions, and cannot."""
+    """Yield a conflict if `pairs = true` demands interactions that the table's inputs or target do not allow."""
     if table.pairs is True and table.model == "additive" and not can_have_pairs(table):
         yield f"table.pairs: needs 2 to {MAX_INPUTS} inputs, and a number or two classes as the target: leave it out"
 

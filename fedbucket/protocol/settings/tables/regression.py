@@ -12,16 +12,19 @@ Family = Literal["gaussian", "binomial", "poisson"]
 Ridge = Annotated[float, Field(ge=0, le=LARGEST)]
 Interactions = tuple[tuple[Text, Text], ...]
 
-MIN_PRIVATE_ROUNDS = 6  # half of them approach the solution, and half average it
+MIN_PRIVATE_ROUNDS = 6  # the first half of the rounds approach the solution, and the second half are averaged
 PRIVATE_ROUNDS = 25  # the number of rounds for which the coverage of versions 2 and 3 is measured
-NEWEST_VERSION = 3  # of a private fit
-WITHHOLDING_VERSION = 4  # of an exact fit that withholds aliased terms
-MAX_STEPS = 50  # of a time grid
+NEWEST_VERSION = 3  # the newest `Regression.version` of a private fit
+WITHHOLDING_VERSION = 4  # the version from which an exact fit withholds aliased terms
+MAX_STEPS = 50  # the most times in a survival model's grid
 AUTO: Final = "auto"
 
 
 def choose_version(family: object, is_private: bool) -> int:
-    """Return the version of a new study: 3 only where it differs from 2, which members of 0.2.0 can run too."""
+    """Return the `Regression.version` of a new study.
+
+    Version 3 is chosen only where it changes the fit, because members with fedbucket 0.2.0 can run only version 2.
+    """
     if is_private and family in ("gaussian", "poisson"):
         return NEWEST_VERSION
     return 2
@@ -42,8 +45,10 @@ class Regression(Document):
     interactions: Interactions = ()
     """Pairs of inputs whose products are terms as well."""
     site_effects: tuple[Identifier, ...] | Literal["auto"] = Field((), exclude_if=lambda sites: not sites)
-    """All clients, to give each an intercept of its own. The first is the reference. In a draft, "auto" stands for
-    whichever clients the study will have: see `resolve_site_effects`."""
+    """The ids of all clients, to give each client its own intercept. The first client is the reference.
+
+    In a draft, "auto" stands for whichever clients the study will have: see `resolve_site_effects`.
+    """
     robust: bool = Field(default=False, exclude_if=lambda robust: not robust)
     """Whether an exact fit has sandwich standard errors. A private fit always has them."""
     ridge: Ridge = 0.0
@@ -86,7 +91,7 @@ class Survival(Regression):
     """The category for whose levels separate curves are estimated."""
     ties: Literal["efron", "breslow"] = "efron"
     horizon: Magnitude | None = Field(None, exclude_if=absent_unless_used)
-    """The time of the grid at which the answer states survival. It does not affect the fit."""
+    """The time of the grid at which the headline result states survival. It does not affect the fit."""
     fine_grid: bool = Field(default=False, exclude_if=lambda is_fine: not is_fine)
     """Whether the grid was chosen regardless of the events per step. Reviews of an exact study then warn."""
 
@@ -106,7 +111,7 @@ def order_sites(examples: Mapping[str, int]) -> tuple[str, ...]:
 
 
 def resolve_site_effects(content: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Replace `site_effects = "auto"` in unvalidated settings by the list of clients, or by none if they cannot apply.
+    """Replace `site_effects = "auto"` in unvalidated settings by all clients, or by () if site effects cannot apply.
 
     A draft therefore stays valid when its roster or its privacy changes, and published settings never have "auto".
     """

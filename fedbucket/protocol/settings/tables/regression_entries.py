@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from fedbucket.protocol.settings.federation import FederationSettings
     from fedbucket.protocol.settings.tables.table import Table
 
-MOMENT_ROUNDS = 2  # of an exact fit: the means, then the variances
-_TOTALS_ROUNDS = 1  # of a private fit
-_CURVE_ROUNDS = 1
+MOMENT_ROUNDS = 2  # an exact fit first computes the means, and then the variances
+_TOTALS_ROUNDS = 1  # a private fit has one extra round for totals
+_CURVE_ROUNDS = 1  # a survival model counts the events for its curves in one round
 
 
 class RegressionEntry(ModelEntry):

@@ -10,7 +10,7 @@ from fedbucket.protocol.settings.tables.model_entry import RANGE_ROUNDS, ModelEn
 if TYPE_CHECKING:
     from fedbucket.protocol.settings.tables.table import Table
 
-QUANTILE_ROUNDS = 4  # of exact statistics, before their last round
+QUANTILE_ROUNDS = 4  # the rounds in which exact statistics search for the quantiles, before the last round
 
 
 class StatisticsEntry(ModelEntry):

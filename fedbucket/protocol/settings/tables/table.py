@@ -38,8 +38,8 @@ __all__ = [
     "Table",
 ]
 
-MAX_SITE_EFFECTS = 200  # of the additive model: each is a row and a column of its curvature
-MIN_PATTERNS = 200  # combinations of inputs, below which a fifth of them is no fair sample
+MAX_SITE_EFFECTS = 200  # in the additive model, where each site adds a row and a column to the curvature matrix
+MIN_PATTERNS = 200  # with fewer combinations of inputs, holding out a fifth of the combinations is not a fair sample
 
 
 class Table(ModelSections):
@@ -52,8 +52,11 @@ class Table(ModelSections):
     """What a model that is fitted from sums measures about its rows. Method 2 counts the rows that are left out, places
     the bins of evaluations and statistics more robustly, and computes statistics on all rows."""
     holdout: Literal["divided", "inputs", "secret"] = Field("divided", exclude_if=lambda rule: rule == "divided")
-    """Which rows version 2 holds out (`tables.rows.holdout`). "secret" decides by a hash with each site's own key, and
-    is the rule of new studies. The two others are kept for started ones."""
+    """The rule by which version 2 holds out rows (`tables.rows.holdout`).
+
+    New studies use "secret", which decides by a hash with each site's own key. The other two rules exist only so that
+    studies that have already started can finish.
+    """
     task: Literal["classification", "regression"]
     target: Text
     """The column that the model predicts."""
@@ -66,7 +69,7 @@ class Table(ModelSections):
     site_effects: bool = Field(default=False, exclude_if=lambda site_effects: not site_effects)
     """Whether the additive model has an effect per site. A regression has this setting in its own section."""
     link: Literal["identity", "log"] = Field("identity", exclude_if=lambda link: link == "identity")
-    """With "log", the additive model's effects are factors of an amount, and a negative amount counts as 0."""
+    """With "log", the additive model's effects multiply, and a negative target counts as 0."""
     exposure_column: Text | None = Field(None, exclude_if=absent_unless_used)
     """The time or size to which predictions are proportional under the log link. Its logarithm is an offset."""
     never_negative: bool = Field(default=False, exclude_if=lambda never_negative: not never_negative)
@@ -95,17 +98,17 @@ class Table(ModelSections):
 
     @property
     def entry(self) -> ModelEntry:
-        """The rules and rounds of its model."""
+        """The rules and rounds of the table's model."""
         return MODELS[self.model]
 
     @property
     def sections(self) -> dict[str, Document]:
-        """The models' own sections that it has, by name."""
+        """The model sections that are present, such as `[table.glm]`, by name."""
         return {name: getattr(self, name) for name in SECTIONS if getattr(self, name) is not None}
 
     @property
     def outcome(self) -> str | None:
-        """The target, if a row needs a value in it. Otherwise it is a column like any other."""
+        """The target's name if rows without a target are left out; None if it is treated like any other column."""
         if self.outcome_required or not self.entry.is_descriptive:
             return self.target
         return None
@@ -156,7 +159,7 @@ class Table(ModelSections):
 
     @property
     def holds_out_rows(self) -> bool:
-        """Whether a fifth of the rows is kept from the training rounds. A regression and its statistics use all."""
+        """Whether a fifth of the rows is held out from training. A GLM or survival study uses all rows."""
         if self.holdout == "inputs" and self.person is None and self.has_few_patterns:
             return False
         if self.entry.is_report and self.method > 1:
@@ -165,7 +168,7 @@ class Table(ModelSections):
 
     @property
     def needs_persons(self) -> bool:
-        """Whether a sum depends on which rows belong to one person, beyond their weights."""
+        """Whether the sums group rows by person, instead of only weighting each person's rows."""
         return self.person is not None and self.entry.groups_persons
 
     @property
@@ -178,7 +181,7 @@ class Table(ModelSections):
 
     @property
     def divides_identical_rows(self) -> bool:
-        """Whether a row's set depends on how many identical rows the file has."""
+        """Whether the number of identical rows in the file affects whether a row is held out."""
         is_split_by_row = self.holds_out_rows and self.version > 1 and self.person is None
         return is_split_by_row and self.holdout == "divided" and self.encoder is None
 
@@ -201,7 +204,7 @@ class Table(ModelSections):
 
     @property
     def positive_class(self) -> str:
-        """The class, of two, whose odds or hazard a regression models."""
+        """The target's class whose odds or hazard a regression models. The target must have two classes."""
         reference = getattr(self.columns[self.target], "reference", None)
         if self.survival:
             return self.survival.event
@@ -211,7 +214,7 @@ class Table(ModelSections):
 
     @property
     def non_negative(self) -> list[str]:
-        """The columns of times, exposures and counts."""
+        """The columns whose values must not be negative: survival times, exposures and counts."""
         names = []
         if self.survival:
             names.append(self.survival.time)
@@ -274,16 +277,16 @@ class Table(ModelSections):
 
     @property
     def extra_rounds(self) -> int:
-        """How many rounds a private federation has besides those of the setting `rounds`."""
+        """The number of rounds that a federation with DP has on top of the setting `rounds`."""
         return self.entry.count_extra_rounds(self, is_private=True)
 
     @property
     def exact_extra_rounds(self) -> int:
-        """How many rounds a federation without privacy has besides those of the setting `rounds`."""
+        """The number of rounds that a federation without DP has on top of the setting `rounds`."""
         return self.entry.count_extra_rounds(self, is_private=False)
 
     def has_site_effects(self, sites: int) -> bool:
-        """Return whether its model has an effect for each of so many sites."""
+        """Return whether the model has an effect per site, in a study with this number of `sites`."""
         if self.is_regression:
             return bool(self.regression.site_effects)
         return self.model == "additive" and self.site_effects and 1 < sites <= MAX_SITE_EFFECTS

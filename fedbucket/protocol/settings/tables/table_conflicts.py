@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def find_conflicts(table: Table) -> Iterator[str]:
-    """Yield each conflict, with the name of its setting first."""
+    """Yield a message for each conflict. Each message starts with the name of a setting."""
     for name, column in table.columns.items():
         setting = f"table.columns.{name}"
         if isinstance(column, Category):

@@ -15,7 +15,8 @@ if TYPE_CHECKING:
     from fedbucket.protocol.settings.tables.table import Table
 
 LARGEST_MODEL = 2**25  # bytes
-_LOCATING_ROUNDS = 1  # finds where the predictions lie; survival needs none
+# One round finds the range in which the predictions lie. A survival study does not need this round.
+_LOCATING_ROUNDS = 1
 
 Number = Annotated[float, Field(ge=-1e12, le=1e12)]
 Risk = Annotated[float, Field(gt=0, lt=1)]
@@ -30,9 +31,9 @@ class PinnedModel(Document):
     sha256: Sha256
     size: Annotated[int, Field(ge=1, le=LARGEST_MODEL)]
     trained_at: tuple[Identifier, ...] | None = Field(None, exclude_if=absent_unless_used)
-    """The clients of the study that fitted it; None if they are not known."""
+    """The clients of the study that fitted the model; None if they are not known."""
     required: tuple[Text, ...] = Field((), exclude_if=lambda names: not names)
-    """The inputs without which a row is left out, as it was from the fit."""
+    """The inputs that a row must have. A row that lacks one is left out, as such rows were left out of the fit."""
 
 
 class Score(Document):
@@ -41,17 +42,17 @@ class Score(Document):
     link: Literal["logit", "identity", "log", "cox", "table"]
     intercept: Number = 0.0
     coefficients: dict[Text, Number | dict[str, Number]] = Field({})
-    """A number's slope, or a category's value by level. A level that is not listed adds 0."""
+    """By column: the slope of a numeric column, or the value of each level of a category. Unlisted levels add 0."""
     points: dict[Text, Steps] = Field({})
-    """What a number adds, in steps. Below the first bound it adds 0."""
+    """By numeric column: the points that it adds, as a step function. A value below the first bound adds 0."""
     baseline_survival: Risk | None = Field(None, exclude_if=absent_unless_used)
     """With "cox": S₀ at the horizon. The risk is 1 − S₀^exp(total)."""
     risks: Steps | None = Field(None, exclude_if=absent_unless_used)
-    """With "table": the prediction by total, in steps. Below the first bound it is the first one."""
+    """With "table": the prediction as a step function of the total. The first step also covers all lower totals."""
 
     @property
     def kinds(self) -> dict[str, str]:
-        """The kind that each of its columns must have."""
+        """The kind that each of the score's columns must have."""
         kinds = dict.fromkeys(self.points, "numeric")
         for name, coefficient in self.coefficients.items():
             kinds[name] = "category" if isinstance(coefficient, dict) else "numeric"
@@ -90,7 +91,7 @@ class Validation(Document):
     """A numeric column with each row's predicted risk, from 0 to 1, or predicted value."""
     score: Score | None = Field(None, exclude_if=absent_unless_used)
     event: Text | None = Field(None, exclude_if=absent_unless_used)
-    """Of two classes, the one whose risk is predicted; None takes the second."""
+    """The class whose risk is predicted, for a target with two classes; None selects the second class."""
     time: Text | None = Field(None, exclude_if=absent_unless_used)
     """For survival: the numeric column with the time to the event or to censoring."""
     horizon: Annotated[float, Field(ge=1e-9, le=1e12)] | None = Field(None, exclude_if=absent_unless_used)
@@ -98,7 +99,7 @@ class Validation(Document):
     thresholds: Annotated[tuple[Risk, ...], Field(max_length=9)] = (0.1, 0.2, 0.5)
     """The risks from which a row counts as positive. For survival they divide the risk groups."""
     by: Text | None = Field(None, exclude_if=absent_unless_used)
-    """The category whose levels get figures of their own."""
+    """The categorical column by whose levels the results are also broken down."""
 
     @property
     def kinds(self) -> dict[str, str]:
@@ -168,7 +169,7 @@ class Validation(Document):
 
 
 class ValidationEntry(ModelEntry):
-    """A validation study. It learns the range of a numeric outcome, and of no input."""
+    """A validation study. It learns the range of a numeric outcome, but not the ranges of the inputs."""
 
     def count_range_rounds(self, table: "Table") -> int:
         if table.task == "regression":
