@@ -14,15 +14,15 @@ PLACE = ".python_packages/lib/site-packages/"  # where Azure looks for bundled l
 ROOM = 800 * 10**6  # bytes of temporary storage that Azure lists for an instance of Flex Consumption
 
 # Only these large libraries lose their test and header folders. Others may import them (django.test, tables.tests).
-_TRIMMED = {"mpmath", "networkx", "numpy", "pandas", "pyarrow", "scipy", "sklearn", "sympy", "torch"}
+_TRIMMED_LIBRARIES = {"mpmath", "networkx", "numpy", "pandas", "pyarrow", "scipy", "sklearn", "sympy", "torch"}
 _TRAINING_LIBRARIES = {"torch", "transformers"}
 _UNUSED_FOLDERS = {"include", "test", "tests"}
 _UNUSED_SUFFIXES = {".a", ".cmake", ".cuh", ".h", ".hpp", ".pyc"}  # not .pyi: lazy_loader reads stubs at import
 _NEEDED_PROGRAM = "torch_shm_manager"  # importing torch needs this program; the others in torch/bin are tests
 # Arrow's RPC and S3 clients, and copies of a library under names that only a linker uses.
 _UNUSED_ARROW = re.compile(r"pyarrow/(.*flight.*|libarrow_s3\..*|_s3fs\..*|libarrow_python\w*\.so(\.\d+\.\d+\.\d+)?)")
-_STRIPPED = re.compile(re.escape(PLACE) + r"(torch/lib|pyarrow)/[^/]+\.so[.\d]*")
-_ELF64 = b"\x7fELF\x02\x01"  # little-endian
+_STRIPPED_FILES = re.compile(re.escape(PLACE) + r"(torch/lib|pyarrow)/[^/]+\.so[.\d]*")
+_ELF64_MAGIC = b"\x7fELF\x02\x01"  # the first bytes of a 64-bit little-endian ELF file
 
 
 def list_library_files(folder: Path, *, needs_torch: bool = True, is_idle: bool = False) -> Iterator[tuple[str, Path]]:
@@ -30,7 +30,7 @@ def list_library_files(folder: Path, *, needs_torch: bool = True, is_idle: bool 
 
     Args:
         needs_torch: whether the client trains with PyTorch.
-        is_idle: whether a job trains instead of the functions, which then only have to start.
+        is_idle: whether a container job trains instead of the functions. The training libraries are then left out.
 
     Raises:
         SettingsError: the folder is empty, or lacks PyTorch although the client needs it.
@@ -53,7 +53,7 @@ def strip_symbols(name: str, content: bytes) -> bytes:
     That removes the symbol table for debuggers, a fifth of libtorch_cpu.so. The loader reads only the program headers
     and their segments. Unlike binutils' `strip`, this gives the same bytes on every machine.
     """
-    if not _STRIPPED.fullmatch(name) or not content.startswith(_ELF64):
+    if not _STRIPPED_FILES.fullmatch(name) or not content.startswith(_ELF64_MAGIC):
         return content
     try:
         table_start, entry_size, count = struct.unpack_from("<32xQ14xHH", content)  # e_phoff, e_phentsize, e_phnum
@@ -64,7 +64,8 @@ def strip_symbols(name: str, content: bytes) -> bytes:
             end = max(end, offset + length)
     except struct.error:
         raise SettingsError(name, ["is damaged: run deploy/azure-libraries.sh again"]) from None
-    # Zero e_shoff, e_shnum and e_shstrndx: the section headers are cut off.
+    # The section headers are cut off, so zero the header fields that point to them: e_shoff (bytes 40 to 47), and
+    # e_shnum and e_shstrndx (bytes 60 to 63).
     return b"".join([content[:40], bytes(8), content[48:60], bytes(4), memoryview(content)[64:end]])
 
 
@@ -75,6 +76,6 @@ def _is_needed(name: PurePath) -> bool:
     folders = name.parts[:-1]
     if folders == ("torch", "bin"):
         return name.name == _NEEDED_PROGRAM
-    if name.parts[0] in _TRIMMED:
+    if name.parts[0] in _TRIMMED_LIBRARIES:
         return _UNUSED_FOLDERS.isdisjoint(folders)
     return True

@@ -38,7 +38,8 @@ def install_libraries(
     if has_torch:
         command += ["--extra-index-url", _TORCH_INDEX]
     if not imported:
-        command.append("--no-deps")  # our list is complete, but a task's need not be
+        # Our pins list every transitive dependency. A task's requirements may not, so pip must then resolve them.
+        command.append("--no-deps")
     command += [f"--requirement={file}" for file in files]
     command.append(f"--target={cache / 'partial'}")
     if subprocess.run(command, check=False).returncode:

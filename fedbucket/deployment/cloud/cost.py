@@ -22,14 +22,20 @@ ROUND: Counts = {"create": 3, "list": 2, "read": 8}
 ANSWER: Counts = {"create": 2, "list": 5, "read": 14}
 """The further requests to the parent bucket for each client that answers."""
 OWN: Counts = {"create": 3, "list": 1, "read": 5}
-"""Requests of a round to the buckets of a client that answers."""
+"""The requests that each answering client's own buckets receive in a round."""
 IDLE_REQUESTS: Mapping[str, Counts] = {"parent": {"list": 3, "read": 1}, "client": {"list": 1, "read": 1}}
 """The requests of one timer invocation that finds a finished federation, including its check for a doctor's probe."""
 
 
 @dataclass(frozen=True)
 class Requests:
-    """The requests of one kind of round, divided as `ROUND`, `ANSWER` and `OWN` are."""
+    """The numbers of storage requests in one kind of round.
+
+    Attributes:
+        round: the fixed requests to the parent bucket.
+        answer: the further requests to the parent bucket for each client that answers.
+        own: the requests to each answering client's own buckets.
+    """
 
     round: Counts
     answer: Counts
@@ -54,9 +60,9 @@ REQUESTS: Mapping[tuple[bool, bool], Requests] = {  # by (is_private, is_masked)
         own={"create": 8, "list": 7, "read": 6},
     ),
 }
-"""By whether a round has differential privacy, and whether it has secure aggregation.
+"""The requests of a round, by whether it has differential privacy and whether it has secure aggregation.
 
-Rounds with either are counted on warm instances, because a cold one reads a ledger of unknown length.
+The counts with either feature assume warm instances, because a cold instance also reads a ledger of unknown length.
 """
 
 _MINUTES_PER_MONTH = 31 * 24 * 60
@@ -76,7 +82,7 @@ LEFT_OUT = (
 
 
 class PartyCost(Document):
-    """Memory of a party's functions in GiB, and the dollars that it pays in any month."""
+    """The memory of a party's functions in GiB (`gib`), and the party's fixed dollars per month (`month`)."""
 
     gib: Quantity
     month: Dollars
@@ -149,10 +155,10 @@ class Item:
     """One line of the bill.
 
     Attributes:
-        of: "a round" or "an idle month".
+        of: the period, which is "a round" or "an idle month".
         payer: the parent, or all clients together; in an idle month, one client.
-        what: what is paid for.
-        count: how much of that, with its unit.
+        what: the resource that is billed, such as "requests".
+        count: the billed quantity, with its unit.
     """
 
     of: str
@@ -163,7 +169,7 @@ class Item:
 
 
 def is_timed(found: Recorded) -> bool:
-    """Return whether a run has recorded how long its steps took, which a bucket does not."""
+    """Return whether a run's records include the durations of its steps. Records read from a bucket do not."""
     return not found.fields.is_from_bucket
 
 
@@ -264,7 +270,7 @@ class _CostTotals:
                 self._add_item("clients", f"egress to {self._parent}", "GB", up_gb, up_gb * client_prices.egress)
 
         if self._timed:
-            self._add_seconds(line["spans"], parent_prices)
+            self._add_compute_time(line["spans"], parent_prices)
             if self._job is not None and line["spans"]:
                 self._add_waiting(line["spans"], self._job)
 
@@ -284,7 +290,7 @@ class _CostTotals:
             _, per_second = self._price_job(cloud, job)
             self._add_item("clients", "waiting", "job-seconds", seconds, seconds * per_second)
 
-    def _add_seconds(self, spans: Sequence[Any], parent_prices: Cloud) -> None:
+    def _add_compute_time(self, spans: Sequence[Any], parent_prices: Cloud) -> None:
         for step, client, start, end in spans:
             if step in _STEPS["parent"]:
                 memory = parent_prices.parent.gib
@@ -301,7 +307,7 @@ class _CostTotals:
                 self._add_item("clients", step, "GiB-seconds", memory * (end - start), dollars)
 
     def items(self, rounds: int) -> Iterator[Item]:
-        """Yield the sums, for a mean round."""
+        """Yield each item's mean per round."""
         for (payer, what, unit), (count, dollars) in sorted(self._sums.items(), reverse=True):
             yield Item("a round", payer, what, f"{count / rounds:,.3g} {unit}".strip(), dollars / rounds)
 

@@ -1,4 +1,4 @@
-"""Diagnoses a deployment: probes its functions through their buckets, and checks what they answer."""
+"""Diagnose a deployment: probe its functions through their buckets, and check their answers."""
 
 import os
 import secrets
@@ -30,7 +30,7 @@ _NOT_DEPLOYED = (
     "expected a deployment's settings, with `bucket` (a coordinator's) or `state` (a site's): "
     "`terraform output -raw settings > deployed.toml` writes them, then `fedbucket doctor deployed.toml`"
 )
-_SILENT = "fix the triggers first; functions from an older package, or for another bucket, never answer"
+_FIX_TRIGGERS_FIRST = "fix the triggers first; functions from an older package, or for another bucket, never answer"
 
 _GUIDE = {
     "gs": {
@@ -58,7 +58,7 @@ class Visit:
     Attributes:
         home: the party's own bucket, where its functions answer.
         wakes: the buckets and prefixes in which a new object triggers the functions.
-        package: the digest of the package that this fedbucket makes.
+        package: the source digest of the installed fedbucket, which the deployed functions should match.
         wait: seconds within which functions must answer.
         probe: the name of this visit's probes.
         answers: the functions' answers, by their trigger.
@@ -82,7 +82,7 @@ def diagnose(path: Path | None, *, here: bool, wait: int, announce: Callable[[st
     """Return the result of every check of the deployment whose settings, a parent's or a client's, are at `path`.
 
     Args:
-        here: check this machine's own permissions and inputs, and not those of cloud functions.
+        here: check this machine's own permissions and inputs, instead of probing the cloud functions.
         wait: seconds within which the functions must answer.
         announce: receives a progress message before the wait.
 
@@ -309,7 +309,9 @@ def _check_alerts(visit: Visit) -> Iterator[Finding]:
 def _check_permissions(visit: Visit) -> Iterator[Finding]:
     """Yield the functions' checks of their own permissions. They share one identity, so one answer is enough."""
     if not visit.answers:
-        yield Finding(check="IAM permissions of the functions", sound=None, came="not checked", todo=_SILENT)
+        yield Finding(
+            check="IAM permissions of the functions", sound=None, came="not checked", todo=_FIX_TRIGGERS_FIRST
+        )
         return
     first_answer = next(iter(visit.answers.values()))
     yield from first_answer.findings

@@ -1,4 +1,4 @@
-"""The package of a member's functions, built from the tasks and requirements that its Terraform root keeps."""
+"""Build the package of a member's functions from the tasks and requirements in its Terraform root folder."""
 
 import shutil
 from collections.abc import Callable, Iterator, Sequence
@@ -14,15 +14,15 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.task_files import MAIN_MODULE, is_task
 from fedbucket.tables.blocks.scratch import staging_folder
 
-# In a root's requirements.txt, these lines mark a deployment with encoders, and install them in a job's image. The
-# pins are those of the package's own requirements, or of the image's constraints.
-_ENCODERS = "pillow>=10.3\ntransformers>=5,<6\n"
-_EARLIER_ENCODERS = "pillow>=10.1\ntransformers>=5,<6\n"
+# These lines in a root's requirements.txt mark a deployment with encoders, and install the libraries in a job's image.
+# They need no exact versions, because the package's own requirements or the image's constraints pin them.
+_ENCODER_REQUIREMENTS = "pillow>=10.3\ntransformers>=5,<6\n"
+_EARLIER_ENCODER_REQUIREMENTS = "pillow>=10.1\ntransformers>=5,<6\n"
 
 
 @contextmanager
 def undoing_on_error(folder: Path) -> Iterator[None]:
-    """Restore a root's tasks and requirements if this context fails, so that a refused one blocks no later `join`."""
+    """Restore a root's tasks and requirements if the block fails, so that a rejected task cannot block later joins."""
     tasks = set(folder.glob("tasks/*"))
     requirements = folder / "requirements.txt"
     content = requirements.read_bytes() if requirements.exists() else None
@@ -42,10 +42,13 @@ def undoing_on_error(folder: Path) -> Iterator[None]:
 
 
 def add_tasks(folder: Path, tasks: Sequence[Path], requirements: Path | None) -> None:
-    """Copy tasks into a root. Each name gets its digest, so a new version never replaces one that a study uses.
+    """Copy tasks into a Terraform root.
+
+    Each copy's name includes the task's digest, so a new version never replaces a version that a study still uses.
 
     Args:
-        requirements: what the tasks import besides PyTorch, NumPy and SciPy; None keeps the root's file.
+        requirements: a file that lists the tasks' libraries besides PyTorch, NumPy and SciPy; None keeps the root's
+            current file.
     """
     all_files = read_tasks(tasks)
     clashing = [files.path for files in all_files if MAIN_MODULE in files.others]
@@ -72,7 +75,9 @@ def add_tasks(folder: Path, tasks: Sequence[Path], requirements: Path | None) ->
 def has_encoders(folder: Path) -> bool:
     """Return whether a root's deployment runs pretrained encoders."""
     path = folder / "requirements.txt"
-    return path.exists() and any(lines in read_requirements(path) for lines in (_ENCODERS, _EARLIER_ENCODERS))
+    return path.exists() and any(
+        lines in read_requirements(path) for lines in (_ENCODER_REQUIREMENTS, _EARLIER_ENCODER_REQUIREMENTS)
+    )
 
 
 def add_encoder_requirements(folder: Path) -> None:
@@ -80,7 +85,7 @@ def add_encoder_requirements(folder: Path) -> None:
     path = folder / "requirements.txt"
     if not has_encoders(folder):
         existing = read_requirements(path) if path.exists() else ""
-        path.write_bytes(f"{existing}\n{_ENCODERS}".encode())
+        path.write_bytes(f"{existing}\n{_ENCODER_REQUIREMENTS}".encode())
 
 
 def build_package(
@@ -90,11 +95,12 @@ def build_package(
 
     Args:
         libraries: for Azure, a folder of installed libraries; None installs them with pip.
-        has_job: whether a job replaces the functions. Azure, where room is short, then gets no task and no PyTorch.
+        has_job: whether a container job replaces the functions. The zip for Azure, where storage is limited, then has
+            no tasks and no PyTorch.
 
     Raises:
         TaskError: requirements conflict. The earlier zip stays.
-        SettingsError: the zip is too large for Azure. The earlier one stays.
+        SettingsError: the zip is too large for Azure. The earlier zip stays.
     """
     tasks = sorted(filter(is_task, folder.glob("tasks/*")))
     declared = list_requirements(tasks)
@@ -120,10 +126,10 @@ def build_package(
             libraries = install_libraries(folder / "libraries", pins, announce, declared, has_torch=variant != "tables")
 
     (folder / "dist").mkdir(parents=True, exist_ok=True)
-    with staging_folder(folder / "dist") as unchecked:
+    with staging_folder(folder / "dist") as staging:
         *_, client_zip = package(
             cloud,
-            unchecked,
+            staging,
             tasks,
             brought=libraries,
             imported=imported,

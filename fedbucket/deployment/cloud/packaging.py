@@ -57,21 +57,21 @@ def package(
     """Write the functions of `cloud`, gcp or azure, into the folder `out`, and return the zips.
 
     Args:
-        tasks: the client's task files and folders, which lie beside its function; without any, only the parent's zip
-            is made.
+        tasks: the client's task files and folders, which are packed beside its function. Without tasks, `tables` or
+            `encoders`, only the parent's zip is made.
         brought: a folder of libraries to bundle in the client's zip, for Azure.
         imported: a requirements file of what the tasks import, for Google Cloud, which installs it.
         tables: make a client's zip without PyTorch, which serves only the table models that are fitted from sums.
         encoders: make a client's zip that also runs pretrained encoders.
-        is_idle: a job replaces the functions, so the zip needs none of the libraries that only train.
+        is_idle: whether a container job replaces the functions, so that the training libraries can be left out.
         parent_libraries: a folder of libraries for the parent's zip, for Azure.
 
     Raises:
-        SettingsError: a task is no Python module, two files of the client's zip would have one name, or there are no
-            such libraries. Nothing is written then.
+        SettingsError: a task is not a Python module, two files of a zip would have the same name, or a folder of
+            libraries is incomplete. Nothing is written then.
         TaskError: the tasks' requirements conflict with ours, or with each other. Nothing is written then.
     """
-    parent_entries: list[_Entry] = list(_files(cloud, "parent"))
+    parent_entries: list[_Entry] = list(_list_source_files(cloud, "parent"))
     if parent_libraries is not None:
         parent_entries += list_library_files(parent_libraries, needs_torch=False)
     zips = {out / f"{cloud}-parent.zip": parent_entries}
@@ -89,7 +89,7 @@ def package(
 
     client_zip = out / f"{cloud}-client.zip"
     if tasks or tables or encoders:
-        client_entries: list[_Entry] = [*_files(cloud, "client", PIN_FILES[variant]), *_task_entries(tasks)]
+        client_entries: list[_Entry] = [*_list_source_files(cloud, "client", PIN_FILES[variant]), *_task_entries(tasks)]
         if brought:
             client_entries += list_library_files(brought, needs_torch=variant != "tables", is_idle=is_idle)
         zips[client_zip] = client_entries
@@ -98,12 +98,12 @@ def package(
         _refuse_duplicates(path, [name for name, _ in entries])
     out.mkdir(parents=True, exist_ok=True)
     for path, entries in zips.items():
-        _write(path, entries, extra_requirements if path == client_zip else b"")
+        _write_zip(path, entries, extra_requirements if path == client_zip else b"")
     return list(zips)
 
 
 def needs_torch(tasks: Sequence[Path]) -> bool:
-    """Return whether a client's package with these tasks needs PyTorch: NumPy tasks do not."""
+    """Return whether a client's package with these tasks needs PyTorch. NumPy tasks run without it."""
     return any(map(task_needs_torch, tasks))
 
 
@@ -153,7 +153,7 @@ def read_tasks(tasks: Sequence[Path]) -> list[TaskFiles]:
 
 
 def _task_entries(tasks: Sequence[Path]) -> list[tuple[str, bytes]]:
-    """Return (name in the zip, content) of all files of the tasks. A module that several import is there once."""
+    """Return (name in the zip, content) for all files of the tasks. A module that tasks share is listed once."""
     main_modules = []
     other_modules = set()
     for task, files in zip(tasks, read_tasks(tasks), strict=True):
@@ -171,9 +171,9 @@ def _refuse_duplicates(path: Path, names: list[str]) -> None:
         raise SettingsError(str(path), [f"{name}: more than one file of this name" for name in duplicates])
 
 
-def _files(cloud: str, side: str, requirements: str = REQUIREMENTS) -> Iterator[tuple[str, Path]]:
-    """Yield (name in the zip, file): the function's own folder, and the source of the packages below it."""
-    for file in sorted(_folder(f"{cloud}_function.{side}").iterdir()):
+def _list_source_files(cloud: str, side: str, requirements: str = REQUIREMENTS) -> Iterator[tuple[str, Path]]:
+    """Yield (name in the zip, file) for the function's own folder, and for the packages that the function imports."""
+    for file in sorted(_find_package_folder(f"{cloud}_function.{side}").iterdir()):
         if file.name == requirements:
             yield REQUIREMENTS, file
         elif file.is_file() and file.name not in {"__init__.py", *PIN_FILES.values()}:
@@ -181,21 +181,21 @@ def _files(cloud: str, side: str, requirements: str = REQUIREMENTS) -> Iterator[
     for name in _SHARED_FILES:
         yield f"fedbucket/{name}", Path(__file__).parents[2] / name
     for name in _PACKAGES[side]:
-        folder = _folder(name)
+        folder = _find_package_folder(name)
         for source in sorted(folder.rglob("*.py")):
             zip_name = Path("fedbucket", *name.split("."), source.relative_to(folder)).as_posix()
             if not zip_name.startswith(_LEFT_OUT[side]):
                 yield zip_name, source
 
 
-def _folder(name: str) -> Path:
+def _find_package_folder(name: str) -> Path:
     """Return the folder of one of fedbucket's packages. A checkout has the function packages at its top level."""
     spec = find_spec(f"fedbucket.{name}")
     assert spec is not None
     return Path(next(iter(spec.submodule_search_locations or ())))
 
 
-def _write(path: Path, files: list[_Entry], extra_requirements: bytes) -> None:
+def _write_zip(path: Path, files: list[_Entry], extra_requirements: bytes) -> None:
     with ZipFile(path, "w") as zip_:
         for name, file in sorted(files, key=lambda entry: entry[0]):
             info = ZipInfo(name, _EPOCH)

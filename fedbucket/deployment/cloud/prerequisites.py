@@ -1,4 +1,4 @@
-"""Checks for what would stop a first deployment halfway, after its storage exists."""
+"""Check the prerequisites whose absence would stop a first deployment halfway, after its storage was created."""
 
 import json
 import logging
@@ -11,7 +11,7 @@ from fedbucket.protocol.notices import Notice
 log = logging.getLogger(__name__)
 
 AZURE_CLI = (2, 87)
-"""Older versions repeat the health check of `config-zip` for ever, because the app denies all requests."""
+"""The minimum version. Older ones retry the health check of `config-zip` for ever, as the app denies all requests."""
 
 # Google adds regions: https://cloud.google.com/scheduler/docs/locations. An explicit --timer-region is never refused.
 _SCHEDULER_REGIONS = {
@@ -27,7 +27,7 @@ _WITHOUT_SCHEDULER = {"europe-north1"}
 
 
 def require_scheduler(region: str) -> None:
-    """Raise SettingsError for a Google Cloud region without Cloud Scheduler, and warn of one that may lack it."""
+    """Raise SettingsError for a Google Cloud region known to lack Cloud Scheduler, and warn if that is unknown."""
     scheduler_regions = _list_scheduler_regions(region)
     if region not in scheduler_regions:
         nearby = ", ".join(scheduler_regions) or "europe-west1"

@@ -1,7 +1,7 @@
 """The pinned requirements of a client's functions, and the conflicts of a task's own requirements with them.
 
-Only what the files state is compared. A conflict among the libraries that they require in turn needs a package index,
-and is left to pip.
+Only the requirements that the files list are compared. Finding conflicts among transitive dependencies needs a package
+index, and is left to pip.
 """
 
 import codecs
@@ -29,7 +29,7 @@ PIN_FILES = {"tables": "requirements-tables.txt", "torch": REQUIREMENTS, "encode
 PYTHONS = {"gcp": "3.12", "azure": "3.13"}  # as in infra/modules/functions-*
 
 _COMMENT = re.compile(r"(^|\s)#.*")
-_OTHER_FILE = re.compile(r"(-r|-c|--requirement|--constraint)|(-e\s*|--editable[\s=]+)?(\.|/|~|file:)")
+_LOCAL_REFERENCE = re.compile(r"(-r|-c|--requirement|--constraint)|(-e\s*|--editable[\s=]+)?(\.|/|~|file:)")
 _ADVICE = (
     "Remove or relax these lines. A study's digest covers its task's requirements.txt, so ask the coordinator for a "
     "corrected task, or run the site on a machine of your own"
@@ -89,7 +89,7 @@ def find_conflicts(cloud: str, pins: Path, declared: Sequence[Path]) -> list[str
     for lines in by_name.values():
         for first, second in combinations(lines, 2):
             if not _are_compatible(first, second):
-                problems.append(_describe(first, second))
+                problems.append(_describe_conflict(first, second))
     return problems
 
 
@@ -118,7 +118,7 @@ def _list_lines(path: Path) -> Iterator[str]:
 
 def _parse_line(text: str) -> Requirement | None:
     """Return a line's requirement; None for an option or a URL. Raises ValueError if the line cannot be installed."""
-    if _OTHER_FILE.match(text):
+    if _LOCAL_REFERENCE.match(text):
         raise ValueError("names a local file or folder, which is not part of the package")
     if "--hash" in text:
         raise ValueError("has a hash, so pip would require one of every other library")
@@ -158,7 +158,10 @@ def _are_compatible(first: _Line, second: _Line) -> bool:
 
 
 def _list_candidates(specifiers: SpecifierSet) -> Iterator[Version]:
-    """Yield the lowest version, each bound, and a version just above each: any range that is not empty holds one."""
+    """Yield the versions to try: the lowest version, each bound, and a version just above each bound.
+
+    If any version satisfies the specifiers, one of these candidates does.
+    """
     yield Version("0")
     for specifier in specifiers:
         try:
@@ -169,13 +172,15 @@ def _list_candidates(specifiers: SpecifierSet) -> Iterator[Version]:
         yield Version(f"{bound.base_version}.0.0.0.1")
 
 
-def _describe(first: _Line, second: _Line) -> str:
+def _describe_conflict(first: _Line, second: _Line) -> str:
     if first.path is None:
         other = "fedbucket pins"
     else:
         other = f"{first.path} requires"
-    return f"{second.path} requires {_show(second.requirement)}, but {other} {_show(first.requirement)}"
+    requirement = _format_without_marker(second.requirement)
+    other_requirement = _format_without_marker(first.requirement)
+    return f"{second.path} requires {requirement}, but {other} {other_requirement}"
 
 
-def _show(requirement: Requirement) -> str:
+def _format_without_marker(requirement: Requirement) -> str:
     return str(requirement).partition(";")[0].strip()

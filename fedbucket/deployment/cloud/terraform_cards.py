@@ -1,4 +1,8 @@
-"""The Terraform cards inside invitations and members' cards. Another party wrote them, and they decide IAM grants."""
+"""Validate the Terraform cards inside invitations and members' cards.
+
+A Terraform card describes a party's cloud identity and buckets. It comes from another party and determines IAM grants,
+so every field is checked.
+"""
 
 from typing import Annotated, Any, Self
 
@@ -55,7 +59,12 @@ class _PartyCard(Document):
 
 
 class ParentCard(_PartyCard):
-    """The parent's card. In a reply, `client` is the recipient, and `access` its way in from the other cloud."""
+    """The parent's Terraform card, in an invitation or in a reply to one member.
+
+    Attributes:
+        client: in a reply, the recipient.
+        access: in a reply, how a recipient in the other cloud authenticates to `bucket`.
+    """
 
     bucket: Bucket
     access: Trust | None = None
@@ -71,7 +80,8 @@ def check_parent_card(invitation: Invitation, client: str, known: dict[str, Any]
     """Return the Terraform card of an invitation or reply; raises SettingsError if `client` cannot use it.
 
     Args:
-        known: the card that the client has. It is kept if it is a reply to the same invitation.
+        known: the parent's card that the client already has, if any. If that card came from a reply, and `invitation`
+            is only the original invitation again, the known card is returned.
     """
     source = f"the invitation to {invitation.consortium}"
     if invitation.cloud is None:

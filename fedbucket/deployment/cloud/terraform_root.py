@@ -39,10 +39,10 @@ _HEADING = "# Written by fedbucket, which replaces this file. Put your own chang
 
 
 class Record(Document):
-    """What a root was written for.
+    """`fedbucket.json`: the cloud, side and consortium for which a root was written.
 
     Attributes:
-        examples: the number that a client declares on its card.
+        examples: the number of examples that a client declares on its card.
         bucket: the parent bucket of a parent's root, once it is applied.
     """
 
@@ -60,7 +60,7 @@ class Root:
     folder: Path
 
     def read_record(self, side: Side) -> Record | None:
-        """Return what the root was written for; None if fedbucket has not written one for that side."""
+        """Return the root's record; None if fedbucket has not written a root for `side` in this folder."""
         path = self.folder / _RECORD
         if not path.exists():
             return None
@@ -141,7 +141,7 @@ class Root:
         return [outputs[name]["value"] for name in names]
 
     def keep_operators(self) -> None:
-        """Add the operators of the last apply to the variables, so that somebody else's apply keeps their access."""
+        """Add the operators of the last apply to the variables, so that they keep access if another person applies."""
         variables = self.read_variables()
         if "operators" not in variables:
             return

@@ -31,12 +31,17 @@ _APPROVER = {
 _IMAGE = r"[a-z0-9-]+(\.[a-z0-9-]+)+/[\w./:@-]+"
 _REGISTRY = rf"(?i)/subscriptions/{_UUID}/resourceGroups/[^/]+/providers/Microsoft\.ContainerRegistry/registries/\w+"
 _DATA = {"gcp": ("gs://", "data_bucket"), "azure": ("az://", "data_container")}
-_STEM_LENGTH = 12  # characters of an Azure name, which may have 20, before its random end
+# An Azure name may have 20 characters: this many from the party's name, and 8 random ones.
+_STEM_LENGTH = 12
 
 
 @dataclass(frozen=True)
 class DeploymentTarget:
-    """Where a party deploys, and who is involved. None or empty keeps what the root has."""
+    """The options that say where a party deploys, and who is involved. None or empty keeps the root's current value.
+
+    Attributes:
+        account: the Google Cloud project or the Azure subscription.
+    """
 
     account: str | None = None
     region: str | None = None
@@ -54,7 +59,7 @@ def merge_variables(
     random_bytes: Callable[[int], bytes],
     may_hold_storage: Callable[[], bool] = lambda: True,
 ) -> dict[str, Any]:
-    """Return a root's variables; raises SettingsError for a missing or invalid option, or a move of its storage.
+    """Return a root's variables; raises SettingsError if an option is missing, invalid or would move the storage.
 
     Args:
         party: the start of the globally unique name that resources in Azure get.
@@ -67,7 +72,7 @@ def merge_variables(
     }
     fixed_values = (placement.account, placement.region)
     for (name, option, pattern, expected), value in zip(_LOCATION_VARIABLES[record.cloud], fixed_values, strict=True):
-        variables[name] = _check(option, value or existing.get(name), pattern, expected)
+        variables[name] = _validate_option(option, value or existing.get(name), pattern, expected)
         has_moved = name in existing and existing[name] != variables[name]
         if has_moved and may_hold_storage():
             problem = (
@@ -77,16 +82,22 @@ def merge_variables(
             raise SettingsError(option, [problem])
 
     if placement.alert_emails:
-        variables["alert_emails"] = [_check("--alert", email, _EMAIL, "an address") for email in placement.alert_emails]
+        variables["alert_emails"] = [
+            _validate_option("--alert", email, _EMAIL, "an address") for email in placement.alert_emails
+        ]
     if placement.approvers:
         pattern, expected = _APPROVER[record.cloud]
-        variables["approvers"] = [_check("--approver", approver, pattern, expected) for approver in placement.approvers]
+        variables["approvers"] = [
+            _validate_option("--approver", approver, pattern, expected) for approver in placement.approvers
+        ]
     if placement.operators and record.cloud != "azure":
         raise SettingsError("--operator", ["applies only to Azure: in Google Cloud, grant the role Storage Admin"])
     if record.cloud == "azure":
         stem = party.replace("-", "").lstrip("0123456789")[:_STEM_LENGTH] or "fedbucket"
         variables.setdefault("name", stem + random_bytes(4).hex())
-        added = [_check("--operator", operator.lower(), *_APPROVER["azure"]) for operator in placement.operators]
+        added = [
+            _validate_option("--operator", operator.lower(), *_APPROVER["azure"]) for operator in placement.operators
+        ]
         variables["operators"] = sorted({*(existing.get("operators") or ()), *added})
         variables.setdefault("applier_is_operator", True)
     return variables | _timer_variables(record, existing, placement)
@@ -97,7 +108,7 @@ def _timer_variables(record: Record, existing: Mapping[str, Any], placement: Dep
     if placement.timer_region:
         if record.cloud != "gcp":
             raise SettingsError("--timer-region", ["applies only to Google Cloud: leave it out"])
-        timer_region = _check("--timer-region", placement.timer_region, *_GOOGLE_REGION)
+        timer_region = _validate_option("--timer-region", placement.timer_region, *_GOOGLE_REGION)
         warn_of_timer_region(timer_region)
         return {"timer_region": timer_region}
     is_settled = existing.get("timer_region") or placement.region == existing.get("region")
@@ -107,7 +118,10 @@ def _timer_variables(record: Record, existing: Mapping[str, Any], placement: Dep
 
 
 def data_variables(record: Record, data: str, encoder: str | None = None) -> dict[str, str]:
-    """Return the variable that lets a client's functions read `data`, and `encoder` beside it; raises SettingsError."""
+    """Return the variable that lets a client's functions read the bucket of `data`.
+
+    Raise SettingsError unless `data` is in a bucket of the root's cloud, or if `encoder` is in a different bucket.
+    """
     scheme, variable = _DATA[record.cloud]
     location = in_bucket(data) if data.startswith(scheme) else None
     if location is None:
@@ -148,7 +162,7 @@ def job_variables(
         return {"job": None}
 
     job = existing.get("job") or {}
-    _check("--job", image, _IMAGE, "an image with its registry, such as HOST/client:1")
+    _validate_option("--job", image, _IMAGE, "an image with its registry, such as HOST/client:1")
     if record.cloud == "gcp":
         return {"job": job | {"image": image}}
 
@@ -156,12 +170,17 @@ def job_variables(
     previous_registry = job.get("registry", {})
     if not registry and previous_registry.get("server") == server:
         registry = previous_registry.get("id")
-    resource = _check("--registry", registry, _REGISTRY, "the registry's id, as `az acr show --query id` prints it")
+    resource = _validate_option(
+        "--registry", registry, _REGISTRY, "the registry's id, as `az acr show --query id` prints it"
+    )
     return {"job": job | {"image": name, "registry": {"id": resource, "server": server}}}
 
 
 def scratch_variables(record: Record, variables: Mapping[str, Any], gib: int | None) -> dict[str, Any]:
-    """Return the variable `job` with a scratch disk, which 0 removes and None keeps as it is; raises SettingsError."""
+    """Return the variable `job` with a scratch disk of `gib` GiB; raises SettingsError.
+
+    A size of 0 removes the disk, and None leaves it unchanged.
+    """
     if gib is None:
         return {}
     if record.cloud != "gcp":
@@ -171,7 +190,7 @@ def scratch_variables(record: Record, variables: Mapping[str, Any], gib: int | N
     return {"job": variables["job"] | {"scratch_gib": gib or None}}
 
 
-def _check(option: str, value: str | None, pattern: str, expected: str) -> str:
+def _validate_option(option: str, value: str | None, pattern: str, expected: str) -> str:
     if value is None or not re.fullmatch(pattern, value):
         raise SettingsError(option, [f"expected {expected}, got {value or 'nothing'}"])
     return value

@@ -1,7 +1,8 @@
 """Check that a script trains and ties the same tensors as the other sites.
 
 Under secure aggregation, each site adds only a share of the noise. A site that left out a tensor, or gave two tensors
-the same noise, would weaken the guarantee of the sites that do not. No digest pins a script, so the settings decide.
+the same noise, would weaken the guarantee of all other sites. Unlike a task, a script is not pinned by a digest, so the
+study's settings state which tensors are trained and tied.
 """
 
 import json
@@ -25,6 +26,10 @@ def require_trained(trained: Collection[str], agreed: Collection[str]) -> None:
 
 
 def describe_undeclared_ties(first_names: Mapping[str, str]) -> str:
-    """Return what to do if the ties of a script's model are not those in the settings."""
+    """Return the message for a model whose tied weights differ from the settings.
+
+    Args:
+        first_names: maps each alias of a tied weight to that weight's first name.
+    """
     groups = json.dumps(group_tied_names(first_names), ensure_ascii=False)
     return f"this model ties other weights than the study declares. A study for it needs `tied = {groups}` in [train]"

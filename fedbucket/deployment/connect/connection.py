@@ -93,7 +93,10 @@ class Connection:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        """Stay until the last masked upload no longer needs this client's shares, unless the block has failed."""
+        """Wait until the parent no longer needs this client's shares for its last masked upload.
+
+        If the block has raised an exception, exit at once.
+        """
         if kind is None and self._owes_shares():
             for _attempt in self._attempts("the request to unmask the sum", timeout=None):
                 self._poll()
@@ -194,7 +197,7 @@ class Connection:
             return False
 
     def _release(self, number: int, model_sha256: str, learn: Learn, metrics: Mapping[str, Any] | None) -> bool:
-        """Answer a round, and return whether this call's update is the stored one; raises RoundClosed."""
+        """Answer a round; raises RoundClosed. Return False if the round already had an update from this client."""
         client = self._prepare()
         round_label = self._name_round(number)
         if client is not None:
@@ -298,7 +301,7 @@ class Connection:
             return None
 
     def _sweep(self, client: Client) -> int | None:
-        # First, so that the sweep has checked any round that is returned.
+        # Find the round before the sweep, so that the sweep has checked the consent and budget of any round returned.
         number = client.models.find_newest(self._parent, self.study)
         answer = rounds.sweep_federation(client, require_agreement(client.settings, self.study))
         if isinstance(answer, keys.UnmaskAnswer):
@@ -321,7 +324,7 @@ class Connection:
         return not exists(self._parent, str(unmask_answer)) and not exists(self._parent, str(next_model))
 
     def _find_download(self, number: int, model_sha256: str) -> bytes | None:
-        """Return a global model without reading it again; None if it was not the last one read, or was replaced."""
+        """Return a global model from the last download; None if that was another model, or the object was replaced."""
         download = self._download
         if download is None or download.key != str(keys.Model(self.study, number)):
             return None

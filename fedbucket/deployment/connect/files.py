@@ -1,4 +1,7 @@
-"""Answer rounds through files. `fetch` records in private state the model that it wrote, and `submit` answers it."""
+"""Answer rounds through files.
+
+`fetch` writes a round's global model to a file, and records the round in private state. `submit` answers that round.
+"""
 
 import logging
 import time
@@ -18,7 +21,7 @@ from fedbucket.protocol.stores import ObjectInfo, put
 
 log = logging.getLogger(__name__)
 
-_CLOCK_SLACK = 2.0  # seconds; some stores and file systems keep only whole ones
+_CLOCK_SLACK = 2.0  # seconds, because some stores and file systems round timestamps to whole seconds
 
 
 class FetchedModel(Document):
@@ -91,5 +94,5 @@ def _refuse_stale_file(
 
 
 def _is_older(path: Path, record: ObjectInfo) -> bool:
-    """Compare ages, so that the store's clock need not agree with this machine's."""
+    """Return whether the file predates the record. Ages are compared, so the two clocks need not agree."""
     return time.time() - path.stat().st_mtime > record.age + _CLOCK_SLACK

@@ -1,4 +1,4 @@
-"""Call a script's gradient function in its own structures, and return one flat gradient per example."""
+"""Call a script's gradient function with the nested structures that it expects, and flatten its result."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -20,10 +20,11 @@ class GradientFunction:
     """A script's function for per-example gradients.
 
     Attributes:
-        weight_template: the structure in which it takes the weights; None for a flat dict.
-        batch_template: the structure in which it takes a batch.
-        trained: the tensors whose gradients are used, in order. The settings fix them, and no example does.
-        tied: the first name of a tied weight, by each further name.
+        weight_template: the structure in which the function takes the weights; None for a flat dict.
+        batch_template: the structure in which the function takes a batch.
+        trained: the names of the tensors whose gradients are used, in order. They come from the settings, so they
+            cannot depend on the data.
+        tied: maps each alias of a tied weight to that weight's first name.
     """
 
     gradients: Gradients

@@ -1,7 +1,7 @@
 """Test on synthetic examples that a script's function computes each gradient from its own example alone.
 
-The test catches batch statistics, state between calls, and randomness that does not come from the seeds. It can miss
-what only other values trigger.
+The test catches batch statistics, state between calls, and randomness that does not come from the seeds. It can miss a
+dependence that the synthetic values do not trigger.
 """
 
 import math
@@ -18,7 +18,7 @@ from fedbucket.protocol.errors import TaskError
 
 @contextmanager
 def probing(function: GradientFunction, weights: Arrays, columns: Arrays) -> Iterator[None]:
-    """Test the function before the block, and afterwards that it has kept no state; raises TaskError.
+    """Test the function before the block, and check afterwards that it has kept no state; raises TaskError.
 
     The parent chooses the global weights, and could hide a fault with them. So synthetic weights are tried as well.
 
@@ -63,7 +63,8 @@ def _draw_weights(function: GradientFunction, weights: Arrays, random: np.random
         longest_axis = max([1, *array.shape])
         values = random.normal(size=array.shape) / math.sqrt(longest_axis)
         if name not in function.trained and array.ndim <= 1:
-            values = 1 + np.abs(values)  # it may be a variance
+            # An untrained vector may be a running variance, which must be positive.
+            values = 1 + np.abs(values)
         synthetic[name] = np.asarray(values, array.dtype)
     return synthetic
 

@@ -1,7 +1,7 @@
 """One private step from a script's function for per-example gradients, in any framework. This needs only NumPy.
 
-fedbucket calls the function, so it decides which examples it sees: each at most once, in a secret slot of a batch of
-fixed shape (`client.privacy.secret_slots`). Each gradient is clipped in float64.
+fedbucket calls the function itself, and so controls which examples the function sees. Each example appears at most
+once, in a secret slot of a batch of fixed shape (`client.privacy.secret_slots`). Each gradient is clipped in float64.
 `gradient_probe` tests the function first.
 """
 
@@ -31,7 +31,11 @@ DEFAULT_BATCH_SIZE = 64
 def take_step(
     assignment: Assignment, gradients: Gradients, examples: Any, like: Any, batch_size: int, uniforms: NoiseSource
 ) -> Learned:
-    """Return u = −η/(qn) · Σ clip(gradient, C) over the round's sample, before noise. See `Round.submit_gradients`."""
+    """Return one step on the round's sample, before noise. See `Round.submit_gradients`.
+
+    The step is u = −η/(qn) · Σ clip(gradient, C), with the learning rate η, the sampling probability q, the declared
+    number of examples n and the clip norm C.
+    """
     settings = assignment.settings
     mechanism = assignment.mechanism
     if mechanism is None or mechanism.privacy.mechanism != "ornstein-uhlenbeck":
@@ -76,7 +80,7 @@ def read_examples(examples: Any) -> Arrays:
 
 
 def count_examples(columns: Arrays, declared: int) -> int:
-    """Return the common length of the arrays; raises TaskError if there is none, or if it exceeds the declared one."""
+    """Return the arrays' length; raises TaskError if their lengths differ, or exceed the `declared` number."""
     lengths = sorted({len(column) for column in columns.values()})
     if len(lengths) > 1:
         raise TaskError(f"examples: expected arrays of one length, got lengths {lengths}. Nothing was charged or sent")
@@ -91,7 +95,7 @@ def count_examples(columns: Arrays, declared: int) -> int:
 def sum_clipped(
     function: GradientFunction, weights: Arrays, columns: Arrays, slots: Slots, clip_norm: float, uniforms: NoiseSource
 ) -> NDArray[np.float64]:
-    """Return the flat sum of the clipped gradients of the examples in `slots`. One that is not finite counts as 0."""
+    """Return the flat sum of the clipped gradients of the examples in `slots`. A non-finite gradient counts as 0."""
     batch_size = function.batch_size
     padding = -len(slots) % batch_size  # up to a whole number of batches
     slots = np.pad(slots, (0, padding), constant_values=HOLE)

@@ -14,10 +14,10 @@ from fedbucket.protocol.settings import FederationSettings
 def select_shared_metrics(
     metrics: Mapping[str, Any] | None, settings: FederationSettings, client: str, warn: Callable[[str], None]
 ) -> Metrics:
-    """Return the metrics to upload: none unless the study shares them openly, to which each client must consent.
+    """Return the metrics to upload. The result is empty unless the study has `metrics.share = "open"`.
 
     Raises:
-        TaskError: the parent would reject them, or they lack the metric for early stopping.
+        TaskError: the parent would reject the metrics, or they lack the metric for early stopping.
     """
     if settings.metrics.share != "open":
         if metrics is not None:

@@ -29,17 +29,17 @@ class ModuleTrainer:
         self.has_exposed_weights = False
         self._model: ScriptModel | None = None
 
-    def keep_first(self, model: Any) -> None:
+    def copy_initial_module(self, model: Any) -> None:
         """Copy the first module that the script passes, before any global weights are loaded into it."""
         from fedbucket.learners.neural.keras_models import has_keras_layers
 
         # A Keras model is trained from the function that builds it.
         if self._model is None and not has_keras_layers(model):
-            self._adopt(model)
+            self._get_script_model(model)
 
     def train(self, model: Any, dataset: Any, loss: Any, collate: Any, assignment: Assignment) -> Learned:
         """Return the round's update of the tensors that the study trains. See `Round.train`."""
-        learned = self._adopt(model).train(assignment, dataset, loss, collate)
+        learned = self._get_script_model(model).train(assignment, dataset, loss, collate)
         weights = layout.load(assignment.model)
         trained = list_trained(assignment.settings, weights)
         model_ties = {name: first for name, first in learned.tied.items() if first in learned.difference}
@@ -56,7 +56,8 @@ class ModuleTrainer:
         difference = {name: step for name, step in learned.difference.items() if name in uploaded_names}
         return replace(learned, difference=difference)
 
-    def _adopt(self, model: Any) -> "ScriptModel":
+    def _get_script_model(self, model: Any) -> "ScriptModel":
+        """Return the `ScriptModel` of `model`, which is reused for as long as the script passes the same model."""
         from fedbucket.learners.neural.script_model import ScriptModel
 
         if self._model is None or self._model.original != model:

@@ -40,7 +40,7 @@ class Round(GlobalModel):
             accuracy = evaluate(round.load_into(model))
         """
         if self.connection.settings.protects_examples and hasattr(module, "named_modules"):
-            self.connection.trainer.keep_first(module)
+            self.connection.trainer.copy_initial_module(module)
         self.connection.trainer.has_exposed_weights = True
         return super().load_into(module)
 

@@ -43,7 +43,10 @@ class Participant:
         return self.client.open_parent(consent.require_agreement(self.client.settings, study))
 
     def choose_study(self, wanted: str | None) -> str:
-        """Return the full name of the wanted study, or else of the only unfinished one, or else of the last to end.
+        """Return the full name of the study `wanted`.
+
+        If `wanted` is None, choose the only unfinished study with an external trainer. If all such studies have
+        finished, choose the one that finished last.
 
         Raises:
             SettingsError: the client has agreed to no such study, or to several.

@@ -20,7 +20,7 @@ def flatten_tree(tree: Any, tensor_names: Container[str] = (), prefix: str = "")
 
     Args:
         tensor_names: names under which a list is one tensor, and not a list of tensors.
-        prefix: the name of `tree` within a larger one, with a final "/".
+        prefix: the name of `tree` within an enclosing tree, with a final "/".
     """
     arrays: Arrays = {}
     for key, child in _list_children(tree):

@@ -28,7 +28,7 @@ from fedbucket.wording import join_first_few
 log = logging.getLogger(__name__)
 
 _MAX_LISTED = 8  # tensors in a message
-_WRAPPERS = ("module.", "_orig_mod.")  # the prefixes of DistributedDataParallel and torch.compile
+_WRAPPER_PREFIXES = ("module.", "_orig_mod.")  # the prefixes of DistributedDataParallel and torch.compile
 
 
 @dataclass(frozen=True)
@@ -95,7 +95,10 @@ class GlobalModel:
 
 
 def refuse_finished_weights(settings: FederationSettings) -> None:
-    """Raise TaskError in a study that protects examples, whose mechanisms rely on clipping during training."""
+    """Raise TaskError if the study protects single examples, and so cannot accept weights that a script has trained.
+
+    Such a study must clip each example's gradient during training.
+    """
     if settings.protects_examples:
         raise TaskError(
             f"{settings.name} protects single examples, whose effect on finished weights nothing bounds: call "
@@ -106,36 +109,46 @@ def refuse_finished_weights(settings: FederationSettings) -> None:
 def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
     """Return trained tensors as the update of a round, before clipping and noise.
 
-    Under differential privacy only names, shapes and types can make this raise, and never a value.
+    Under differential privacy, only the tensors' names, shapes and types can cause an error. Their values cannot, so a
+    failure reveals nothing about the data.
 
     Raises:
-        TaskError: the floating-point tensors are not those of the global model or, without privacy, are not finite.
+        TaskError: the floating-point tensors do not match the global model or, without differential privacy, are not
+            finite.
     """
     settings = assignment.settings
     refuse_finished_weights(settings)
-    before = {name: array for name, array in layout.load(assignment.model).items() if array.dtype.kind == "f"}
-    tied = map_tied_names(settings, before)
+    global_weights = {name: array for name, array in layout.load(assignment.model).items() if array.dtype.kind == "f"}
+    tied = map_tied_names(settings, global_weights)
     if isinstance(tensors, LazyTensors):
-        tensors = _read_expected(tensors, before, tied)
-    after = _fill_tied_names(_select_floating(tensors, before), tied)
+        tensors = _read_expected(tensors, global_weights, tied)
+    local_weights = _fill_tied_names(_select_floating(tensors, global_weights), tied)
     if settings.guarantee is not None:
-        _warn_of_undeclared_ties(after, tied)
-    _require_same_tensors(after, before)
+        _warn_of_undeclared_ties(local_weights, tied)
+    _require_same_tensors(local_weights, global_weights)
 
     with np.errstate(all="ignore"):  # the mechanism replaces an update that is not finite by zero
-        after = {name: after[name].astype(array.dtype, copy=False) for name, array in before.items()}
-        _check_values(after, before, is_private=assignment.mechanism is not None)
+        local_weights = {
+            name: local_weights[name].astype(array.dtype, copy=False) for name, array in global_weights.items()
+        }
+        _check_values(local_weights, global_weights, is_private=assignment.mechanism is not None)
         if assignment.mechanism is None and settings.secure_aggregation is None:
-            return Learned({}, weights=after)
-        distinct = [name for name in before if name not in tied]
-        difference = {name: np.asarray(np.subtract(after[name], before[name], dtype=np.float64)) for name in distinct}
+            return Learned({}, weights=local_weights)
+        distinct = [name for name in global_weights if name not in tied]
+        difference = {
+            name: np.asarray(np.subtract(local_weights[name], global_weights[name], dtype=np.float64))
+            for name in distinct
+        }
         if settings.guarantee is not None:
             _warn_of_clipping(difference, settings.guarantee.clip_norm)
     return Learned(difference, tied=tied)
 
 
 def _read_expected(file: LazyTensors, expected: Arrays, tied: Mapping[str, str]) -> Arrays:
-    """Return the global model's tensors from a file, once its headers fit. A small archive can expand to any size."""
+    """Read the tensors that the global model has from a weight file.
+
+    Names and shapes are checked from the headers first, because a small compressed archive can expand to any size.
+    """
     outline = _select_floating(file.outline, expected)
     _require_same_tensors(_fill_tied_names(outline, tied), expected)
     try:
@@ -145,7 +158,7 @@ def _read_expected(file: LazyTensors, expected: Arrays, tied: Mapping[str, str])
 
 
 def _fill_tied_names(arrays: Arrays, tied: Mapping[str, str]) -> Arrays:
-    """Return the arrays with a tied weight under all of its names, if it is there under any."""
+    """Return the arrays with each tied weight under all of its names, if it was given under at least one name."""
     filled = dict(arrays)
     for name, first_name in tied.items():
         if name in filled:
@@ -167,9 +180,12 @@ def _select_floating(tensors: Mapping[str, Any], expected: Arrays) -> Arrays:
     return {name: array for name, array in flatten_tree(tensors, expected).items() if array.dtype.kind == "f"}
 
 
-def _warn_of_undeclared_ties(after: Arrays, declared: Mapping[str, str]) -> None:
-    """Warn of tensors that share their memory. Only the settings may tie them, because all sites must do so alike."""
-    model_ties = find_shared_memory(after)
+def _warn_of_undeclared_ties(local_weights: Arrays, declared: Mapping[str, str]) -> None:
+    """Warn if tensors share their memory although the settings do not tie them.
+
+    They are not tied automatically, because all sites must tie the same tensors.
+    """
+    model_ties = find_shared_memory(local_weights)
     for name, first_name in model_ties.items():
         if declared.get(name, name) != declared.get(first_name, first_name):
             _warn(describe_undeclared_ties(model_ties), detail="Here each name gets its own noise")
@@ -177,7 +193,7 @@ def _warn_of_undeclared_ties(after: Arrays, declared: Mapping[str, str]) -> None
 
 
 def _warn_of_clipping(difference: Arrays, clip_norm: float) -> None:
-    """Tell the site, and nobody else, how much of its update the mechanism will keep."""
+    """Warn in the site's own log if the update will be clipped. Its norm is private, and is never sent."""
     norm = math.hypot(*(float(np.linalg.norm(tensor.ravel())) for tensor in difference.values()))
     if clip_norm < norm < math.inf:
         _warn(
@@ -198,7 +214,7 @@ def _require_same_tensors(submitted: Arrays, expected: Arrays) -> None:
     if len(differences) > _MAX_LISTED:
         lines.append(f"and {len(differences) - _MAX_LISTED} more")
     remedy = "Submit exactly the global model's floating-point tensors, by name. Nested keys are joined by '/'."
-    if submitted and all(name.startswith(_WRAPPERS) for name in submitted):
+    if submitted and all(name.startswith(_WRAPPER_PREFIXES) for name in submitted):
         remedy = "Submit the state_dict() of the model itself, not of its DistributedDataParallel or compiled wrapper."
     listing = "\n  ".join(["the weights do not fit the global model:", *lines])
     raise TaskError(f"{listing}\n{remedy} Nothing was charged or sent.")
@@ -214,8 +230,8 @@ def _list_differences(submitted: Arrays, expected: Arrays) -> Iterator[str]:
             yield f"{name!r} has shape {submitted[name].shape}, expected {expected[name].shape}"
 
 
-def _check_values(after: Arrays, before: Arrays, is_private: bool) -> None:
-    not_finite = join_first_few([repr(name) for name, array in after.items() if not np.isfinite(array).all()])
+def _check_values(local_weights: Arrays, global_weights: Arrays, is_private: bool) -> None:
+    not_finite = join_first_few([repr(name) for name, array in local_weights.items() if not np.isfinite(array).all()])
     if not_finite and not is_private:
         raise TaskError(
             f"expected finite weights, got NaN or infinity in {not_finite}: check the data and the learning rate, and "
@@ -223,5 +239,5 @@ def _check_values(after: Arrays, before: Arrays, is_private: bool) -> None:
         )
     if not_finite:
         _warn(f"NaN or infinity in {not_finite}", detail="The round is charged, and only noise is uploaded")
-    elif all(np.array_equal(after[name], array) for name, array in before.items()):
+    elif all(np.array_equal(local_weights[name], array) for name, array in global_weights.items()):
         _warn("the submitted weights equal the global model, so they add no training")

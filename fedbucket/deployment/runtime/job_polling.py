@@ -1,7 +1,8 @@
 """How long one execution of a container job keeps polling.
 
-An execution polls at most until the next scheduled one starts, so they do not pile up. After an answer it waits long
-enough to meet another member's job on the default schedule, whatever the offset between the two.
+An execution polls at most until the next scheduled execution starts, so that executions do not pile up. After an
+answer, it waits for one interval of the default schedule. Every other member's job on that schedule starts within that
+time, so the jobs overlap however their schedules are offset.
 """
 
 from collections.abc import Callable, Mapping
@@ -17,7 +18,7 @@ from fedbucket.protocol.settings import Agreement
 from fedbucket.protocol.stores import exists
 
 SHORT_WAIT = 180
-"""Seconds to wait for the first step of a running study, and for any step where tickets start executions."""
+"""Seconds to wait for work in a running study before the first answer, or always if tickets start executions."""
 LONG_WAIT = 1800
 """Seconds to wait for the next step after an answer: the interval of the default schedule."""
 LONGEST_PAUSE = 15
@@ -67,7 +68,7 @@ class JobPolling:
             raise TaskError(f"{name}: round {round_} has failed and is still unanswered: fix the error logged earlier")
 
     def expect_start(self) -> None:
-        """Note that the member has just answered "ready". If it was the last to do so, the first round follows."""
+        """Note that the member has just answered "ready", and keep polling briefly in case the study now starts."""
         self._active_at = self._clock()
         self._start_expected_until = self._active_at + SHORT_WAIT
 

@@ -1,4 +1,7 @@
-"""The check of a member's table before it answers "ready". The parent sees the outcome, so no cell is parsed."""
+"""Check a member's table before the member answers "ready".
+
+The parent sees whether the check passes, so the check must not depend on any cell's value.
+"""
 
 import os
 from pathlib import Path

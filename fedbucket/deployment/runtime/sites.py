@@ -1,4 +1,4 @@
-"""Opens a client's site for the model of a federation."""
+"""Open a client's `Site`, the object that holds its rows and computes its updates for one federation."""
 
 import logging
 from dataclasses import replace
@@ -64,7 +64,7 @@ def open_agreed_site(settings: FederationSettings, access: SiteAccess) -> Site[A
 
 
 class SiteUpdates:
-    """A deployed client's `Learn`. The site of the latest federation stays open, with its task and its rows."""
+    """A deployed client's local training (`Learn`). It caches the latest federation's site, with its task and rows."""
 
     def __init__(self, access: SiteAccess) -> None:
         self._access = access

@@ -1,4 +1,4 @@
-"""Deletes a warm instance's copies of tables that no running study uses. They hold raw rows, and take up memory."""
+"""Delete a warm instance's copies of tables that no running study uses. They hold raw rows, and take up memory."""
 
 import logging
 import shutil
@@ -29,7 +29,8 @@ def delete_unused_copies(client: Client, member: "Member | None", cache: Path) -
     settings = client.settings
     delete_unused_blocks(client, member)
     try:
-        # Listed first, so that a copy which a concurrent call makes for a new study stays.
+        # List the copies before the studies, so that a copy that a concurrent call makes for a new study is not
+        # deleted.
         copies = {}
         for table in settings.list_tables().values():
             copies[table.data] = list_copies(table.data, cache, settings.identity)
@@ -47,7 +48,7 @@ def delete_unused_copies(client: Client, member: "Member | None", cache: Path) -
 
 
 def delete_unused_blocks(client: Client, member: "Member | None") -> None:
-    """Delete the blocks of studies that have ended or were left, and those of crashed processes."""
+    """Delete the blocks of studies that have ended or that the member has left, and any that a crash left behind."""
     blocks = ClientBlocks(client.settings)
     for study in blocks.list_studies():
         try:

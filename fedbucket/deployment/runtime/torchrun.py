@@ -45,7 +45,7 @@ _OPEN_STORE = (
 
 @dataclass(frozen=True)
 class Launch:
-    """This process's place among all ranks, and among those of its machine."""
+    """This process's rank and the number of ranks, over all machines and on its own machine (`local_`)."""
 
     rank: int
     size: int
@@ -65,10 +65,13 @@ def find_launch(environment: Mapping[str, str]) -> Launch | None:
 
 
 def choose_rendezvous(launch: Launch, settings: Torchrun, environment: Mapping[str, str]) -> Path | None:
-    """Return the file in which ranks on one machine meet; None for torchrun's store, on a trusted network.
+    """Return the file through which the ranks on one machine exchange their addresses.
+
+    Return None for ranks on several machines of a trusted network, which use torchrun's own store.
 
     Raises:
-        SettingsError: the ranks would leave loopback, or meet in a folder that other users can change.
+        SettingsError: the ranks span several machines without `trusted_network`, or other users can access the file's
+            folder.
     """
     if launch.local_size != launch.size:
         if not settings.trusted_network:
@@ -91,7 +94,7 @@ def _is_private(folder: Path) -> bool:
 
 
 def join_ranks(launch: Launch, client: ClientSettings, environment: MutableMapping[str, str]) -> "RankGroup":
-    """Connect to the other ranks; raises SettingsError or RankLost. `environment` is that of the process."""
+    """Connect to the other ranks; raises SettingsError or RankLost. This changes the process's `environment`."""
     settings = client.torchrun or Torchrun()
     rendezvous = choose_rendezvous(launch, settings, environment)
     from fedbucket.learners.neural.distributed.rank_group import RankGroup
@@ -118,15 +121,16 @@ def serve_rank_zero(group: "RankGroup", launch: Launch, client: ClientSettings, 
 
     if client.device == "cuda":
         client = client.model_copy(update={"device": f"cuda:{launch.local_rank}"})
-    is_beside_rank_zero = launch.rank == launch.local_rank
-    cache = None if is_beside_rank_zero else data
+    is_on_rank_zero_machine = launch.rank == launch.local_rank
+    cache = None if is_on_rank_zero_machine else data
     group.serve(RankWorker(client, folder, cache, partial(find_approved_task, folder), system_uniforms))
 
 
 def find_approved_task(folder: Path, client: ClientSettings, settings: FederationSettings) -> str:
     """Return the task that the client has agreed to or approved for these settings; raises ConsentRefused.
 
-    Rank 0 has made all of a round's checks. The others repeat this one, so that no message can choose their code.
+    Rank 0 has already made all of a round's checks. The other ranks repeat this check, so that a message cannot make
+    them run unapproved code.
     """
     if settings.study is None:
         return consent.check(client, settings.name, settings).task

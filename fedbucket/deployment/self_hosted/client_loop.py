@@ -56,7 +56,8 @@ class Participation:
     """A client's participation in all federations that it has agreed to.
 
     Args:
-        alone: whether this is the client's only process, so that an unfinished attempt must be that of a dead process.
+        alone: whether this is the client's only process. An unfinished attempt then belongs to a process that has died,
+            so there is no need to wait for it.
         at_end: takes a finished federation's name, and returns its per-client evaluation for the log.
         save_model: called once for each finished federation, with its parent bucket, its ending and its name.
         check_libraries: called with a federation's settings before the first answer; raises SettingsError.
@@ -102,7 +103,8 @@ class Participation:
 
         Args:
             every: seconds between two polls; None polls quickly while rounds close.
-            is_outdated: asked before each further poll. If the client's settings have changed, this returns False.
+            is_outdated: returns whether the client's settings have changed. It is called before each further poll. If
+                they have changed, polling stops with the result False.
             pauses: report the client's health between polls.
         """
         pacing = Pacing(every)
@@ -116,7 +118,8 @@ class Participation:
             if is_outdated():
                 return False
             self.poll()
-        self.evaluate_ended()  # last, because it trains a local-only model while other federations have deadlines
+        # Evaluate last: it trains a local-only model, which could make the client miss other federations' deadlines.
+        self.evaluate_ended()
         return not self._refused
 
     def take_progress(self) -> bool:
@@ -160,8 +163,8 @@ class Participation:
     def once(self) -> int:
         """Poll once, and return an exit status that describes the client's own latest answers.
 
-        It is `NOT_AVERAGED` if one of them was a withdrawal, was rejected, or was not averaged according to a ticket.
-        A federation that has failed gives its `outcome_status`.
+        The status is `NOT_AVERAGED` if a latest answer was a withdrawal, was rejected, or was not averaged according to
+        a ticket. If a federation has ended in failure, the status is `outcome_status`.
         """
         self._status = AS_INTENDED
         federations = list(self._active)
@@ -185,7 +188,7 @@ class Participation:
             try:
                 if self._answer_newest(agreement):
                     del self._active[name]
-                self._forget_solved(name)
+                self._clear_solved_problem(name)
             except TableChanged as error:  # not permanent: restoring an extract needs no restart
                 succeeded = False
                 self._note_problem(name, error, delay=0)
@@ -208,7 +211,7 @@ class Participation:
             except FedbucketError as error:
                 succeeded = False
                 self._failed.add(name)
-                self._note_problem(name, error, self._find_delay(name))
+                self._note_problem(name, error, self._find_retry_delay(name))
                 log.error("%s: %s: %s\n%s: trying again", name, type(error).__name__, error, name)
         return succeeded
 
@@ -216,8 +219,8 @@ class Participation:
         retry_at = None if delay is None else time.time() + delay
         self._problems[name] = Problem(subject=name, message=str(error), retry_at=retry_at)
 
-    def _find_delay(self, name: str) -> float:
-        """Return the seconds until a failure is retried: one during training waits for the time limit."""
+    def _find_retry_delay(self, name: str) -> float:
+        """Return the seconds until a failure is retried: the time limit after a training attempt, and otherwise 0."""
         newest = self._newest_rounds.get(name)
         limit = self._client.time_limit
         with suppress(FedbucketError):
@@ -225,7 +228,7 @@ class Participation:
                 return limit
         return 0.0
 
-    def _forget_solved(self, name: str) -> None:
+    def _clear_solved_problem(self, name: str) -> None:
         """Drop a federation's problem after a poll without an error, unless that poll only waited for the retry."""
         problem = self._problems.get(name)
         if problem is None:

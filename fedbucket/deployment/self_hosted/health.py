@@ -22,17 +22,17 @@ from fedbucket.protocol.settings import ClientSettings
 
 log = logging.getLogger(__name__)
 
-_NAME_DIGITS = 16
-_MAX_CHILDREN = 1000
-_Stamps = list[tuple[int, int, int] | None]
+_NAME_DIGITS = 16  # hexadecimal digits of the digest that names a client's folder
+_MAX_CHILDREN = 1000  # the files of a larger folder are not watched
+_Stamps = list[tuple[int, int, int] | None]  # each watched path's inode, size and change time; None if it is missing
 
 
 class Problem(Document):
     """Why a client cannot do its part.
 
     Attributes:
-        subject: the federation, the consortium or the file that it concerns.
-        retry_at: seconds since 1970, from which a poll tries again; None if none does unless a person acts.
+        subject: the federation, the consortium or the file that the problem concerns.
+        retry_at: when the client will try again, in seconds since 1970; None if it waits for a person to act.
     """
 
     subject: str
@@ -44,8 +44,8 @@ class Health(Document):
     """A client's last report. Times are seconds since 1970.
 
     Attributes:
-        polled_at: when its last poll ended; None before the first.
-        next_poll_at: None while it polls, and once it has ended.
+        polled_at: when the last poll ended; None before the first poll.
+        next_poll_at: when the next poll starts; None during a poll, and after the client has exited.
     """
 
     polled_at: float | None = None
@@ -55,7 +55,7 @@ class Health(Document):
 
 @dataclass(frozen=True)
 class HealthFolder:
-    """The files of one client.toml: its report, a lock that it holds while it runs, and a request."""
+    """The folder with one client's health report, the lock that it holds while it runs, and any retry request."""
 
     path: Path
 
@@ -124,7 +124,7 @@ class Pauses:
     """The pauses between a client's polls. Each reports the client's health, and ends early if a retry may help.
 
     Args:
-        files: those whose change may have fixed a problem: the client's tables and tasks.
+        files: the client's tables and tasks. A change to one of them may have fixed a problem, and triggers a retry.
     """
 
     def __init__(self, folder: HealthFolder, files: Sequence[Path]) -> None:
@@ -136,7 +136,7 @@ class Pauses:
         folder.write(Health())
 
     def report(self, problems: Sequence[Problem], pause: float | None = None) -> Health:
-        """Record the end of a poll, after which the client pauses for so many seconds, or ends."""
+        """Record the end of a poll. `pause` is the seconds until the next poll, or None if the client exits."""
         now = time.time()
         next_poll_at = None if pause is None else now + pause
         health = Health(polled_at=now, next_poll_at=next_poll_at, problems=tuple(problems))
@@ -177,7 +177,7 @@ class Pauses:
 
 
 def list_watched_files(client: ClientSettings, folder: Path) -> list[Path]:
-    """Return a client's local tables and tasks; `folder` is that of its client.toml."""
+    """Return the paths of a client's local tables and tasks. `folder` is the folder of its client.toml."""
     names = [table.data for table in client.list_tables().values()]
     names += [agreement.task for agreement in client.agreement]
     return [folder / name for name in (*names, "tasks") if "://" not in name]

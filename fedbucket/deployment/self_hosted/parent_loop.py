@@ -22,10 +22,10 @@ from fedbucket.protocol.stores import Store, exists
 
 log = logging.getLogger(__name__)
 
-_TRANSIENT = (StoreUnavailable, VersionMismatch, MemoryError, ConnectionError, TimeoutError)
+_TRANSIENT_ERRORS = (StoreUnavailable, VersionMismatch, MemoryError, ConnectionError, TimeoutError)
 _SCAN_PAUSE = 10.0  # the fewest seconds between two scans
 _SCAN_SHARE = 0.01  # the largest share of the time that scans may take
-_INBOX_GROUP = re.compile(r"\b\d+ sites\b")  # in the message of the aggregator's groups of failed inboxes
+_INBOX_GROUP = re.compile(r"\b\d+ sites\b")  # matches the message of an ExceptionGroup of failed inboxes
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,7 @@ class _PollCache:
 
 
 class _StrayScan:
-    """Logs misnamed uploads, which no event reports here. That lists all updates, so it is not part of every poll."""
+    """Scans for misnamed uploads and logs them. A scan lists all updates, so it runs less often than the polls."""
 
     def __init__(self, store: Store) -> None:
         self._log = StrayLog(store)
@@ -154,8 +154,8 @@ def list_finished(store: Store) -> list[str]:
 def report_outcomes(store: Store, finished_before: Collection[str]) -> int:
     """Log what went wrong in the federations that have ended since `finished_before`; return the worst exit status.
 
-    If none has ended and none is running, the status is that of the last one to finish. So a rerun repeats a failure,
-    but an old failure does not fail every later federation in the bucket.
+    If no federation has ended since then and none is running, report the federation that finished last. Rerunning the
+    command therefore repeats a failure, but an old failure does not affect the status of later federations.
     """
     finished = list_finished(store)
     names = [name for name in finished if name not in finished_before]
@@ -235,11 +235,11 @@ def _sweep_federation(parent: Parent, name: str) -> list[Failure]:
     try:
         rounds.sweep(parent, f"timer:{time.time()}", only=[name])
     except ExceptionGroup as group:
-        return list(dict.fromkeys(_flatten(group, in_inbox=False)))
+        return list(dict.fromkeys(_list_failures(group, in_inbox=False)))
     return []
 
 
-def _flatten(error: Exception, *, in_inbox: bool) -> Iterator[Failure]:
+def _list_failures(error: Exception, *, in_inbox: bool) -> Iterator[Failure]:
     """Yield the leaves of nested exception groups.
 
     A failure in a client's inbox is never permanent: that client also polls, and must not be able to stop the parent.
@@ -247,10 +247,10 @@ def _flatten(error: Exception, *, in_inbox: bool) -> Iterator[Failure]:
     if isinstance(error, ExceptionGroup):
         is_inbox_group = _INBOX_GROUP.search(error.message) is not None
         for inner in error.exceptions:
-            yield from _flatten(inner, in_inbox=in_inbox or is_inbox_group)
+            yield from _list_failures(inner, in_inbox=in_inbox or is_inbox_group)
     else:
         notes = "".join(f" ({note})" for note in getattr(error, "__notes__", ()))
-        is_transient = in_inbox or isinstance(error, _TRANSIENT)
+        is_transient = in_inbox or isinstance(error, _TRANSIENT_ERRORS)
         yield Failure(_describe_error(error) + notes, is_permanent=not is_transient)
 
 

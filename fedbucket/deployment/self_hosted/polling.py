@@ -5,7 +5,8 @@ from pathlib import Path
 
 SHORTEST_PAUSE = 1.0  # seconds
 IDLE_PAUSE = 60.0  # short relative to a round's deadline; about ten thousand requests per day, which cost a few cents
-_SHARE_OF_WAIT = 1 / 8  # so polling lengthens no wait by more than this share, or by more than the shortest pause
+# A pause is this share of the time since the last progress, which bounds the delay that polling adds to a wait.
+_SHARE_OF_WAIT = 1 / 8
 
 
 @dataclass
@@ -22,6 +23,7 @@ class Pacing:
     """
 
     every: float | None = None
+    # Seconds since the last progress. The initial value makes a party start at the idle pause.
     _waited: float = IDLE_PAUSE / _SHARE_OF_WAIT
 
     def next_pause(self, has_progressed: bool) -> float:

@@ -33,7 +33,7 @@ def list_removable_updates(store: Store, federation: str, before: int) -> dict[i
 
     Until the run has finished, a round that holds a client's newest update is skipped: the client needs that update to
     detect a rollback of its privacy ledger. In a round with a `pruned.json`, only the updates listed there are
-    returned: one that arrived later was never recorded, and stays.
+    returned. An update that arrived later was never recorded, and so must stay.
     """
     by_round: defaultdict[int, list[ObjectInfo]] = defaultdict(list)
     newest: dict[str, int] = {}
