@@ -123,10 +123,10 @@ def run(
         quiet: print only warnings.
 
     Returns:
-        The run. A warning says if it ended otherwise than intended, or a client took no part in the model.
+        The run. A warning is issued if the run ended abnormally, or if a client's updates were never averaged.
 
     Raises:
-        FedbucketError: it could not be run to its end, or nothing was learned. The message says what to do.
+        FedbucketError: the run could not be completed, or nothing was learned. The message says what to do.
 
     Example:
         run = fedbucket.run("study", changes={"privacy.epsilon": 2.0})

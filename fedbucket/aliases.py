@@ -60,7 +60,10 @@ def get_released_attribute(module_name: str, name: str) -> Any:
 
 
 def _forward_attribute(released: str, current: ModuleType, name: str) -> Any:
-    """Return an attribute of a released package. Submodules go by the aliases, because they may have moved apart."""
+    """Return an attribute of a released package from the `current` module.
+
+    Submodules are resolved through the aliases instead, because each may have moved to a different package.
+    """
     if hasattr(current, name):
         value = getattr(current, name)
         if not isinstance(value, ModuleType):
@@ -99,7 +102,7 @@ class AliasImporter:
         """Let Python create the placeholder module."""
 
     def exec_module(self, module: ModuleType) -> None:
-        """Replace the placeholder by the current module. A package stays, and forwards its attributes."""
+        """Replace the placeholder by the current module. A package's placeholder stays and forwards attributes."""
         current_path = find_current_path(module.__name__)
         assert current_path is not None
         current = import_module(current_path)

@@ -15,7 +15,7 @@ def replacing(path: Path, is_private: bool = False) -> Iterator[Path]:
     An earlier file's permissions are kept. A device or a pipe is written to, not replaced.
 
     Args:
-        is_private: let only its owner read the file, whatever an earlier one allowed.
+        is_private: make the file readable only by its owner, regardless of an earlier file's permissions.
     """
     is_special = path.exists() and not path.is_file()
     target = path if is_special else path.resolve()
@@ -38,9 +38,11 @@ def replacing(path: Path, is_private: bool = False) -> Iterator[Path]:
 
 
 def private_scratch(configured: str | Path | None = None) -> AbstractContextManager[Path]:
-    """Return a private folder for a `with` block. After a kill, the next command deletes it.
+    """Return a context manager for a private temporary folder.
+
+    If the process is killed, the next fedbucket command deletes the folder.
 
     Args:
-        configured: the `scratch` setting of the client whose rows it holds; None for the default place.
+        configured: the client's `scratch` setting; None for the default location.
     """
     return temporary_folder(scratch_root(configured))
