@@ -1,14 +1,15 @@
-"""The settings of a statistics study, derived from a federation's, and what its noised counts say about each column.
+"""Derive a statistics study from a federation's settings, and read each column's histogram from its counts.
 
-All of it is post-processing. The names of levels are not counts, though. `new` proposes a level from its m-th person
-on, so its name alone can reveal that person. A learned level is therefore shown and kept only where its count exceeds
-m + s·Φ⁻¹(1 − δ/c), where s is the standard deviation of the noise and c the number of columns. A level with m persons
-passes with probability at most δ/c (Korolova et al., "Releasing Search Queries and Clicks Privately", WWW 2009).
+Reading noised counts costs no further privacy budget, but the names of levels need their own protection. `fedbucket
+new` lists a level once m persons have it, so the name alone can reveal that the m-th person is present. Such a
+*learned* level is therefore shown and kept only if its noised count exceeds m + s·Φ⁻¹(1 − δ/c). Here s is the standard
+deviation of the noise, and c is the number of columns. A level with m persons passes with probability at most δ/c
+(Korolova et al., "Releasing Search Queries and Clicks Privately", WWW 2009).
 """
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import date
 from functools import cached_property, partial
@@ -36,7 +37,7 @@ from fedbucket.tables.schema.proposal import MIN_PERSONS
 _MAX_NAME_PREFIX = 40  # characters of a federation's name that start the name of its statistics study
 _SIGNIFICANT_SDS = 4.0  # standard deviations of noise that a column's bins must hold together
 _EDGE_SDS = 2.0  # standard deviations of noise that an outer bin must hold to widen a range
-_EXACT_DIGITS = 12
+_EXACT_DIGITS = 12  # the significant digits of an exact quantile
 
 
 @dataclass(frozen=True)
@@ -45,9 +46,10 @@ class Histogram:
 
     Attributes:
         counts: the count of each bin, by its label.
-        quantiles: by share of the rows, a number or a date. None if it is withheld, and empty if all are.
-        count_intervals, quantile_intervals: the 95 % interval of each, including noise and binning.
-        withheld: by share of the rows, why there is no quantile.
+        quantiles: each quantile as a formatted number or date, keyed by its level, such as "0.5". A withheld quantile
+            is None. The mapping is empty if all quantiles are withheld.
+        count_intervals, quantile_intervals: the 95 % intervals, which cover noise and binning.
+        withheld: why each withheld quantile is withheld, with the keys of `quantiles`.
     """
 
     counts: Mapping[str, float]
@@ -81,16 +83,16 @@ class Counting:
 
     @cached_property
     def learner(self) -> HistogramLearner:
-        """The learner of its rounds."""
+        """The study's learner."""
         return choose_learner(study_of(self.settings))
 
     @property
     def is_exact(self) -> bool:
-        """Whether every figure equals that of the pooled rows."""
+        """Whether every statistic equals the value that the pooled rows would give."""
         return isinstance(self.learner, ExactStatisticsLearner)
 
     def threshold_of(self, name: str) -> float | None:
-        """Return the `threshold` if it applies to this column's levels."""
+        """Return `threshold` if the column's levels were learned from data, and otherwise None."""
         if name in self.table.learned:
             return self.threshold
         return None
@@ -118,7 +120,8 @@ def plan_statistics_study(
         separates_missing: whether an exact table counts missing values apart from unlisted levels.
 
     Raises:
-        SettingsError: there is no [table], or no noise for single rows whose size is known beforehand.
+        SettingsError: there is no [table], or the federation's privacy mechanism does not add noise to sums once per
+            round.
     """
     table = settings.table
     guarantee = settings.guarantee
@@ -129,41 +132,70 @@ def plan_statistics_study(
         raise SettingsError(settings.name, [f"privacy: {problem}"])
 
     content = json.loads(settings.to_bytes())
-    for section in ("train", "strategy", "stop", "metrics"):
-        del content[section]
-    content["rounds"] = 1
-    content["round"] = {name: content["round"][name] for name in ("quorum", "deadline")}
+    _remove_training_settings(content)
     if guarantee is not None:
         content["privacy"] |= {"epsilon": epsilon, "clip_norm": 1.0, "debias": "exact"}
 
-    content["table"]["model"] = "counts" if only_counts else "statistics"
-    content["table"]["method"] = method
-    dropped = ("validation", "per_site", "pairs", "site_effects")
-    content["table"] = {name: value for name, value in content["table"].items() if name not in dropped}
+    model = "counts" if only_counts else "statistics"
+    _set_statistics_model(content["table"], model, method, baseline)
     if per_site:
-        content["table"]["per_site"] = True
-        content["secure_aggregation"] = None
-        content["client"] = [entry | {"key": None} for entry in content["client"]]
-    if method == 1:
-        del content["table"]["method"]
-    if baseline is not None:
-        content["table"]["baseline"] = baseline.model_dump()
-    for name in table.learned:  # a range that came from data must not shape the bins
-        content["table"]["columns"][name].pop("range", None)
+        _enable_per_site_results(content)
+    _remove_learned_ranges(content["table"], table.learned)
     if guarantee is None and separates_missing and not only_counts:
         content["table"] = add_missing_levels(content["table"])
         table = _with_levels(table, content["table"]["columns"])
     _remove_labels(content["table"])
 
-    # Different settings need a different name, because clients bind each name to its settings.
-    digest = sha256(json.dumps(content, sort_keys=True).encode())[:8]
-    content["name"] = f"{settings.name[:_MAX_NAME_PREFIX]}-counts-{digest}"
+    content["name"] = _name_study(settings.name, content)
     derived = validate(FederationSettings, content, settings.name)
     return Counting(derived, table, derived.guarantee, count_error(derived))
 
 
+def _remove_training_settings(content: dict[str, Any]) -> None:
+    """Remove the settings that only training needs, and ask for a single round."""
+    for section in ("train", "strategy", "stop", "metrics"):
+        del content[section]
+    content["rounds"] = 1
+    content["round"] = {name: content["round"][name] for name in ("quorum", "deadline")}
+
+
+def _set_statistics_model(table: dict[str, Any], model: str, method: int, baseline: Baseline | None) -> None:
+    """Change the model in the content of a `[table]`, and drop the former model's options."""
+    table["model"] = model
+    for name in ("validation", "per_site", "pairs", "site_effects"):
+        table.pop(name, None)
+    if method == 1:  # the default; writing it would change the digest in the study's name
+        table.pop("method", None)
+    else:
+        table["method"] = method
+    if baseline is not None:
+        table["baseline"] = baseline.model_dump()
+
+
+def _enable_per_site_results(content: dict[str, Any]) -> None:
+    """Ask for each site's own figures. The parent must read each site's sum, so secure aggregation is turned off."""
+    content["table"]["per_site"] = True
+    content["secure_aggregation"] = None
+    content["client"] = [entry | {"key": None} for entry in content["client"]]
+
+
+def _remove_learned_ranges(table: dict[str, Any], learned_columns: Iterable[str]) -> None:
+    """Remove the ranges that were read from private data, because the published bins would reveal them."""
+    for name in learned_columns:
+        table["columns"][name].pop("range", None)
+
+
+def _name_study(federation: str, content: Mapping[str, Any]) -> str:
+    """Return a name that ends in a digest of the settings.
+
+    Different settings need different names, because clients bind each name to its settings.
+    """
+    digest = sha256(json.dumps(content, sort_keys=True).encode())[:8]
+    return f"{federation[:_MAX_NAME_PREFIX]}-counts-{digest}"
+
+
 def _with_levels(table: Table, counted: Mapping[str, Any]) -> Table:
-    """Return the table, with its labels and its order of columns, but with the levels that are counted."""
+    """Copy the levels of the column settings `counted` into `table`, which keeps its labels and column order."""
     columns = dict(table.columns)
     for name, column in table.columns.items():
         if isinstance(column, Category):
@@ -228,7 +260,7 @@ def _split_by_column(study: Counting, counts: State | Floats) -> Mapping[str, tu
 
 
 def _merge_bins(edges: Floats, counts: Floats, shown_edges: Floats, sd: float) -> tuple[Floats, Floats]:
-    """Return the counts of a numeric column between some of its edges, and the noise in each."""
+    """Merge a numeric column's bins into the coarser `shown_edges`. Returns the counts, and each count's noise."""
     merged_bins = np.concatenate([[0], np.searchsorted(shown_edges, edges, "right"), [len(shown_edges) + 1]])
     return np.bincount(merged_bins, counts).astype(np.float64), sd * np.sqrt(np.bincount(merged_bins))
 
@@ -262,7 +294,7 @@ def _write_quantiles(column: Numeric | Date, summary: NumberSummary, digits: int
 
 
 def _level_counts(column: Category, counts: Floats, threshold: float | None, sd: float) -> dict[str, Estimate]:
-    """Return the counts by level. Those that miss the threshold are added to the last one, of all other texts."""
+    """Return the counts by level. Levels below the threshold are merged with the unlisted values, as "other"."""
     by_level = zip(column.levels, counts.tolist(), strict=False)
     named_counts = {level: count for level, count in by_level if threshold is None or count > threshold}
     other_label = "other"
@@ -274,9 +306,10 @@ def _level_counts(column: Category, counts: Floats, threshold: float | None, sd:
 
 
 def apply_private_ranges(of: Counting, counts: State | Floats) -> Table:
-    """Return the table with ranges and levels from the noised counts, where they were learned from data.
+    """Replace the ranges and levels that were learned from raw data by private estimates from the noised counts.
 
-    A column that has too few rows for the noise stays as it was, and stays among `learned`. Without noise all do.
+    A column with too few rows for the noise is left unchanged, and stays in `learned`. Without differential privacy,
+    the whole table is returned unchanged.
     """
     if of.guarantee is None:
         return of.table
@@ -310,21 +343,22 @@ def _derive_column_settings(
         ends = (date.fromordinal(int(low)), date.fromordinal(int(high)))
     else:
         ends = (low, high)
-    if column.missing not in (None, "column"):  # a value that people agreed on
+    if column.missing not in (None, "column"):  # keep an agreed substitute for missing values
         return {"range": ends}
     has_missing_values = counts[-1] > threshold
     return {"range": ends, "missing": "column" if has_missing_values else None}
 
 
 def _find_occupied_edges(counts: Floats, sd: float) -> range | None:
-    """Return the edges around the bins that hold rows; None if all bins together hold no more than noise explains.
+    """Return the indices of the edges that enclose the occupied bins, as the `start` and `stop` of a range.
 
-    The range rounds have placed the bins where the rows are. Only outer bins that clearly hold none are left out.
+    The range rounds have already placed the bins where the rows are, so only clearly empty outer bins are left out.
+    Returns None if noise could explain all the counts.
     """
-    inner = counts[1:-2]
+    inner = counts[1:-2]  # without the bins below the first edge, above the last edge, and for missing values
     if inner.sum() < _SIGNIFICANT_SDS * sd * math.sqrt(len(inner)) and inner.max() < _SIGNIFICANT_SDS * sd:
         return None
-    negligible = min(_EDGE_SDS * sd, inner.sum() / 50)
+    negligible = min(_EDGE_SDS * sd, inner.sum() / 50)  # at most 2 % of the rows
     rows_up_to = np.cumsum(inner) + counts[0]
     rows_from_end = np.cumsum(inner[::-1]) + counts[-2]
     first = int(np.argmax(rows_up_to > negligible))
