@@ -1,4 +1,8 @@
-"""The distribution of one numeric column, estimated from noised histograms. All of it is post-processing."""
+"""Estimate the distribution of one numeric column from noised histograms. This costs no further privacy budget.
+
+A *bin* is an interval of one histogram, and lies between two *cuts*. A *cell* is an interval of the estimate, and lies
+between two *edges*. Each new histogram subdivides the cells.
+"""
 
 import math
 from dataclasses import dataclass
@@ -12,12 +16,13 @@ _RUN_END_PRIOR = 0.3  # probability that an occupied bin is followed by an empty
 _ZERO_PRIOR = 0.25  # probability that a column has exact zeros, which need no occupied neighbour
 _MIN_FALLBACK_OCCUPANCY = 0.1  # probability from which a bin may hold the rows that are unaccounted for
 _SIGNIFICANT_SDS = 3.0
-_MIN_ROWS_PER_NOISE = 40  # rows per standard deviation of noise that distinguish empty bins from a tail
+# With fewer rows per standard deviation of noise, a thin tail cannot be told from empty bins.
+_MIN_ROWS_PER_NOISE = 40
 _SPREAD_WEIGHT = 0.4  # weight of √(mass × width) against the mass, when cuts are placed
 _CUT_TOLERANCE = 0.3  # share of a bin by which a cut may move to reach a round number
-_FEW_SPANS = np.array([0.5, 2.0])  # distances of new outer edges, in spans of the known edges
-_ANY_MAGNITUDE = 10.0 ** np.arange(-2, 7)  # distances of new outer edges, if all known edges are near 0
-MAX_NEW_CELLS = 2 * len(_ANY_MAGNITUDE)  # the most cells that one refinement adds outside its cuts
+_RELATIVE_EXTENSIONS = np.array([0.5, 2.0])  # distances of new outer edges, as multiples of the known span
+_ABSOLUTE_EXTENSIONS = 10.0 ** np.arange(-2, 7)  # distances of new outer edges, if all known edges are near 0
+MAX_NEW_CELLS = 2 * len(_ABSOLUTE_EXTENSIONS)  # the most cells that one refinement adds outside its cuts
 _MIN_NOISE_SD = 1e-6  # in rows: stands in for no noise, so that one formula serves both cases
 _CANDIDATE_SIZES = 24  # points of the log-uniform prior on the rows in an occupied bin
 
@@ -45,14 +50,14 @@ class Distribution:
     def cuts(self, bins: int) -> Floats:
         """Return at most `bins` + 1 round numbers that divide the rows about evenly, with more cuts in sparse tails."""
         spread = np.sqrt(self.mass * np.diff(self.edges))
-        measure = _cumulative(
+        blended_cdf = _cumulative(
             (1 - _SPREAD_WEIGHT) * self.mass / self.mass.sum() + _SPREAD_WEIGHT * spread / spread.sum()
         )
         shares = np.linspace(0, 1, bins + 1)
-        lows = np.interp(shares - _CUT_TOLERANCE / bins, measure, self.edges)
-        highs = np.interp(shares + _CUT_TOLERANCE / bins, measure, self.edges)
-        inner = [round_between(low, high) for low, high in zip(lows[1:-1], highs[1:-1], strict=True)]
-        return np.unique([self.edges[0], *inner, self.edges[-1]])
+        lows = np.interp(shares - _CUT_TOLERANCE / bins, blended_cdf, self.edges)
+        highs = np.interp(shares + _CUT_TOLERANCE / bins, blended_cdf, self.edges)
+        inner_cuts = [round_between(low, high) for low, high in zip(lows[1:-1], highs[1:-1], strict=True)]
+        return np.unique([self.edges[0], *inner_cuts, self.edges[-1]])
 
     def refine(self, cuts: Floats, counts: Floats, noise_sd: float) -> "Distribution":
         """Return the estimate after one more histogram.
@@ -66,7 +71,7 @@ class Distribution:
         inner_counts = counts[1:-1]
         count_above = counts[-1]
 
-        # Divide the cells at the new cuts, and rescale those in each bin to the bin's count.
+        # Divide the cells at the new cuts, and rescale each bin's cells so that they add up to the bin's count.
         expected = np.maximum(np.diff(self.rows_below(cuts)), _MIN_NOISE_SD**2)
         edges = np.union1d(self.edges, cuts)
         bin_of_cell = np.clip(np.searchsorted(cuts, edges[:-1], "right") - 1, 0, len(expected) - 1)
@@ -75,11 +80,12 @@ class Distribution:
         first, last = occupied_span(inner_counts, noise_sd)
         mass[(bin_of_cell < first - 1) | (bin_of_cell > last + 1)] = 0.0
 
-        # Rows beyond the cuts lie within a few spans of them. Beside a column of zeros they may have any magnitude.
-        if np.abs(edges).max() < _ANY_MAGNITUDE[0]:
-            reach = _ANY_MAGNITUDE
+        # Rows outside the cuts are assumed to lie within two spans of the known edges. If all known edges are near 0,
+        # their span gives no scale, so the new cells cover many orders of magnitude.
+        if np.abs(edges).max() < _ABSOLUTE_EXTENSIONS[0]:
+            reach = _ABSOLUTE_EXTENSIONS
         else:
-            reach = (edges[-1] - edges[0]) * _FEW_SPANS
+            reach = (edges[-1] - edges[0]) * _RELATIVE_EXTENSIONS
         new_cells = len(reach)
         if count_below > _SIGNIFICANT_SDS * noise_sd:
             edges = np.append(edges[0] - reach[::-1], edges)
@@ -94,16 +100,16 @@ def from_grid(grid: Floats, counts: Floats, noise_sd: float, rows: int) -> Distr
     """Return a first estimate from a noised histogram whose bins are mostly empty.
 
     Args:
-        grid: shape (k + 1,).
-        counts: shape (k,).
-        rows: about how many rows there are.
+        grid: the histogram's cuts, shape (k + 1,).
+        counts: the noised rows in each bin, shape (k,).
+        rows: the approximate total number of rows.
     """
     noise_sd = max(noise_sd, _MIN_NOISE_SD)
     is_zero = grid[:-1] == 0
-    occupancy = _occupancy(counts, noise_sd, rows, is_zero)
+    occupancy = _estimate_occupancy(counts, noise_sd, rows, is_zero)
     is_occupied = (occupancy > 0.5) | (occupancy == occupancy.max())
     if counts[is_occupied].sum() < rows - _SIGNIFICANT_SDS * noise_sd:
-        # Some rows are unaccounted for, so add the most probable bin apart from that of the zeros.
+        # Some rows are unaccounted for, so add the most probable bin, ignoring the bin that starts at 0.
         candidates = np.where(is_zero, 0.0, occupancy)
         is_occupied |= (candidates == candidates.max()) & (candidates > _MIN_FALLBACK_OCCUPANCY)
     is_neighbour = np.convolve(is_occupied & ~is_zero, np.ones(3), "same") > 0
@@ -128,10 +134,12 @@ def denoise_counts(counts: Floats, expected: Floats, noise_sd: float) -> Floats:
 
 
 def occupied_span(counts: Floats, noise_sd: float) -> tuple[int, int]:
-    """Return the first and last bin that hold rows, alone or together with the bins beyond them.
+    """Return the indices of the first and the last occupied bin.
 
-    Positive estimates of many empty bins would add up to a false tail. If the noise is so large that a real tail could
-    be lost this way, the span has all bins.
+    The span starts where a bin's count, or the running total from that end of the histogram, becomes significant.
+
+    Denoised counts are always positive, so many empty bins would add up to a false tail unless they are cut off. If the
+    noise is so large that a real tail could be cut off too, the span covers all bins.
     """
     if counts.sum() < _MIN_ROWS_PER_NOISE * noise_sd:
         return 0, len(counts) - 1
@@ -152,7 +160,7 @@ def round_between(low: float, high: float) -> float:
         return 0.0
     middle = (low + high) / 2
     highest_power = math.ceil(math.log10(max(abs(low), abs(high))))
-    for power in range(highest_power, highest_power - 15, -1):
+    for power in range(highest_power, highest_power - 15, -1):  # float64 has about 15 significant digits
         for digit in (5, 1):
             mantissa = round(middle / (digit * 10.0**power)) * digit
             candidate = float(f"{mantissa}e{power}")  # parsing avoids the rounding error of a product
@@ -161,7 +169,7 @@ def round_between(low: float, high: float) -> float:
     return float(middle)
 
 
-def _occupancy(counts: Floats, noise_sd: float, rows: int, is_zero: np.ndarray) -> Floats:
+def _estimate_occupancy(counts: Floats, noise_sd: float, rows: int, is_zero: np.ndarray) -> Floats:
     """Return the probability that each bin holds rows, under a hidden Markov model in which such bins form runs."""
     ratios = _likelihood_ratios(counts, noise_sd, rows)
     zero_odds = ratios * _ZERO_PRIOR / (1 - _ZERO_PRIOR)
@@ -201,7 +209,7 @@ def _forward_backward(ratios: Floats) -> Floats:
 
 def _positive_normal_mean(centre: float) -> float:
     """Return the mean of N(centre, 1) truncated to the positive numbers."""
-    if centre < -20:  # the asymptote, where the formula cancels
+    if centre < -20:  # the exact formula loses its digits to cancellation here, so use the asymptote
         return -1 / centre
     return centre + math.sqrt(2 / math.pi) * math.exp(-centre * centre / 2) / math.erfc(-centre / math.sqrt(2))
 

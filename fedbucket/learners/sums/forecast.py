@@ -6,7 +6,9 @@ from fedbucket.protocol.notices import Notice, list_warning_texts
 
 
 class Forecast(NamedTuple):
-    """A forecast in plain text, without command-line flags. An event rate in it is only displayed, never published.
+    """A forecast in plain text, without command-line flags.
+
+    The text may mention an assumed event rate. That rate is only displayed, and is never published with the study.
 
     Attributes:
         precision: a sentence on the expected width of the intervals or margins; None if there is none.

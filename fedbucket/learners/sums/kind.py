@@ -68,7 +68,8 @@ class SumKind(ModelKind):
     Attributes:
         purposes: what each kind of round in the plan is for.
         needs_complete_rows: whether `usable_rows` may leave out rows.
-        counts_own_rows: whether its result has the number of used rows, so that the flow of rows need not count them.
+        counts_own_rows: whether the learner's own sums count the used rows, so that the flow of rows need not count
+            them again.
     """
 
     needs_complete_rows: ClassVar[bool] = False
@@ -155,7 +156,7 @@ class SumKind(ModelKind):
 
     @property
     def reconstruction_notices(self) -> tuple[Notice, ...]:
-        """The warning of a study whose exact sums depend on a model that the parent chooses; none under privacy."""
+        """A warning that the parent could reconstruct rows from exact sums; empty with differential privacy."""
         if self.settings.guarantee:
             return ()
         return (_RECONSTRUCTION,)
@@ -183,7 +184,7 @@ class SumKind(ModelKind):
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
         file = self._read_file(store, round_)
-        model = self.load(file, self._source)
+        model = self.load(file, self._name_in_errors)
         if not model.is_fitted:
             return model.results
         held_out = getattr(model.evaluation, "row_count", None)
@@ -219,7 +220,7 @@ class SumKind(ModelKind):
         """Return the flow of rows and the missing sites of global model `round_`, as fields of summary.json.
 
         Args:
-            own: counts from the kind's own results, by fate.
+            own: row counts that the kind's results already contain, keyed by fate, such as "held_out".
             used: with per-site results, each site's used rows; None for a site that did not answer.
         """
         used = used or {}
@@ -238,7 +239,10 @@ class SumKind(ModelKind):
         return describe_flow(self.settings, counts, absences, columns=columns, sites=sites, rows_changed=rows_changed)
 
     def count_fates(self, state: State, own: Mapping[str, Estimate]) -> dict[str, Estimate] | None:
-        """Return the flow of rows in a state, with the kind's `own` counts; None if the study does not count it."""
+        """Return the number of rows with each fate. The counts in `own` override the counts in `state`.
+
+        Returns None if the study does not count the flow of rows.
+        """
         counts = read_flow(state)
         if counts is None:
             return None
@@ -247,7 +251,7 @@ class SumKind(ModelKind):
         return counts | dict(own)
 
     def list_flow_columns(self) -> dict[str, list[str]]:
-        """Return the columns behind each reason for which rows are left out."""
+        """Map each reason for leaving out a row to the columns that can cause it."""
         return list_columns(self.settings, self.list_required_columns())
 
     def list_required_columns(self) -> list[str]:
@@ -256,17 +260,17 @@ class SumKind(ModelKind):
 
     def read_model(self, store: Store, round_: int) -> TableModel:
         """Return global model `round_`; raises InvalidTensorFile if it is damaged."""
-        return self.load(self._read_file(store, round_), self._source)
+        return self.load(self._read_file(store, round_), self._name_in_errors)
 
     @property
-    def _source(self) -> str:
+    def _name_in_errors(self) -> str:
         return f"the model of {self.settings.name}"
 
     def _read_file(self, store: Store, round_: int) -> TableModelFile:
         data = store.read(str(keys.Model(self.settings.name, round_)), limit=ANY_SIZE)
-        file = read_model_file(data, self._source)
+        file = read_model_file(data, self._name_in_errors)
         if file is None:
-            raise InvalidTensorFile(f"{self._source}: expected a schema in its metadata, found none")
+            raise InvalidTensorFile(f"{self._name_in_errors}: expected a schema in its metadata, found none")
         return file
 
     @classmethod
@@ -278,7 +282,7 @@ class SumKind(ModelKind):
         return TableModel(predictor, file.privacy, is_fitted=count_fitted_rounds(file.state) > 0)
 
     def fit_without_noise(self, rows: Columns) -> Predictor | None:
-        """Return the model fitted on rows in one place, for the baselines; None if the kind has no baselines."""
+        """Fit a baseline to rows in memory, without differential privacy; None if the kind has no baselines."""
         learner = self.make_learner(StudyParameters(self.table, self.settings.rounds, max(len(rows), 1), noise_sd=0.0))
         unweighted = Columns(rows.values, np.ones(len(rows)))
         state = run_in_memory(learner, Split(training=unweighted, held_out=rows.take(slice(0))))
@@ -289,7 +293,10 @@ class SumKind(ModelKind):
         return rows
 
     def summarize_block(self, rows: Columns) -> Floats:
-        """Return counts of a block's training rows, for an exact sum that depends on a fact about the whole site."""
+        """Return counts over one block of a large table. Their total over all blocks is passed to `mark_block`.
+
+        This lets an exact sum depend on a fact about the whole site, although it sees one block at a time.
+        """
         return np.zeros(0)
 
     def mark_block(self, rows: Columns, summary: Floats) -> Columns:
@@ -301,7 +308,7 @@ class SumKind(ModelKind):
         return model
 
     def list_splits(self) -> list[SplitBy]:
-        """Return the parts of the rows that have sums of their own, to which a client's `min_rows` applies."""
+        """Return the groupings by which the sums are broken down. A client's `min_rows` applies to each group."""
         numbers = list_numbers(self.table.features) if self.has_model else []
         return [SplitBy((), is_term=True, number=name) for name in numbers]
 
@@ -314,7 +321,7 @@ class SumKind(ModelKind):
         return self.site_class()(self, access)
 
     def site_class(self) -> type["SumSite"]:
-        """Return the class of this kind's sites. It is imported here because the parent's package lacks a client."""
+        """Return this kind's `Site` class. The import is lazy, because the parent's package has no client code."""
         from fedbucket.learners.sums.site import SumSite
 
         return SumSite
@@ -326,6 +333,6 @@ class SumKind(ModelKind):
             raise task_mismatch(self.settings, task_name)
 
 
-@lru_cache(maxsize=8)  # every step of every round asks for it
+@lru_cache(maxsize=8)  # the learner is needed in every step of every round
 def _make_learner(kind: type[SumKind], settings: bytes) -> SumLearner:
     return kind.build_learner(study_of(FederationSettings.from_bytes(settings, "federation.json")))

@@ -78,8 +78,9 @@ class SumLearner(ABC):
     """A learner made of two pure functions: `row_sum` at each client and `advance` at the parent.
 
     Attributes:
-        adds_up: whether `row_sum` equals `finish_sum` of its sums over any blocks that keep persons whole. Only such a
-            learner serves tables beyond memory.
+        adds_up: whether a table can be summed block by block, as a table larger than memory requires. That is, adding
+            `row_sum` over the blocks and applying `finish_sum` gives the `row_sum` of the whole table, provided that no
+            person's rows are spread over several blocks.
         needs_all_rows: the reason to show if `adds_up` is false.
     """
 
@@ -142,7 +143,8 @@ class SumLearner(ABC):
     def _sum_finite_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         """Return `sum_rows`. With privacy, a row or person whose contribution is not finite counts as zero.
 
-        Otherwise the parent could choose a state in which one row spoils the sum, and so learn whether it is there.
+        Otherwise the parent could choose a state in which one particular row makes the sum NaN, and so learn whether
+        the table contains that row.
         """
         if not self.study.is_private:
             return self.sum_rows(round_, state, rows)
@@ -151,7 +153,7 @@ class SumLearner(ABC):
         if np.isfinite(total).all():
             return total
 
-        # Bisect the protected units, numbered from 0, until those at fault are isolated.
+        # Number the rows or persons from 0, and bisect them until the non-finite contributions are isolated.
         if rows.persons is None:
             units = np.arange(len(rows))
         else:
@@ -201,7 +203,7 @@ def _make_finite(values: Floats) -> Floats:
 
 
 def run_in_memory(learner: SumLearner, split: Split, normals: Callable[[int], Floats] | None = None) -> State:
-    """Return the final state of a learner on rows that are all in one place, as baselines and benchmarks need it.
+    """Run all of a learner's rounds on one table in memory, and return the final state.
 
     Args:
         normals: draws standard normals, to simulate the study's noise; None adds no noise.

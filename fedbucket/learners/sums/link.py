@@ -1,4 +1,4 @@
-"""From a regression's scores to its predictions, and the loss under the log link.
+"""Convert a regression's scores to predictions, and compute the loss under the log link.
 
 That loss is half of Tweedie's deviance with power 1.5, which suits amounts with exact zeros and a long tail.
 """
@@ -28,7 +28,7 @@ def predict_values(table: Table, scores: Floats, rows: Parsed) -> Floats:
 
 
 def read_offsets(table: Table, rows: Columns) -> Floats:
-    """Return the logarithm of each row's exposure, shape (n, 1); zeros for a model without one."""
+    """Return the logarithm of each row's exposure, shape (n, 1); zeros for a model without an exposure column."""
     if table.exposure_column is None:
         return np.zeros((len(rows), 1))
     exposures = np.fmax(rows.values[table.exposure_column], np.exp(-LARGEST_LOG))
@@ -36,7 +36,7 @@ def read_offsets(table: Table, rows: Columns) -> Floats:
 
 
 def without_negative_amounts(table: Table, rows: Columns) -> Columns:
-    """Return the rows as a model with the log link takes them: a negative amount counts as 0."""
+    """Replace negative targets by 0 if the model has the log link. Otherwise return the rows unchanged."""
     if not table.has_log_link:
         return rows
     amounts = np.maximum(rows.values[table.target], 0.0)
@@ -55,7 +55,7 @@ def measure_tweedie_loss(log_means: Floats, amounts: Floats) -> tuple[Floats, Fl
 def find_balancing_shift(predicted: Floats, amounts: Floats) -> float:
     """Return the logarithm of the factor that makes predictions add up to the amounts.
 
-    One more row with the mean prediction keeps it finite where all amounts are 0.
+    One mean prediction is added to both totals, which keeps the logarithm finite if all amounts are 0.
     """
     prior = max(float(predicted.mean()), np.exp(-LARGEST_LOG))
     return float(np.log((amounts.sum() + prior) / (predicted.sum() + prior)))

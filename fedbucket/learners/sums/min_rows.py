@@ -1,7 +1,7 @@
 """A client's `min_rows`: how many persons an exact sum, and each group or level within it, must cover.
 
-A study that falls short is refused as a whole. Leaving out a small group would give a wrong total, and would show that
-the group exists.
+A *cell* is a group of rows that has its own sum, such as the rows of one level. If any cell is too small, the client
+refuses the whole study. Leaving out only that cell would give a wrong total, and would show that the cell exists.
 """
 
 from collections import Counter
@@ -17,7 +17,7 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.wording import count
 
 MAX_FOR_A_TERM = 20
-"""The most persons that `min_rows` demands of a level that only gets a coefficient, or is an outcome."""
+"""The cap on `min_rows` for a level that is only a model term or an outcome, and has no published figures."""
 
 
 class SplitBy(NamedTuple):
@@ -27,7 +27,7 @@ class SplitBy(NamedTuple):
         is_term: whether the levels are terms or outcomes of a model, and not groups with figures of their own.
         counts_unlisted: whether the rows without a listed, non-empty level form a cell too.
         number: a column of numbers or dates. Only the rows that have a value in it count.
-        is_binding: False for counts that a review shows, but for which no study is refused.
+        is_binding: False if the counts are only shown in a review, and never cause a study to be refused.
     """
 
     columns: tuple[str, ...]
@@ -41,9 +41,10 @@ class CountedRows(NamedTuple):
     """The rows of one level, or all summed rows.
 
     Attributes:
-        name: such as "ward = 'c'"; empty for all rows.
-        size: the number of persons where the study or the site names them, and otherwise of rows.
+        name: the condition that selects the rows, such as "ward = 'c'"; empty for all rows.
+        size: the number of persons if the study or the site declares a person column, and otherwise the number of rows.
         unit: "person" or "row".
+        is_term, is_binding: copied from the `SplitBy` that defines the cell.
     """
 
     name: str
@@ -64,7 +65,7 @@ class CountedRows(NamedTuple):
 
 
 def count_persons(parts: Iterable[Columns]) -> int:
-    """Return the number of persons or, if the rows name none, of rows. No person is in two parts."""
+    """Count the persons or, without a person column, the rows. No person may occur in two parts."""
     sizes = [_count_units(rows) for rows in parts if len(rows)]
     return max(1, sum(sizes)) if sizes else 0
 
@@ -74,7 +75,7 @@ def _count_units(rows: Columns) -> int:
         return len(np.unique(rows.persons))
     if rows.own_persons is None:
         return len(rows)
-    # Person 0 marks the rows without an identifier. They may belong to any of the others, so they are not counted.
+    # Person 0 marks the rows without an identifier. They may belong to an identified person, so they are not counted.
     return int(np.count_nonzero(np.unique(rows.own_persons)))
 
 
@@ -87,7 +88,7 @@ def list_cells(table: Table, rows: Columns | Iterable[Columns], splits: Iterable
     """Return the cell of all rows, and then every cell of `splits` that is not empty, smallest first.
 
     Args:
-        rows: all of a site's summed rows, or parts of them that keep persons whole.
+        rows: all of a site's summed rows, or several parts of them. No person may occur in two parts.
     """
     all_rows = SplitBy(columns=())
     tallies = [_Tally(split) for split in (all_rows, *splits)]
@@ -131,7 +132,7 @@ class _Tally:
     def list_cells(self, table: Table, unit: str) -> Iterator[CountedRows]:
         split = self._split
         if split.number is not None and not self._has_missing_values:
-            return  # the cells would repeat those of the same split without `number`
+            return  # no value is missing, so the cells would duplicate the same split without `number`
         conditions = [] if split.number is None else [f"a value in {split.number}"]
         for levels, size in sorted(self._sizes.items()):
             texts = [_find_level(table, name, level) for name, level in zip(split.columns, levels, strict=True)]

@@ -34,9 +34,10 @@ def describe_disclosure(is_private: bool) -> Notice:
 class PerSiteLearner(SumLearner):
     """Wraps a learner, and keeps a separate state for each site beside the common one.
 
-    Under privacy, a site sends only its usual sum. All rounds adapt to the total, and the last one is also read for
-    each site alone, which is post-processing. Without privacy, a site also sums under its own state in every round,
-    so that its figures are as exact as those of all sites.
+    With differential privacy, a site sends only its usual sum, and every round advances the common state. In the last
+    round, the parent also applies each site's sum separately, which costs no further budget. Without differential
+    privacy, a site sends two sums in every round: one under the common state and one under its own state. Its figures
+    are then as exact as the overall figures.
     """
 
     def __init__(self, learner: SumLearner) -> None:
@@ -59,7 +60,8 @@ class PerSiteLearner(SumLearner):
             return self.learner.plan
         rounds = []
         for planned in self.learner.plan:
-            # The site's own sum follows the common one, and so extends an undeclared tail.
+            # The site's own sum is appended to the common sum. `undeclared` counts elements from the end of the vector,
+            # so it must grow to still cover the last elements of the common sum.
             undeclared = planned.undeclared
             if undeclared:
                 undeclared += planned.size
@@ -115,7 +117,10 @@ class PerSiteLearner(SumLearner):
 
 
 def read_sites(state: State, sites: Collection[str]) -> dict[str, State | None]:
-    """Return each site's final state, or None if it is missing from the last round; empty without per-site results."""
+    """Return each site's final state. A site that missed the last round maps to None.
+
+    The result is empty if the study has no per-site results.
+    """
     if _ANSWERED not in state:
         return {}
     states: dict[str, State | None] = {}

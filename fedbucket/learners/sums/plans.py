@@ -41,7 +41,7 @@ def describe_plan(settings: FederationSettings) -> str:
 
 
 def spent_share(settings: FederationSettings, rounds: Sequence[int]) -> float:
-    """Return the share of μ² that a client has spent after releasing in these rounds."""
+    """Return the share of the privacy budget (μ², in Gaussian DP) that a client spends by answering these rounds."""
     if not settings.uses_sums:
         return len(rounds) / settings.rounds
     released = [learner_of(settings).plan[round_] for round_ in rounds]
@@ -73,7 +73,7 @@ def _warn_of_unused_training(settings: FederationSettings) -> list[str]:
 
 
 def warn_of_superseded(settings: FederationSettings) -> list[Notice]:
-    """Warn if a new study would use a superseded method, which is what omitted settings select."""
+    """Warn if a new study would use a superseded method. That happens if [table] omits the newer settings."""
     table = settings.table
     if table is None or not settings.uses_sums:
         return []
@@ -114,7 +114,8 @@ def _find_unused_settings(settings: FederationSettings) -> Iterator[str]:
         "secure_aggregation.lattice": getattr(settings.secure_aggregation, "lattice", None) is not None,
         "client.validation_examples": any(entry.validation_examples for entry in settings.client),
     }
-    if settings.table is not None and settings.table.is_regression:  # its own section has settings like these
+    # A regression has similar settings in its own section, and ignores these two.
+    if settings.table is not None and settings.table.is_regression:
         is_set_by_name |= {"table.pairs": bool(settings.table.pairs), "table.site_effects": settings.table.site_effects}
     yield from (name for name, is_set in is_set_by_name.items() if is_set)
 

@@ -1,7 +1,8 @@
 """Range rounds: histograms that learn where the values of numeric columns lie, with no range known in advance.
 
 The first histogram uses a grid that fits any column. Each later one cuts the estimate so far into bins of about equal
-mass. A row adds to one bin of each column, by weights whose squares add up to 1.
+mass. A row adds a weight to one bin of each column. The squares of these weights add up to 1, which bounds the row's
+contribution.
 """
 
 import math
@@ -18,7 +19,7 @@ from fedbucket.protocol.settings.tables.table import RANGE_ROUNDS
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats, range_ends
 
-# The first round's share of the budget of all range rounds: an error in the first histogram cannot be repaired later.
+# The first round's share of the budget for ranges. It is large because later rounds cannot repair its errors.
 GRID_SHARE = 0.45
 TARGET_WEIGHT = 2.0  # the target sets the model's intercept and scale, so its counts get less noise than an input's
 
@@ -61,13 +62,13 @@ class RangeFinder:
         self.shares = (grid_share, *[refinement_share] * refinements)
 
         largest_scale = self._scales.max(initial=1.0)
-        self._is_fine = study.rows > _FINE_GRID_ROWS_PER_NOISE * largest_scale * study.noise_at(grid_share)
+        self._has_fine_grid = study.rows > _FINE_GRID_ROWS_PER_NOISE * largest_scale * study.noise_at(grid_share)
         rows_per_bin = _ROWS_PER_NOISE * largest_scale * study.noise_at(refinement_share) + 1
         self._bins = int(np.clip(study.rows / rows_per_bin, _MIN_BINS, _MAX_BINS))
 
     def initial_state(self) -> State:
         """Return the tensors before the first round."""
-        grids = [pad(self._grid(column), _MAX_EDGES) for column in self._columns.values()]
+        grids = [pad(self._make_first_grid(column), _MAX_EDGES) for column in self._columns.values()]
         return {
             "ranges.cuts": np.reshape(grids, (len(grids), _MAX_EDGES)),
             "ranges.edges": np.zeros((len(grids), _MAX_CELLS + 1)),
@@ -91,7 +92,7 @@ class RangeFinder:
         counts = self._scales[:, None] * total.values.reshape(-1, _MAX_EDGES + 1)
         noise_sds = self._scales * total.noise_sd
         estimates = []
-        columns = zip(self._estimates(state), _RangeState(state).cuts, counts, noise_sds, strict=True)
+        columns = zip(self._read_estimates(state), _RangeState(state).cuts, counts, noise_sds, strict=True)
         for previous, padded_cuts, histogram, noise_sd in columns:
             cuts = np.unique(padded_cuts)
             histogram = np.append(histogram[: len(cuts)], histogram[-1])  # the bins between repeated cuts are empty
@@ -110,13 +111,13 @@ class RangeFinder:
     def distributions(self, state: State) -> dict[str, Distribution]:
         """Return the estimate of each column. If no range round was completed, it is uniform on the grid's bins."""
         distributions = {}
-        for (name, column), estimate in zip(self._columns.items(), self._estimates(state), strict=True):
-            grid = self._grid(column)
+        for (name, column), estimate in zip(self._columns.items(), self._read_estimates(state), strict=True):
+            grid = self._make_first_grid(column)
             bins = len(grid) - 1
             distributions[name] = estimate or Distribution(grid, np.full(bins, self._rows / bins))
         return distributions
 
-    def _estimates(self, state: State) -> list[Distribution | None]:
+    def _read_estimates(self, state: State) -> list[Distribution | None]:
         """Return each column's stored estimate without its padding, or None before the first histogram."""
         stored = _RangeState(state)
         estimates: list[Distribution | None] = []
@@ -128,20 +129,20 @@ class RangeFinder:
                 estimates.append(None)
         return estimates
 
-    def _grid(self, column: Numeric | Date) -> Floats:
+    def _make_first_grid(self, column: Numeric | Date) -> Floats:
         if column.range is not None:
             low, high = range_ends(column)
             grid = np.linspace(low, high, self._bins + 1)
             return np.append(grid[:-1], np.nextafter(high, math.inf))
         if isinstance(column, Date):
             return np.array([float(date(year, 1, 1).toordinal()) for year in _YEARS])
-        digits = (1, 2, 5) if self._is_fine else (1,)
+        digits = (1, 2, 5) if self._has_fine_grid else (1,)
         positive = np.array([float(f"{digit}e{power}") for power in _POWERS for digit in digits])
         return np.concatenate([-positive[::-1], [0.0], positive])
 
 
 def within_agreed_range(column: Numeric | Date, values: Floats) -> Floats:
-    """Return the values with the agreed substitute for missing ones, limited to the agreed range if there is one."""
+    """Fill in missing values and clip the values to the column's range, as far as the schema specifies either."""
     if isinstance(column.missing, float):
         values = np.where(np.isnan(values), column.missing, values)
     if column.range is None:

@@ -50,7 +50,10 @@ class ReportKind(SumKind):
         return "rows"
 
     def is_fitted(self, store: Store, round_: int) -> bool:
-        """Return whether `round_` is the final model, and its round was not void. A void round leaves no digest."""
+        """Return whether `round_` is the final model, and the last round was completed.
+
+        Only a completed round records the digest of its sum in the model's metadata.
+        """
         is_last = round_ == self.settings.total_rounds
         return is_last and SUM_DIGEST in open_model(store, self.settings.name, round_).layout.metadata
 

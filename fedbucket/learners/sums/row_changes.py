@@ -18,9 +18,9 @@ _ROUNDING_TOLERANCE = 0.5  # rows
 
 
 def have_rows_changed(store: Store, study: str, plan: Sequence[SumRound], round_: int, state: State) -> bool:
-    """Return whether an earlier fitting round's counts clearly differ from those of `state`, which is model `round_`.
+    """Return whether the row counts of an earlier fitting round differ significantly from the latest counts.
 
-    Every site must have answered every completed fitting round.
+    `state` holds the tensors of global model `round_`. Every site must have answered every completed fitting round.
     """
     if FLOW not in state:
         return False
@@ -32,7 +32,10 @@ def have_rows_changed(store: Store, study: str, plan: Sequence[SumRound], round_
 
 
 def list_compared_models(plan: Sequence[SumRound], round_: int) -> list[int]:
-    """Return the models after the first, the middle and the second to last fitting round before model `round_`."""
+    """Return the numbers of up to three earlier models, whose counts are compared with model `round_`.
+
+    They are the models after the first, the middle and the second to last fitting round.
+    """
     fitting_rounds = [number for number in range(round_) if purpose_of(plan, number) == "fitting"]
     models = [number + 1 for number in fitting_rounds[:-1]]
     if not models:

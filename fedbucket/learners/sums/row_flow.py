@@ -1,13 +1,13 @@
 """The flow of rows: how many enter a result, and how many are left out for each reason.
 
 The counts are appended to the sums of the fitting rounds, so they need no round and no budget of their own, and secure
-aggregation shows only their totals. A row that is left out adds nothing else to such a round, and adds 1 to the count
-of its reason. A row that is used adds w to the count of those, and √(1 − w²) times its usual contribution. Either way
-its vector has an L2 norm of at most 1. With persons as the unit, the same holds for a person.
+aggregation shows only their totals. A left-out row adds 1 to the count of its reason, and nothing else. A used row adds
+a small weight w to the count of used rows, and √(1 − w²) times its usual contribution to the fit. Either way, the row's
+vector has an L2 norm of at most 1. If persons are the protected unit, the same holds for each person.
 
-A row that is left out while the model is fitted may be held out once its outcome arrives. Under the secret hold-out
-rule it therefore counts with the weight √0.1, and evaluation sums are multiplied by √0.9: it costs at most 0.1 of the
-training total and 0.9 of the evaluation's.
+A row that is left out of the fit may later get its outcome, and then enter the evaluation as a held-out row. It would
+spend the budget twice. Under the secret hold-out rule, a left-out row is therefore counted with the weight √0.1, and
+the evaluation's sums are multiplied by √0.9. Such a row then spends at most 0.1 + 0.9 of the budget.
 """
 
 import math
@@ -29,9 +29,11 @@ from fedbucket.tables.rows.left_out import LeftOut
 
 FATES = (*LeftOut._fields, "incomplete", "used")
 FLOW = "flow.counts"  # shape (2, fates): the counts, and the standard deviation of their noise
-FLOW_COVERAGE = "flow.coverage"  # the share of the declared rows whose clients the counts are from; 0 before any
+# The share of the declared rows that the counted clients hold. It is 0 before the first count.
+FLOW_COVERAGE = "flow.coverage"
 _USED_SHARE_LIMITS = (0.005, 0.03)  # the range of w²
-_USED_PRECISION = 0.02  # standard deviation of the count of used rows, relative to the declared ones
+# The intended noise (standard deviation) in the count of used rows, as a share of the declared rows.
+_USED_PRECISION = 0.02
 _LEFT_OUT_SHARE = 0.1  # the squared weight of a left-out row under the secret hold-out rule
 _MAX_COUNT = 1e30  # keeps the counts finite, whatever a client sends
 
@@ -53,11 +55,12 @@ class FlowState(StateView):
 
 
 class FlowCountingLearner(SumLearner):
-    """Wraps a learner, and counts the flow of rows in its fitting rounds or, if it has none, in its last round.
+    """Wraps a learner, and counts the flow of rows in its fitting rounds (without any, in its last round).
 
     Args:
         usable_rows: selects the rows that the learner's fit uses. The decision on a row depends only on that row.
-        counts_used: False for a learner that counts the used rows itself. Under privacy their count here is then 0.
+        counts_used: False for a learner that counts the used rows itself. With differential privacy, this wrapper then
+            reports 0 used rows.
     """
 
     def __init__(self, learner: SumLearner, usable_rows: Callable[[Columns], Columns], counts_used: bool) -> None:
@@ -90,7 +93,8 @@ class FlowCountingLearner(SumLearner):
         if table.holdout == "secret" and any(planned.held_out for planned in self.learner.plan):
             self._held_out_weight = math.sqrt(1 - _LEFT_OUT_SHARE)
             self._count_weights[: len(LeftOut._fields)] = math.sqrt(_LEFT_OUT_SHARE)
-            if table.encoder is not None and table.person is None:  # a missing image has no set until it arrives
+            # A row whose image is missing may become a held-out row once the image arrives.
+            if table.encoder is not None and table.person is None:
                 self._count_weights[FATES.index("incomplete")] = math.sqrt(_LEFT_OUT_SHARE)
 
     def for_site(self, client: str) -> SumLearner:
@@ -121,8 +125,9 @@ class FlowCountingLearner(SumLearner):
         incomplete = self._count_units(split.training) - used
         counts = np.array([*split.left_out, incomplete, used])
         if self.study.is_private:
-            counts[FATES.index("malformed")] = 0  # one record can have any number of lines
-            split = Split(usable, split.held_out)  # the bound needs the other rows to add nothing
+            # One record can span any number of lines, so its effect on this count has no bound.
+            counts[FATES.index("malformed")] = 0
+            split = Split(usable, split.held_out)  # the norm bound requires that unusable rows add nothing to the fit
         fit_sum = self._fit_weight * self.learner.row_sum(round_, state, split)
         return np.append(fit_sum, self._norm * self._count_weights * counts)
 
@@ -145,7 +150,10 @@ class FlowCountingLearner(SumLearner):
         return self.row_sum(round_, state, Split(rows, rows))
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
-        """Return the newest counts. Those of rounds in which all clients answered are averaged, to lower the noise."""
+        """Return the updated counts.
+
+        While all clients answer, the counts of successive rounds are averaged to lower the noise.
+        """
         if total is None:
             return {}
         scales = 1 / np.where(self._count_weights > 0, self._norm * self._count_weights, np.inf)
@@ -169,7 +177,10 @@ class FlowCountingLearner(SumLearner):
 
 
 def read_flow(state: State) -> dict[str, Estimate] | None:
-    """Return the count of each of `FATES` in the newest fitting round; None if there was none, or none is counted."""
+    """Return the latest estimate of the number of rows with each of `FATES`.
+
+    Returns None if the study does not count the flow of rows, or if no counting round has been completed.
+    """
     flow = FlowState(state)
     if FLOW not in state or not flow.coverage:
         return None

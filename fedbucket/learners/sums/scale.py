@@ -27,7 +27,8 @@ def find_block_obstacle(settings: FederationSettings, client: ClientSettings, is
     learner = learner_of(settings)
     if not learner.adds_up:
         return learner.needs_all_rows
-    # The parent could otherwise name a coarse column, whose "persons" do not fit into memory. A trial has no parent.
+    # A person's rows must fit into one block. If the parent chose the column, it could name one with few values, whose
+    # "persons" would exhaust the memory. A local trial (a client without state) has no parent to distrust.
     if table.person is not None and client.person is None and client.state is not None:
         return f"blocks by person need the site's own declaration; set `person` to {table.person!r} in client.toml"
     person_mismatch = describe_other_person(client, settings)
@@ -39,7 +40,11 @@ def find_block_obstacle(settings: FederationSettings, client: ClientSettings, is
 def judge_size(
     source: str | Path, settings: FederationSettings, client: ClientSettings, is_function: bool = False
 ) -> Notice | None:
-    """Return a warning if a large table must be held in memory; raises LimitExceeded if it is beyond its limit."""
+    """Warn if a large table must be held in memory. Returns None for a small table, or if blocks can be used.
+
+    Raises:
+        LimitExceeded: the table has more rows than the study can handle.
+    """
     table = settings.table
     if table is None or table.version == 1 or table.encoder:
         return None
@@ -62,7 +67,11 @@ def judge_size(
 
 
 def warn_of_samples(shares: Mapping[str, float]) -> list[Notice]:
-    """Warn if baselines were fitted on a sample. `shares` has the sampled share by the name of the rows' owner."""
+    """Warn if baselines were fitted on a sample.
+
+    Args:
+        shares: the sampled share of the rows, keyed by the name to display, such as a site's id.
+    """
     sampled = [f"{100 * share:.2g}{SPACE}% for {name}" for name, share in shares.items() if share < _ALMOST_ALL]
     sampled += [f"almost all for {name}" for name, share in shares.items() if _ALMOST_ALL <= share < 1]
     if not sampled:

@@ -48,7 +48,8 @@ class SumSite(Site[Predictor]):
         super().__init__(kind.settings, access)
         self.kind = kind
         self.table = kind.table
-        # Without an encoder nothing refers back to the site, so that its blocks are deleted as soon as it is dropped.
+        # A bound method makes a reference cycle, so pass it only to an encoder study, which needs it. Without the
+        # cycle, the blocks on disk are deleted as soon as the site is no longer referenced.
         find_source = self._find_source if self.table.encoder else None
         self._sums = TableSums(
             access.client,
@@ -81,7 +82,7 @@ class SumSite(Site[Predictor]):
 
     @property
     def split(self) -> Split:
-        """The site's training and held-out rows in memory: `sampled_share` of them."""
+        """The site's training and held-out rows in memory. A large table is sampled at `sampled_share`."""
         return self.table_rows.sample()
 
     @property
@@ -129,7 +130,11 @@ class SumSite(Site[Predictor]):
         return None
 
     def check_calibration(self, model: Predictor) -> Miscalibration | None:
-        """Check the calibration on all rows: the held-out fifth has too few events, and a mean is hardly overfitted."""
+        """Check the mean prediction on the training and held-out rows together.
+
+        The held-out fifth alone has too few events. Including the training rows is safe, because a model can hardly
+        overfit a mean.
+        """
         if not self.kind.holds_out_rows or self.table.encoder is not None:
             return None
         model = self.kind.localize(model, self.id)
@@ -243,13 +248,14 @@ class SumSite(Site[Predictor]):
         return locate_images(access.folder, access.client, access.cache, self._digests, self._after_download)
 
     def _after_download(self, stamp: bytes, content: bytes) -> None:
-        """Handle an image that was downloaded to decide whether its row is held out."""
+        """Save a checkpoint if one is due. This is called after each image download for the hold-out split."""
         self._save_if_due()
 
     def _save_if_due(self) -> None:
         def save() -> Checkpoint:
             self._save_caches()
-            return Checkpoint({"cached": np.zeros(1)}, {})  # shows other processes that this one is alive
+            # An empty checkpoint is a heartbeat: it shows that this process is still working.
+            return Checkpoint({"cached": np.zeros(1)}, {})
 
         self._saves.step_done(save)
 
@@ -264,6 +270,7 @@ class SumSite(Site[Predictor]):
         return join_columns([site.table_rows.sample_share(share).training for site in (self, *others)])
 
     def _warn_of_dependence(self) -> list[Notice]:
+        """Warn if the share of unusable rows depends on the outcome."""
         losses = OutcomeLosses(self.table)
         for part in self.table_rows.parts():
             losses.add(part.training, self.kind.usable_rows(self.table, part.training))

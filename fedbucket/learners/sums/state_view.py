@@ -3,7 +3,7 @@
 A state maps stored names to arrays. A view declares a field for each name, and copies nothing:
 
     class MeanState(StateView):
-        means = Tensor("model.means")
+        means = TensorField("model.means")
         rows = Scalar("fit.rows")
 
     MeanState(state).rows  # float(state["fit.rows"][0])

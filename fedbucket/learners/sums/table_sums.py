@@ -65,7 +65,7 @@ class SiteFacts:
 
     @cached_property
     def held_out_persons(self) -> int:
-        """The number of held-out persons or, if the rows name none, of rows."""
+        """The number of held-out persons or, without a person column, of held-out rows."""
         return count_persons(part.held_out for part in self.rows.parts())
 
     @cached_property
@@ -76,7 +76,13 @@ class SiteFacts:
 
 @dataclass(frozen=True)
 class _PartSum:
-    """Sums one part of a table, in any process. The parent's model stays bytes until the learner validates it."""
+    """A callable that sums one part of a table, and can be sent to a worker process.
+
+    Attributes:
+        model: the global model's file. It is untrusted, so the learner validates it in each call.
+        summary: the site's total of `summarize_block`; empty unless exact sums are computed in blocks.
+        uses_held_out: False if `min_rows` forbids summing the held-out rows.
+    """
 
     settings: FederationSettings
     client: str
@@ -174,7 +180,7 @@ class TableSums:
         try:
             return self.read_located(self._find_source(), settings)
         except (NotFound, TaskError):
-            self._blocks.delete(settings.name)  # a copy must not outlive a table that was removed
+            self._blocks.delete(settings.name)  # the blocks copy the table, so they must go if the table is removed
             raise
 
     def find_holdout_key(self, settings: FederationSettings) -> bytes:
@@ -217,7 +223,9 @@ class TableSums:
         """Return the rows in the client's file, which the caller has located; raises TaskError."""
         table = learner_of(settings).study.table
         if table.holdout == "secret" and table.encoder is not None and table.encoder.reads == "image":
-            return self._parse(path, settings)  # an image can change, and so its set, while the table does not
+            # Do not cache: an image's content decides whether its row is held out, and can change while the table stays
+            # the same.
+            return self._parse(path, settings)
         version = (path, settings.sha256, fingerprint(Path(path)))
         if self._cached_facts is not None and self._cached_version == version and self._cached_facts.rows.is_intact():
             return self._cached_facts
@@ -227,7 +235,11 @@ class TableSums:
         return self._cached_facts
 
     def _parse(self, path: str, settings: FederationSettings) -> SiteFacts:
-        """Read the file. Under privacy a few malformed lines are left out, so that no record silences the client."""
+        """Read the file.
+
+        With differential privacy, a few malformed lines are skipped. Otherwise one record could stop the client, and
+        the parent would learn from the silence that the record exists.
+        """
         is_tolerant = settings.guarantee is not None and not declaration_of(path).skip_malformed
         source = skipping_malformed(path) if is_tolerant else path
         rows = self._open(source, settings)
@@ -251,8 +263,8 @@ class TableSums:
 
         columns = len(table.read_columns)
         declared_rows = sum(entry.examples for entry in settings.client)
-        is_crowded = self._shares_memory and declared_rows * columns > limits.CROWDED_VALUES
-        max_values = limits.SAMPLE_VALUES if is_crowded else None
+        is_memory_scarce = self._shares_memory and declared_rows * columns > limits.CROWDED_VALUES
+        max_values = limits.SAMPLE_VALUES if is_memory_scarce else None
         if find_block_obstacle(settings, client, self._is_function):
             judge_size(source, settings, client, self._is_function)
         elif is_large(source, columns, max_values):
@@ -262,7 +274,11 @@ class TableSums:
         return MemoryRows(plan.read(source))
 
     def _identify_data(self, path: Path) -> object:
-        """Return a version tag of the data. A download's path within any job's cache names its objects' versions."""
+        """Return a value that changes whenever the data change.
+
+        For a download, this is its path relative to the cache. That path encodes the versions of the bucket's objects,
+        and is the same in every job.
+        """
         if self._cache is not None and in_bucket(self._settings.data) and path.is_relative_to(self._cache):
             return path.relative_to(self._cache)
         return fingerprint(path)
@@ -282,8 +298,8 @@ def _note_negative_amounts(rows: TableRows, settings: FederationSettings) -> lis
 def _is_counted_differently(settings: FederationSettings, declared: int, trained: int) -> bool:
     """Return whether the study's design explains a gap between the declared and the actual training rows.
 
-    Only rows with an outcome are declared, so a study without an outcome can use more. A member of a consortium
-    declares its whole table, so a study with inclusion criteria can use fewer.
+    Sites declare only the rows that have an outcome, so a study without an outcome can use more rows. A member of a
+    consortium declares its whole table, so a study with inclusion criteria can use fewer rows.
     """
     if settings.table is None:
         return False
@@ -293,14 +309,21 @@ def _is_counted_differently(settings: FederationSettings, declared: int, trained
 
 
 def divide_as_declared(settings: FederationSettings, trained: int, held_out: int) -> tuple[int, int]:
-    """Return the counts for `ClientEntry.fits`. A study of all rows may have inherited a declaration of four fifths."""
+    """Return the numbers of training and held-out rows to pass to `ClientEntry.fits`.
+
+    A study that uses all rows may have inherited its declared size from a study that holds out a fifth. For the
+    comparison, a fifth of its rows are therefore treated as held out.
+    """
     if settings.table is None or settings.table.holds_out_rows:
         return trained, held_out
     return trained - trained // HELD_OUT, trained // HELD_OUT
 
 
 def required_rows(own: ClientSettings, settings: FederationSettings) -> int:
-    """Return the fewest persons that a sum may cover: 0 under differential privacy, which a refusal would break."""
+    """Return the fewest persons that a sum may cover.
+
+    With differential privacy this is 0, because refusing a small sum would itself reveal something about the data.
+    """
     if settings.sends_exact_sums:
         return own.min_rows or 0
     return 0

@@ -1,7 +1,7 @@
-"""Sums without noise as fixed-point numbers of 240 bits, so that masks lose no digit and no total wraps around.
+"""Encode exact sums as 240-bit fixed-point numbers, so that secure aggregation neither rounds nor overflows them.
 
-A masked word has a fixed step and holds about nine decimal digits before the point. Each value is therefore sent as
-eight digits of 30 bits, which the clients' totals add up exactly.
+Secure aggregation adds fixed-point words that hold about nine decimal digits before the point. Each value is therefore
+sent as eight words, each with one 30-bit digit. The digits of all clients add up exactly.
 """
 
 import numpy as np
@@ -11,7 +11,9 @@ from fedbucket.tables.rows.encoding import Floats
 
 DIGITS = 8
 _DIGIT_BITS = 30
-_DIGIT_SCALE = 2.0**-15  # scales a digit for sending: a multiple of every step, and 2¹⁵ clients fit in a word
+# A digit is multiplied by this factor before it is sent. The factor is a multiple of every fixed-point step of secure
+# aggregation, and is small enough that the digits of 2¹⁵ clients fit into one word.
+_DIGIT_SCALE = 2.0**-15
 _PLACE_VALUES = 2.0 ** (_DIGIT_BITS * (DIGITS // 2 - 1 - np.arange(DIGITS)))
 _LIMIT = 2.0 ** (_DIGIT_BITS * DIGITS // 2)
 
@@ -32,10 +34,9 @@ def widen(values: Floats) -> Floats:
 
 
 def narrow(total: Floats) -> Floats:
-    """Return the values of a total of `widen`'s results."""
+    """Convert a total of `widen`'s digits back to ordinary numbers."""
     values = np.zeros(len(total) // DIGITS)
-    for digit, place in zip(
-        total.reshape(DIGITS, -1), _PLACE_VALUES, strict=True
-    ):  # largest first, where they may cancel
+    # Add the most significant digits first, so that they can cancel before the small digits are added.
+    for digit, place in zip(total.reshape(DIGITS, -1), _PLACE_VALUES, strict=True):
         values += digit / _DIGIT_SCALE * place
     return values
