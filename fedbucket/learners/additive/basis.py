@@ -1,4 +1,4 @@
-"""The features of the additive model, built by the parent from the noised rows at each node.
+"""The features of the additive model, which the parent builds from the noised row count at each node.
 
 A numeric column gets centred cosines of its rank, cos(πj·rank)/j, so that rough curves need large weights. A category
 gets centred indicators. Each column's features are a matrix with one row per node.
@@ -12,8 +12,10 @@ from fedbucket.learners.additive.nodes import KNOTS, Term, terms_of
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.rows.encoding import Floats
 
-_SPREAD_WEIGHT = 0.65  # in a rank, the weight of the distance between knots against the rows between them
-_SIGNIFICANT_SDS = 3.0  # a node that the schema does not expect needs this many standard deviations of rows
+# How much a rank follows the distance between knots, as opposed to the number of rows between them.
+_SPREAD_WEIGHT = 0.65
+# The node for missing or unlisted values gets a feature if its count exceeds this many standard deviations of noise.
+_SIGNIFICANT_SDS = 3.0
 _INDICATOR_SCALE = 0.75  # the length of an indicator, relative to the first cosine
 
 
@@ -24,7 +26,8 @@ class Block:
     Attributes:
         features: the term's slice of all features. Feature 0 is the constant 1.
         stored: the slice of the flat tensor of all matrices that holds the term's matrix.
-        fixed: the matrix of a term that is not a column, and so does not follow from the marginal counts.
+        fixed: a preset matrix, for a term such as the site that is not a column. None for a column, whose matrix is
+            built from the marginal counts.
     """
 
     term: Term
@@ -56,7 +59,7 @@ def blocks_of(table: Table, waves: int) -> list[Block]:
 
 
 def list_closed_categories(table: Table, is_active: Floats) -> frozenset[str]:
-    """Return the categories for which the fit counted no rows beyond their levels.
+    """Return the names of the categorical columns in which the fit found no significant number of unlisted values.
 
     Args:
         is_active: for the constant and each feature of the inputs, whether it was fitted.
@@ -102,7 +105,10 @@ def build_matrix(block: Block, knots: Floats, ends: Floats, mass: Floats, noise_
 
 
 def rank_knots(knots: Floats, mass: Floats) -> Floats:
-    """Return a rank from 0 to 1 for each knot. Sparse tails get more than their share of rows, to keep them apart."""
+    """Return a rank from 0 to 1 for each knot.
+
+    Sparse tails get a wider span of ranks than their share of the rows, so that a curve can still vary there.
+    """
     widths = np.diff(knots)
     rows_between = np.where(widths > 0, (mass[:-1] + mass[1:]) / 2, 0.0)
     spread = np.sqrt(rows_between * widths)

@@ -31,7 +31,7 @@ _LEVEL_SHARE = 0.2  # for the level rounds of the log link
 
 @dataclass(frozen=True)
 class BudgetShares:
-    """The shares of μ² on training rows. They add up to 1."""
+    """The share of the training rows' privacy budget (μ²) for each kind of round. The shares add up to 1."""
 
     ranges: float
     marginals: float

@@ -13,7 +13,7 @@ from fedbucket.tables.rows.encoding import Floats
 _HEAT_MAP_QUANTILES = 10  # the most points of a numeric column in a pair's heat map
 _HEAT_MAP_LEVELS = 16  # the most levels of a category in that heat map
 _TAIL_SHARE = 0.01  # the share of the rows that is left out at each end of a curve
-_DOUBTFUL_ROWS = 400  # this many rows at either end of a column may be noise
+_DOUBTFUL_ROWS = 400  # this many estimated rows at either end of a column may be only noise
 _TUKEY_FENCE = 1.5  # interquartile ranges beyond a quartile
 
 
@@ -21,18 +21,18 @@ def list_effects(model: AdditiveModel, closed: Collection[str] = ()) -> list[Eff
     """Return the effect of every input column at the values that can occur, the most important first.
 
     Args:
-        closed: the categories that have no rows beyond their levels.
+        closed: the categorical columns without unlisted values. No effect is reported for such values.
     """
-    effects = [_effect(model, term, term.name in closed) for term in model.terms if not term.is_offset]
+    effects = [_compute_effect(model, term, term.name in closed) for term in model.terms if not term.is_offset]
     return sorted(effects, key=lambda effect: -effect.importance)
 
 
 def list_pair_effects(model: AdditiveModel) -> list[PairEffect]:
     """Return the effect of every interaction, the most important first."""
-    return sorted((_pair_effect(model, pair) for pair in model.pairs), key=lambda effect: -effect.importance)
+    return sorted((_compute_pair_effect(model, pair) for pair in model.pairs), key=lambda effect: -effect.importance)
 
 
-def _pair_effect(model: AdditiveModel, pair: Pair) -> PairEffect:
+def _compute_pair_effect(model: AdditiveModel, pair: Pair) -> PairEffect:
     first = _choose_points(model, pair.first)
     second = _choose_points(model, pair.second)
     grid = {pair.first.name: np.repeat(first, len(second)), pair.second.name: np.tile(second, len(first))}
@@ -47,7 +47,7 @@ def _pair_effect(model: AdditiveModel, pair: Pair) -> PairEffect:
 
 
 def _choose_points(model: AdditiveModel, term: Term) -> np.ndarray:
-    """Return the indices of a category's most frequent levels, or round values near a number's quantiles."""
+    """Return one axis of a heat map: indices of the most frequent levels, or round values near the quantiles."""
     mass = model.mass[term.nodes][:-1]
     if isinstance(term.column, Category):
         included = np.array(model.table.included_levels(term.name))
@@ -71,7 +71,7 @@ def _name_points(term: Term, points: np.ndarray) -> tuple[str, ...] | tuple[floa
     return tuple(points.tolist())
 
 
-def _effect(model: AdditiveModel, term: Term, is_closed: bool) -> Effect:
+def _compute_effect(model: AdditiveModel, term: Term, is_closed: bool) -> Effect:
     effects = model.effects[term.nodes]
     at: tuple[str, ...] | tuple[float, ...]
     if isinstance(term.column, Category):
@@ -95,7 +95,7 @@ def _effect(model: AdditiveModel, term: Term, is_closed: bool) -> Effect:
 
 
 def _central_knots(model: AdditiveModel, term: Term) -> Floats:
-    """Return the points of a curve, without tails that would squeeze the rest into a line.
+    """Return the points at which to plot a curve, without long tails that would compress the rest of the plot.
 
     Noise spreads some mass far beyond the data. So a tail of few rows is drawn only up to Tukey's fence.
     """

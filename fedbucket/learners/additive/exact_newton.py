@@ -1,7 +1,8 @@
 """The parent's step without noise: penalised Newton with step halving, and penalties estimated from the data.
 
-Each column has one penalty for its trend and one for its bends. They follow the fixed point of the marginal likelihood
-(MacKay, "Bayesian Interpolation", 1992), which smooths away what the rows do not support.
+Each column has one penalty for its *trend* (the first cosine and any indicators) and one for its *bends* (the higher
+cosines). The penalties follow the fixed point of the marginal likelihood (MacKay, "Bayesian Interpolation", 1992),
+which smooths away detail that the data do not support.
 """
 
 from functools import cached_property
@@ -21,7 +22,9 @@ _PENALTY_LIMITS = (1e-3, 1e5)
 _PRIOR_VARIANCE = 0.1  # the assumed variance of a weight before any data, relative to the residual variance
 _LOSS_TOLERANCE = 1e-3  # a step that raises the penalised loss by a larger share is halved
 _PENALTY_UPDATES = 3  # per round, on the quadratic model of the loss
-_BETWEEN_CLASSES = 1.5  # the matrices leave out the curvature between classes, which can double that within them
+# The matrices omit the curvature between classes, so the true curvature can be up to twice as large. They are
+# multiplied by this factor to compensate.
+_MULTICLASS_CURVATURE_FACTOR = 1.5
 _MAX_CURVATURE_ELEMENTS = 2**22  # if one curvature matrix per class would need more elements, the classes share one
 
 
@@ -55,7 +58,7 @@ class ExactNewton(Newton):
             return {"fit.weights": halfway, "fit.average": fit.accepted_weights}
 
         if self.outputs > 1:
-            curvature = _BETWEEN_CLASSES * curvature
+            curvature = _MULTICLASS_CURVATURE_FACTOR * curvature
             if layout.matrices == 1:
                 curvature = curvature * fit.output_shares[:, None, None]
 
@@ -133,7 +136,10 @@ def _solve(curvature: Floats, gradient: Floats, weights: Floats, penalties: Floa
 
 
 def _invert(curvature: Floats, penalties: Floats) -> Floats:
-    """Return the inverse of the penalised curvature. A dishonest client can make it singular; the round still ends."""
+    """Invert the penalised curvature.
+
+    A dishonest client can make the matrix singular. Only its diagonal is then inverted, so that the round still ends.
+    """
     try:
         return np.asarray(np.linalg.inv(curvature + np.diag(penalties)), np.float64)
     except np.linalg.LinAlgError:

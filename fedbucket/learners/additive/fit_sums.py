@@ -1,8 +1,9 @@
 """A client's sum in a fitting round: the gradient, a statistic that steers the step, and at times the curvature.
 
-With privacy, a row is bounded by a weight that does not depend on its class: its features are scaled to length 1, and
-its residual is divided by the largest that any class could give. The gradient then still vanishes at the true
-probabilities. Ordinary clipping shortens mainly the rows of a rare class, and so lowers every predicted risk.
+With differential privacy, a row is bounded by a weight that does not depend on its class. Its features are scaled to
+length 1, and its residual is divided by the largest residual that any class could give. The gradient then still
+vanishes at the true probabilities. Ordinary clipping shortens mainly the rows of a rare class, and so lowers every
+predicted risk.
 """
 
 import math
@@ -22,7 +23,8 @@ from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-LARGEST_RESIDUAL = 100.0  # in standard deviations of the target: also without privacy, so that masked sums cannot wrap
+# In standard deviations of the target. Exact sums are limited too, so that secure aggregation cannot overflow.
+LARGEST_RESIDUAL = 100.0
 _LARGEST_FEATURE = 100.0  # a client clips the parent's features and weights to these magnitudes
 _LARGEST_WEIGHT = 1e6
 _LARGEST_TARGET = 1e6  # in the units of the fit
@@ -187,9 +189,9 @@ def fit_sum(
 ) -> Floats:
     """Return the sum of a fitting round.
 
-    The statistic is the loss without privacy. With privacy it is the sum of a regression's squared residuals, relative
-    to the threshold at which they are clipped, by which the parent adapts that threshold. For several classes it is
-    the capped log loss of the averaged weights.
+    The meaning of the sum's statistic depends on the study. Without differential privacy, it is the loss. In a private
+    regression, it is the sum of (clipped residual / clipping threshold)², from which the parent adapts the threshold.
+    In a private fit of several classes, it is the capped log loss at the averaged weights.
 
     Args:
         table: the schema, which only the log link needs.
@@ -222,7 +224,7 @@ def fit_sum(
     bounds = derivatives.bound[:, None]
     gradient = design.gradient(weights * derivatives.residuals / (lengths * bounds))
 
-    # So has its curvature, because ‖x·xᵀ‖ = length².
+    # A row's curvature also has a norm of at most 1, because ‖x·xᵀ‖ = length².
     cap = max(fit.curvature_cap, 1e-6)
     if has_classes:
         curvatures = curvatures / bounds

@@ -54,7 +54,7 @@ class AdditiveLearner(SumLearner):
     """Learns ranges, fits an additive model and evaluates it, all within one budget.
 
     Args:
-        evaluation: the last two rounds; by default those of the current method.
+        evaluation: the implementation of the last two rounds. None selects the newest method.
 
     Raises:
         SettingsError: the table has too many columns and levels.
@@ -95,9 +95,9 @@ class AdditiveLearner(SumLearner):
             self._evaluation = AmountEvaluationSums(study)
 
         kinds = [planned.kind for planned in self.plan]
-        self._first_fit = kinds.index("marginals") + 1
-        self._first_level = self._first_fit + study.rounds + study.pair_rounds
-        self._first_evaluation = kinds.index("evaluation")
+        self._first_fit_round = kinds.index("marginals") + 1
+        self._first_level_round = self._first_fit_round + study.rounds + study.pair_rounds
+        self._first_evaluation_round = kinds.index("evaluation")
 
     def for_site(self, client: str) -> SumLearner:
         site_learner = copy(self)
@@ -152,7 +152,7 @@ class AdditiveLearner(SumLearner):
             case "evaluation":
                 model = AdditiveModel.from_state(self.study.table, state).at_site(self._client)
                 state = {**state, "model.intercept": model.site_intercept}
-                return self._evaluation.sum_rows(round_ - self._first_evaluation, state, rows)
+                return self._evaluation.sum_rows(round_ - self._first_evaluation_round, state, rows)
             case _:
                 return self._sum_derivatives(round_, state, rows)
 
@@ -168,11 +168,11 @@ class AdditiveLearner(SumLearner):
             if kind == SCREENING:
                 return self._pairs.sums.screen(state, rows, design.positions, scores)
             return self._pairs.sums.fit(state, rows, design.positions, scores)
-        layout, _ = self._newton.layout(round_ - self._first_fit)
+        layout, _ = self._newton.layout(round_ - self._first_fit_round)
         return fit_sum(layout, design, state, rows, table.target, private=self.study.noise_sd > 0, table=table)
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
-        """Return the tensors that a round changes. After a void round, the next one works with what is known."""
+        """Return the tensors that a round changes. After a void round, the fit continues from earlier estimates."""
         kind = self.plan[round_].kind
         if kind == "ranges":
             return self._step_ranges(round_, state, total)
@@ -182,18 +182,18 @@ class AdditiveLearner(SumLearner):
             return {}
 
         if kind == "evaluation":
-            return self._evaluation.step(round_ - self._first_evaluation, state, total)
+            return self._evaluation.step(round_ - self._first_evaluation_round, state, total)
         if self._amounts and kind == MAGNITUDES:
             return self._amounts.take_magnitudes(total)
         if self._amounts and kind == LEVEL:
-            return self._amounts.step_level(round_ - self._first_level, state, total)
+            return self._amounts.step_level(round_ - self._first_level_round, state, total)
         if self._pairs and kind == SCREENING:
             return self._pairs.screen(state, total)
         if self._pairs and kind == PAIRS:
             state = {**state, **self._pairs.step(state, total)}
         else:
-            state = self._step_curves(round_ - self._first_fit, state, total)
-        return {**state, **self._publish(state)}
+            state = self._step_curves(round_ - self._first_fit_round, state, total)
+        return {**state, **self._make_model_tensors(state)}
 
     def _step_ranges(self, round_: int, state: State, total: Total | None) -> State:
         if total:
@@ -231,10 +231,10 @@ class AdditiveLearner(SumLearner):
             start |= self._amounts.start({**state, **start})
         if self._pairs:
             start |= self._pairs.start(state)
-        return {**start, **self._publish({**state, **start})}
+        return {**start, **self._make_model_tensors({**state, **start})}
 
-    def _publish(self, state: State) -> State:
-        """Return the averaged weights as effects in the target's own unit, which is all that prediction reads."""
+    def _make_model_tensors(self, state: State) -> State:
+        """Convert the averaged weights to the "model." tensors that prediction reads, in the target's own unit."""
         fit = AdditiveState(state)
         scale = fit.target_scale
         average = fit.average_weights

@@ -12,7 +12,7 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 _TAIL_SHARE = 0.001  # the share of the rows that is left out at each end of a learned range
-_SIGNIFICANT_SDS = 3.0  # a tail with fewer standard deviations of noise is left out, too
+_SIGNIFICANT_SDS = 3.0  # a tail is also left out if its rows are within this many standard deviations of noise
 _RANGE_MARGIN = 0.3  # the share of the remaining span that is added at each end
 
 

@@ -35,7 +35,7 @@ def read_figures(table: Table, state: State) -> Evaluation:
 
 
 def estimate_study_noise(table: Table, state: State) -> float:
-    """Estimate `Study.noise_sd` from the noise that the evaluation has recorded; 0 before the evaluation."""
+    """Estimate `StudyParameters.noise_sd` from the noise that the evaluation has recorded; 0 before the evaluation."""
     if table.method == 1 and not table.classes:
         parts = MOMENTS
     else:

@@ -23,7 +23,13 @@ _LARGEST_FEATURE = 100.0  # keeps a pair's table finite, whatever the parent sen
 
 
 class FittedSite(NamedTuple):
-    """A site's training rows, and its effect, shape (outputs,). A site that was in no fitting round has 0 rows."""
+    """The estimate for one site.
+
+    Attributes:
+        rows: the site's training rows; 0 if the site answered no fitting round.
+        standard_error: the standard error of `effect`.
+        effect: the site's offset from the average site's intercept, shape (outputs,).
+    """
 
     rows: float
     standard_error: float
@@ -42,7 +48,11 @@ def read_fitted_sites(state: State) -> dict[str, FittedSite]:
 
 
 class Pair(NamedTuple):
-    """An interaction: what each combination of two columns' nodes adds to the score, beyond their own curves."""
+    """An interaction: what each combination of two columns' nodes adds to the score, beyond their own curves.
+
+    Attributes:
+        left, right: the low-rank factors of `table`, with one row per node of `first` and of `second`, respectively.
+    """
 
     first: Term
     second: Term
@@ -77,7 +87,8 @@ class AdditiveModel:
         pair_tensors: the `PAIR_TENSORS` of a model with interactions.
         site_effects: each client's offset from the intercept of the average site, shape (outputs,).
         site: the client for which the model predicts; None for the average site.
-        ceiling: the largest score under the log link, where several large factors would give an absurd product.
+        ceiling: a cap on the score under the log link. Effects multiply there, so several large effects could give an
+            absurd prediction.
     """
 
     table: Table

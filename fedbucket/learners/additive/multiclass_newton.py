@@ -1,8 +1,8 @@
 """The parent's step for three classes or more under differential privacy (`table.solver = 2`).
 
-One curvature matrix serves all classes. It is far too small where a class is concentrated, so Newton steps overshoot.
-Each class therefore has its own rate and a line search. The search needs no further release: the next gradient shows
-the slope at the end of the last step.
+All classes share one curvature matrix. That matrix underestimates the curvature where one class is concentrated, so
+Newton steps overshoot. Each class therefore has its own step size (*rate*) and a line search. The search costs no
+privacy budget, because the next round's gradient gives the slope at the end of the last step.
 """
 
 import numpy as np
@@ -13,17 +13,19 @@ from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
-_LOSSES = "fit.losses"  # shape (rounds, 2): the mean log loss, and the deviation of its noise; zeros if not measured
-_LOSS_SHARE = 0.02  # of the fit's budget
+# Shape (rounds, 2): the mean log loss, and the standard deviation of its noise. Zeros mean that it was not measured.
+_LOSSES = "fit.losses"
+_LOSS_SHARE = 0.02  # the share of the fit's budget for measuring the loss
 _MOMENTUM = 0.65
 _LONGEST_STEP = 4.0  # L2 norm of one class's step
-_STEEP = 0.5  # a step was too long or too short if the slope after it exceeds this share of the slope before it
-_CLEAR_SLOPE = 2.0  # standard deviations of noise
-_RATE_CUT = 0.3  # the smallest factor of a rate in one round
+# A step was too long or too short if the slope after it exceeds this share of the slope before it, plus a noise margin.
+_REMAINING_SLOPE_SHARE = 0.5
+_SLOPE_MARGIN_SDS = 2.0  # that margin, in standard deviations of noise
+_RATE_CUT = 0.3  # one round multiplies a rate by at least this factor
 _RATE_GROWTH = 1.3
 # An increase of the loss is reported if it exceeds the sum of these two margins.
-_CLEAR_INCREASE = 4.0  # in standard deviations of noise
-_LARGE_INCREASE = 0.05  # relative to the earlier loss
+_INCREASE_MARGIN_SDS = 4.0  # in standard deviations of noise
+_INCREASE_MARGIN_SHARE = 0.05  # relative to the earlier loss
 
 
 class MulticlassNewton(NoisyNewton):
@@ -42,7 +44,7 @@ class MulticlassNewton(NoisyNewton):
         }
 
     def record_loss(self, layout: FitLayout, state: State, total: Total) -> State:
-        if total.coverage < 1:  # the losses of different sites cannot be compared
+        if total.coverage < 1:  # losses over different sets of sites cannot be compared
             return {}
         _, statistic, _ = layout.unpack(total.values)
         unit = LARGEST_LOG_LOSS / AdditiveState(state).rows
@@ -71,7 +73,7 @@ class MulticlassNewton(NoisyNewton):
             velocity += np.where(kept_share == 1, _MOMENTUM * fit.velocity, 0.0)
         return {
             **state,
-            **self._move(fit, weights, velocity, remaining_loss),
+            **self._apply_step(fit, weights, velocity, remaining_loss),
             "fit.gradient": gradient,
             "fit.rates": rates,
         }
@@ -82,9 +84,11 @@ def _search_line(fit: AdditiveState, gradient: Floats, noise_sd: float) -> tuple
     last_step = fit.velocity
     descent_before = np.maximum((last_step * fit.previous_gradient).sum(axis=0), 1e-12)
     descent_after = (last_step * gradient).sum(axis=0)
-    steep = _STEEP * descent_before + _CLEAR_SLOPE * noise_sd * np.linalg.norm(last_step, axis=0)
-    was_too_long = descent_after < -steep
-    was_too_short = descent_after > steep
+    slope_tolerance = _REMAINING_SLOPE_SHARE * descent_before + _SLOPE_MARGIN_SDS * noise_sd * np.linalg.norm(
+        last_step, axis=0
+    )
+    was_too_long = descent_after < -slope_tolerance
+    was_too_short = descent_after > slope_tolerance
 
     secant_root = descent_before / (descent_before + np.abs(descent_after))
     kept_share = np.where(was_too_long, secant_root, 1.0)
@@ -93,7 +97,7 @@ def _search_line(fit: AdditiveState, gradient: Floats, noise_sd: float) -> tuple
 
 
 def find_loss_increase(state: State) -> tuple[float, float] | None:
-    """Return an earlier training loss and the last measured one, if that is clearly higher; otherwise None."""
+    """Return (earlier loss, last loss) if the training loss has risen significantly. Otherwise return None."""
     if _LOSSES not in state:
         return None
     losses, noise_sds = state[_LOSSES].T
@@ -102,7 +106,7 @@ def find_loss_increase(state: State) -> tuple[float, float] | None:
     noise_sds = noise_sds[is_measured]
     if not len(losses):
         return None
-    limits = (1 + _LARGE_INCREASE) * losses + _CLEAR_INCREASE * np.hypot(noise_sds, noise_sds[-1])
+    limits = (1 + _INCREASE_MARGIN_SHARE) * losses + _INCREASE_MARGIN_SDS * np.hypot(noise_sds, noise_sds[-1])
     if losses[-1] <= limits.min():
         return None
     earlier_loss = max(float(losses[limits.argmin()]), 0.0)

@@ -12,10 +12,12 @@ from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.sums.learner import State, StudyParameters, Total
 from fedbucket.tables.rows.encoding import Floats
 
-CONVERGED = 0.005  # the largest predicted decrease in loss per row, in nats or in half the target's variance
+# A fit has converged if its last step predicts at most this decrease in loss per row. The loss is the log loss in nats,
+# or half the squared error of the standardised target.
+CONVERGED = 0.005
 
 _PSEUDO_COUNT = 0.5  # added to the rows of each class
-_TAIL_SDS = 3  # a tail of the target with fewer standard deviations of noise is clipped
+_TAIL_SDS = 3  # each tail of the target is clipped up to this many standard deviations of noise, in rows
 _TAIL_LIMITS = (0.001, 0.25)  # the share of the rows in such a tail
 
 
@@ -106,7 +108,7 @@ class Newton(ABC):
     def _estimate_rows(self, counts: Floats, noise_sd: float) -> float:
         """Estimate the training rows as the inverse-variance mean of the counted and the declared number."""
         declared_rows = float(self.study.rows)
-        declared_variance = (declared_rows / 5) ** 2
+        declared_variance = (declared_rows / 5) ** 2  # assumes a standard error of 20 % in the declared number
         noise_variance = noise_sd**2 * len(counts)
         weight = declared_variance / (declared_variance + noise_variance)
         return max(1.0, weight * float(counts.sum()) + (1 - weight) * declared_rows)

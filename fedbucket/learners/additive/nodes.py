@@ -1,4 +1,4 @@
-"""Where a row lies on the curves of an additive model.
+"""Locate rows on the curves of an additive model.
 
 A curve is given by its values at nodes. A numeric column has `KNOTS` nodes with linear interpolation between them, and
 one more for a missing value. A category has one node per level, and one more for any other text. The nodes of all
@@ -60,7 +60,10 @@ class Position:
 
 
 def interpolate_table(first: Position, second: Position, table: Floats) -> Floats:
-    """Interpolate bilinearly in a table over two columns' nodes, shape (n,). No row affects another's rounding."""
+    """Interpolate bilinearly in a table over two columns' nodes, and return shape (n,).
+
+    Only elementwise operations are used, so a row's result does not depend on the other rows.
+    """
 
     def along_second(nodes: NDArray[Any]) -> Floats:
         values = np.asarray(table[nodes, second.lower], np.float64)
@@ -81,8 +84,8 @@ class Term:
     """One column of the model.
 
     Attributes:
-        nodes: its nodes among those of all columns.
-        is_offset: whether it is the exposure, which is counted like an input but gets no curve.
+        nodes: this column's slice of the nodes of all columns.
+        is_offset: whether the column is the exposure, which is counted like an input but gets no curve.
     """
 
     name: str
@@ -92,7 +95,7 @@ class Term:
 
     @property
     def size(self) -> int:
-        """The number of its nodes."""
+        """The number of the column's nodes."""
         return int(self.nodes.stop - self.nodes.start)
 
     def knots(self, all_knots: Floats) -> Floats:
@@ -100,11 +103,11 @@ class Term:
         return np.sort(all_knots[self.nodes][:KNOTS])
 
     def shares(self, mass: Floats) -> Floats:
-        """Return the share of the rows at each of its nodes, from the rows at the nodes of all columns."""
+        """Return the share of the rows at each of this column's nodes. `mass` has the row counts of all columns."""
         return mass[self.nodes] / max(float(mass[self.nodes].sum()), 1e-12)
 
     def locate(self, all_knots: Floats, rows: Parsed) -> Position:
-        """Return the rows' positions. A value beyond the outer knots counts as the nearer one."""
+        """Return the rows' positions. Values beyond the outer knots are clipped to those knots."""
         if isinstance(self.column, Category):
             levels = rows[self.name]
             return Position(levels, levels, np.zeros(len(levels)))

@@ -1,8 +1,8 @@
 """The parent's step under differential privacy: damped Newton with momentum, and an average of the iterates.
 
-Noise in the curvature only slows the fit down, because the fixed point depends on the gradient alone. Eigenvalues are
-floored at the spectral norm of that noise. No step overshoots because of it, and directions that the rows hardly
-determine stay near zero.
+Noise in the curvature only slows the fit down, because the fixed point depends on the gradient alone. The curvature's
+eigenvalues are floored at the spectral norm of that noise. The floor keeps the noise from making a step overshoot, and
+keeps the weights near zero in directions that the data hardly determine.
 """
 
 import math
@@ -16,14 +16,15 @@ from fedbucket.learners.additive.state import AdditiveState
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
-_CURVATURE_SHARE = 0.1  # of the fit's budget
-_THRESHOLD_SHARE = 0.03  # for adapting the clipping threshold of a regression
+_CURVATURE_SHARE = 0.1  # the share of the fit's budget for measuring the curvature
+_THRESHOLD_SHARE = 0.03  # the share for adapting the clipping threshold of a regression
 _MOMENTUM = 0.6
-PLAIN_STEPS = 3  # before momentum starts
+PLAIN_STEPS = 3  # the number of steps before momentum starts
 _PRIOR_RIDGE = 0.3  # ridge penalty that the sampling error alone calls for
 _RIDGE = {"classification": 0.1, "regression": 0.5}  # further penalty per standard deviation of the study's noise
-_CAUTION = {"classification": 12, "regression": 25}  # how fast the eigenvalue floor rises with the noise per row
-_MAX_CAUTION = 4.0
+# How fast the eigenvalue floor rises with the noise per row.
+_FLOOR_GROWTH = {"classification": 12, "regression": 25}
+_MAX_FLOOR_FACTOR = 4.0
 _CLASS_FLOOR = 0.7  # scales the eigenvalue floor if there are several outputs
 _PROGRESS_FACTOR = 8  # a step counts as progress beyond this multiple of the decrease that noise alone would predict
 
@@ -47,13 +48,17 @@ class NoisyNewton(Newton):
 
     @property
     def statistic_share(self) -> float:
-        """The share of the fit's budget for the statistic of `fit_sum`."""
+        """The share of the fit's budget for the scalar statistic in `fit_sum`.
+
+        For a regression, that statistic is the sum of squared clipped residuals. This solver needs none for classes.
+        """
         if self.study.table.classes:
             return 0.0
         return _THRESHOLD_SHARE
 
     def layout(self, index: int) -> tuple[FitLayout, float]:
         rounds = self.study.rounds
+        # Measure the curvature at the start, after a fifth of the rounds and halfway. Other rounds reuse the estimate.
         curvature_rounds = {0, rounds // 5, rounds // 2}
         has_curvature = index in curvature_rounds
         gradient_share = (1 - _CURVATURE_SHARE - self.statistic_share) / rounds
@@ -77,7 +82,7 @@ class NoisyNewton(Newton):
             "fit.threshold": np.ones(1),
             "fit.curvature_cap": np.array([cap]),
             "fit.curvature": np.zeros((self.features, self.features)),
-            "fit.curvature_floor": np.array([cap * fit.rows]),  # safe until a curvature arrives
+            "fit.curvature_floor": np.array([cap * fit.rows]),  # an upper bound, until the first measurement
             "fit.curvature_releases": np.zeros(1),
             "fit.velocity": np.zeros((self.features, self.outputs)),
         }
@@ -85,12 +90,12 @@ class NoisyNewton(Newton):
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
         total = total.extrapolated
         fit = AdditiveState(state)
-        gradient, statistic, curvature = layout.unpack(total.values)
+        gradient, residual_squares, curvature = layout.unpack(total.values)
         updates: dict[str, Floats] = {}
         if layout.matrices:
             updates |= self._update_curvature(fit, curvature[0], total.noise_sd / layout.curvature_weight)
         if layout.statistic_weight:
-            updates |= self._adapt_threshold(fit, statistic, total.noise_sd / layout.statistic_weight)
+            updates |= self._adapt_threshold(fit, residual_squares, total.noise_sd / layout.statistic_weight)
 
         # The step uses the new curvature, but the old threshold, at which this gradient was clipped.
         updated_fit = AdditiveState({**state, **updates})
@@ -100,7 +105,7 @@ class NoisyNewton(Newton):
 
         momentum = _MOMENTUM if fit.fitted_rounds >= PLAIN_STEPS else 0.0
         velocity = step + momentum * fit.velocity
-        return updates | self._move(fit, fit.weights, velocity, remaining_loss)
+        return updates | self._apply_step(fit, fit.weights, velocity, remaining_loss)
 
     def _choose_curvature_cap(self, fit: AdditiveState) -> float:
         classes = len(self.study.table.classes)
@@ -112,7 +117,9 @@ class NoisyNewton(Newton):
             return float(np.clip(_BINARY_CAP_PER_ODDS * rare_class_odds, *_BINARY_CAP_LIMITS))
         return _MULTICLASS_CAP
 
-    def _move(self, fit: AdditiveState, start: Floats, velocity: Floats, remaining_loss: float) -> dict[str, Floats]:
+    def _apply_step(
+        self, fit: AdditiveState, start: Floats, velocity: Floats, remaining_loss: float
+    ) -> dict[str, Floats]:
         """Return the weights after a step from `start`, and their average over the later rounds."""
         weights = start - velocity
         burn_in = self.study.rounds // 3
@@ -127,7 +134,7 @@ class NoisyNewton(Newton):
     def _choose_penalty(self, fit: AdditiveState, threshold: float) -> float:
         ridge = _PRIOR_RIDGE + _RIDGE[self.study.table.task] * self.study.noise_sd
         penalty = fit.feature_norm * threshold**2 * ridge
-        if self.study.table.has_log_link:  # only rows with an amount come near the threshold
+        if self.study.table.has_log_link:  # only rows with a positive target come near the threshold
             penalty *= math.sqrt(Amounts.from_state(fit.tensors).positive_share)
         return penalty
 
@@ -145,7 +152,7 @@ class NoisyNewton(Newton):
         Args:
             gradient: the gradient of the penalised loss.
             threshold: the threshold at which the clients clipped their residuals.
-            rates: for each output, the divisor of its curvature.
+            rates: each output's step size. The output's curvature is divided by it.
         """
         active = fit.active > 0
         gradient = gradient[active]
@@ -163,28 +170,32 @@ class NoisyNewton(Newton):
         newton_decrement = (gradient * step[active]).sum()
         noise_allowance = _PROGRESS_FACTOR * (threshold * noise_sd) ** 2 * (1 / scales).sum()
         excess = max(0.0, float(newton_decrement - noise_allowance))
-        return step, excess * fit.feature_norm / 2 / fit.rows
+        # A Newton step gains half its decrement. The clients divided each row by the norm of its features, so the
+        # typical norm converts the gain back to the scale of the loss.
+        loss_decrease_per_row = excess * fit.feature_norm / 2 / fit.rows
+        return step, loss_decrease_per_row
 
     def _update_curvature(self, fit: AdditiveState, curvature: Floats, noise_sd: float) -> dict[str, Floats]:
         """Return the curvature after a release. A regression's curvature is constant, so its releases are averaged."""
         cap = fit.curvature_cap
         releases = 1.0 if self.study.table.classes else fit.curvature_releases + 1
-        caution = min(_MAX_CAUTION, 1 + _CAUTION[self.study.table.task] * self._noise_per_row(fit))
-        floor = caution * cap * noise_sd * np.sqrt(2 * fit.active.sum() / releases)
+        floor_factor = min(_MAX_FLOOR_FACTOR, 1 + _FLOOR_GROWTH[self.study.table.task] * self._noise_per_row(fit))
+        spectral_norm_per_sd = np.sqrt(2 * fit.active.sum() / releases)  # for the symmetric matrix of averaged noise
+        floor = floor_factor * cap * noise_sd * spectral_norm_per_sd
         return {
             "fit.curvature": fit.curvature + (cap * curvature - fit.curvature) / releases,
             "fit.curvature_floor": np.array([floor]),
             "fit.curvature_releases": np.array([releases]),
         }
 
-    def _adapt_threshold(self, fit: AdditiveState, squares: float, noise_sd: float) -> dict[str, Floats]:
+    def _adapt_threshold(self, fit: AdditiveState, residual_squares: float, noise_sd: float) -> dict[str, Floats]:
         """Return the next threshold at which a regression clips its residuals (Huber's loss).
 
         The threshold moves until the mean of (residual / threshold)² reaches a target. With little noise the target is
         small, so that few residuals are clipped and a skewed outcome keeps its mean.
         """
         target = self._target_mean_square(fit)
-        ratio = np.clip(squares / fit.rows / target, *_RATIO_LIMITS)
+        ratio = np.clip(residual_squares / fit.rows / target, *_RATIO_LIMITS)
         damping = 1 + (4 * noise_sd / fit.rows / target) ** 2  # move less when the noise is large beside the target
         log_step = _THRESHOLD_RATE * math.log(ratio) / damping
         threshold = np.clip(fit.threshold * math.exp(log_step), _SMALLEST_THRESHOLD, LARGEST_RESIDUAL)
@@ -192,7 +203,7 @@ class NoisyNewton(Newton):
 
     def _target_mean_square(self, fit: AdditiveState) -> float:
         target = float(np.clip(_MEAN_SQUARE_FACTOR * self._noise_per_row(fit) ** (1 / 3), *_MEAN_SQUARE_LIMITS))
-        if self.study.table.has_log_link:  # rows without an amount would shrink the threshold towards 0
+        if self.study.table.has_log_link:  # rows whose target is 0 would shrink the threshold towards 0
             target *= _AMOUNT_CLIPPING * Amounts.from_state(fit.tensors).positive_share
         return target
 

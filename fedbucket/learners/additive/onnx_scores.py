@@ -27,7 +27,7 @@ def additive_scores(graph: Graph, model: AdditiveModel, parsed: dict[str, str]) 
 
 
 def apply_log_link(graph: Graph, table: Table, scores: str, parsed: dict[str, str]) -> str:
-    """Return the amounts as `predict_values` computes them; the scores of a model without the log link."""
+    """Convert scores to amounts, as `predict_values` does. Without the log link, return the scores unchanged."""
     if not table.has_log_link:
         return scores
     rates = graph.op("Exp", graph.op("Min", scores, LARGEST_LOG))
@@ -47,7 +47,7 @@ def _score_pair(graph: Graph, model: AdditiveModel, pair: Pair, parsed: dict[str
 
 
 def _look_up(graph: Graph, model: AdditiveModel, term: Term, parsed: dict[str, str], at_nodes: Floats) -> str:
-    """Return the rows' values, shape (n, k), from those at a term's nodes, shape (nodes, k)."""
+    """Return a term's value for each row, shape (n, k), given its values `at_nodes`, shape (nodes, k)."""
     at_nodes = at_nodes.astype(np.float64)
     if isinstance(term.column, Category):
         return graph.op("Gather", at_nodes, parsed[term.name])

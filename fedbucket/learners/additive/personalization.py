@@ -20,14 +20,14 @@ from fedbucket.tables.checks.fitness import refuse_unfit
 from fedbucket.tables.rows.encoding import Floats
 from fedbucket.tables.rows.training_rows import read_training_rows
 
-_PRIOR = np.array([1.0, 0.0, 0.0])  # with few rows, the stack stays near the federated model
+_PRIOR_WEIGHTS = np.array([1.0, 0.0, 0.0])  # with few rows, the stack stays near the federated model
 _WEIGHT_PENALTY = 4.0  # the precision of a weight's normal prior
 _INTERCEPT_PENALTY = 0.25  # the precision of the intercept's normal prior
-_PARTS = ("federated", "own additive", "own boosted trees")
+_MODEL_NAMES = ("federated", "own additive", "own boosted trees")
 
 
 def personalize_additive(federated: AdditiveModel, own: OwnModels) -> tuple[Personalized, Stack]:
-    """Return the stack of a site's own models and the federated one, which has that site's effect."""
+    """Stack the federated model with a site's local-only models. `federated` must include that site's effect."""
     assert own.additive is not None, "the table of an additive study is not too wide for one"
     rows = own.validated.values
     scores = np.array([federated.scores(rows), own.scores["additive"], own.scores["boosting"]])
@@ -45,7 +45,7 @@ def personalize_additive(federated: AdditiveModel, own: OwnModels) -> tuple[Pers
         assert own.fitted is not None, "the log link needs the rows that fit_own_models keeps"
         shift = find_balancing_shift(stack.outputs(own.fitted.values), own.fitted.values[table.target])
         stack = replace(stack, intercept=intercept + shift)
-    strength = " + ".join(f"{weight:.2f} × {part}" for weight, part in zip(weights, _PARTS, strict=True))
+    strength = " + ".join(f"{weight:.2f} × {part}" for weight, part in zip(weights, _MODEL_NAMES, strict=True))
     return Personalized(stack.to_tensors(), strength, own.rows), stack
 
 
@@ -56,7 +56,7 @@ def personalize_on_table(
     table = federated.table
     with open_as_file(own_rows, "own_rows") as path:
         refuse_unfit(path, table)
-        any_key = public_holdout_key("")  # both sets of rows are used
+        any_key = public_holdout_key("")  # the split does not matter, because held-out rows are used too
         rows, persons = read_training_rows(path, table, any_key, person, with_held_out=True)
     _, stack = personalize_additive(federated, fit_own_models(table, rows, persons, is_final=True))
     return StackedTableModel(stack, NOT_COVERED, is_fitted=True, client=site)
@@ -65,7 +65,7 @@ def personalize_on_table(
 def _weigh_log_rates(scores: Floats, offsets: Floats, amounts: Floats) -> tuple[Floats, Floats]:
     """Return the stacking weights and intercept under Tweedie's loss, divided by the dispersion of the best model."""
     if not amounts.any():
-        return _PRIOR, np.zeros(1)
+        return _PRIOR_WEIGHTS, np.zeros(1)
     _, residuals, curvatures = measure_tweedie_loss(scores + offsets, amounts)
     dispersions = (residuals**2).sum(axis=1) / curvatures.sum(axis=1)
     dispersion = max(float(dispersions.min()), 1e-100)
@@ -87,8 +87,8 @@ def _weigh_values(scores: Floats, targets: NDArray[Any]) -> tuple[Floats, Floats
 
     # The prior enters as one more observation per model.
     prior_weight = np.sqrt(_WEIGHT_PENALTY)
-    design = np.vstack([centred.T / scale, prior_weight * np.eye(len(_PRIOR))])
-    response = np.append(deviations / scale, prior_weight * _PRIOR)
+    design = np.vstack([centred.T / scale, prior_weight * np.eye(len(_PRIOR_WEIGHTS))])
+    response = np.append(deviations / scale, prior_weight * _PRIOR_WEIGHTS)
     norms = np.linalg.norm(design, axis=0)
     scaled_weights, _ = nnls(design / norms, response, maxiter=100)
     weights = scaled_weights / norms
@@ -105,8 +105,8 @@ def _weigh_scores(scores: Floats, measure: Callable[[Floats], tuple[float, Float
     models, _, outputs = scores.shape
     means = scores.mean(axis=1)
     centred = scores - means[:, None, :]
-    level = np.median(means, axis=0)  # one ruined model does not move the median
-    prior = np.append(_PRIOR, np.zeros(outputs))
+    level = np.median(means, axis=0)  # unlike the mean, the median is robust to one very poor model
+    prior = np.append(_PRIOR_WEIGHTS, np.zeros(outputs))
     penalties = np.repeat([_WEIGHT_PENALTY, _INTERCEPT_PENALTY], [models, outputs])
 
     def objective(parameters: Floats) -> tuple[float, Floats]:

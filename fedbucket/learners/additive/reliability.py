@@ -11,11 +11,14 @@ from fedbucket.learners.sums.learner import State
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Table
 
-_ROWS_FOR_RANGES = 10  # per standard deviation of the noise, and per root of the number of columns
-_ROWS_FOR_SHAPE = 100  # per standard deviation of the noise: with fewer, noise alone gives the target a tail
+# Learning ranges needs at least this many rows × the noise's standard deviation × √columns.
+_ROWS_FOR_RANGES = 10
+# Judging the target's skew needs this many rows per standard deviation of noise. With fewer, noise can fake a tail.
+_ROWS_FOR_SHAPE = 100
 _SKEW_THRESHOLD = 0.55  # (mean − median) / mean distance from the median. An exponential distribution has 0.44
-_VARIATION_THRESHOLD = 0.9  # standard deviation over mean
-_UNEXPLAINED_RATIO = 0.65  # clipping threshold over the mean distance from the median
+_VARIATION_THRESHOLD = 0.9  # a long tail needs at least this ratio of standard deviation to mean
+# The inputs leave the tail unexplained if clipping threshold / mean distance from the median exceeds this ratio.
+_UNEXPLAINED_RATIO = 0.65
 _EXCESS_NOISE = Notice(
     "excess-noise",
     "There are too few rows for this noise, so the model's predictions can be far off.",
@@ -38,7 +41,10 @@ def warn_of_noise(table: Table, rows: float, noise_sd: float) -> list[Notice]:
 
 
 def warn_of_distortion(table: Table, state: State) -> list[Notice]:
-    """Return the warnings of a finished private model, which has recorded its noise with its evaluation."""
+    """Warn if noise or clipping has distorted a finished private model.
+
+    The size of the noise is read from the evaluation's tensors, so there is no warning before the evaluation.
+    """
     fit = AdditiveState(state)
     noise_sd = estimate_study_noise(table, state)
     notices = warn_of_noise(table, fit.rows, noise_sd)
@@ -73,7 +79,8 @@ def _find_clipped_tail(model: AdditiveModel, threshold: float) -> int:
     distance = shares @ np.abs(values - median)
     if abs(mean - median) <= _SKEW_THRESHOLD * distance or deviation < _VARIATION_THRESHOLD * abs(mean):
         return 0
-    # The threshold is small where the inputs explain the tail, but also where most rows have one value.
+    # A small threshold usually means that the inputs explain the tail. But it is also small if most rows have the same
+    # value. In that case the intercept stays near the median.
     stays_near_median = abs(model.intercept[0] - median) < abs(model.intercept[0] - mean)
     if stays_near_median or threshold > _UNEXPLAINED_RATIO * distance:
         return int(np.sign(mean - median))

@@ -19,7 +19,10 @@ from fedbucket.tables.rows.columns import Columns
 
 
 class AdditiveSite(SumSite):
-    """A site of the additive model. Personalisation ignores the time limit, so that all machines give one result."""
+    """A site of the additive model.
+
+    Personalisation ignores the time limit, so that its result does not depend on the machine's speed.
+    """
 
     def fit_baseline(
         self, others: Sequence[Self] = (), seconds: float = inf, train: TrainSettings | None = None

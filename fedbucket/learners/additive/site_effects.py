@@ -18,11 +18,12 @@ from fedbucket.tables.rows.encoding import Floats
 SITE = ""  # the key of each row's site among the parsed columns. No column has this name
 _INDICATOR_SCALE = 0.75  # the value of a site's indicator, where the constant feature is 1
 _COUNT_SHARE = 0.03  # the share of the marginal round's budget that counts each site's rows
-_SPREADS = np.geomspace(0.1, 1000, 60)  # possible spreads of the true effects, in their smallest standard error
+# Candidates for the standard deviation of the true site effects, as multiples of the smallest standard error.
+_CANDIDATE_SPREADS = np.geomspace(0.1, 1000, 60)
 
 
 class SiteEffects:
-    """The sites' part of the rounds.
+    """Adds the site effects to the marginal round, to the fitting rounds and to the published model.
 
     Args:
         last: the block of the last input, which the sites' features follow.
@@ -44,17 +45,20 @@ class SiteEffects:
         }
 
     def mark(self, rows: Columns, client: str | None) -> Columns:
-        """Add a column with the client's index in the roster. Without a client, it has the index after the last."""
+        """Add a column with the client's index in the roster. None gets the extra index that has no effect."""
         site_index = self.count if client is None else self._study.sites.index(client)
         return replace(rows, values={**rows.values, SITE: np.full(len(rows), site_index)})
 
     def append_counts(self, marginals: Floats, rows: Columns) -> Floats:
-        """Return the sum of the round that counts values, with the rows of each site."""
+        """Append each site's row count to the sum of the marginal round."""
         counts = np.bincount(rows.values[SITE], rows.weights, self.count + 1)[:-1]
         return np.append(math.sqrt(1 - _COUNT_SHARE) * marginals, math.sqrt(_COUNT_SHARE) * counts)
 
     def take_counts(self, total: Total) -> tuple[State, Total]:
-        """Return each site's rows, and the total without them. Absent sites share the rows that they have declared."""
+        """Split the marginal round's total into the sites' row counts (as a state tensor) and the remaining total.
+
+        The rows that the absent sites have declared are divided equally among those sites.
+        """
         rows = np.maximum(total.values[-self.count :], total.noise_sd / 2) / math.sqrt(_COUNT_SHARE)
         rows[self.find_absent(total)] = (1 - total.coverage) * self._study.rows / max(len(total.absent), 1)
         weight = math.sqrt(1 - _COUNT_SHARE)
@@ -68,8 +72,9 @@ class SiteEffects:
     def hold_absent(self, layout: FitLayout, state: State, total: Total) -> Total:
         """Return a fitting round's total such that the step leaves the level of each absent site where it is.
 
-        Such a site gets no gradient, and the largest curvature that its rows could have. Under privacy a curvature
-        serves several rounds, so the gradient is not extrapolated: the present sites' effects would overshoot.
+        An absent site gets no gradient, and the largest curvature that its rows could have. With differential privacy,
+        the gradient is not scaled up to compensate for the absent rows. One curvature is reused in several rounds
+        there, so a scaled gradient would make the present sites' effects overshoot.
         """
         if not total.absent:
             return total
@@ -110,7 +115,8 @@ class SiteEffects:
             effects -= effects.mean(axis=1, keepdims=True)
 
         errors = self._estimate_errors(fit, rows)
-        if self._study.noise_sd and is_known.any():  # without noise, the fit has estimated their penalty
+        # The exact solver has already shrunk the effects, through the penalty that it estimates.
+        if self._study.noise_sd and is_known.any():
             effects[is_known] = _shrink(effects[is_known], errors[is_known])
 
         scale = fit.target_scale
@@ -140,7 +146,7 @@ def _shrink(effects: Floats, errors: Floats) -> Floats:
 
     No effect moves by more than its standard error, so that one unusual site among many similar ones stays unusual.
     """
-    variances = errors**2 + (_SPREADS * errors.min())[:, None, None] ** 2
+    variances = errors**2 + (_CANDIDATE_SPREADS * errors.min())[:, None, None] ** 2
     deviances = (np.log(variances) + effects**2 / variances).sum(axis=(1, 2))
     likelihoods = np.exp((deviances.min() - deviances) / 2)
     shrinkage = np.average(errors**2 / variances, axis=0, weights=likelihoods)

@@ -36,7 +36,7 @@ class AdditiveState(StateView):
     # `ExactNewton`.
     penalties = TensorField("fit.penalties")  # (features,): ridge penalties
     accepted_weights = TensorField("fit.accepted")  # the last iterate that did not increase the loss
-    accepted_loss = Scalar("fit.accepted_loss")  # its loss; 0 unless all clients contributed
+    accepted_loss = Scalar("fit.accepted_loss")  # the loss at `accepted_weights`; 0 unless all clients contributed
 
     # `NoisyNewton`.
     curvature = TensorField("fit.curvature")  # (features, features)
@@ -77,9 +77,8 @@ class PairState(AdditiveState):
 
     # Screening.
     screening_basis = TensorField("pairs.screening_basis")  # (nodes, width)
-    candidates = TensorField(
-        "pairs.candidates"
-    )  # (inputs, inputs): 1 above the diagonal for a pair that is still screened
+    # (inputs, inputs): 1 above the diagonal for each pair that is still a candidate.
+    candidates = TensorField("pairs.candidates")
     pair_scales = TensorField("pairs.scales")  # (pairs,): the factor of each chosen pair's features
     curve_scales = TensorField("pairs.curve_scales")  # (inputs,): the factor of each column's own features
     residual_squares = Scalar("pairs.statistics", 0)  # summed over the rows; 0 before screening

@@ -26,11 +26,12 @@ from fedbucket.wording import make_id
 if TYPE_CHECKING:
     from fedbucket.learners.prediction.onnx_graph import Graph
 
-_VALUES_OF_A_NUMBER = 100  # the assumed distinct values of a numeric column, as for an age in years
-_FEW_COMBINATIONS = 10_000  # with fewer combinations of input values, many rows probably share theirs
+_ASSUMED_DISTINCT_VALUES = 100  # the assumed distinct values of a numeric column, as for an age in years
+_FEW_COMBINATIONS = 10_000  # with fewer combinations of input values, many rows probably have identical inputs
 _NONE_HELD_OUT = "no rows were held out, because the inputs have too few combinations (table.holdout)"
-_OF_AVERAGE_SITE = ("average-site", "mean-intercept")  # the codes of notices on predictions, and not on the study
-_CLEAR_SITE_EFFECT = 6.0  # standard errors, which are rather too small
+# Notices that no site was chosen. They concern the loaded model's predictions, and are not results of the study.
+_AVERAGE_SITE_CODES = ("average-site", "mean-intercept")
+_SIGNIFICANT_SITE_EFFECT = 6.0  # in standard errors; this is strict because those errors are underestimated
 _LARGE_SITE_EFFECT = 0.4  # in log-odds, or in standard deviations of the target
 _AGREEMENT_TOLERANCE = 0.1  # the relative difference up to which two estimates of the average agree
 _GROUPS_HELD_OUT = Notice(
@@ -56,7 +57,7 @@ class AdditiveTableModel(TableModel):
         learned = zip(columns, self.predictor.ranges[:-1].tolist(), strict=True)
         ranges = {name: (low, high) for name, (low, high) in learned if not isinstance(columns[name], Category)}
         exposure = self.table.exposure_column
-        if exposure is not None:  # any smaller exposure is as valid, such as 1 for a rate
+        if exposure is not None:  # an exposure below the learned range is valid too, such as 1 to predict a rate
             _, high = ranges[exposure]
             ranges[exposure] = (0.0, max(high, 1.0))
         return ranges
@@ -107,14 +108,15 @@ class AdditiveTableModel(TableModel):
         return replace(self, predictor=self.predictor.at_site(client), notices=tuple(notices), warnings=())
 
     def _list_study_notices(self) -> list[Notice]:
-        return [notice for notice in self.notices if notice.code not in _OF_AVERAGE_SITE]
+        return [notice for notice in self.notices if notice.code not in _AVERAGE_SITE_CODES]
 
     @property
     def averages(self) -> tuple[float, ...] | None:
         if self.table.has_log_link or any(notice.code == "clipped-values" for notice in self.notices):
             return None
         if self.predictor.pairs and not self.classes:
-            # The counts can miss a tail, and the intercept lacks the mean effect of a pair of correlated columns.
+            # Neither estimate of the average is reliable alone, so they must agree. The marginal counts can miss a
+            # tail, and the intercept lacks the mean effect of a pair of correlated columns.
             mean, deviation = self.predictor.target_moments
             is_confirmed = abs(mean - self.predictor.intercept[0]) <= _AGREEMENT_TOLERANCE * max(abs(mean), deviation)
             return (mean,) if is_confirmed else None
@@ -195,7 +197,7 @@ def _describe_average_site(model: AdditiveModel, state: State) -> Notice:
     remedy = "Choose yours with --client or at_site."
     estimates = read_fitted_sites(state)
     for site, effect in model.site_effects.items():
-        threshold = max(_LARGE_SITE_EFFECT * unit, _CLEAR_SITE_EFFECT * estimates[site].standard_error)
+        threshold = max(_LARGE_SITE_EFFECT * unit, _SIGNIFICANT_SITE_EFFECT * estimates[site].standard_error)
         if abs(effect).max() >= threshold:
             return Notice("mean-intercept", sentence, "Some sites differ widely from it.", remedy)
     return Notice("average-site", sentence, remedy=remedy)
@@ -210,7 +212,7 @@ def _holds_out_groups(table: Table) -> bool:
         if isinstance(column, Category):
             combinations *= len(column.levels)
         else:
-            combinations *= _VALUES_OF_A_NUMBER
+            combinations *= _ASSUMED_DISTINCT_VALUES
     return combinations < _FEW_COMBINATIONS
 
 

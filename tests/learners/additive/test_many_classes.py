@@ -42,7 +42,7 @@ def test_old_solver_is_kept_and_suggests_the_new_one():
 
 
 def test_a_fit_that_ends_worse_warns(monkeypatch):
-    monkeypatch.setattr(multiclass_newton, "_STEEP", np.inf)
+    monkeypatch.setattr(multiclass_newton, "_REMAINING_SLOPE_SHARE", np.inf)
     monkeypatch.setattr(multiclass_newton, "_MOMENTUM", 2.0)
     _, _, warnings = fit_clusters(16, 0.75)
     assert "ended worse" in warnings

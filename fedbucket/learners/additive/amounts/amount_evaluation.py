@@ -23,13 +23,15 @@ from fedbucket.tables.rows.holdout import HELD_OUT
 PART_WEIGHT = math.sqrt(0.5)  # the errors and the totals each get half of the second round
 _NOISE_LIMITS = (0.025, 0.06)  # the acceptable relative noise in the observed total
 _TOTAL_TOLERANCE = 0.1  # the relative error of a predicted total that needs no warning
-_NOTABLE_LOSS = 0.03  # share of the total above the cap in a log-normal tail; real tails can hold several times that
+# Warn if a log-normal tail would have more than this share of the total above the cap. The limit is low because real
+# tails can hold several times as much.
+_NOTABLE_LOSS = 0.03
 _SETTLED_FACTORS = (0.6, 1.6)  # a last level round with a factor outside this range has not converged
 _REMEDY = "Before adding them up, correct the model with `fedbucket client personalize`."
 
 
 class AmountEvaluationSums:
-    """The sums of `ErrorSums`, followed in the second round by those of `sum_totals`."""
+    """Both rounds send the sums of `ErrorSums`. The second round appends the sums of `sum_totals`."""
 
     size = ErrorSums.size + len(WEIGHTS)
 
@@ -77,7 +79,7 @@ class AmountEvaluationSums:
         if not self._study.is_private:
             return LARGEST_CAP * mean
         noise_sd = self._study.noise_at(SHARES[-1]) / (PART_WEIGHT * WEIGHTS.max())
-        held_out_rows = fit.rows / (HELD_OUT - 1)
+        held_out_rows = fit.rows / (HELD_OUT - 1)  # one row in `HELD_OUT` is held out, and the others train
         rows_per_noise = held_out_rows / noise_sd
         return Amounts.from_state(state).choose_cap(mean, rows_per_noise, _NOISE_LIMITS)
 

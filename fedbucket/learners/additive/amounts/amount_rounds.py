@@ -1,7 +1,8 @@
-"""The additional rounds of the log link: one finds the unit of the fit, and two set the level of the predictions.
+"""The extra rounds of the log link: one measures the typical amount, and two correct the predictions' level.
 
-Clipped residuals give the curves a good shape, but make all predictions too low. A level round releases only two
-numbers, so it can afford a cap of many times the mean amount. The parent then multiplies all predictions by one factor.
+The fit clips residuals, which gives the curves a good shape but makes all predictions too low. A *level round* corrects
+that. It releases only two sums, so the noise stays small even with a cap of many times the mean amount. The parent then
+multiplies all predictions by one factor.
 """
 
 import math
@@ -31,8 +32,8 @@ _NOISE_LIMITS = (0.015, 0.07)  # the acceptable noise of a level round, relative
 _PREDICTION_CAP = 20.0  # as a multiple of the mean amount
 _MIN_PREDICTED = 0.05  # the floor of the predicted total, as a share of the expected total
 _FACTOR_LIMITS = (0.2, 20.0)  # how far one round may rescale the predictions
-_SITE_EFFECT_LIMITS = (-5.0, 5.0)
-_HEADROOM = 2.0  # the largest prediction before the level rounds, over `Amounts.top`
+_SITE_EFFECT_LIMITS = (-5.0, 5.0)  # on the log scale
+_HEADROOM = 2.0  # before the level rounds, predictions are capped at this multiple of `Amounts.top`
 
 
 class AmountRounds:
@@ -61,7 +62,7 @@ class AmountRounds:
         return {"amounts.magnitudes": denoise_magnitudes(total.extrapolated)}
 
     def start(self, state: State) -> State:
-        """Return the unit of the fit, its first threshold, and the caps of the first level round."""
+        """Return the tensors that start the fit: the target's scale, the first threshold and the first level caps."""
         fit = AmountState(state)
         counts = fit.magnitudes
         if not counts.any():  # the round was void, or noise hides the amounts
@@ -87,9 +88,9 @@ class AmountRounds:
         return updates
 
     def localize(self, state: State, client: str | None) -> State:
-        """Return the state in which a site's residuals are relative to its own level.
+        """Rescale the state for one site, so that its residuals are measured relative to its own mean amount.
 
-        One threshold would otherwise clip mainly the sites with large amounts, and so lower their effects.
+        A common threshold would otherwise clip mainly the sites with large amounts, and so lower their effects.
         """
         effects = AdditiveModel.from_state(self._study.table, state).site_effects
         if client is None or client not in effects or not self._study.noise_sd:
@@ -111,7 +112,7 @@ class AmountRounds:
         return np.asarray(_WEIGHTS * (weights @ bounded_parts), np.float64)
 
     def step_level(self, index: int, state: State, total: Total) -> State:
-        """Return the model after level round `index`. Absent sites get the factor of the present ones."""
+        """Return the model after level round `index`. The factor from the present sites applies to all sites."""
         fit = AmountState(state)
         residual_total, predicted_total = fit.level_caps * total.extrapolated.values / _WEIGHTS
         predicted_total = max(predicted_total, _MIN_PREDICTED * fit.rows * fit.mean_amount)

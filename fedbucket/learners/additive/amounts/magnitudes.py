@@ -1,7 +1,7 @@
 """The round that counts positive amounts by their order of magnitude, and what the parent reads from the counts.
 
 The range rounds share their budget among all columns, and can lose the few positive values of a target that is mostly
-0. This histogram has the target alone, so that the fit's unit and the later caps are of the right size.
+0. This round spends its budget on the target alone, so that the target's scale and the later caps have the right size.
 """
 
 import math
@@ -26,14 +26,17 @@ _CLEAR_NEIGHBOUR_SDS = 1.5  # for a bin beside an occupied one
 
 _MIN_NOISE = 1e-3  # in rows: stands in for no noise
 _TAIL_LIMITS = (0.001, 0.2)  # the share of the positive amounts that are treated as outliers
-_MAX_SHOULDER = 0.6  # the share of the positive amounts above the second quantile of the log-normal fit
-_HIDDEN_TAIL = 1.5  # the rows in a tail over the counted ones: the last bins vanish in the noise
+# The log-normal fit passes through two quantiles, the *top* and the lower *shoulder*. At most this share of the
+# positive amounts lies above the shoulder.
+_MAX_SHOULDER = 0.6
+_HIDDEN_TAIL = 1.5  # a tail is assumed to have this many times its counted rows, as noise hides its last bins
 _MIN_LOG_SD = 0.2  # the standard deviation of the logarithms within one bin
 _MIN_POSITIVE_SHARE = 0.02
 _MAX_DISPERSION = 5.0
-_CAP_STEPS = 20
+_CAP_STEPS = 20  # the number of candidates that `choose_cap` compares
 _SMALLEST_CAP = 3.0  # as a multiple of the mean amount
-LARGEST_CAP = 1e4  # also without noise, so that masked sums cannot wrap
+# As a multiple of the mean amount. Exact sums are capped too, so that secure aggregation cannot overflow.
+LARGEST_CAP = 1e4
 _TAIL_CAUTION = 3.0  # real tails can hold several times as much as a log-normal one
 _NORMAL = NormalDist()
 
@@ -42,6 +45,8 @@ class Amounts(NamedTuple):
     """A rough description of the target, in its own unit.
 
     Attributes:
+        deviation: the standard deviation.
+        positive_share: the share of the rows whose target is above 0.
         top: a value that few rows exceed.
         log_median, log_sd: the parameters of a log-normal distribution that matches the amounts' upper tail.
         dispersion: the variance over the mean deviance. A long tail raises it above 1.
@@ -124,7 +129,8 @@ def describe_amounts(counts: Floats, rows: float, noise_sd: float) -> Amounts:
     log_sd = max((log_top - log_shoulder) / (top_score - shoulder_score), _MIN_LOG_SD)
     log_median = log_top - top_score * log_sd
 
-    # Compute the moments with the zeros in front, and with outliers capped at four times the top.
+    # Compute the moments. Element 0 stands for the rows whose target is 0, and outliers are capped at four times the
+    # top.
     values = np.append(0.0, np.minimum(CENTRES, 4 * math.exp(log_top)))
     shares = np.append(max(rows - positives, 0.0), counts) / max(rows, positives)
     mean = float(shares @ values)

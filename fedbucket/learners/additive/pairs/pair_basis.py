@@ -1,4 +1,4 @@
-"""The features from which interactions are built. Those of a pair are the products of those of its two columns."""
+"""The features of interactions. A pair's features are all products of one feature from each of its two columns."""
 
 import math
 from typing import NamedTuple
@@ -18,7 +18,12 @@ _SQUARED_NORM = 1.4  # scales a number's cosines to about the length of a catego
 
 
 class Waves(NamedTuple):
-    """How many cosines of its rank a number gets, and the power of their order by which they shrink."""
+    """The cosine features of a numeric column's rank.
+
+    Attributes:
+        number: how many cosines the column gets.
+        decay: cosine j has an amplitude proportional to j^(−decay).
+    """
 
     number: int
     decay: float
@@ -52,6 +57,7 @@ def build_basis(terms: list[Term], state: State, waves: Waves) -> Floats:
             continue
         shares = term.shares(marginals.mass)
         if isinstance(term.column, Category):
+            # The rounding keeps a machine's last digits from deciding the order of equally frequent levels.
             frequent_levels = np.argsort(-shares.round(9), kind="stable")[:WIDTH]
             matrix = (np.arange(term.size)[:, None] == frequent_levels).astype(np.float64)
         else:

@@ -1,7 +1,7 @@
 """The parent's side of interactions: ridge-penalised Nesterov steps from the additive model, and their average.
 
-No curvature is released. Steps are preconditioned by the one that independent columns would have, and are halved
-whenever they overshoot.
+No curvature is released. Steps are instead preconditioned by the curvature that independent columns would have. The
+step size is halved whenever a step overshoots.
 """
 
 import numpy as np
@@ -18,7 +18,7 @@ from fedbucket.protocol.sums import PAIRS, SumRound
 from fedbucket.tables.rows.encoding import Floats
 
 SCREENING = "screening"
-_SCREENING_SHARE = 0.2  # of the interactions' budget
+_SCREENING_SHARE = 0.2  # the share of the interactions' budget for screening
 _MOMENTUM = 0.75
 _OVERSHOOT_SHARE = 0.5  # a step overshot if the slope along it has reversed by more than this share
 
@@ -76,7 +76,7 @@ class PairFit:
         return choose_pairs(self.sums, state, total, has_classes=bool(self._study.table.classes))
 
     def step(self, state: State, total: Total) -> State:
-        """Return the tensors that a fitting round changes; none if every screening round was void.
+        """Return the tensors that a fitting round changes. Nothing changes if every screening round was void.
 
         The total is not extrapolated, so a round with absent sites takes a shorter step.
         """
@@ -89,7 +89,7 @@ class PairFit:
         penalty = length * self._choose_penalty(fit)
 
         gradient = total.values - penalty * fit.lookahead
-        has_no_rows = self._share_levels(state, total.absent) == 0
+        has_no_rows = self._row_shares_by_level(state, total.absent) == 0
         self.sums.split(gradient).levels[has_no_rows] = 0.0  # `split` returns views, so this changes the gradient
         direction = self._precondition(state, gradient, spectra, length, penalty)
 
@@ -127,8 +127,8 @@ class PairFit:
         spread = min(1.0, 2 * np.sqrt(fit.residual_squares / fit.rows))  # small where residuals are hardly clipped
         return float(_PRIOR_RIDGE * spread + _NOISE_RIDGE * noise_variance * scarcity)
 
-    def _share_levels(self, state: State, absent: tuple[str, ...] = ()) -> Floats:
-        """Return the share of all rows that each of `PairWeights.levels` has, without the absent sites."""
+    def _row_shares_by_level(self, state: State, absent: tuple[str, ...] = ()) -> Floats:
+        """Return the share of the rows to which each of `PairWeights.levels` applies. An absent site gets 0."""
         if "fit.site_rows" not in state:
             return np.ones(1)
         rows = PairState(state).site_rows
@@ -158,5 +158,5 @@ class PairFit:
             curvature = estimate_curvature(curve_scales[index] ** 2 * variances)
             parts.curves[index] = directions @ (parts.curves[index] @ directions / curvature)
 
-        parts.levels[:] /= estimate_curvature(LEVEL**2 * length * self._share_levels(state), _LEVEL_CAUTION)
+        parts.levels[:] /= estimate_curvature(LEVEL**2 * length * self._row_shares_by_level(state), _LEVEL_CAUTION)
         return parts.join()

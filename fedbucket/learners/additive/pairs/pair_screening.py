@@ -1,4 +1,4 @@
-"""The parent's choice of pairs: those with the largest gain in loss, beyond what sampling and noise would give."""
+"""Choose the pairs that would lower the loss most, beyond the decrease that sampling and noise would give."""
 
 import math
 
@@ -11,8 +11,8 @@ from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
 _CANDIDATES = 24  # pairs that a further screening round measures again
-_TYPICAL_LOG_ODDS = 0.3  # the weight of a feature that matters, for two classes
-_TYPICAL_DEVIATIONS = 0.15  # the same for a regression, in standard deviations of the target
+_TYPICAL_LOG_ODDS = 0.3  # the assumed size of a real interaction's weight, for two classes
+_TYPICAL_DEVIATIONS = 0.15  # that size for a regression, in standard deviations of the target
 _GAIN_MARGIN = 2.0  # standard deviations that are subtracted from each gain
 
 # The squared scale of a column's own features has two parts.
@@ -21,7 +21,11 @@ _ANY_CURVE = 0.1  # divided equally among all columns
 
 
 def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) -> State:
-    """Return the remaining candidates, the best pairs with the scales of their features, and the two statistics."""
+    """Return the tensors after a screening round.
+
+    They hold the remaining candidates, the best pairs with the scales of their features, and the sums of the squared
+    residuals and of the residuals' slopes.
+    """
     total = total.extrapolated
     fit = PairState(state)
     floor = max(2 * total.noise_sd, 1e-9)
@@ -43,7 +47,8 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     candidates = np.zeros_like(gains)
     candidates[first[shortlist], second[shortlist]] = 1.0
 
-    # The best pairs share a row's length by their gains, and get less of it if the gains are uncertain.
+    # Divide a row's squared feature norm among the best pairs, in proportion to their gains. If the gains are
+    # uncertain, the pairs together get a smaller part of it.
     best = ranking[: sums.pairs]
     shares = np.maximum(lower_bounds[best], 0.0)
     uncertainty = gain_sds[first[best], second[best]].sum()
@@ -62,9 +67,10 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
 def _estimate_gains(
     sums: PairSums, fit: PairState, total: Total, squares: float, slope: float, typical_weight: float
 ) -> tuple[Floats, Floats]:
-    """Return the loss that each pair would remove, and its standard deviation by chance, shape (inputs, inputs).
+    """Return each pair's estimated decrease in loss, and its standard deviation if there is no interaction.
 
-    The curvature is that of independent columns. Each direction counts as far as a typical weight would show in it.
+    Both have shape (inputs, inputs). The curvature assumes independent columns. Each direction is weighted by how
+    clearly an effect of the size `typical_weight` would stand out from sampling error and noise.
     """
     # Rotate the gradient into the eigenbasis of each column's features.
     variances = np.zeros(len(sums.owners))

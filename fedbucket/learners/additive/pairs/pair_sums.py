@@ -1,7 +1,7 @@
 """A client's sums in the rounds that screen and fit interactions.
 
 A row's features over all pairs are scaled to length 1, and its residual lies in [−1, 1]. That holds for any basis,
-pairs and weights that the parent sends, because the length is that of the features which are actually summed.
+pairs and weights that the parent sends, because the client computes the length from the features that it actually sums.
 """
 
 import math
@@ -22,9 +22,12 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 STATISTICS = 0.04  # the share of a screening round's budget for the sums of squared residuals and of slopes
-LEVEL = 0.2  # the part of a row's length that keeps the mean prediction of its site right
-CLIPPING = 0.7  # scales the additive model's threshold for residuals, which interactions make smaller
-_LENGTH_FLOOR = 0.2  # added to a row's length in quadrature, so that very average rows do not dominate
+# The value of a constant feature per site. Its weight corrects that site's mean prediction.
+LEVEL = 0.2
+# Multiplies the additive model's clipping threshold, because interactions make the residuals smaller.
+CLIPPING = 0.7
+# Added to a row's length in quadrature. Otherwise, dividing by the length would blow up rows with features near 0.
+_LENGTH_FLOOR = 0.2
 _LARGEST_FEATURE = 100.0  # a client clips the parent's features and weights to these magnitudes
 _LARGEST_WEIGHT = 1e6
 
@@ -35,7 +38,7 @@ class PairWeights(NamedTuple):
     Attributes:
         pairs: shape (pairs, WIDTH, WIDTH).
         curves: shape (inputs, WIDTH): corrections of the columns' own curves.
-        levels: shape (sites + 1,): corrections of each site's intercept, and of that of rows without a site.
+        levels: shape (sites + 1,): a correction of each site's intercept. The last is for rows without a site.
     """
 
     pairs: Floats
@@ -48,11 +51,11 @@ class PairWeights(NamedTuple):
 
 
 class PairSums:
-    """The layout and the computation of both kinds of sum.
+    """Lays out and computes the sums of the screening rounds and of the fitting rounds.
 
     Attributes:
-        owners: the input of each screened feature.
-        is_screened: shape (features, features): the products in a screening round's sum.
+        owners: for each screened feature, the index of the input that it belongs to.
+        is_screened: a mask of shape (features, features), of the products that a screening round sums.
     """
 
     def __init__(self, terms: list[Term], target: str, sites: int, *, table: Table | None = None) -> None:
@@ -84,7 +87,11 @@ class PairSums:
         )
 
     def screen(self, state: State, rows: Columns, positions: list[Position], scores: Floats) -> Floats:
-        """Return the gradient of each candidate pair at the additive model's `scores`, and the two statistics."""
+        """Return a screening round's sum.
+
+        It has each candidate pair's gradient at the additive model's `scores`, followed by the sums of the squared
+        residuals and of the residuals' slopes.
+        """
         fit = PairState(state)
         basis = np.clip(fit.screening_basis, -_LARGEST_FEATURE, _LARGEST_FEATURE)
         features = []
@@ -104,7 +111,7 @@ class PairSums:
         return np.append(math.sqrt(1 - STATISTICS) * gradient, math.sqrt(STATISTICS / 2) * statistics)
 
     def fit(self, state: State, rows: Columns, positions: list[Position], scores: Floats) -> Floats:
-        """Return the direction in which the weights improve on the additive model's `scores`."""
+        """Return a fitting round's sum: the negative gradient of the loss, with the pairs added to `scores`."""
         fit = PairState(state)
         basis = np.clip(fit.pair_basis, -_LARGEST_FEATURE, _LARGEST_FEATURE)
         matrices = [basis[term.nodes] for term in self.terms]
@@ -147,7 +154,7 @@ def _square_lengths(features: list[Floats]) -> Floats:
 def _differentiate(
     table: Table | None, target: str, scores: Floats, rows: Columns, state: State, clipping: float
 ) -> tuple[Floats, Floats]:
-    """Return each row's residual, from −1 to 1, and its slope relative to the steepest, from 0 to 1."""
+    """Return each row's residual, from −1 to 1, and the residual's slope by the score, scaled to 0…1."""
     targets = rows.values[target]
     if np.issubdtype(targets.dtype, np.integer):
         risks = class_probabilities(scores[:, None])[:, 1]
