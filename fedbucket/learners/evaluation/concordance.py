@@ -9,10 +9,10 @@ from fedbucket.tables.rows.encoding import Floats
 
 
 def count_concordant(risks: Floats, times: Floats, events: NDArray[Any]) -> tuple[float, float, float]:
-    """Return the pairs whose earlier event has the higher risk, all comparable pairs, and a variance.
+    """Return the number of concordant pairs, the number of comparable pairs, and a scaled variance.
 
-    A tie in risk counts half. The variance, by the infinitesimal jackknife, is that of the concordance times the
-    squared number of pairs.
+    A pair is concordant if the row with the earlier event has the higher risk. A tie in risk counts half. The scaled
+    variance is Var(concordance) × pairs², estimated by the infinitesimal jackknife.
     """
     order = np.lexsort((events == 0, times))  # at one time, events come first
     risks = risks[order]

@@ -10,7 +10,7 @@ from fedbucket.learners.results.names import Names, name_level
 from fedbucket.learners.results.rounding import format_significant
 from fedbucket.protocol.settings import Table
 
-_LEADING_COLUMNS = 6  # columns whose plots are not folded
+_LEADING_COLUMNS = 6  # the columns in the main figure; the rest go into the report's details
 _MAX_LEVELS = 16
 _LEADING_PAIRS = 4
 _PAIRS_NOTE = (
@@ -22,7 +22,7 @@ _SITES_NOTE = (
     "The effects are adjusted for the inputs, and shrunk towards 0 as far as they are uncertain. They include "
     "differences in recording and in whatever the inputs miss, and do not rank the sites."
 )
-_NOTE = (
+_EFFECTS_NOTE = (
     "The most important column comes first, and all share one scale. Importance is the standard deviation of the "
     "effect over the training rows. Curves leave out sparse tails. Effects are associations, not causes: correlated "
     "columns share them, and small ones may be noise."
@@ -30,7 +30,7 @@ _NOTE = (
 
 
 def present_effects(effects: Sequence[Effect], table: Table, names: Names) -> tuple[list[Figure], list[Figure]]:
-    """Return the figure of the most important columns, and that of the others. Either list may be empty."""
+    """Return two lists of at most one figure: for the most important columns, and for the remaining columns."""
     if not effects:
         return [], []
     values: list[float] = []
@@ -39,23 +39,22 @@ def present_effects(effects: Sequence[Effect], table: Table, names: Names) -> tu
         if effect.kind == "category" and effect.otherwise:
             values += effect.otherwise
     axis = Axis(limits=(min(0.0, *values), max(0.0, *values)), reference=0.0)
-    plots = [_plot(effect, axis, table, names) for effect in effects]
+    plots = [_plot_effect(effect, axis, table, names) for effect in effects]
     caption = f"What each column adds to {_describe_score(table, names)}, compared with an average {names.noun}"
-    leading = [Figure("effects", caption, tuple(plots[:_LEADING_COLUMNS]), (_NOTE,))]
+    leading = [Figure("effects", caption, tuple(plots[:_LEADING_COLUMNS]), (_EFFECTS_NOTE,))]
     if not plots[_LEADING_COLUMNS:]:
         return leading, []
-    return leading, [
-        Figure("smaller-effects", "Effects of the less important columns", tuple(plots[_LEADING_COLUMNS:]))
-    ]
+    remaining = Figure("smaller-effects", "Effects of the less important columns", tuple(plots[_LEADING_COLUMNS:]))
+    return leading, [remaining]
 
 
 def present_pairs(pairs: Sequence[PairEffect], table: Table, names: Names) -> tuple[list[Figure], list[Figure]]:
-    """Return the heat maps of the most important interactions, and those of the others. Either list may be empty."""
+    """Return two lists of at most one figure: for the most important interactions, and for the remaining ones."""
     if not pairs:
         return [], []
     rows = chain.from_iterable(pair.values for pair in pairs)
     limit = max(abs(value) for row in rows for value in row) or 1.0
-    plots = tuple(_map_pair(pair, limit, table, names) for pair in pairs)
+    plots = tuple(_plot_pair(pair, limit, table, names) for pair in pairs)
     caption = f"What each pair of columns adds to {_describe_score(table, names)}, beyond their own effects"
     leading = [Figure("interactions", caption, plots[:_LEADING_PAIRS], (_PAIRS_NOTE,))]
     if not plots[_LEADING_PAIRS:]:
@@ -64,17 +63,17 @@ def present_pairs(pairs: Sequence[PairEffect], table: Table, names: Names) -> tu
 
 
 def present_sites(effects: Sequence[SiteEffect], table: Table, names: Names) -> list[Figure]:
-    """Return the figure of the sites' effects; none for a model without them."""
+    """Return a list with the figure of the site effects. It is empty for a model without site effects."""
     if not effects:
         return []
-    scores = table.classes if len(table.classes) > 2 else ("effect",)
+    score_names = table.classes if len(table.classes) > 2 else ("effect",)
     rows = tuple((effect.site, tuple(map(Mark, effect.values))) for effect in effects)
     caption = f"What each site adds to {_describe_score(table, names)}, compared with the average site"
-    plot = DotPlot("Effect of the site", Axis(reference=0.0), scores, rows)
+    plot = DotPlot("Effect of the site", Axis(reference=0.0), score_names, rows)
     return [Figure("site-effects", caption, (plot,), (_SITES_NOTE,))]
 
 
-def _map_pair(pair: PairEffect, limit: float, table: Table, names: Names) -> HeatMap:
+def _plot_pair(pair: PairEffect, limit: float, table: Table, names: Names) -> HeatMap:
     first, second = pair.columns
     first_points, second_points = pair.at
     first_labels = _label_points(table.columns[first].kind, first_points)
@@ -109,8 +108,8 @@ def _describe_score(table: Table, names: Names) -> str:
     return f"the predicted {names.phrase(table.target)}"
 
 
-def _plot(effect: Effect, axis: Axis, table: Table, names: Names) -> LinePlot | DotPlot:
-    scores = table.classes if len(table.classes) > 2 else ("effect",)
+def _plot_effect(effect: Effect, axis: Axis, table: Table, names: Names) -> LinePlot | DotPlot:
+    score_names = table.classes if len(table.classes) > 2 else ("effect",)
     remark = f"importance {format_significant(effect.importance, 2)}"
     if effect.otherwise and getattr(table.columns[effect.column], "missing", None) == "column":
         if_missing = ", ".join(format_significant(value, 2) for value in effect.otherwise)
@@ -119,11 +118,11 @@ def _plot(effect: Effect, axis: Axis, table: Table, names: Names) -> LinePlot | 
         remark += f"; {len(effect.at) - _MAX_LEVELS} smaller effects not shown"
     title = f"Effect of {names.phrase(effect.column)} ({remark})"
     if effect.kind == "category":
-        return DotPlot(title, axis, scores, _list_levels(effect))
+        return DotPlot(title, axis, score_names, _list_levels(effect))
 
     positions = [float(x) for x in effect.at]
     series = []
-    for index, name in enumerate(scores):
+    for index, name in enumerate(score_names):
         points = tuple(Point(x, row[index]) for x, row in zip(positions, effect.values, strict=True))
         series.append(Series(name, points))
     x_axis = Axis(names.with_unit(effect.column), "date" if effect.kind == "date" else "linear")

@@ -12,10 +12,10 @@ from fedbucket.protocol.settings import Table
 def tabulate_effects(
     table: Table, effects: Sequence[Effect], pairs: Sequence[PairEffect], sites: Sequence[SiteEffect]
 ) -> list[DataTable]:
-    """Return those of the tables importance, effects, pair-effects and site-effects that have rows."""
+    """Return the tables "importance", "effects", "pair-effects" and "site-effects", omitting empty tables."""
     importances = [(effect.column, effect.importance) for effect in effects]
-    by_column = [row for effect in effects for row in _list_column(table, effect)]
-    by_pair = [row for pair in pairs for row in _list_pair(table, pair)]
+    by_column = [row for effect in effects for row in _list_effect_rows(table, effect)]
+    by_pair = [row for pair in pairs for row in _list_pair_rows(table, pair)]
     by_site = []
     for site in sites:
         by_site += [(site.site, *cells) for cells in _list_outputs(table, site.values)]
@@ -29,10 +29,10 @@ def tabulate_effects(
     return [data for data in tables if data.rows]
 
 
-def _list_column(table: Table, effect: Effect) -> Iterator[tuple[Any, ...]]:
+def _list_effect_rows(table: Table, effect: Effect) -> Iterator[tuple[Any, ...]]:
     """Yield a row per point and output. A number is in `value`, and a category or a date in `level`."""
     points = [
-        (_write_point(table, effect.column, at), values) for at, values in zip(effect.at, effect.values, strict=True)
+        (_format_point(table, effect.column, at), values) for at, values in zip(effect.at, effect.values, strict=True)
     ]
     if effect.otherwise and effect.kind == "category":
         points.append(("(any other)", effect.otherwise))
@@ -44,16 +44,16 @@ def _list_column(table: Table, effect: Effect) -> Iterator[tuple[Any, ...]]:
             yield effect.column, *value_and_level, *cells
 
 
-def _list_pair(table: Table, pair: PairEffect) -> Iterator[tuple[Any, ...]]:
+def _list_pair_rows(table: Table, pair: PairEffect) -> Iterator[tuple[Any, ...]]:
     first, second = pair.columns
     first_points, second_points = pair.at
     for first_at, values in zip(first_points, pair.values, strict=True):
         for second_at, value in zip(second_points, values, strict=True):
             (cells,) = _list_outputs(table, [value])
-            yield first, _write_point(table, first, first_at), second, _write_point(table, second, second_at), *cells
+            yield first, _format_point(table, first, first_at), second, _format_point(table, second, second_at), *cells
 
 
-def _write_point(table: Table, name: str, point: Any) -> Any:
+def _format_point(table: Table, name: str, point: Any) -> Any:
     column = table.columns[name]
     if column.kind == "date":
         return format_value(column, point)

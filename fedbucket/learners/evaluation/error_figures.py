@@ -1,4 +1,4 @@
-"""The r² of predicted numbers, from clipped sums. All of it is post-processing."""
+"""Estimate a regression's r² from clipped sums. This costs no further privacy budget."""
 
 import math
 
@@ -23,26 +23,27 @@ from fedbucket.learners.results.intervals import (
 )
 
 _MIN_ROWS = 10
-_CLIPPED_SQUARES = 1.0  # standard deviation of what a clipped row lacks of its square, in squared limits
-_MIN_IMBALANCE = 0.2
-_MAX_CLIPPED = 0.05  # share of the rows
+# Clipping removes an unknown part of a row's square. This is the assumed standard deviation of that part, in limit².
+_LOST_SQUARE_SD = 1.0
+_MIN_IMBALANCE = 0.2  # a floor on |r²| in the allowance for clipping
+_MAX_CLIPPED_SHARE = 0.05  # r² is withheld if a larger share of the rows is clipped
 
 
 def evaluate_errors(total: ErrorMoments, scale: float = 1.0, largest_error: float = LARGEST_ERROR) -> Evaluation:
     """Return r², and how many rows were clipped at which limit.
 
-    No bounded sum can show how far a clipped row lies beyond the limit, so r² is that of the clipped values. Its
-    interval also allows for rows up to about twice as far out.
+    No bounded sum can show how far a clipped row lies beyond the limit, so r² is computed from the clipped values. Its
+    interval is widened to allow for true values up to about twice the limit.
 
     Args:
-        scale: the unit of `total.limit`, in the unit of the target.
+        scale: the factor that converts `total.limit` to the target's unit.
         largest_error: the standard error beyond which r² is withheld.
     """
     rows = total.rows
     clipped_share = divide_sums(total.clipped_rows, rows)
     if clipped_share is None or rows.value < _MIN_ROWS:
         return gather_metrics({}, rows)
-    if clipped_share.value > _MAX_CLIPPED:
+    if clipped_share.value > _MAX_CLIPPED_SHARE:
         return gather_metrics({}, rows).model_copy(update={"withheld": CLIPPED})
     evaluation = gather_metrics({"r2": _estimate_r2(total, largest_error)}, rows)
     if evaluation.withheld or clipped_share.ends[1] < 1e-9:
@@ -52,7 +53,7 @@ def evaluate_errors(total: ErrorMoments, scale: float = 1.0, largest_error: floa
 
 
 def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
-    """Return r², or why it is withheld. The sampling error is that of normal errors."""
+    """Return r², or why it is withheld. The sampling error assumes normally distributed residuals."""
     rows, deviations, squares, errors, clipped = total.sums.tolist()
     if rows < _MIN_ROWS:
         return TOO_FEW
@@ -65,12 +66,13 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
     sums = np.array([errors, spread])
     variances = np.array([errors_sd**2, spread_variance])
 
-    # A far outcome adds about the same to both sums, which matters less the closer their ratio is to 1.
+    # Without clipping, an extreme outcome would add about the same to `errors` and to `spread`. The closer their ratio
+    # is to 1, the less that would change it.
     if spread > 0:
         imbalance = max(abs(1 - errors / spread), _MIN_IMBALANCE)
     else:
         imbalance = 1.0
-    clipping = _CLIPPED_SQUARES * imbalance * math.hypot(clipped, clipped_sd)
+    clipping = _LOST_SQUARE_SD * imbalance * math.hypot(clipped, clipped_sd)
     sampling = estimate_from_sd(0.0, math.hypot(2 * errors / math.sqrt(rows), clipping))
     unexplained = estimate_ratio(np.array([1.0, 0]), np.array([0.0, 1]), sums, variances, sampling)
     if unexplained is None:
@@ -78,6 +80,6 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
 
     least_unexplained, most_unexplained = unexplained.ends
     r2 = estimate_from_bounds(1 - unexplained.value, 1 - most_unexplained, 1 - least_unexplained)
-    if r2.width <= 4 * largest_error:
+    if r2.width <= 4 * largest_error:  # a 95 % interval is about four standard errors wide
         return r2.within(most=1)
     return TOO_WIDE

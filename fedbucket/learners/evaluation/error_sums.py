@@ -1,7 +1,8 @@
 """The two rounds that evaluate predicted numbers.
 
-The first round finds a limit that covers nearly all errors and deviations from the centre. The second adds them up,
-clipped to that limit, and counts the rows that were clipped. Both are in units of a scale that the caller chooses.
+A row's *error* is its target minus its prediction, and its *deviation* is its target minus a centre. The caller
+standardises both, by a centre and a scale of its choice. The first round finds a limit that covers nearly all errors
+and deviations. The second round clips them to that limit, adds them up, and counts the clipped rows.
 """
 
 from dataclasses import dataclass
@@ -13,14 +14,14 @@ from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
-_ERROR_EDGES = 2.0 ** (np.arange(47) / 2 - 4)  # the edges of the first round, in scales
+_ERROR_EDGES = 2.0 ** (np.arange(47) / 2 - 4)  # the first round's bin edges, in standardised units
 _WEIGHTS = np.sqrt([0.06, 0.1, 0.3, 0.44, 0.1])  # one for each of `ErrorMoments.sums`: the squares add up to 1
 _DEFAULT_LIMIT = 3.0  # if the first round is void
 _NOISY_LIMIT = 2.0  # if noise hides every bin of the first round
-_FEW_CLIPPED = 0.015  # share of the rows
-_AFFORDABLE_NOISE = 0.03  # noise times the squared limit, per row: about the noise in r²
-_SIGNIFICANT_SDS = 4.0  # standard deviations of noise from which any bin holds rows
-_NEIGHBOUR_SDS = 2.0  # the same for a bin next to an occupied one
+_FEW_CLIPPED = 0.015  # the limit may clip up to this share of the rows
+_AFFORDABLE_NOISE = 0.03  # the tolerated noise in r², approximated as noise × limit² / rows
+_SIGNIFICANT_SDS = 4.0  # a bin counts as occupied if its count exceeds this many standard deviations of noise
+_NEIGHBOUR_SDS = 2.0  # the lower threshold for a bin next to an occupied bin
 
 
 @dataclass(frozen=True)
@@ -28,10 +29,10 @@ class ErrorMoments:
     """The total of the second round.
 
     Attributes:
-        sums: noised: the rows, their deviations, squared deviations and squared errors in units of `limit`, and the
-            rows that were clipped.
+        sums: five noised sums over the rows: 1, the deviation, the squared deviation, the squared error, and 1 if the
+            row was clipped. Deviations and errors are divided by `limit`.
         noise_sds: the standard deviation of each sum's noise.
-        limit: the size at which values were clipped, in scales.
+        limit: the size at which values were clipped, in standardised units.
     """
 
     sums: Floats
@@ -72,8 +73,8 @@ class ErrorSums:
         """Return the sum of round `index`, 0 or 1.
 
         Args:
-            predicted, observed: shape (n,), both less the same centre and divided by the same scale.
-            weights: shape (n,). Those of one protected unit add up to at most 1.
+            predicted, observed: shape (n,), standardised by the same centre and scale.
+            weights: shape (n,). If persons are protected, each person's weights add up to at most 1.
         """
         with np.errstate(over="ignore", invalid="ignore"):
             deviations, errors = np.clip(np.nan_to_num([observed, observed - predicted]), -1e100, 1e100)
@@ -105,9 +106,10 @@ def read_error_moments(state: State) -> ErrorMoments:
 
 
 def _find_limit(counts: Floats, noise_sd: float) -> float:
-    """Return the upper edge of the last bin that holds rows, or a lower one that clips few of them.
+    """Choose the clipping limit from the first round's histogram.
 
-    The noise in r² grows with the square of the limit.
+    Ideally it is the upper edge of the last occupied bin. But the noise in r² grows with the square of the limit, so
+    with much noise a lower edge is chosen, which clips a few rows.
     """
     occupied = np.flatnonzero(counts > _SIGNIFICANT_SDS * noise_sd + 1e-3)
     if not len(occupied):

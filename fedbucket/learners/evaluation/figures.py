@@ -7,8 +7,9 @@ from pydantic import Field
 from fedbucket.learners.results.intervals import Estimate
 from fedbucket.protocol.documents import Document
 
-SHARES = (0.15, 0.85)  # the two rounds' shares of μ²: the first finds where the rows are, and the second measures
-LARGEST_ERROR = 0.125  # standard error of an AUC or r² that is still reported
+# The two rounds' shares of the privacy budget (μ²). The first round chooses bins or a limit, and the second measures.
+SHARES = (0.15, 0.85)
+LARGEST_ERROR = 0.125  # an AUC or r² with a larger standard error is withheld
 TOO_FEW = "too few rows to evaluate the model under this noise"
 TOO_WIDE = "its interval is too wide to be of use"
 CLIPPED = "too many errors lie beyond the learned limit"
@@ -46,7 +47,12 @@ class Clipping(Document):
 
 
 class Capping(Document):
-    """The cap on each amount in predicted over observed, and whether it cuts the tail, which raises the ratio."""
+    """How amounts were capped for the ratio of predicted to observed totals.
+
+    Attributes:
+        cap: the largest amount that one row contributes.
+        is_cut: whether the cap removed a notable part of the observed total. The ratio is then only an upper bound.
+    """
 
     cap: float
     is_cut: bool
@@ -57,7 +63,7 @@ class Evaluation(Document):
 
     Attributes:
         rows: the estimated number of rows; None if the figures are withheld.
-        row_count: the same with its interval, which includes the noise only.
+        row_count: the number of rows with its interval, which reflects only the noise.
         metrics: auc, log_loss and, for two classes, predicted_over_observed; for a regression r2. With more than two
             classes the AUC is the mean over classes against the rest. The log link adds predicted_over_observed and
             share_above_cap.
@@ -65,7 +71,7 @@ class Evaluation(Document):
         roc: (false positive rate, true positive rate), from (0, 0) to (1, 1); pooled over more than two classes.
         clipping: None for a classification, and where nothing was clipped.
         capping: None without the log link.
-        withheld: why there are no figures; None if there are.
+        withheld: why the whole evaluation is withheld; None if it has metrics.
     """
 
     rows: int | None = None
@@ -80,7 +86,7 @@ class Evaluation(Document):
 
 
 def gather_metrics(metrics: Mapping[str, Estimate | str], rows: Estimate) -> Evaluation:
-    """Return the evaluation of metrics that are each an estimate, or the reason why there is none."""
+    """Build an evaluation. Each value of `metrics` is an estimate, or else the reason why it is withheld."""
     estimates = {name: metric for name, metric in metrics.items() if isinstance(metric, Estimate)}
     if not estimates:
         return Evaluation(row_count=rows.within(0), withheld=TOO_FEW)

@@ -22,7 +22,7 @@ from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.wording import SPACE, capitalize_first, label
 
 _CALIBRATION_AXIS_ENDS = (0.05, 0.1, 0.2, 0.5)  # round limits for low risks
-_EXACT_PLOTS = (
+_EXACT_PLOTS_NOTE = (
     "These plots were computed from the held-out rows without noise, which only a local run can do. They are outside "
     "the privacy guarantee."
 )
@@ -42,37 +42,39 @@ def present_prediction(settings: FederationSettings, summary: Mapping[str, Any],
     table = settings.table
     assert table is not None, "only a table model has an evaluation"
     evaluation = _read_evaluation(summary, "evaluation")
-    exact = _read_evaluation(summary, "exact_curves")
-    stored = []
+    exact_evaluation = _read_evaluation(summary, "exact_curves")
+    stored_exhibits = []
     for stored_table in tables_in(summary):
         if stored_table.name not in FLOW_TABLES:
-            stored += stored_table.present()
+            stored_exhibits += stored_table.present()
     if evaluation is None:
-        return StudyResult("Prediction model", exhibits=tuple(stored), methods=(method,), last_stage="Used for fitting")
+        return StudyResult(
+            "Prediction model", exhibits=tuple(stored_exhibits), methods=(method,), last_stage="Used for fitting"
+        )
 
     effects = [parse_field(Effect, content, "effects") for content in summary.get("effects", ())]
-    leading, further = present_effects(effects, table, names)
+    main_figures, detail_figures = present_effects(effects, table, names)
     pairs = [parse_field(PairEffect, content, "pair_effects") for content in summary.get("pair_effects", ())]
     sites = [parse_field(SiteEffect, content, "site_effects") for content in summary.get("site_effects", ())]
-    leading_pairs, further_pairs = present_pairs(pairs, table, names)
-    leading += [*leading_pairs, *present_sites(sites, table, names)]
-    further += further_pairs
-    charts = [exhibit for exhibit in stored if isinstance(exhibit, Figure)]
+    main_pairs, detail_pairs = present_pairs(pairs, table, names)
+    main_figures += [*main_pairs, *present_sites(sites, table, names)]
+    detail_figures += detail_pairs
+    charts = [exhibit for exhibit in stored_exhibits if isinstance(exhibit, Figure)]
     tables = [] if evaluation.withheld else [_tabulate(evaluation, names)]
     return StudyResult(
         title="Prediction model",
-        answer=_answer(evaluation, table, names),
+        answer=_state_answer(evaluation, table, names),
         notices=tuple(_list_warnings(evaluation)),
         exhibits=(
             *tables,
-            *_plot_curves(exact or evaluation, table, names, is_exact=exact is not None),
-            *leading,
+            *_plot_curves(exact_evaluation or evaluation, table, names, is_exact=exact_evaluation is not None),
+            *main_figures,
             *charts,
         ),
-        details=(*further, *(exhibit for exhibit in stored if exhibit not in charts)),
+        details=(*detail_figures, *(exhibit for exhibit in stored_exhibits if exhibit not in charts)),
         estimates={} if evaluation.withheld else evaluation.metrics,
         data=tuple(tabulate_effects(table, effects, pairs, sites)),
-        methods=(method, *_describe_additions(pairs, sites), *_describe_methods(evaluation, settings, names)),
+        methods=(method, *_describe_pairs_and_sites(pairs, sites), *_describe_methods(evaluation, settings, names)),
         last_stage="Used for fitting",
     )
 
@@ -95,21 +97,21 @@ def _describe_rows(evaluation: Evaluation, names: Names) -> str:
     return describe_count(count, f"held-out {names.nouns}")
 
 
-def _answer(evaluation: Evaluation, table: Table, names: Names) -> Answer:
+def _state_answer(evaluation: Evaluation, table: Table, names: Names) -> Answer:
     outcome = describe_outcome(table, names)
-    leading = "auc" if table.classes else "r2"
-    if leading not in evaluation.metrics and evaluation.capping and RATIO in evaluation.metrics:
+    main_metric = "auc" if table.classes else "r2"
+    if main_metric not in evaluation.metrics and evaluation.capping and RATIO in evaluation.metrics:
         rest = f" times the observed total on {_describe_rows(evaluation, names)}, but its accuracy is not known."
         return Answer(f"The model of {outcome} predicts ", _format_metric(evaluation, RATIO), rest)
-    if leading not in evaluation.metrics:
+    if main_metric not in evaluation.metrics:
         return Answer(f"A model of {outcome} was fitted, but ", "its quality is not known", ".")
-    value, interval = format_ratio(evaluation.metrics[leading], CI).split(" ", 1)
+    value, interval = format_ratio(evaluation.metrics[main_metric], CI).split(" ", 1)
     if len(table.classes) > 2:
         figure = f"a mean AUC of {value}"
     else:
-        figure = f"an {label(leading)} of {value}"
+        figure = f"an {label(main_metric)} of {value}"
     rows = _describe_rows(evaluation, names)
-    if _includes_site(names):
+    if _has_site_effects(names):
         rows += ", including the effect of the site"
     return Answer(f"The model predicts {outcome} with ", figure, f" {interval} on {rows}.")
 
@@ -151,7 +153,7 @@ def _tabulate(evaluation: Evaluation, names: Names) -> exhibits.Table:
             rows.append(Row(heading, (format_ratio(estimate), format_significant(estimate.error, 2))))
     noise = "the privacy noise, " if names.settings.guarantee else ""
     note = f"CI, confidence interval, which includes {noise}the binning and the sampling of rows."
-    if _includes_site(names):
+    if _has_site_effects(names):
         note += f" {INCLUDES_SITE}"
     return exhibits.Table(
         "evaluation",
@@ -189,7 +191,7 @@ def _plot_curves(evaluation: Evaluation, table: Table, names: Names, is_exact: b
     if not plots:
         return []
 
-    notes = [_EXACT_PLOTS] if is_exact else []
+    notes = [_EXACT_PLOTS_NOTE] if is_exact else []
     if len(table.classes) == 2:
         notes.append(f"The positive class is {describe_outcome(table, names)}.")
     else:
@@ -211,22 +213,22 @@ def _list_points(bins: Sequence[CalibrationBin]) -> list[Point]:
 
 
 def plot_calibration(points: Sequence[Point]) -> LinePlot:
-    """Return the observed by the predicted risk, on two equal axes."""
+    """Plot the observed risk against the predicted risk, on two equal axes."""
     largest = max(max(point.x, point.y) for point in points)
-    roomy_ends = [end for end in _CALIBRATION_AXIS_ENDS if 1.1 * largest <= end]
-    limits = (0.0, min(roomy_ends, default=1.0))
+    sufficient_ends = [end for end in _CALIBRATION_AXIS_ENDS if 1.1 * largest <= end]
+    limits = (0.0, min(sufficient_ends, default=1.0))
     x_axis = Axis("Predicted risk", "percent", limits)
     y_axis = Axis("Observed risk", "percent", limits)
     series = Series("Calibration", tuple(points), is_scatter=True)
     return LinePlot("Calibration", x_axis, y_axis, (series,), has_diagonal=True)
 
 
-def _includes_site(names: Names) -> bool:
+def _has_site_effects(names: Names) -> bool:
     settings = names.settings
     return settings.table is not None and settings.table.has_site_effects(len(settings.client))
 
 
-def _describe_additions(pairs: Sequence[PairEffect], sites: Sequence[SiteEffect]) -> Iterator[str]:
+def _describe_pairs_and_sites(pairs: Sequence[PairEffect], sites: Sequence[SiteEffect]) -> Iterator[str]:
     if pairs:
         yield f"We screened all pairs of inputs on the training rows, and added a smooth interaction for {len(pairs)}."
     if sites:

@@ -1,4 +1,4 @@
-"""Bins of predicted probabilities: where to put them, and what is known of the rows within one."""
+"""Place bins of predicted probabilities, and estimate the typical prediction and loss within each bin."""
 
 import math
 from dataclasses import dataclass
@@ -12,18 +12,18 @@ from fedbucket.tables.rows.encoding import Floats
 GRID = np.linspace(-10, 10, 21)  # log-odds: the edges of the first round
 MIN_PROBABILITY = 1e-15  # as in the exact log loss
 
-_CELLS_PER_BIN = 8
+_CELLS_PER_BIN = 8  # each first-round bin is divided into this many cells, to place the new edges
 _OUTER_SD = 1.5  # the assumed spread of the rows in an open-ended bin, in log-odds
 _MIN_BINS = 4
-_BINS_FACTOR = 1.2  # bins per cube root of the rows over the noise
+_BINS_FACTOR = 1.2  # number of bins = this factor × ∛(rows / noise)
 _BIN_QUANTILES = (np.arange(16) + 0.5) / 16  # the quantiles that represent the rows of a bin
 
 
 @dataclass(frozen=True)
 class RiskBins:
-    """The k + 1 bins around k increasing probabilities. The first and the last one are open-ended in log-odds.
+    """The k + 1 bins that k increasing probabilities delimit. The outer two bins are open-ended in log-odds.
 
-    Arrays by outcome have the shape (2, k + 1): first for rows without the outcome, then for those with it.
+    An array "by outcome" has shape (2, k + 1). Index 0 is for rows without the outcome, and index 1 for rows with it.
     """
 
     edges: Floats
@@ -41,32 +41,40 @@ class RiskBins:
     @cached_property
     def losses(self) -> Floats:
         """A typical log loss, by outcome. Within a bin, rows with the outcome tend to have the higher predictions."""
-        losses = _losses(self._typical_logits)
+        losses = _log_losses_by_outcome(self._typical_logits)
         return np.asarray(np.average(losses, axis=2, weights=np.exp(-losses)))
 
     @cached_property
     def risk_sds(self) -> Floats:
-        """How far the mean prediction of a bin may be from the typical one: as far as a single point in the bin."""
+        """The uncertainty of `risks` as each bin's mean prediction.
+
+        It does not fall with the number of rows, because all rows of a bin may have the same prediction.
+        """
         return np.asarray(np.sqrt(np.square(expit(self._possible_logits) - self.risks[:, None]).mean(axis=1)))
 
     @cached_property
     def loss_sds(self) -> Floats:
-        """How far the mean log loss of a bin may be from the typical one, by outcome."""
-        return np.asarray(np.sqrt(np.square(_losses(self._possible_logits) - self.losses[..., None]).mean(axis=2)))
+        """The uncertainty of `losses` as each bin's mean log loss, by outcome."""
+        return np.asarray(
+            np.sqrt(np.square(_log_losses_by_outcome(self._possible_logits) - self.losses[..., None]).mean(axis=2))
+        )
 
     @cached_property
     def _typical_logits(self) -> Floats:
         gaps = self.widths[1:-1] if len(self.edges) > 1 else np.ones(1)
         # An open-ended bin is assumed to be a little narrower than its neighbour.
         lower_tail, upper_tail = np.clip(0.8 * gaps[[0, -1]], 0.05, _OUTER_SD)
-        return self._spread(lower_tail, upper_tail)
+        return self._sample_logits(lower_tail, upper_tail)
 
     @cached_property
     def _possible_logits(self) -> Floats:
-        return self._spread(_OUTER_SD, _OUTER_SD)
+        return self._sample_logits(_OUTER_SD, _OUTER_SD)
 
-    def _spread(self, lower_tail: float, upper_tail: float) -> Floats:
-        """Return log-odds, shape (k + 1, points): uniform in an inner bin, and exponential in an outer one."""
+    def _sample_logits(self, lower_tail: float, upper_tail: float) -> Floats:
+        """Return representative log-odds for each bin, shape (k + 1, points).
+
+        They are uniform in an inner bin. In the outer bins they are exponential, with the given scales.
+        """
         logits = logit(self.edges)
         tail = -np.log(_BIN_QUANTILES)
         inner = logits[:-1, None] + np.diff(logits)[:, None] * _BIN_QUANTILES
@@ -90,7 +98,7 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, most: in
     expected = smooth.sum(axis=1)
     factors = denoise_counts(pooled, expected, pooled_sd) / expected
     rows = (smooth * factors[:, None]).ravel() + 1e-9
-    positives = rows * expit(middles)  # as the model expects them: their own counts are too noisy
+    positives = rows * expit(middles)  # as the model predicts them, because the counted positives are too noisy
     negatives = rows - positives
     balanced_cdf = np.cumsum(positives / positives.sum() + negatives / negatives.sum()) / 2
 
@@ -102,7 +110,10 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, most: in
 
 
 def _fit_normal(middles: Floats, counts: Floats, noise_sd: float) -> Floats:
-    """Return the posterior mean of the rows per cell if log-odds were normal. It is broad where noise hides them."""
+    """Return the posterior mean of the rows per cell, assuming normally distributed log-odds.
+
+    If noise dominates the counts, the result is a broad distribution.
+    """
     # The candidates are normal densities on a grid of means and standard deviations.
     means, sds = np.meshgrid(np.arange(-8, 8.1, 0.5), np.geomspace(0.4, 6, 8))
     z_scores = (middles - means.reshape(-1, 1)) / sds.reshape(-1, 1)
@@ -118,7 +129,7 @@ def _fit_normal(middles: Floats, counts: Floats, noise_sd: float) -> Floats:
     return np.asarray((weights * sizes) @ shapes / weights.sum())
 
 
-def _losses(logits: Floats) -> Floats:
+def _log_losses_by_outcome(logits: Floats) -> Floats:
     return np.array([np.logaddexp(0, logits), np.logaddexp(0, -logits)])
 
 

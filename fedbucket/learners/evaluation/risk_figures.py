@@ -1,8 +1,10 @@
-"""The AUC, log loss and calibration of predicted probabilities, from binned counts. All of it is post-processing.
+"""Estimate the AUC, log loss and calibration from binned predictions. This costs no further privacy budget.
 
-An interval has three parts. The noise is known. The sampling variance of a count is taken to be the count. Binning
-hides the order and the position of the rows within a bin, which matters more the wider and the fuller the bin is.
-Negative counts stay: removing them would bias the figures.
+An interval combines three sources of error: privacy noise, sampling and binning. The variance of the noise is known. A
+count's sampling variance is taken to equal the count. Binning hides the order and the position of the rows within a
+bin, which matters more the wider and the fuller the bin is.
+
+Counts that noise has made negative are kept, because raising them to 0 would bias the estimates.
 """
 
 import math
@@ -30,18 +32,18 @@ from fedbucket.learners.results.intervals import (
 )
 from fedbucket.tables.rows.encoding import Floats
 
-_SIGNIFICANT_SDS = 3.0  # standard deviations of noise by which the rows of each kind must be known to exist
+_SIGNIFICANT_SDS = 3.0  # a count or an offset is significant beyond this many standard deviations of noise
 _WIDEST_LOSS = 0.9  # the widest reported interval of a log loss; relative to the loss if that exceeds 1
 _LARGEST_RATIO_ERROR = 0.35  # the largest reported relative error of predicted over observed
-_USUAL_BINNING = 0.35  # the typical binning error, relative to the one that an interval allows for
+_USUAL_BINNING = 0.35  # the typical binning error, as a share of the error that an interval allows for
 _WIDEST_SHARE = 0.8  # the widest reported interval of an observed share
 _CALIBRATION_GROUPS = 10
 _ROC_POINTS = 100
-_POSITIVES = np.array([[0.0], [1.0]])
+_POSITIVES = np.array([[0.0], [1.0]])  # selects the rows with the outcome from counts of shape (2, bins)
 
 
 def evaluate_risks(total: RiskCounts, largest_error: float = LARGEST_ERROR) -> Evaluation:
-    """Return the figures whose intervals are of use, and for the others the reason.
+    """Return the metrics whose intervals are narrow enough to be useful, and why each other metric is withheld.
 
     Args:
         largest_error: the standard error beyond which the AUC is withheld.
@@ -54,21 +56,24 @@ def evaluate_risks(total: RiskCounts, largest_error: float = LARGEST_ERROR) -> E
         is_row[0] = 0.0  # a row is negative for several classes, but positive for only one
     rows = estimate_from_sd(float((is_row * pooled).sum()), math.sqrt(is_row.sum() * noise_variance))
 
-    auc = _mean_auc(total, largest_error)
-    metrics = {"auc": auc, "log_loss": _log_loss(total, is_row, pooled, noise_variance)}
+    auc = _estimate_mean_auc(total, largest_error)
+    metrics = {"auc": auc, "log_loss": _estimate_log_loss(total, is_row, pooled, noise_variance)}
     if is_binary:
         metrics["predicted_over_observed"] = _predicted_over_observed(total, pooled, noise_variance)
     evaluation = gather_metrics(metrics, rows)
     if evaluation.withheld:
         return evaluation
-    roc = _roc(pooled) if isinstance(auc, Estimate) else ()
-    return evaluation.model_copy(update={"roc": roc, "calibration": tuple(_calibration(total, pooled, noise_variance))})
+    roc = _compute_roc_curve(pooled) if isinstance(auc, Estimate) else ()
+    return evaluation.model_copy(
+        update={"roc": roc, "calibration": tuple(_list_calibration_bins(total, pooled, noise_variance))}
+    )
 
 
 def count_expected(total: RiskCounts) -> Estimate:
-    """Return the sum of the predicted risks of two classes. Its interval is that of the noise and the binning.
+    """Return the expected number of events of a binary outcome, which is the sum of the predicted risks.
 
-    The open last bin makes the sum uncertain mainly upwards: no prediction lies below its bin's lower edge.
+    The interval covers the noise and the binning. It extends mainly upwards, because the last bin is open-ended,
+    whereas no prediction lies below its bin's lower edge.
     """
     rows = total.counts[0].sum(axis=0)
     binning_sd = float(np.linalg.norm(total.bins.risk_sds * np.maximum(rows, 0)))
@@ -76,15 +81,20 @@ def count_expected(total: RiskCounts) -> Estimate:
     noise_sd = math.sqrt(2) * total.noise_sd * float(np.linalg.norm(total.bins.risks))
     low, high = estimate_from_sd(float(total.bins.risks @ rows) + offset.value, math.hypot(noise_sd, offset.error)).ends
 
-    at_edges = float(total.bins.edges @ rows[1:])
-    least = at_edges - _SIGNIFICANT_SDS * math.sqrt(2) * total.noise_sd * float(np.linalg.norm(total.bins.edges))
-    value = max((low + high) / 2, at_edges)
-    low = max(low, least)
+    sum_at_lower_edges = float(total.bins.edges @ rows[1:])
+    lowest_plausible = sum_at_lower_edges - _SIGNIFICANT_SDS * math.sqrt(2) * total.noise_sd * float(
+        np.linalg.norm(total.bins.edges)
+    )
+    value = max((low + high) / 2, sum_at_lower_edges)
+    low = max(low, lowest_plausible)
     return estimate_from_bounds(value, low, max(high, value + (value - low)))
 
 
-def _mean_auc(total: RiskCounts, largest_error: float) -> Estimate | str:
-    """Return the mean AUC over the outputs. A class that noise hides may have any AUC from 0 to 1."""
+def _estimate_mean_auc(total: RiskCounts, largest_error: float) -> Estimate | str:
+    """Return the mean AUC over the outputs, or why it is withheld.
+
+    A class whose count is lost in the noise could have any AUC from 0 to 1, and widens the interval accordingly.
+    """
     min_rows = _SIGNIFICANT_SDS * total.noise_sd * math.sqrt(total.counts.shape[2])
     is_visible = (total.counts.sum(axis=2) > max(min_rows, 1e-3)).all(axis=1)
     if is_visible.sum() <= len(is_visible) / 2:
@@ -107,8 +117,9 @@ def _mean_auc(total: RiskCounts, largest_error: float) -> Estimate | str:
 def _estimate_auc(counts: Floats, total: RiskCounts) -> tuple[float, float, float]:
     """Return the AUC of counts of shape (2, bins), its variance by the delta method, and its error from binning.
 
-    Pairs within a bin are ordered better than by chance. Their Somers' D is about that of the other pairs times the
-    bin's share of the rows, and in a narrow bin of a calibrated model a sixth of its width in log-odds.
+    Binning treats the pairs within a bin as ties, although the model orders them better than chance. The correction
+    takes the smaller of two estimates of their Somers' D (2·AUC − 1). The first is the D of the untied pairs times the
+    bin's share of the rows. The second, for a narrow bin of a calibrated model, is a sixth of the width in log-odds.
     """
     sizes = counts.sum(axis=1, keepdims=True)
     negatives, positives = counts / sizes
@@ -119,7 +130,7 @@ def _estimate_auc(counts: Floats, total: RiskCounts) -> tuple[float, float, floa
     slopes = (np.array([positives_above, negatives_below]) - binned_auc) / sizes  # ∂AUC / ∂count
     count_variances = total.noise_sd**2 + np.maximum(counts, 0)
     variance = float((np.square(slopes) * count_variances).sum())
-    # With the outcomes separated, the delta method finds no sampling error, though one more row may be misplaced.
+    # With perfect separation, the delta method finds no sampling error. Allow for one further row on the wrong side.
     rarer_rows = float(sizes.min())
     variance += (0.5 / rarer_rows) ** 2
     rows_sd = max(total.noise_sd * math.sqrt(counts.shape[1]), 1e-9)
@@ -135,7 +146,7 @@ def _estimate_auc(counts: Floats, total: RiskCounts) -> tuple[float, float, floa
     return auc, variance, binning_sd
 
 
-def _log_loss(total: RiskCounts, is_row: Floats, counts: Floats, noise_variance: float) -> Estimate | str:
+def _estimate_log_loss(total: RiskCounts, is_row: Floats, counts: Floats, noise_variance: float) -> Estimate | str:
     sds = is_row * total.bins.loss_sds * np.maximum(counts, 0)
     offset = _shrink_offset(total.loss_offset, float(np.linalg.norm(sds)))
     loss = estimate_ratio(
@@ -161,7 +172,10 @@ def _predicted_over_observed(total: RiskCounts, counts: Floats, noise_variance: 
 
 
 def _shrink_offset(measured: Estimate | None, binning_sd: float) -> Estimate:
-    """Return the correction to a sum of typical values: the measured offset, shrunk as far as noise dominates it."""
+    """Return the correction to a sum that was computed from the bins' typical values.
+
+    The correction is the measured offset. Unless that offset is significant, it is shrunk towards 0.
+    """
     if measured is None:
         return estimate_from_sd(0.0, binning_sd)
     if abs(measured.value) > _SIGNIFICANT_SDS * measured.error:
@@ -171,7 +185,7 @@ def _shrink_offset(measured: Estimate | None, binning_sd: float) -> Estimate:
     return estimate_from_sd(weight * measured.value, math.hypot(weight * measured.error, (1 - weight) * binning_sd))
 
 
-def _roc(counts: Floats) -> tuple[tuple[float, float], ...]:
+def _compute_roc_curve(counts: Floats) -> tuple[tuple[float, float], ...]:
     above = np.cumsum(counts[:, ::-1], axis=1) / counts.sum(axis=1, keepdims=True).clip(1e-9)
     rates = np.maximum.accumulate(np.clip(above, 0, 1), axis=1)
     stride = math.ceil(counts.shape[1] / _ROC_POINTS)
@@ -179,8 +193,8 @@ def _roc(counts: Floats) -> tuple[tuple[float, float], ...]:
     return ((0.0, 0.0), *zip(false_positive_rates, true_positive_rates, strict=True), (1.0, 1.0))
 
 
-def _calibration(total: RiskCounts, counts: Floats, noise_variance: float) -> Iterator[CalibrationBin]:
-    """Yield up to ten groups of neighbouring bins, without those whose observed share could be almost anything."""
+def _list_calibration_bins(total: RiskCounts, counts: Floats, noise_variance: float) -> Iterator[CalibrationBin]:
+    """Yield up to ten groups of neighbouring bins. A group is skipped if its observed share is too uncertain."""
     ends = np.concatenate([[0.0], total.bins.edges, [1.0]])
     for group in np.array_split(np.arange(counts.shape[1]), min(counts.shape[1], _CALIBRATION_GROUPS)):
         others, events = counts[:, group].sum(axis=1).tolist()

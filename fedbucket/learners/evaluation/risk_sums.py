@@ -1,8 +1,10 @@
 """The two rounds that evaluate predicted probabilities.
 
-For each output, a row adds to a histogram of the predictions among the rows of its class, or among the others. The
-first round has fixed bins, and the second has bins where the rows are. A row also adds how far its log loss and its
-prediction are from those typical of its bin, so that their means do not depend on where the bins were put.
+Each scored class has two histograms of its predicted probability: for the rows of that class, and for all other rows.
+The first round has fixed bins, from which the parent places the second round's bins where the rows are.
+
+A row also adds two *offsets*: its log loss and its prediction, each minus the typical value of its bin. The offsets
+remove the binning error from the means. The bound at which an offset is clipped is its *reach*.
 """
 
 import math
@@ -35,7 +37,8 @@ class RiskCounts:
     """The total of one round.
 
     Attributes:
-        counts: shape (outputs, 2, bins), noised: the rows of the other classes, and those of the output's class.
+        counts: noised, shape (outputs, 2, bins). Along axis 1, index 1 counts the rows of the output's class, and index
+            0 all other rows.
         noise_sd: the standard deviation of each count's noise.
         loss_offset, risk_offset: the sums of the rows' differences from their bin's typical value, if measured.
     """
@@ -82,9 +85,9 @@ class RiskSums:
         """Return the sum of round `index`, 0 or 1.
 
         Args:
-            risks: shape (n, classes), the predicted probabilities. Each row's must depend on that row alone.
+            risks: the predicted probabilities, shape (n, classes). A row's prediction must not depend on other rows.
             outcomes: shape (n,), the index of each row's class.
-            weights: shape (n,). Those of one protected unit add up to at most 1.
+            weights: shape (n,). If persons are protected, each person's weights add up to at most 1.
         """
         bins = _read_bins(EvaluationState(state).edges)
         risks = np.clip(np.nan_to_num(risks), 0, 1)
@@ -107,7 +110,7 @@ class RiskSums:
         else:
             loss_offsets = losses - bins.losses[1, risk_bins[rows, outcomes]]
             risk_offsets = np.zeros(len(risks))
-        offsets = np.array([loss_offsets, risk_offsets]) / _reaches(state, bins)[:, None]
+        offsets = np.array([loss_offsets, risk_offsets]) / _read_offset_bounds(state, bins)[:, None]
         offset_sums = np.clip(offsets, -1, 1) @ weights
         return np.append(counts, offset_sums * _OFFSET_WEIGHTS)
 
@@ -117,7 +120,7 @@ class RiskSums:
         counts = scale * total.values[:-2].reshape(self._shape)
         noise_sd = scale * total.noise_sd
         counted_edges = EvaluationState(state).edges
-        units = _reaches(state, _read_bins(counted_edges)) / _OFFSET_WEIGHTS
+        units = _read_offset_bounds(state, _read_bins(counted_edges)) / _OFFSET_WEIGHTS
         updates = {
             "evaluation.counted_at": counted_edges,
             "evaluation.counts": counts,
@@ -148,8 +151,8 @@ def _read_bins(edges: Floats) -> RiskBins:
     return RiskBins(np.unique(np.clip(edges, 0, 1)))
 
 
-def _reaches(state: State, bins: RiskBins) -> Floats:
-    """Return the bounds on a row's offsets in log loss and in risk. No prediction exceeds the bound on the risk."""
+def _read_offset_bounds(state: State, bins: RiskBins) -> Floats:
+    """Return the bounds on a row's offsets in log loss and in risk. The second is so wide that it never clips."""
     ends = np.concatenate([[0.0], bins.edges, [1.0]])
     risk_reach = max((ends[1:] - bins.risks).max(), (bins.risks - ends[:-1]).max())
     loss_reach = np.clip(EvaluationState(state).loss_reach, _MIN_REACH, _LARGEST_LOSS)
@@ -157,7 +160,12 @@ def _reaches(state: State, bins: RiskBins) -> Floats:
 
 
 def _find_reach(counts: Floats, noise_sd: float, bins: RiskBins) -> float:
-    """Return how far the losses that the first round clearly saw exceed those typical of the new outer bins."""
+    """Return a bound on the offsets in log loss.
+
+    It is the worst loss in any significantly occupied bin of the first round, minus the largest typical loss in the new
+    `bins`.
+    """
+    # A bin is occupied if its count exceeds four standard deviations of noise, plus a tolerance for rounding.
     is_seen = counts.sum(axis=0) > 4 * noise_sd * math.sqrt(len(counts)) + 1e-3
     worst_losses = np.array([np.append(GRID, _LARGEST_LOSS), np.append(_LARGEST_LOSS, -GRID)])
     excess = np.where(is_seen, worst_losses - bins.losses.max(axis=1, keepdims=True), 0.0)

@@ -20,7 +20,10 @@ _MIN_ROWS = 30
 
 
 class Miscalibration(NamedTuple):
-    """A site's mean prediction and mean outcome. `level` is the class whose risk they are, if any."""
+    """A site's mean prediction and mean outcome.
+
+    For a classification, both are risks of the class `level`. For a regression, `level` is None.
+    """
 
     level: str | None
     predicted: float
@@ -56,7 +59,7 @@ def find_miscalibration(table: Table, parts: Iterable[tuple[Floats, Columns]]) -
     predicted = expected_counts / units
     observed = observed_counts / units
 
-    # The arcsine of a share's root has the variance 1/4n, also for a rare class.
+    # Anscombe's transformation: arcsin √((x + 3/8) / (n + 3/4)) has a variance of about 1/(4n), even for a rare class.
     smoothed_shares = (units * np.array([predicted, observed]) + 3 / 8) / (units + 3 / 4)
     predicted_angles, observed_angles = np.arcsin(np.sqrt(smoothed_shares))
     z_scores = 2 * math.sqrt(units) * np.abs(predicted_angles - observed_angles)
@@ -95,9 +98,9 @@ def _check_mean(parts: Iterable[tuple[Floats, Floats, Floats]]) -> Miscalibratio
     predicted, observed = (sums / units).tolist()
     gap = abs(predicted - observed)
     error = _pool_deviations(error_moments) / math.sqrt(units)
-    is_far_amount = (
-        lowest >= 0 and not observed / _NOTABLE_RATIO <= predicted <= observed * _NOTABLE_RATIO
-    )  # such as costs
+    # A target that is never negative, such as costs, is also judged by the ratio of the means.
+    is_ratio_near_one = observed / _NOTABLE_RATIO <= predicted <= observed * _NOTABLE_RATIO
+    is_far_amount = lowest >= 0 and not is_ratio_near_one
     is_large = is_far_amount or gap > _NOTABLE_DEVIATIONS * _pool_deviations(target_moments)
     if is_large and gap > _SIGNIFICANT_Z * error:
         return Miscalibration(None, predicted, observed)
@@ -107,10 +110,11 @@ def _check_mean(parts: Iterable[tuple[Floats, Floats, Floats]]) -> Miscalibratio
 def warn_of_miscalibration(
     by_site: Mapping[str, Miscalibration | None], remedy: str, with_figures: bool = False
 ) -> list[Notice]:
-    """Return one warning that names every miscalibrated site; none if there is none.
+    """Return one warning that names every miscalibrated site, or an empty list if no site is miscalibrated.
 
     Args:
-        with_figures: whether to state the means, which only the site may see. A run's warnings are exported.
+        with_figures: whether to state the exact means. Only the site may see them, so this must be False for a run's
+            warnings, which are exported.
     """
     sites = [bias.describe(site, with_figures) for site, bias in by_site.items() if bias]
     detail = "" if with_figures else "This was checked without noise."

@@ -1,4 +1,4 @@
-"""Exact metrics of a table model on rows that are at hand."""
+"""Exact metrics of a table model, computed directly from rows in memory."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -18,7 +18,7 @@ _CALIBRATION_BINS = 10
 
 
 def measure(outputs: Floats, targets: NDArray[Any]) -> Metrics:
-    """Return the metrics of predictions. Those that are undefined on these rows are left out.
+    """Return the metrics of predictions. A metric that is undefined on these rows is left out.
 
     Classification has the AUC (the mean over classes against the rest), log loss, expected calibration error in ten
     groups of equal size, and accuracy. Regression has r² and the mean absolute error.
@@ -66,7 +66,7 @@ def _measure_classification(probabilities: Floats, targets: NDArray[Any]) -> Met
 
 
 def auc(scores: Floats, positive: NDArray[np.bool_]) -> float | None:
-    """Return the area under the ROC curve; None without rows of both kinds. A tie counts half."""
+    """Return the area under the ROC curve, in which a tie counts half. Returns None unless both classes occur."""
     negatives = np.sort(scores[~positive])
     positives = scores[positive]
     if not len(negatives) or not len(positives):
@@ -76,7 +76,7 @@ def auc(scores: Floats, positive: NDArray[np.bool_]) -> float | None:
 
 
 def score_outputs(outputs: Floats, targets: NDArray[Any]) -> Scores:
-    """Return the metrics on all rows, and those that a jackknife needs."""
+    """Return the metrics on all rows and, for a jackknife, the metrics without each of 20 groups of rows."""
     rows = len(targets)
     groups = (np.arange(rows) * _GOLDEN_RATIO % 1 * _JACKKNIFE_GROUPS).astype(int)
     left_out = np.unique(groups) if rows > 1 else ()
@@ -85,7 +85,7 @@ def score_outputs(outputs: Floats, targets: NDArray[Any]) -> Scores:
 
 
 def score_constant(table: Table, trained: Iterable[Columns], rows: Columns) -> ConstantScores:
-    """Return the scores on `rows` of predicting the class frequencies or the mean of `trained` for every row."""
+    """Score a constant prediction on `rows`. The constant is the class frequencies or the mean in `trained`."""
     training_targets = (part.values[table.target] for part in trained)
     if table.classes:
         counts = np.sum([np.bincount(part, minlength=len(table.classes)) for part in training_targets], axis=0) + 0.5

@@ -12,7 +12,7 @@ RATIO = "predicted_over_observed"
 SHARE_ABOVE_CAP = "share_above_cap"
 WEIGHTS = np.sqrt([0.05, 0.3, 0.35, 0.1, 0.1, 0.1])  # one for each sum of `sum_totals`: the squares add up to 1
 _MIN_ROWS = 10
-_CLEARLY_ABOVE = 2.5  # standard deviations of noise from which rows are believed to exceed the cap
+_SIGNIFICANT_SDS = 2.5  # standard deviations of noise from which rows are believed to exceed the cap
 _MAX_CAPPED_SHARE = 0.02  # the expected share of the total above the cap, from which the ratio is only an upper bound
 _NO_R2 = "the held-out rows are too few for the spread of the amounts"
 _LARGE_PREDICTIONS = "too many predictions exceed the cap of its private sum"
@@ -21,8 +21,8 @@ _LARGE_PREDICTIONS = "too many predictions exceed the cap of its private sum"
 def sum_totals(cap: float, predicted: Floats, observed: Floats, weights: Floats) -> Floats:
     """Return six weighted sums, to which a row adds a vector of norm at most 1 for any cap and any prediction.
 
-    They are the rows, the capped predictions and amounts in units of the cap, their squared differences, and the rows
-    whose amount and whose prediction exceed the cap.
+    A row's six values are: 1, its capped prediction, its capped amount, their squared difference, 1 if its amount
+    exceeds the cap, and 1 if its prediction does. Predictions and amounts are divided by the cap.
     """
     cap = max(cap, 1e-100)
     capped_predicted, capped_observed = np.clip(np.nan_to_num([predicted, observed]), 0.0, cap) / cap
@@ -34,14 +34,14 @@ def sum_totals(cap: float, predicted: Floats, observed: Floats, weights: Floats)
 
 
 def add_totals(errors: Evaluation, total: Floats, noise_sd: float, cap: float, lost_share: float) -> Evaluation:
-    """Return an evaluation of r² with predicted over observed, and the share of the rows above the cap.
+    """Add two metrics to the evaluation `errors`: predicted over observed, and the share of rows above the cap.
 
     No capped sum shows how much lies above the cap. Where the tail is cut, the ratio's interval therefore starts at 0.
 
     Args:
         total, noise_sd: the noised total of `sum_totals`, and the standard deviation of each element's noise.
-        lost_share: the share of the observed total that the cap is expected to remove, by the training rows. The few
-            held-out rows that hold it can vanish in the noise of their count.
+        lost_share: the share of the observed total that the cap is expected to remove, estimated from the training
+            rows. It is needed because a few very large held-out amounts can vanish in the noise of their count.
     """
     sums = map(estimate_from_sd, (total / WEIGHTS).tolist(), (noise_sd / WEIGHTS).tolist())
     rows, predicted, observed, squares, large_amounts, large_predictions = sums
@@ -63,7 +63,7 @@ def add_totals(errors: Evaluation, total: Floats, noise_sd: float, cap: float, l
 
 
 def _estimate_ratio(predicted: Estimate, observed: Estimate, squares: Estimate, is_cut: bool) -> Estimate | str:
-    sampling_variance = max(squares.value, 0.0) + squares.error  # noise may hide some of it
+    sampling_variance = max(squares.value, 0.0) + squares.error  # noise may have lowered the sum of squares
     observed_sd = math.sqrt(observed.error**2 + sampling_variance)
     ratio = divide_sums(predicted, estimate_from_sd(observed.value, observed_sd))
     if ratio is None:
@@ -75,4 +75,4 @@ def _estimate_ratio(predicted: Estimate, observed: Estimate, squares: Estimate, 
 
 
 def _is_significant(count: Estimate) -> bool:
-    return count.value > _CLEARLY_ABOVE * count.error + 1e-3
+    return count.value > _SIGNIFICANT_SDS * count.error + 1e-3
