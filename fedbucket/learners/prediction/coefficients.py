@@ -22,7 +22,13 @@ _MAX_NAMES = 8  # terms or columns in a sentence
 
 
 class Coefficient(Document):
-    """One term, in the columns' own units. Fields are None where its interval is `withheld` or it has no ratio."""
+    """One term's coefficient, per unit of its column.
+
+    Attributes:
+        low, high: the 95 % interval. Like the standard error and the p-value, they are None if `withheld` is set.
+        ratio, ratio_low, ratio_high: the odds, rate or hazard ratio with its interval; None for a term without a ratio.
+        withheld: why the term has no interval.
+    """
 
     term: str
     estimate: float
@@ -48,7 +54,7 @@ class CurvePoint(Document):
 
 
 class SiteEstimate(Document):
-    """A term of the main input in the fit of one site's own rows, per unit and on the scale of the link."""
+    """One site's local-only coefficient for the main input, such as the log odds ratio per unit of that input."""
 
     site: str
     term: str
@@ -69,7 +75,7 @@ class Estimates(Document):
         problem: why there are no coefficients.
         withheld: why no coefficient has a standard error and an interval.
         rows, cases: the rows used, and their events, positive cases or total count. With privacy both are noised.
-        log_likelihood, deviance, aic, dispersion: of an exact fit, as in `Goodness`.
+        log_likelihood, deviance, aic, dispersion: the goodness of an exact fit (see `Goodness`).
         spreads: how far each numeric input typically lies from its centre.
         curve_rows: the rows of each curve's group.
         by_site: with `table.per_site`, each site's own estimates.
@@ -94,10 +100,16 @@ class Estimates(Document):
     by_site: tuple[SiteEstimate, ...] = ()
 
     def split_notes(self) -> tuple[tuple[str, ...], list[Notice]]:
-        """Return the plain notes, and the warnings among them. A summary before 0.4.0 has these nowhere else."""
-        remarks = tuple(note for note in self.notes if not note.startswith(WARNING))
-        warnings = (capitalize_first(note.removeprefix(WARNING)) for note in self.notes if note not in remarks)
-        return remarks, [Notice("recorded", warning) for warning in warnings]
+        """Split the notes into remarks and warnings. Before 0.4.0, summaries stored warnings only as notes."""
+        remarks = []
+        warnings = []
+        for note in self.notes:
+            if note.startswith(WARNING):
+                text = capitalize_first(note.removeprefix(WARNING))
+                warnings.append(Notice("recorded", text))
+            else:
+                remarks.append(note)
+        return tuple(remarks), warnings
 
 
 def list_some(names: list[str]) -> str:

@@ -15,8 +15,8 @@ class Effect(Document):
         at: the levels of a category, or the points of a curve that is linear between them (dates in ordinal days).
         values: for each of `at`, the effect on each score: the log-odds of the second of two classes, each class's
             logit, the target or, under the log link, its logarithm.
-        otherwise: the effect of a missing value, or of any other category; None if a number stands in for it, or if no
-            rows with another category were counted.
+        otherwise: the effect of a missing number, or of an unlisted category. It is None if the schema replaces missing
+            numbers by a fixed value, or if the fit found no unlisted categories.
     """
 
     column: str
@@ -33,7 +33,7 @@ class PairEffect(Document):
     Attributes:
         importance: the standard deviation of the effect, if the columns were independent.
         at: for each column, its most frequent levels, or evenly spaced quantiles (dates in ordinal days).
-        values: the effect at each point of the first column and then of the second.
+        values: `values[i][j]` is the effect at point i of the first column and point j of the second.
     """
 
     columns: tuple[str, str]

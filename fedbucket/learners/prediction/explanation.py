@@ -5,14 +5,14 @@ from typing import Literal, NamedTuple
 
 
 class Explanation(NamedTuple):
-    """The terms of one prediction. With the intercept, they add up to it on their scale.
+    """The terms of one prediction. The terms and the intercept add up to the row's score.
 
     Attributes:
-        scale: what they change. Except for "value", they are logarithms of factors. With two classes, "odds" are those
-            of `TableModel.outcome_class`.
+        scale: the quantity that the terms change. Terms are added to a "value", and to the logarithm of any other
+            quantity. With two classes, "odds" refers to `TableModel.outcome_class`.
         compared_with: the value of an input at which its term is 0, as a phrase.
-        terms: by the columns that a term reads, its effect: one number, or one for each of more than two classes.
-            Site effects read no column.
+        terms: each term's effect, keyed by the columns that it reads. The site effect has the empty key. An effect is
+            one number or, with more than two classes, one number per class.
     """
 
     scale: Literal["odds", "hazard", "rate", "value"]

@@ -1,4 +1,4 @@
-"""A data frame as the text that a CSV file of it would hold, so that both are parsed by the same code."""
+"""Convert a data frame to the text that a CSV file would hold, so that the same code parses frames and files."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -26,7 +26,7 @@ def frame_blocks(table: Table, frame: Any) -> Iterator[Block]:
     """Yield the model's input columns of a data frame, or of a mapping from names to columns, some rows at a time.
 
     Raises:
-        TaskError: it has no named columns, lacks one, or its columns differ in length.
+        TaskError: the frame has no named columns, lacks an input, or has columns of different lengths.
     """
     columns = _select_columns(table, frame)
     lengths = {len(values) for values in columns.values()}
@@ -46,7 +46,12 @@ def frame_blocks(table: Table, frame: Any) -> Iterator[Block]:
 
 @contextmanager
 def open_as_file(table: Any, argument: str) -> Iterator[str | Path]:
-    """Yield a path as it is, and a data frame as a private file that lasts for the block."""
+    """Yield a path to `table`. A data frame is written to a private temporary file, which is deleted on exit.
+
+    Args:
+        table: a path or a data frame.
+        argument: the name of the user's argument. Errors show it instead of the temporary path.
+    """
     if isinstance(table, str | Path):
         yield table
         return

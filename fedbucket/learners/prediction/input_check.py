@@ -17,11 +17,12 @@ from fedbucket.tables.rows.inclusion import meets_criteria
 from fedbucket.tables.rows.parsing import ParsedCells
 from fedbucket.tables.schema.calendar_years import FIRST_YEAR, LAST_YEAR, YEAR_NAME
 
-MIN_ROWS = 20  # in fewer rows, unusual values may be chance
-_RANGE_MARGIN = (
-    0.02  # widens a learned range at each end: the ends are noised, and a common value may lie just beyond one
-)
-_NO_WIDTH = 1e-9  # under much noise, a learned range can shrink to the most common value, which reveals no unit
+MIN_ROWS = 20  # a smaller table is never refused, because its unusual values may be chance
+# A learned range is widened by this share at each end. Its ends are noised, so a common value may lie just outside.
+_RANGE_MARGIN = 0.02
+# Under much noise, a learned range can collapse to the most common value. Values outside so narrow a range are no
+# evidence of a wrong unit.
+_MIN_RANGE_WIDTH = 1e-9
 
 
 class InputCheck:
@@ -34,26 +35,26 @@ class InputCheck:
     def __init__(self, table: Table, ranges: Mapping[str, tuple[float, float]]) -> None:
         self._table = table
         self._ranges = ranges
-        self._is_learned = table.uses_sums
+        self._has_learned_ranges = table.uses_sums
         self._counts: Counter[tuple[str, str]] = Counter()  # by column and kind of cell
-        self._examples: dict[str, str] = {}
-        self._excluded = 0
-        self._unscored: list[str] = []
+        self._unknown_examples: dict[str, str] = {}
+        self._excluded_rows = 0
+        self._unscored_reasons: list[str] = []
         self.rows = 0
 
     def add(self, block: Block, parsed: Parsed) -> None:
         """Count the next rows, given as text and as parsed."""
         rows = len(next(iter(parsed.values())))
         self.rows += rows
-        self._excluded += rows - int(meets_criteria(self._table, parsed, rows).sum())
+        self._excluded_rows += rows - int(meets_criteria(self._table, parsed, rows).sum())
         for name, column in self._table.features.items():
             cells = block[name]
             if isinstance(column, Category):
                 unused = np.flatnonzero(parsed[name] == len(column.levels))
             else:
                 unused = np.flatnonzero(np.isnan(parsed[name]))
-                is_later = self._find_later(name, parsed[name])
-                self._counts[name, "later"] += self._count_later(name, parsed[name][is_later])
+                is_later = self._find_later_dates(name, parsed[name])
+                self._counts[name, "later"] += self._count_later_dates(name, parsed[name][is_later])
                 self._counts[name, "outside"] += self._count_outside(name, parsed[name][~is_later])
 
             # A cell that the model cannot use is either missing, or has an unknown text.
@@ -68,22 +69,23 @@ class InputCheck:
             self._counts[name, "missing"] += len(unused) - len(unknown)
             self._counts[name, "unknown"] += len(unknown)
             if unknown:
-                self._examples.setdefault(name, unknown[0][:40])
+                self._unknown_examples.setdefault(name, unknown[0][:40])
 
     def add_unscored(self, reasons: list[str]) -> None:
         """Count rows that get no prediction, each with its reason."""
-        self._unscored += reasons
+        self._unscored_reasons += reasons
 
     def list_notes(self) -> list[str]:
         """Return one line for each column and kind of cell that was counted, and one for excluded rows."""
         notes = [self._describe(name, kind) for (name, kind), count in self._counts.items() if count]
-        if self._unscored:
-            notes.append(f"{len(self._unscored)} of {self.rows} rows have no prediction, such as {self._unscored[0]}")
-        if self._excluded:
+        if self._unscored_reasons:
+            reasons = self._unscored_reasons
+            notes.append(f"{len(reasons)} of {self.rows} rows have no prediction, such as {reasons[0]}")
+        if self._excluded_rows:
             if self.rows == 1:
                 excluded = "This case does"
             else:
-                excluded = f"{self._excluded} of {self.rows} rows do"
+                excluded = f"{self._excluded_rows} of {self.rows} rows do"
             notes.append(
                 f"{excluded} not meet the study's inclusion criteria "
                 f"({describe_criteria(self._table.include)}): the model was not fitted on such rows"
@@ -102,7 +104,7 @@ class InputCheck:
             return
         problems = []
         for name, (low, high) in self._ranges.items():
-            if self._is_learned and high - low < _NO_WIDTH:
+            if self._has_learned_ranges and high - low < _MIN_RANGE_WIDTH:
                 kinds = ["unknown"]
             else:
                 kinds = ["outside", "unknown"]
@@ -114,8 +116,11 @@ class InputCheck:
             heading = f"{source}: most values of a column do not fit the model, probably another unit or format:"
             raise TaskError("\n".join([heading, *problems, f"{remedy}, or score it as it is with {override}."]))
 
-    def _find_later(self, name: str, values: Floats) -> np.ndarray:
-        """Return which values are calendar dates or years after the model's range. Every model in use meets them."""
+    def _find_later_dates(self, name: str, values: Floats) -> np.ndarray:
+        """Return a mask of the dates or calendar years that lie after the model's range.
+
+        They are counted apart from other values out of range, because any model gets later dates once it is in use.
+        """
         _, high = self._ranges[name]
         if isinstance(self._table.columns[name], Date):
             return (values > high) & (values < date(LAST_YEAR, 1, 1).toordinal())
@@ -123,17 +128,17 @@ class InputCheck:
             return (values > high) & (values < LAST_YEAR)
         return np.zeros(len(values), bool)
 
-    def _count_later(self, name: str, values: Floats) -> int:
+    def _count_later_dates(self, name: str, values: Floats) -> int:
         """Count the values after the model's range.
 
-        A learned range's margin is not applied: over ten years, it would hide the next two months.
+        `_RANGE_MARGIN` is not applied. For a range of ten years, it would suppress the warning for two months.
         """
         _, high = self._ranges[name]
         return int(np.count_nonzero(values > high + 0.5))  # the end is noised, and need not be a whole day or year
 
     def _count_outside(self, name: str, values: Floats) -> int:
         low, high = self._ranges[name]
-        margin = _RANGE_MARGIN * (high - low) if self._is_learned else 0.0
+        margin = _RANGE_MARGIN * (high - low) if self._has_learned_ranges else 0.0
         return int(np.count_nonzero((values < low - margin) | (values > high + margin)))
 
     def _describe(self, name: str, kind: str) -> str:
@@ -155,9 +160,9 @@ class InputCheck:
             return f"{subject} missing"
         if kind == "outside":
             low, high = (format_value(column, end) for end in self._ranges[name])
-            origin = "learned" if self._is_learned else "agreed"
+            origin = "learned" if self._has_learned_ranges else "agreed"
             return f"{subject} outside the {origin} range ({low} to {high})"
-        example = f"(such as {self._examples[name]!r})"
+        example = f"(such as {self._unknown_examples[name]!r})"
         if isinstance(column, Category):
             return f"{subject} in an unknown category {example}"
         if isinstance(column, Date):

@@ -20,7 +20,7 @@ def _spell_months(names: Sequence[str]) -> dict[str, int]:
 
 
 _MONTHS = {"%b": _spell_months(calendar.month_abbr[1:]), "%B": _spell_months(calendar.month_name[1:])}
-_SIXTY = "[0-5]?[0-9]"
+_UP_TO_59 = "[0-5]?[0-9]"
 _PATTERNS = {
     "%Y": "[0-9]{4}",
     "%y": "[0-9]{2}",
@@ -28,17 +28,18 @@ _PATTERNS = {
     "%d": "3[01]|[12][0-9]|0?[1-9]",
     "%H": "2[0-3]|[01]?[0-9]",
     "%I": "1[0-2]|0?[1-9]",
-    "%M": _SIXTY,
-    "%S": _SIXTY,
+    "%M": _UP_TO_59,
+    "%S": _UP_TO_59,
     "%f": "[0-9]{1,6}",
     "%p": "[AaPp][Mm]",
     "%z": "Z|[-+][0-9:]+",
     **{directive: "|".join(names) for directive, names in _MONTHS.items()},
 }
-_WIDTHS = {"%Y": 4, "%y": 2, "%m": 2, "%d": 2, "%H": 2, "%M": 2, "%S": 2}  # where no separator follows
+# The digits of each directive in a format without separators, such as %Y%m%d.
+_WIDTHS = {"%Y": 4, "%y": 2, "%m": 2, "%d": 2, "%H": 2, "%M": 2, "%S": 2}
 _DATE_PART = re.compile("%[YymdbB]")
 _FIELDS = re.compile("((?:%.)+)")  # directives with nothing between them
-_EXAMPLE = datetime(2000, 10, 10, tzinfo=UTC)
+_PLACEHOLDER_DATE = datetime(2000, 10, 10, tzinfo=UTC)
 
 
 def can_parse(date_format: str | None) -> bool:
@@ -80,8 +81,9 @@ def _drop_time(graph: Graph, texts: str) -> str:
 
 def _parse(graph: Graph, texts: str, date_format: str, is_padded: bool = False) -> str:
     pieces = _FIELDS.split(re.sub(r"\s+", " ", date_format))  # literal, field, literal, …, literal
-    matches = graph.op("RegexFullMatch", texts, pattern="".join(_pattern(piece, is_padded) for piece in pieces))
-    rest = graph.op("Where", matches, texts, [_EXAMPLE.strftime(date_format)])  # so that every cast below succeeds
+    matches = graph.op("RegexFullMatch", texts, pattern="".join(_build_regex(piece, is_padded) for piece in pieces))
+    # Replace texts that do not match by a valid date, so that every cast below succeeds. They become NaN at the end.
+    rest = graph.op("Where", matches, texts, [_PLACEHOLDER_DATE.strftime(date_format)])
     if pieces[0]:
         _, rest = graph.partition(rest, pieces[0])
 
@@ -102,7 +104,7 @@ def _parse(graph: Graph, texts: str, date_format: str, is_padded: bool = False) 
     return graph.op("Where", is_valid, graph.op("Cast", ordinal, to=TensorProto.DOUBLE), np.nan)
 
 
-def _pattern(piece: str, is_padded: bool) -> str:
+def _build_regex(piece: str, is_padded: bool) -> str:
     directives = re.findall("%.", piece)
     if not directives:
         return " +".join(map(re.escape, piece.split(" ")))
@@ -126,7 +128,7 @@ def _read_field(graph: Graph, text: str, field: str) -> dict[str, str]:
 
 def _count_months(graph: Graph, numbers: dict[str, str]) -> str:
     """Return the months since March of year 0. Counting from March puts the leap day at the end of a year."""
-    year = numbers.get("%Y", 1900)
+    year = numbers.get("%Y", 1900)  # the default year of `strptime`
     if "%y" in numbers:  # 69 is 1969, and 68 is 2068
         since_1969 = graph.op("Mod", graph.op("Add", numbers["%y"], 31), 100)
         year = graph.op("Add", since_1969, 1969)
@@ -137,7 +139,8 @@ def _count_months(graph: Graph, numbers: dict[str, str]) -> str:
 def _days_before(graph: Graph, months: str) -> str:
     """Return the ordinal of the day before each month begins."""
     year = graph.op("Div", months, 12)
-    starts = np.cumsum([0, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31, 31]) - 306  # 1 January of year 1 is day 1
+    # 1 March of year 0 lies 306 days before 1 January of year 1, whose ordinal is 1.
+    starts = np.cumsum([0, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31, 31]) - 306
     year_start = graph.op("Mul", year, 365)
     month_start = graph.op("Gather", starts, graph.op("Mod", months, 12))
     days = graph.op("Add", year_start, month_start)

@@ -26,9 +26,10 @@ from fedbucket.tables.rows.encoding import parse_level_indices, range_ends
 from fedbucket.tables.rows.parsing import index_levels, parse_raw
 
 _OPSET = 20  # the first version with StringSplit and RegexFullMatch
-_IR_VERSIONS = {2: 9, 5: 10}  # by the opset of ai.onnx.ml
+_IR_VERSIONS = {2: 9, 5: 10}  # keyed by the opset version of ai.onnx.ml
 _OLDEST_RUNTIMES = {2: "1.17", 5: "1.21"}  # the oldest version of onnxruntime, by the same opset
-_CASELESS = ("true", "false", "", "na", "n/a", "nan", "null", "<na>", "#n/a", "?")  # as in `cell_to_level`
+# The texts that `cell_to_level` recognises in any mixture of lower and upper case.
+_CASELESS = ("true", "false", "", "na", "n/a", "nan", "null", "<na>", "#n/a", "?")
 
 
 def to_onnx(model: TableModel, declared: FileFormat | None = None) -> bytes:
@@ -40,13 +41,15 @@ def to_onnx(model: TableModel, declared: FileFormat | None = None) -> bytes:
     graph = Graph()
     table = model.table
     declared = _effective_declaration(model, declared)
-    parsed = {name: _parse(graph, name, column, table.version, declared) for name, column in table.features.items()}
+    parsed = {
+        name: _parse_column(graph, name, column, table.version, declared) for name, column in table.features.items()
+    }
     scores = model.add_onnx_scores(graph, parsed)
     inputs = []
     for name, column in table.features.items():
         dtype = TensorProto.DOUBLE if column.kind == "numeric" else TensorProto.STRING
         inputs.append(helper.make_tensor_value_info(name, dtype, ["rows"]))
-    outputs = _outputs(graph, model, scores)
+    outputs = _add_outputs(graph, model, scores)
 
     exported = helper.make_model(
         helper.make_graph(graph.nodes, f"{table.model} model", inputs, outputs, graph.constants),
@@ -75,7 +78,7 @@ def describe_inputs(model: TableModel, declared: FileFormat | None = None) -> It
     version = model.table.version
     for name, column in model.table.features.items():
         in_file = declared.column(name)
-        codes = _list_codes(declared, name)
+        codes = _list_missing_codes(declared, name)
         if isinstance(column, Numeric):
             unit = f" in {column.unit}" if column.unit else ""
             if (in_file.factor, in_file.offset) != (1, 0):
@@ -98,13 +101,13 @@ def describe_inputs(model: TableModel, declared: FileFormat | None = None) -> It
 
 
 def _effective_declaration(model: TableModel, declared: FileFormat | None) -> FileFormat:
-    """Return the declaration that `predict` applies: version 1 has none."""
+    """Return the `[file]` section that `predict` applies. A schema of version 1 ignores that section."""
     if declared is not None and model.table.version > 1:
         return declared
     return FileFormat()
 
 
-def _list_codes(declared: FileFormat, name: str) -> list[str]:
+def _list_missing_codes(declared: FileFormat, name: str) -> list[str]:
     return [*declared.missing, *declared.column(name).missing]
 
 
@@ -112,14 +115,16 @@ def _date_format(declared: FileFormat, name: str, column: Date) -> str | None:
     return declared.column(name).date_format or declared.date_format or column.format
 
 
-def _parse(graph: Graph, name: str, column: Numeric | Category | Date, version: int, declared: FileFormat) -> str:
+def _parse_column(
+    graph: Graph, name: str, column: Numeric | Category | Date, version: int, declared: FileFormat
+) -> str:
     """Return a column in the form of `Parsed`: level indices, numbers or ordinal days."""
     if isinstance(column, Category):
         return graph.look_up(graph.strip(name), _list_spellings(name, column, version, declared), len(column.levels))
     in_file = declared.column(name)
-    codes = _list_codes(declared, name)
+    codes = _list_missing_codes(declared, name)
     if isinstance(column, Numeric):
-        values = _drop_codes(graph, name, [parse_number(level_key(code), "") for code in codes])
+        values = _replace_missing_codes(graph, name, [parse_number(level_key(code), "") for code in codes])
         if (in_file.factor, in_file.offset) != (1, 0):
             values = graph.op("Add", graph.op("Mul", values, float(in_file.factor)), float(in_file.offset))
         return graph.op("Where", graph.op("IsInf", values), np.nan, values)
@@ -134,10 +139,10 @@ def _parse(graph: Graph, name: str, column: Numeric | Category | Date, version: 
     if version > 1 and date_format:
         iso = parse_iso_dates(graph, name)
         days = graph.op("Where", graph.op("IsNaN", iso), days, iso)
-    return _drop_codes(graph, days, [parse_day(code, date_format) for code in codes])
+    return _replace_missing_codes(graph, days, [parse_day(code, date_format) for code in codes])
 
 
-def _drop_codes(graph: Graph, values: str, codes: Sequence[float]) -> str:
+def _replace_missing_codes(graph: Graph, values: str, codes: Sequence[float]) -> str:
     """Return the values with NaN for each missing-value code."""
     for code in codes:
         if not np.isnan(code):
@@ -146,11 +151,12 @@ def _drop_codes(graph: Graph, values: str, codes: Sequence[float]) -> str:
 
 
 def _list_spellings(name: str, column: Category, version: int, declared: FileFormat) -> dict[str, int]:
-    """Return each level's index under every spelling that parsing accepts, with up to six zeros after a point.
+    """Map each accepted spelling of a level to the level's index.
 
-    Of the spellings that version 2 adds, these are listed: lower, upper and title case, in Unicode forms NFC and NFD.
+    The graph can only look texts up, so the spellings are enumerated. They include "1.0" to "1.000000" for the level
+    "1". Schema version 2 adds lower, upper and title case, each in the Unicode forms NFC and NFD.
     """
-    levels = [*column.levels, *(declared.column(name).levels or ()), *_list_codes(declared, name)]
+    levels = [*column.levels, *(declared.column(name).levels or ()), *_list_missing_codes(declared, name)]
     spellings = {level.strip() for level in levels}
     for level in levels:
         spellings.add(cell_to_level(level))
@@ -172,7 +178,10 @@ def _list_spellings(name: str, column: Category, version: int, declared: FileFor
 
 
 def within_agreed_range(graph: Graph, column: Numeric | Date, values: str, fill: float) -> tuple[str, str]:
-    """Return the values with `fill` for missing ones that have no agreed substitute, and which those are."""
+    """Fill in missing values and clip to the agreed range. Returns the values and a mask of the missing values.
+
+    If the schema has a substitute for missing values, they no longer count as missing. Otherwise they become `fill`.
+    """
     if isinstance(column.missing, float):
         values = graph.op("Where", graph.op("IsNaN", values), column.missing, values)
     missing = graph.op("IsNaN", values)
@@ -183,7 +192,7 @@ def within_agreed_range(graph: Graph, column: Numeric | Date, values: str, fill:
     return values, missing
 
 
-def _outputs(graph: Graph, model: TableModel, scores: str) -> list[ValueInfoProto]:
+def _add_outputs(graph: Graph, model: TableModel, scores: str) -> list[ValueInfoProto]:
     def output(name: str, value: str, kind: int, *shape: int) -> ValueInfoProto:
         while name in model.table.features:
             name += "_"

@@ -13,7 +13,7 @@ class Graph:
     def __init__(self) -> None:
         self.nodes: list[NodeProto] = []
         self.constants: list[TensorProto] = []
-        self.ml_opset = 2  # of the domain ai.onnx.ml; a node that needs a later one raises it
+        self.ml_opset = 2  # the opset version of ai.onnx.ml; callers increase it if a node needs a later version
 
     def op(self, kind: str, *inputs: Any, **attributes: Any) -> str:
         """Add a node and return its output. An input that is not a `str` becomes a constant."""
@@ -59,7 +59,11 @@ class Graph:
         return self._part(parts, 0), self._part(parts, 1)
 
     def _split(self, texts: str, widest: str, **attributes: Any) -> str:
-        """Split each text. The output is as wide as its widest row, so the extra row `widest` fixes its width."""
+        """Split each text.
+
+        StringSplit returns as many columns as the text with the most parts needs. The dummy text `widest` is appended,
+        so that the number of columns does not depend on the data.
+        """
         return self.op("StringSplit", self.op("Concat", texts, [widest], axis=0), **attributes)
 
     def _part(self, parts: str, index: int) -> str:

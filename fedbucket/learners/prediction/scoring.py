@@ -14,8 +14,12 @@ from fedbucket.protocol.visible import escape_formulas
 from fedbucket.tables.rows.parsing import read_blocks_to_score
 
 
-class _LineFeeds:
-    """Ends rows with LF. A writer that is itself set to LF leaves a CR unquoted, where it would start a row."""
+class _LineFeedStream:
+    """A stream that replaces the CRLF at the end of each CSV row by LF.
+
+    Setting the writer's `lineterminator` to LF would not do: the writer would then leave a CR within a cell unquoted,
+    and a reader would start a new row there.
+    """
 
     def __init__(self, out: TextIO) -> None:
         self._out = out
@@ -40,7 +44,7 @@ def write_predictions(model: TableModel, path: str | Path, keep: Sequence[str], 
     if clashing:
         raise TaskError(f"cannot keep {clashing[0]!r}: the output has a column of that name. Rename it in {path}")
 
-    writer = csv.writer(_LineFeeds(out))
+    writer = csv.writer(_LineFeedStream(out))
     check = InputCheck(model.table, model.ranges)
     writer.writerow(escape_formulas([*keep, *names]))
     for block, copied in read_blocks_to_score(path, model.table, keep):

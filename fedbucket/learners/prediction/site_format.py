@@ -37,7 +37,9 @@ def list_unapplied(model: str, client: Path | None, table: Table) -> list[str]:
 
 
 def complete_declaration(source: Source, table: Table) -> tuple[Source, str | None]:
-    """Return the source with what is detected beyond its declaration, and a note on that if there is any.
+    """Detect the parts of a file's format that its `[file]` section does not declare.
+
+    Returns the source with the completed declaration, and a note for the user. The note is None if nothing was added.
 
     Raises:
         FedbucketError: an input can be read in two ways.

@@ -44,10 +44,11 @@ class TableModel:
         predictor: computes the outputs of parsed rows.
         privacy: the privacy statement.
         is_fitted: whether any fitting round was completed. Otherwise the model refuses to predict.
-        notices, warnings: the model's caveats, typed and as text. Each is completed from the other.
-        evaluation: its noised metrics on the clients' held-out rows; None for a model without them.
-        federation: the federation or study that its file names, if any.
-        is_row_independent: whether no bit of a row's outputs depends on the rows that are scored with it.
+        notices, warnings: the model's caveats, as `Notice` objects and as plain texts. A warning that is passed in
+            either argument appears in both attributes.
+        evaluation: the noised metrics on the clients' held-out rows; None if the model was not evaluated.
+        federation: the study that the model's file names, if any.
+        is_row_independent: whether a row's outputs are bit for bit the same, whichever other rows are scored with it.
 
     Example:
         model = fedbucket.load("runs/study/model.safetensors")
@@ -84,7 +85,7 @@ class TableModel:
 
     @property
     def outcome_class(self) -> str | None:
-        """The class, of two, whose probability is a row's risk; None for any other target."""
+        """The class of a binary target whose probability is reported as the risk; None for any other target."""
         if len(self.table.classes) != 2:
             return None
         if self.table.is_regression:
@@ -134,7 +135,7 @@ class TableModel:
 
     @property
     def required_inputs(self) -> tuple[str, ...]:
-        """The inputs without which the fit left a row out."""
+        """The inputs in which a missing value excluded a row from the fit."""
         return ()
 
     @property
@@ -149,7 +150,7 @@ class TableModel:
             own_rows: your site's table: a path or a frame. An exact Cox model takes its baseline hazard from it.
 
         Raises:
-            TaskError: it is no survival model, the horizon lies beyond the data, or `own_rows` is needed.
+            TaskError: this is not a survival model, the horizon lies beyond the data, or `own_rows` is needed.
 
         Example:
             model.at_horizon(365, "patients.csv").predict(frame)
@@ -180,7 +181,7 @@ class TableModel:
 
         Args:
             own_rows: that site's table, with the target: a frame or a path.
-            site: its name.
+            site: the site's name.
             person: the column that identifies a person, if the study names none.
 
         Raises:
@@ -226,7 +227,8 @@ class TableModel:
 
         Args:
             frame: a pandas data frame, or a dict of columns. Columns that the model does not use are ignored.
-            allow_out_of_range: score 20 rows or more even if most of a column is out of range or unreadable.
+            allow_out_of_range: score the rows even if most of a column is out of range or unreadable. Fewer than 20
+                rows are always scored.
 
         Raises:
             TaskError: the model is not fitted, or a column is missing or mostly out of range.
@@ -247,7 +249,10 @@ class TableModel:
         return self._score_frame(frame, allow_out_of_range)
 
     def score_block(self, block: Block, check: InputCheck) -> Floats:
-        """Return the probabilities, shape (n, classes), or values, shape (n, 1), of rows of text, and check them."""
+        """Score rows of text, and count their unusable cells in `check`.
+
+        Returns probabilities, shape (n, classes), or values, shape (n, 1).
+        """
         parsed = parse_block(self.table.features, block)
         check.add(block, parsed)
         return self.order_outputs(self.predictor.outputs(parsed))
@@ -288,13 +293,17 @@ class TableModel:
 
 
 def reword_commands(text: str) -> str:
-    """Return a remedy with the model's methods instead of the commands that do the same."""
+    """Reword a message for Python users, by replacing commands and flags with the equivalent methods."""
     text = text.replace("`fedbucket client personalize`", "`model.personalize(…)`")
     return text.replace("--client or at_site", "at_site")
 
 
 def list_site_warnings(model: TableModel, how: str) -> list[str]:
-    """Return the warnings that the model predicts for the average site. `how` is the caller's way to choose one."""
+    """Return the warnings that the model predicts for the average site.
+
+    Args:
+        how: the flag or method with which the user can choose a site, such as "at_site".
+    """
     texts = []
     for notice in model.notices:
         if notice.code != "mean-intercept":
@@ -306,7 +315,10 @@ def list_site_warnings(model: TableModel, how: str) -> list[str]:
 
 
 def check_tensors(file: TableModelFile, shapes: Mapping[str, tuple[int, ...] | None], source: str) -> None:
-    """Raise InvalidTensorFile unless the file has finite tensors of these shapes. None stands for no such tensor."""
+    """Raise InvalidTensorFile unless the file has finite tensors of these shapes.
+
+    The shape None marks a tensor that the file has, but should not have.
+    """
     for name, shape in shapes.items():
         actual_shape = file.state[name].shape if name in file.state else None
         if actual_shape != shape:
