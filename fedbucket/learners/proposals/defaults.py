@@ -18,9 +18,10 @@ TARGET_SETTINGS = ("link", "exposure_column", "never_negative", "solver")
 
 
 def choose_epsilon(model: str, source_model: str | None = None, inherited: float | None = None) -> float:
-    """Return the ε of a study unless a person sets one.
+    """Return the default ε of a study.
 
-    A model keeps the ε of the model that it is derived from, and a count never costs more than its source.
+    A model that is derived from another model inherits its ε. A count takes the smaller of the inherited ε and its own
+    default. Other reports, and studies derived from a report, take their own default.
 
     Args:
         source_model, inherited: the `table.model` and the ε of the draft or the earlier study.
@@ -58,5 +59,5 @@ def choose_methods(model: str, version: int) -> dict[str, Any]:
 
 
 def can_mask(clients: int, is_per_site: bool) -> bool:
-    """Return whether secure aggregation can hide anything."""
+    """Return whether secure aggregation would hide each client's update."""
     return clients >= MIN_MASKED_CLIENTS and not is_per_site

@@ -17,7 +17,8 @@ def add_labels(table: Table, scope: Scope, available: Collection[str]) -> Table:
     """Return the table with the scope's event, labels, units and noun; raises RequestError.
 
     Args:
-        available: the columns of the files or the schema. One that the table does not use is skipped.
+        available: all columns of the files or the schema. A label or unit for one of these columns is ignored, and not
+            refused, if the table does not use the column.
     """
     table = with_event(table, scope.event_level)
     if not scope.labels and not scope.units and scope.noun is None:
@@ -46,7 +47,7 @@ def _check_unit(name: str, column: dict[str, Any], unit: str) -> None:
 
 
 def describe_changed_units(before: Table, after: Table) -> dict[str, str]:
-    """Return a remark on each column whose unit was replaced, which can happen with a model to validate."""
+    """Return a remark on each column whose unit has changed, as when a validation overrides its model's unit."""
     remarks = {}
     for name, column in before.columns.items():
         changed = after.columns[name]

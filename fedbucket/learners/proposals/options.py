@@ -15,10 +15,11 @@ class Option:
         type: the type of a value: str, float, int, or bool for a switch.
         length: how many values follow the flag.
         is_repeatable: whether it may be given several times. The field then gets a tuple.
-        default: a value that counts as not given.
+        default: the default value. An option with this value is treated as omitted.
         at_least, above, below: the bounds of a float.
-        selects: the value of `table.model` that giving it asks for. `--model` does not offer such a value.
-        names_study: whether its value is the consortium's study from which the new one is derived.
+        selects: the value of `table.model` that this option implies. That value is not a choice of `--model`.
+        names_study: whether the option's value names an earlier study of the consortium, from which the new study is
+            derived.
     """
 
     flag: str
@@ -43,7 +44,7 @@ class Option:
 
 
 class FittedModel(NamedTuple):
-    """A model file, and the clients that fitted it; None if they are not known."""
+    """A model file's content, and the clients that fitted the model. `trained_at` is None if they are unknown."""
 
     data: bytes
     trained_at: Sequence[str] | None

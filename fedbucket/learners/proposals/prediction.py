@@ -38,9 +38,9 @@ class PredictionRequest(ModelRequest):
 
     Attributes:
         model: the value of `table.model`. None takes `DEFAULT_MODEL`, or a linear model for files that are too wide.
-        pairs: whether the default model has pairwise interactions. None leaves it to the rows and the noise.
-        site_effects: whether it has an effect per site. None gives it one.
-        link: "log" or "identity". None leaves it to the target's values, or to the schema.
+        pairs: whether the default model has pairwise interactions. With None, the number of rows and the noise decide.
+        site_effects: whether the default model has an effect per site. None means True.
+        link: "log" or "identity". With None, the link is chosen from the target's values, or taken from the schema.
         exposure_column: the column to which predictions are proportional. It implies the log link.
         inputs: the only columns to take from files; None for all suitable ones.
         categories: inputs in files whose values are codes, even if they are digits or very many.
@@ -116,7 +116,7 @@ class PredictionRequest(ModelRequest):
         link_notes = []
         if not proposal.table.classes:
             link_notes = self._propose_link(content, sites)
-        proposal = replace(proposal, table=self._complete(content, proposal.table, scope))
+        proposal = replace(proposal, table=self._complete_table(content, proposal.table, scope))
         link_notes += warn_of_outliers(proposal.table, sites, scope)
         notices = (*explain_target(proposal, scope), *link_notes, *warn_of_inputs(proposal, sites, requested))
         return replace(proposal, notices=notices)
@@ -129,11 +129,11 @@ class PredictionRequest(ModelRequest):
         target = find_column(schema, "target", scope.target or schema.target)
         content = retarget(schema, model, target, kept=set())
         content["never_negative"] = schema.never_negative and target == schema.target
-        return self._complete(content, schema, scope)
+        return self._complete_table(content, schema, scope)
 
     @classmethod
     def complete_draft(cls, content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
-        """Give a private model of three classes or more the newest solver, unless the draft names one."""
+        """Give a private model of three classes or more the newest solver, unless the draft sets `solver`."""
         with suppress(LookupError, TypeError, AttributeError):  # validation will name what is malformed
             _choose_solver(content["table"], is_private=content["privacy"]["mechanism"] != "none")
 
@@ -152,7 +152,7 @@ class PredictionRequest(ModelRequest):
         if reason is None or not may_choose:
             return []
         content["link"] = "log"
-        sentence = f"{target!r} is never negative and {reason}, so effects are factors (log link)."
+        sentence = f"{target!r} is never negative and {reason}, so effects multiply (log link)."
         return [Notice("proposed-target", sentence, remedy="For effects that add up, pass --link identity.")]
 
     def _check_privacy(self, scope: Scope) -> None:
@@ -178,7 +178,7 @@ class PredictionRequest(ModelRequest):
             criterion = content.setdefault("include", {}).setdefault(exposure, {})
             criterion.update(above=0.0, at_least=None)
 
-    def _complete(self, content: dict[str, Any], schema: Table, scope: Scope) -> Table:
+    def _complete_table(self, content: dict[str, Any], schema: Table, scope: Scope) -> Table:
         self._apply_link(content, schema)
         _choose_solver(content, scope.is_private)
         section = self.section
@@ -209,7 +209,10 @@ def _choose_solver(content: dict[str, Any], is_private: bool) -> None:
 
 
 def _check_takes_exposure(content: dict[str, Any]) -> None:
-    """Refuse an exposure under its own name, and not under that of the link which it implies."""
+    """Raise RequestError if the model or the target cannot have an exposure.
+
+    Validating the table would also fail, but would blame the implied log link, which the user did not ask for.
+    """
     if content["model"] != DEFAULT_MODEL:
         problem = f"needs the {DEFAULT_MODEL} model or a Poisson regression, got {content['model']}"
         raise RequestError("exposure_column", problem, related=["model"])
@@ -228,7 +231,7 @@ def _keep_exposure(proposal: SchemaProposal, content: dict[str, Any], sites: Sit
 
 
 def _limit_codes(proposal: SchemaProposal) -> SchemaProposal:
-    """Return the proposal with as many of the most frequent codes as its model takes, sorted by name."""
+    """Drop the rarest codes until the table is narrow enough for its model. The kept codes are sorted by name."""
     if not proposal.codes or not _is_too_wide(proposal.table):
         return proposal
 

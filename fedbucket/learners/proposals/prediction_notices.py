@@ -35,7 +35,7 @@ def explain_target(proposal: SchemaProposal, scope: Scope) -> Iterator[Notice]:
 
 
 def warn_of_refunds(target: str) -> Notice:
-    """Return the warning that a few negative values keep an amount from the log link."""
+    """Return the warning that the log link is not used because the target has a few negative values."""
     return Notice(
         "doubtful-column",
         f"{target!r} looks like an amount, but has a few negative values, so it gets no log link.",
@@ -45,7 +45,10 @@ def warn_of_refunds(target: str) -> Notice:
 
 
 def warn_of_outliers(table: Table, sites: Sites, scope: Scope) -> Iterator[Notice]:
-    """Yield a warning of amounts that only the files can show, because privacy hides so few rows from any result."""
+    """Warn if a few outliers dominate the target's total.
+
+    This checks the raw files, because a private result cannot reveal so few rows.
+    """
     if scope.is_private and table.has_log_link and has_dominant_outliers(count_numbers(sites, table.target)):
         yield Notice(
             "clipped-values",
@@ -74,7 +77,7 @@ def warn_of_inputs(proposal: SchemaProposal, sites: Sites, requested: Collection
             yield Notice(
                 "published-levels",
                 f"{len(column.levels):,} levels of {name!r} are published to every party, outside ε.",
-                f"At least {MIN_PERSONS} {unit} have each. Others are pooled.",
+                f"Each level occurs for at least {MIN_PERSONS} {unit}. Rarer levels are merged.",
                 "Check that none identifies a person.",
             )
     for name in find_numeric_codes(sites, table):

@@ -23,14 +23,15 @@ class Scope:
     """The part of a request that all kinds share: the outcome, the rows, the privacy, and the labels of the results.
 
     Attributes:
-        target: the outcome's column; None takes the schema's, or guesses one from the files. COLUMN=LEVEL also
-            names the event.
-        person: the column that identifies a person; None looks for one, and "" takes none. A schema keeps its own.
-        include: inclusion criteria, such as `age >= 18`; None keeps those of a schema.
+        target: the outcome's column. None keeps the schema's target, or guesses a target from the files. The form
+            COLUMN=LEVEL also names the event.
+        person: the column that identifies a person. None detects such a column, and "" means that there is none. A
+            study from a schema keeps the schema's person column.
+        include: inclusion criteria, such as `age >= 18`. None keeps the schema's criteria.
         is_private: whether the study has differential privacy.
-        labels, units: display names and units, by column. Other columns keep theirs.
+        labels, units: display names and units, by column. Columns that are not listed stay unchanged.
         noun: what results call one row, such as "patient" or "child/children".
-        event_level: the one of the target's two levels that is the event. `matched_with` takes it from `target`.
+        event_level: which of the target's two levels is the event. `matched_with` takes it from `target`.
         columns: the only inputs to take from files, for a kind whose request does not list them; None for all.
         task: "classification" or "regression", instead of what the values of a target in files suggest.
     """
@@ -120,7 +121,7 @@ class ModelRequest:
         raise RequestError("model", "this kind of study is derived from an agreed schema, not from files")
 
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:
-        """Return the `[table]` of this study on the columns of another, without reading data; raises RequestError.
+        """Derive this study's `[table]` from another study's schema, without reading data; raises RequestError.
 
         `schema` already has the scope's criteria. Site effects and the like follow in `complete_draft`.
         """
@@ -140,16 +141,19 @@ class ModelRequest:
         return {}
 
     def expect_event_rate(self, proposal: SchemaProposal) -> float | None:
-        """Return the share of rows with the outcome that a forecast should assume. It enters no settings."""
+        """Return the share of rows with the outcome that a forecast should assume. It is never stored in settings."""
         return None
 
     def describe(self, settings: FederationSettings) -> Iterator[str]:
-        """Yield what is proposed, in one phrase, and then each line that `new` adds. Notices come from the kind."""
+        """Yield a phrase that names the proposed study, and then any further lines for `new` to print.
+
+        Notices are not included. They come from `ModelKind.describe`.
+        """
         yield kind_of(settings).describe().model
 
     @classmethod
     def suggest_purpose(cls, study: str) -> str | None:
-        """Return the purpose of a study that an option with `names_study` derives from another."""
+        """Suggest a purpose for a study that is derived from the earlier `study` (see `Option.names_study`)."""
         return None
 
     @classmethod
@@ -165,10 +169,12 @@ class ModelRequest:
     def drop_unaffordable(
         cls, settings: FederationSettings, drafted: Mapping[str, Any], event_rate: float | None
     ) -> tuple[Table, Notice] | None:
-        """Return the table without a default that this roster and budget cannot afford, and why; None if they can.
+        """Drop an optional default, such as site effects, if these sites and this budget give too much noise for it.
+
+        Returns the changed table and a notice that explains the change. Returns None if nothing needs to be dropped.
 
         Args:
-            drafted: the unvalidated `[table]`, which shows what was only proposed.
+            drafted: the unvalidated `[table]`, which shows whether a setting is a default or the user's choice.
         """
         return None
 

@@ -18,7 +18,8 @@ def build_table(content: Mapping[str, Any], fields: Mapping[str, str] | None = N
     """Return the valid table with this content.
 
     Args:
-        fields: the request's field that each setting of a column or of the model's section comes from.
+        fields: maps a setting of a column or of the model's section to the request's field that sets it, such as
+            {"label": "labels"}.
 
     Raises:
         RequestError: a setting that comes from the request is invalid.
@@ -59,7 +60,7 @@ def _find_responsible_field(problem: str, fields: Mapping[str, str]) -> tuple[st
 
 
 def change_model(table: Mapping[str, Any], model: str) -> dict[str, Any]:
-    """Return the content of a `[table]` with another model, without the settings that only the former one takes."""
+    """Return the content of a `[table]` with a new model. Settings that belong to the old model are dropped."""
     if table.get("model") == model:
         return dict(table)
     dropped = {
@@ -85,7 +86,7 @@ def retarget(schema: Table, model: str, target: str, kept: set[str]) -> dict[str
     The schema's own outcome and follow-up time are moved to `ignore`, so that they do not become inputs unnoticed.
 
     Args:
-        kept: the columns that stay in any case.
+        kept: columns that must not be moved to `ignore`.
     """
     content = change_model(schema.model_dump(mode="json", exclude={"baseline"}), model)
     outcomes = {schema.target, *schema.non_negative}

@@ -1,4 +1,4 @@
-"""Errors for formulas, splines and weights, which other libraries take. Each names the nearest option."""
+"""Errors for formulas, splines and weights, which fedbucket does not support. Each suggests an alternative."""
 
 import re
 from collections.abc import Collection
@@ -24,7 +24,7 @@ _FORMULA = re.compile(r"[~+*]|\b(C|I|factor)\(")
 
 
 def refuse_formula(field: str, text: str, names: Collection[str]) -> None:
-    """Raise RequestError for `field` if a text is none of the columns, and is written as a formula or a spline."""
+    """Raise RequestError for `field` if `text` looks like a formula or a spline, and is not a column's name."""
     if match_name(text, names) in names:
         return
     if _SPLINE.search(text) and "~" not in text:
