@@ -1,7 +1,8 @@
 """Cox's partial likelihood of one site, which is one stratum.
 
-Its sums run over risk sets, so one row's effect on them has no useful bound: it serves only fits without noise. Ties
-follow Efron (1977) or Breslow (1974), and score residuals Therneau and Grambsch, "Modeling Survival Data" (2000), 4.5.
+The likelihood sums over risk sets, so one row's effect on it has no useful bound. It is therefore used only without
+differential privacy. Ties are handled as in Efron (1977) or Breslow (1974). Score residuals follow Therneau and
+Grambsch, "Modeling Survival Data" (2000), section 4.5.
 """
 
 from typing import NamedTuple
@@ -30,7 +31,7 @@ def partial_likelihood(
     event_rows = np.flatnonzero(events)
     if not len(event_rows):
         return PartialLikelihood(0.0, np.zeros((len(weights), len(weights))), np.zeros_like(matrix))
-    matrix = matrix - matrix.mean(axis=0)  # the likelihood is the same, and its differences cancel less
+    matrix = matrix - matrix.mean(axis=0)  # centring leaves the likelihood unchanged, and reduces cancellation error
     linear = matrix @ weights
     linear = np.maximum(linear - linear.max(), -_LOG_SPAN)
     hazards = np.exp(linear)

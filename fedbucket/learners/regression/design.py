@@ -1,4 +1,4 @@
-"""The design matrix of a regression: its terms, its complete rows, and the way back to the columns' own units."""
+"""The design matrix of a regression, and the conversion of its coefficients to the columns' own units."""
 
 import math
 from collections.abc import Callable, Mapping
@@ -19,17 +19,23 @@ from fedbucket.protocol.settings.tables.regression import source_column
 from fedbucket.tables.rows.columns import Columns, Parsed
 from fedbucket.tables.rows.encoding import Floats
 
-MAX_TERMS = 200  # a round's sum grows with their square
+MAX_TERMS = 200  # a round's sum grows with the square of the number of terms
 _LARGEST_VALUE = 1e12  # limits a standardised value, so that products stay finite
 _SMALLEST_SCALE = 1e-100
+# Special values of `Factor.level`, for a numeric column.
 _VALUE = -1
 _IS_MISSING = -2
 _MISSING_SHARE = 0.25  # a public guess, by which `balanced_matrix` centres the indicator of a missing number
-SITE = ""  # the key of each row's place in `site_effects` among the parsed columns. No column has this name
+SITE = ""  # the key of each row's site index among the parsed columns. No real column has this name
 
 
 class Factor(NamedTuple):
-    """One column's part in a term: the indicator of a level, or else `_VALUE` or `_IS_MISSING`."""
+    """One column's part in a term.
+
+    Attributes:
+        level: for a category, the index of the level that the factor indicates. For a number, it is `_VALUE` for the
+            number itself, or `_IS_MISSING` for the indicator of a missing value.
+    """
 
     column: str
     level: int
@@ -83,7 +89,7 @@ class Design:
 
     @property
     def main_input(self) -> str | None:
-        """The input that was named beforehand, or the only one."""
+        """The input of primary interest: the setting `main_input`, or else the only input. Otherwise None."""
         if self.table.regression.main_input:
             return self.table.regression.main_input
         if len(self.inputs) == 1:
@@ -114,7 +120,7 @@ class Design:
 
     @cached_property
     def has_number(self) -> NDArray[np.bool_]:
-        """Which terms have a numeric factor, and so no bound."""
+        """A mask of the terms with a numeric factor. Unlike indicators, their values are unbounded."""
         return np.array([any(factor.is_value for factor in term) for term in self.terms])
 
     def is_site_effect(self, term: Term) -> bool:
@@ -132,7 +138,7 @@ class Design:
         return replace(rows, values={**rows.values, SITE: np.full(len(rows), self.sites.index(client))})
 
     def initial_state(self) -> dict[str, Floats]:
-        """Return the agreed centres and scales, 0 and 1 where there are none, and those of the target."""
+        """Return the initial centres and scales: the schema's values if it has any, and otherwise 0 and 1."""
         columns = self.numbers.values()
         return {
             "design.centres": np.array([getattr(column, "centre", None) or 0.0 for column in columns]),
@@ -205,29 +211,30 @@ class Design:
         return rows if keep.all() else rows.take(keep)
 
     def matrix(self, state: State, parsed: Parsed) -> Floats:
-        """Return the standardised terms, shape (n, terms). A missing number is its centre, and indicators are 0 or 1.
+        """Return the standardised terms, shape (n, terms).
 
-        Rows that name no site belong to all sites in equal parts.
+        A missing number is replaced by its column's centre. Indicators are 0 or 1. If the rows have no site column,
+        every site indicator is 1 / sites, which averages the sites' intercepts.
         """
         terms = self._multiply_factors(state, parsed, standardise=lambda _: (0.0, 1.0))
         return np.ascontiguousarray(terms.T)
 
     def balanced_matrix(self, state: State, parsed: Parsed) -> Floats:
         """Return the terms, shape (terms, n), with indicators standardised as if all levels were equally frequent."""
-        return self._multiply_factors(state, parsed, self._balance)
+        return self._multiply_factors(state, parsed, self._balanced_centre_and_scale)
 
     def from_balanced(self) -> Floats:
-        """Return the matrix that maps coefficients of `balanced_matrix` to those of `matrix`."""
-        return self._expand(self._balance)
+        """Return the matrix that converts coefficients for `balanced_matrix` to coefficients for `matrix`."""
+        return self._expand_in_plain_terms(self._balanced_centre_and_scale)
 
     def to_own_units(self, state: State) -> Floats:
-        """Return the matrix that maps standardised coefficients to those of the columns as they are written."""
+        """Return the matrix that converts standardised coefficients to coefficients per unit of each column."""
         scalings = self._read_scalings(state)
 
         def standardise(factor: Factor) -> tuple[float, float]:
             return scalings[factor.column] if factor.is_value else (0.0, 1.0)
 
-        return self._expand(standardise)
+        return self._expand_in_plain_terms(standardise)
 
     def _multiply_factors(self, state: State, parsed: Parsed, standardise: Standardise) -> Floats:
         """Return the terms, shape (terms, n). Numbers are standardised by the state before `standardise` applies."""
@@ -244,12 +251,12 @@ class Design:
                 if factor.column == SITE and SITE not in parsed:
                     cells = 1 / len(self.sites)
                 else:
-                    cells = _evaluate(factor, parsed, standard_numbers)
+                    cells = _evaluate_factor(factor, parsed, standard_numbers)
                 centre, scale = standardise(factor)
                 matrix[index] *= (cells - centre) / scale
         return matrix
 
-    def _expand(self, standardise: Standardise) -> Floats:
+    def _expand_in_plain_terms(self, standardise: Standardise) -> Floats:
         """Return the matrix whose columns write each standardised term as a combination of the plain terms."""
         term_indices = {term: index for index, term in enumerate(self.terms)}
         transform = np.zeros((len(self.terms), len(self.terms)))
@@ -264,7 +271,7 @@ class Design:
                 transform[term_indices[part], index] += weight
         return transform
 
-    def _balance(self, factor: Factor) -> tuple[float, float]:
+    def _balanced_centre_and_scale(self, factor: Factor) -> tuple[float, float]:
         """Return an indicator's mean and standard deviation if all levels were equally frequent."""
         if factor.is_value:
             return 0.0, 1.0
@@ -277,7 +284,7 @@ class Design:
         return share, math.sqrt(share * (1 - share))
 
     def _describe_input(self, name: str) -> Numeric | Category | Date:
-        """Return an input's column. That of a logarithm has the agreed centre and scale on the log scale."""
+        """Return an input's column settings. For log(COLUMN), the centre and scale are moved to the log scale."""
         column = self.table.columns[self.source(name)]
         is_logarithm = name not in self.table.columns
         if not is_logarithm or not isinstance(column, Numeric):
@@ -319,7 +326,7 @@ def count_parsed_rows(parsed: Parsed) -> int:
     return len(any_column)
 
 
-def _evaluate(factor: Factor, parsed: Parsed, standard_numbers: Mapping[str, Floats]) -> NDArray[Any]:
+def _evaluate_factor(factor: Factor, parsed: Parsed, standard_numbers: Mapping[str, Floats]) -> NDArray[Any]:
     if factor.is_value:
         return standard_numbers[factor.column]
     cells = parsed[factor.column]
@@ -328,7 +335,10 @@ def _evaluate(factor: Factor, parsed: Parsed, standard_numbers: Mapping[str, Flo
 
 
 def pack_symmetric(matrix: Floats) -> Floats:
-    """Return a symmetric matrix as a vector with the same norm: its upper triangle, off the diagonal times √2."""
+    """Return a symmetric matrix's upper triangle as a vector.
+
+    Off-diagonal elements are multiplied by √2, so that the vector's L2 norm equals the matrix's Frobenius norm.
+    """
     rows, columns = np.triu_indices(len(matrix))
     return np.asarray(matrix[rows, columns] * np.where(rows == columns, 1.0, np.sqrt(2)))
 

@@ -16,7 +16,7 @@ from fedbucket.learners.sums.row_flow import read_flow
 
 _RATIOS: dict[str | None, Ratio] = {"binomial": "odds ratio", "poisson": "rate ratio", None: "hazard ratio"}
 
-_WITHHELD = {
+_REASONS_BY_STATUS = {
     FitStatus.TOO_NOISY: (
         "the noise is too large for these rows and terms, or a term is rare, collinear or separates the outcome. The "
         "estimates are shrunk towards no effect. Use fewer terms, more rows, secure aggregation or a larger ε"
@@ -24,7 +24,7 @@ _WITHHELD = {
     FitStatus.INCOMPLETE: "a round that measures the standard errors was not completed",
     FitStatus.UNSETTLED: "the fit had not converged in its last round. Use more rounds",
 }
-_WITHHELD_TERM = {
+_REASONS_BY_CODE = {
     Withheld.NO_INFORMATION: "the noise hides it: it is nearly collinear, or it or its reference has few events",
     Withheld.TOO_WIDE: "the noise is too large for its rows and events, or for those of its reference level",
     Withheld.OUTLIERS: "an input has values very far from the rest: take its logarithm, or agree on a range or a scale",
@@ -32,7 +32,7 @@ _WITHHELD_TERM = {
     Withheld.INSEPARABLE: "it cannot be separated from site or from other inputs, as when it is constant within sites",
     Withheld.DEPENDS_ON_WITHHELD: "it depends on a term whose interval is withheld",
 }
-_LATE_REFRESH = "If a table changed in the last rounds, that can be the cause: repeat the study."
+_REFRESH_HINT = "If a table changed in the last rounds, that can be the cause: repeat the study."
 _LARGEST_LOG = 700  # its exponential is still a finite float
 
 
@@ -58,7 +58,7 @@ def estimate(model: RegressionModel) -> Estimates:
     coefficients = () if problem else tuple(_list_coefficients(model))
     withheld = None
     if model.is_noised and coefficients and all(coefficient.withheld for coefficient in coefficients):
-        withheld = _WITHHELD.get(model.status, _WITHHELD[FitStatus.TOO_NOISY])
+        withheld = _REASONS_BY_STATUS.get(model.status, _REASONS_BY_STATUS[FitStatus.TOO_NOISY])
     goodness = model.goodness
     goodness_fields = goodness._asdict() if goodness else {}
     return Estimates(
@@ -97,11 +97,11 @@ def describe_problem(model: RegressionModel) -> str | None:
         ),
         FitStatus.SEPARATED: (
             f"Separation: the coefficients of {culprits} grow without limit, as they predict some outcomes perfectly. "
-            f"Merge rare levels, remove the term, or set a ridge penalty. {_LATE_REFRESH}"
+            f"Merge rare levels, remove the term, or set a ridge penalty. {_REFRESH_HINT}"
         ),
         FitStatus.TOO_FEW_ROWS: "There are too few complete rows, or no events among them, for this number of terms.",
         FitStatus.NOT_CONVERGED: (
-            f"The fit has not converged after {model.fitted_rounds} fitting {noun}: it needs more. {_LATE_REFRESH}"
+            f"The fit has not converged after {model.fitted_rounds} fitting {noun}: it needs more. {_REFRESH_HINT}"
         ),
     }
     return problems[model.status]
@@ -123,7 +123,7 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
             continue
         if code == Withheld.NOT_ESTIMABLE:
             continue
-        withheld = _WITHHELD.get(model.status) or _WITHHELD_TERM.get(code)
+        withheld = _REASONS_BY_STATUS.get(model.status) or _REASONS_BY_CODE.get(code)
         has_ratio = not is_intercept and model.table.family != "gaussian" and code != Withheld.INSEPARABLE
         yield _make_coefficient(design.name_term(term), value, error, withheld, has_ratio)
 
@@ -143,15 +143,18 @@ def _make_coefficient(term: str, value: float, error: float, withheld: str | Non
         low=low,
         high=high,
         p_value=p_value,
-        ratio=_exp(value) if has_ratio else None,
-        ratio_low=_exp(low) if has_ratio else None,
-        ratio_high=_exp(high) if has_ratio else None,
+        ratio=_exp_or_none(value) if has_ratio else None,
+        ratio_low=_exp_or_none(low) if has_ratio else None,
+        ratio_high=_exp_or_none(high) if has_ratio else None,
         withheld=withheld,
     )
 
 
-def _exp(value: float | None) -> float | None:
-    """Return the exponential, or None if no float holds it. That happens per unit of a column of tiny numbers."""
+def _exp_or_none(value: float | None) -> float | None:
+    """Return the exponential, or None if it would overflow or underflow.
+
+    That happens for a column of tiny numbers, whose coefficient per unit is huge.
+    """
     if value is not None and abs(value) < _LARGEST_LOG:
         return math.exp(value)
     return None

@@ -27,15 +27,21 @@ from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.encoding import Floats
 
 OUTCOME_VARIES = "\0varies"
-"""A column that marks a block of a site whose outcomes differ, even if those in the block do not."""
+"""The name of a marker column that is added to each block if the site's whole table has more than one outcome.
+
+Without it, a block with a single outcome would be skipped as if the whole site had only that outcome.
+"""
 
 _HEAD_SIZE = 5  # a fitting round's sum starts with the `FitCounts` and the log-likelihood
 _GOODNESS_SIZE = 3  # from version 2 on, that sum ends with the elements of `model.goodness`
-_CONVERGED_STEP = 1e-6  # largest standardised step; the error that remains is about its square
-_SINGULAR_EIGENVALUE = 1e-11  # eigenvalue of the information matrix, scaled to a unit diagonal
-_EARLY_ROUNDS = 5  # rounds whose steps may be large in any fit
-_DIVERGING_STEP = 0.3  # standardised step that keeps its size while a coefficient grows without limit
-_SLOW_DECAY = 0.7  # a step keeps its size if it exceeds this share of the previous one
+# The fit has converged if no standardised coefficient moves further. The remaining error is about the square of this.
+_CONVERGED_STEP = 1e-6
+# A smaller eigenvalue of the information matrix, scaled to a unit diagonal, counts as 0.
+_SINGULAR_EIGENVALUE = 1e-11
+# Under separation, a coefficient grows without limit and the steps stop shrinking. This is diagnosed if a step…
+_EARLY_ROUNDS = 5  # …comes after this many rounds, in which any fit may take large steps,
+_DIVERGING_STEP = 0.3  # …is larger than this, in standardised units,
+_SLOW_DECAY = 0.7  # …and exceeds this share of the previous step.
 _LIKELIHOOD_TOLERANCE = 1e-9  # a smaller relative decrease is rounding
 _LARGEST_DIGIT = 2.0**40  # no honest total of digits is larger
 
@@ -63,19 +69,19 @@ class ExactLearner(SumLearner):
         self.adds_up = study.table.survival is None
         self._terms = len(self._design.terms)
         first_free = 1 if study.table.survival else 0  # Cox's model has no intercept
-        self._free = slice(first_free, self._terms)
-        self._standardised = list(self._design.numbers)
+        self._fitted_terms = slice(first_free, self._terms)
+        self._standardised_columns = list(self._design.numbers)
         if study.table.family == "gaussian":
-            self._standardised.append(study.table.target)
+            self._standardised_columns.append(study.table.target)
         self._has_meat = bool(study.table.person or study.table.regression.robust)
         self._goodness_size = _GOODNESS_SIZE if study.table.regression.version > 1 else 0
-        self._withholds = study.table.regression.version >= WITHHOLDING_VERSION
+        self._withholds_aliased = study.table.regression.version >= WITHHOLDING_VERSION
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
         matrices = 2 if self._has_meat else 1
         fit_size = _HEAD_SIZE + self._terms + matrices * packed_size(self._terms) + self._goodness_size
-        sizes = [("moments", 2 * len(self._standardised) + 1)] * MOMENT_ROUNDS
+        sizes = [("moments", 2 * len(self._standardised_columns) + 1)] * MOMENT_ROUNDS
         sizes += [(FIT, fit_size)] * self.study.rounds
         if self._table.survival:
             sizes.append(("curves", LifeTable(self._table).size))
@@ -92,7 +98,7 @@ class ExactLearner(SumLearner):
         return widen(self.sum_rows(round_, self.sanitize(state), split.training))
 
     def finish_sum(self, round_: int, total: Floats) -> Floats:
-        return widen(narrow(total))  # added digits exceed their 30 bits
+        return widen(narrow(total))  # propagate the carries: after adding blocks, a digit may exceed 30 bits
 
     def advance(self, round_: int, state: State, total: Total | None) -> State:
         state = self.sanitize(state)
@@ -104,7 +110,7 @@ class ExactLearner(SumLearner):
             return self.sanitize({**state, **updates})
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
-        """Return the sum over all of a site's rows: risk sets and persons do not divide into chunks."""
+        """Return the sum over all of a site's rows at once, because chunks would split risk sets and persons."""
         kind = self.plan[round_].kind
         if kind == "curves":
             return LifeTable(self._table).sum_rows(rows)
@@ -133,7 +139,7 @@ class ExactLearner(SumLearner):
             centres.append(fit.target_centre)
 
         sums = []
-        for name, centre in zip(self._standardised, centres, strict=True):
+        for name, centre in zip(self._standardised_columns, centres, strict=True):
             values = self._design.values_of(name, rows.values)
             values = values[~np.isnan(values)]
             if fit.is_centred:
@@ -173,7 +179,7 @@ class ExactLearner(SumLearner):
         information = np.zeros((self._terms, self._terms))
         meat = np.zeros((self._terms, self._terms))
         start = 0
-        for chunk in self._divide(rows, responses):
+        for chunk in self._list_chunks(rows, responses):
             span = slice(start, start + len(chunk))
             start = span.stop
             chunk_likelihood, chunk_information, scores = self._likelihood(state, chunk, responses[span])
@@ -193,8 +199,13 @@ class ExactLearner(SumLearner):
         packed = map(pack_symmetric, matrices)
         return np.concatenate([counts, [log_likelihood], gradient, *packed, goodness[: self._goodness_size]])
 
-    def _divide(self, rows: Columns, responses: Floats) -> Iterable[Columns]:
-        """Return the chunks that have a likelihood. A site's own intercept fits all 0s or all 1s perfectly."""
+    def _list_chunks(self, rows: Columns, responses: Floats) -> Iterable[Columns]:
+        """Divide the rows into the chunks over which the likelihood is summed.
+
+        A Cox model needs a single chunk. There is no chunk if the site has its own intercept, and its responses are all
+        0 (or, in a logistic model, all 1). That intercept would fit them perfectly, so they say nothing about the
+        slopes.
+        """
         if self._table.survival:
             return [rows]
         has_own_intercept = SITE in rows.values and self._table.family != "gaussian"
@@ -260,24 +271,24 @@ class ExactLearner(SumLearner):
         counts = sums.counts
         updates = {"model.counts": np.array(counts), "model.flagged": np.zeros(self._terms)}
         inverse, aliased, rank = self._invert(sums.information + np.diag(self._ridge))
-        parameters = rank if self._withholds else self._terms
+        parameters = rank if self._withholds_aliased else self._terms
         lacks_events = self._table.family != "gaussian" and counts.responses <= 0
         if counts.rows <= parameters or lacks_events:
-            return updates | _status(FitStatus.TOO_FEW_ROWS)
+            return updates | _status_tensor(FitStatus.TOO_FEW_ROWS)
 
         # An aliased term whose interval is withheld does not stop the fit.
         has_aliased_slope = (aliased & ~self._design.is_intercept).any()
-        if self._withholds:
+        if self._withholds_aliased:
             updates["model.withheld"] = self._withhold(fit, aliased, counts)
             aliased &= updates["model.withheld"] == Withheld.GIVEN
-        elif self._design.sites and not has_aliased_slope:  # some sites may have added nothing
+        elif self._design.sites and not has_aliased_slope:  # a site that contributed no rows has no intercept
             updates["model.withheld"] = np.where(aliased, float(Withheld.NOT_ESTIMABLE), float(Withheld.GIVEN))
             aliased = np.zeros_like(aliased)
         if self._goodness_size:
             updates["model.goodness"] = sums.goodness
 
         if aliased.any() and (not fit.fitted_rounds or fit.status == FitStatus.COLLINEAR):
-            return updates | _status(FitStatus.COLLINEAR) | {"model.flagged": aliased.astype(np.float64)}
+            return updates | _status_tensor(FitStatus.COLLINEAR) | {"model.flagged": aliased.astype(np.float64)}
         return updates | self._newton_step(fit, sums, inverse, aliased, parameters)
 
     def _newton_step(
@@ -290,22 +301,24 @@ class ExactLearner(SumLearner):
         is_comparable = not is_first and last.rows == sums.counts.rows
         if is_comparable and objective < last.objective - _LIKELIHOOD_TOLERANCE * (1 + abs(last.objective)):
             halfway = (fit.coefficients + fit.accepted_coefficients) / 2
-            return _status(FitStatus.NOT_CONVERGED) | {"model.coefficients": halfway}
+            return _status_tensor(FitStatus.NOT_CONVERGED) | {"model.coefficients": halfway}
 
         step = inverse @ (sums.gradient - self._ridge * fit.coefficients)
         size = float(np.abs(step).max())
         is_diverging = fit.fitted_rounds >= _EARLY_ROUNDS and size > max(_DIVERGING_STEP, _SLOW_DECAY * last.size)
         if aliased.any() or is_diverging:
             flagged = aliased | (np.abs(step) > size / 4)
-            updates = _status(FitStatus.SEPARATED) | {"model.flagged": flagged.astype(np.float64)}
+            updates = _status_tensor(FitStatus.SEPARATED) | {"model.flagged": flagged.astype(np.float64)}
         elif size < _CONVERGED_STEP and not is_first:
-            updates = _status(FitStatus.CONVERGED)
+            updates = _status_tensor(FitStatus.CONVERGED)
         else:
-            updates = _status(FitStatus.NOT_CONVERGED)
+            updates = _status_tensor(FitStatus.NOT_CONVERGED)
 
         rows = sums.counts.rows
         if is_first and not self._table.survival:
-            rows = -1.0  # prevents a comparison: the likelihood of the starting means is not that of any coefficients
+            # The first likelihood was computed at the starting means, not at coefficients. An impossible row count
+            # keeps the next round from comparing with it.
+            rows = -1.0
         return updates | {
             "model.coefficients": fit.coefficients + step,
             "model.covariance": self._covariance(inverse, sums, parameters),
@@ -314,7 +327,11 @@ class ExactLearner(SumLearner):
         }
 
     def _withhold(self, fit: ExactState, aliased: NDArray[np.bool_], counts: FitCounts) -> Floats:
-        """Return each term's `Withheld`. A term that loses its information later, on the same rows, is separated."""
+        """Return each term's `Withheld` code.
+
+        The codes are kept while the number of rows stays the same. If a term loses its information in a later round,
+        the cause is separation, which `_newton_step` reports.
+        """
         if fit.fitted_rounds and fit.counts.rows == counts.rows:
             return fit.withheld
         if (aliased & ~self._design.is_intercept).any():
@@ -325,7 +342,7 @@ class ExactLearner(SumLearner):
 
     def _invert(self, information: Floats) -> tuple[Floats, NDArray[np.bool_], int]:
         """Return the pseudo-inverse over the free terms, a mask of the linearly dependent terms, and the rank."""
-        free = information[self._free, self._free]
+        free = information[self._fitted_terms, self._fitted_terms]
         diagonal = np.diag(free)
         has_information = diagonal > _SINGULAR_EIGENVALUE * max(diagonal.max(), 1.0)
         scales = np.where(has_information, np.abs(diagonal) ** -0.5, 0.0)
@@ -335,15 +352,18 @@ class ExactLearner(SumLearner):
 
         directions = scales[:, None] * eigenvectors[:, is_regular]
         inverse = np.zeros_like(information)
-        inverse[self._free, self._free] = directions / eigenvalues[is_regular] @ directions.T
+        inverse[self._fitted_terms, self._fitted_terms] = directions / eigenvalues[is_regular] @ directions.T
 
         null_space = eigenvectors[:, ~is_regular]
         aliased = np.zeros(self._terms, np.bool_)
-        aliased[self._free] = np.square(null_space).sum(axis=1) > 1e-6
+        aliased[self._fitted_terms] = np.square(null_space).sum(axis=1) > 1e-6
         return inverse, aliased, int(is_regular.sum())
 
     def _covariance(self, inverse: Floats, sums: _LikelihoodSums, parameters: int) -> Floats:
-        """Return the covariance; a sandwich has the small-sample factors of Stata and statsmodels for persons."""
+        """Return the covariance of the coefficients.
+
+        A GLM's sandwich estimate, if clustered by person, has the small-sample factors of Stata and statsmodels.
+        """
         rows = sums.counts.rows
         persons = sums.counts.persons
         if sums.meat is not None:
@@ -357,5 +377,5 @@ class ExactLearner(SumLearner):
         return inverse
 
 
-def _status(status: FitStatus) -> dict[str, Floats]:
+def _status_tensor(status: FitStatus) -> dict[str, Floats]:
     return {"model.status": np.array([float(status)])}

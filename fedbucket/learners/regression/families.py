@@ -27,7 +27,7 @@ def response_of(design: Design, state: State, parsed: Parsed) -> Floats:
 
 
 def offset_of(design: Design, parsed: Parsed) -> Floats | float:
-    """Return the logarithm of each row's exposure; 0 without one."""
+    """Return the logarithm of each row's exposure; 0 for a model without an exposure."""
     if design.table.exposure is None:
         return 0.0
     with np.errstate(divide="ignore", invalid="ignore"):
@@ -69,7 +69,10 @@ def log_likelihood(family: Family, response: Floats, linear: Floats) -> float:
 
 
 def sum_goodness(family: Family, response: Floats, linear: Floats) -> Floats:
-    """Return the log-likelihood, the deviance and Pearson's χ². For "gaussian", only the latter two are complete."""
+    """Return the log-likelihood, the deviance and Pearson's χ².
+
+    The Gaussian log-likelihood still lacks the residual variance. `RegressionModel.goodness` computes it in full.
+    """
     mean = mean_of(family, linear)
     likelihood = log_likelihood(family, response, linear)
     pearson = (np.square(response - mean) / np.maximum(variance_of(family, mean), 1e-15)).sum()

@@ -15,7 +15,7 @@ from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-Z95 = 1.959963984540054
+Z95 = 1.959963984540054  # the 97.5th percentile of the standard normal distribution
 _SIGNIFICANT_SDS = 5.0  # standard deviations of noise that the rows at risk must exceed
 _NO_ROWS = 1e-9  # a smaller count is rounding
 
@@ -44,7 +44,7 @@ class LifeTable:
 
     @property
     def groups(self) -> tuple[str, ...]:
-        """The levels that get a curve; one empty name for all rows together."""
+        """The levels that get a curve. Without a group column, there is a single curve named ""."""
         column = None
         if self.table.survival:
             column = self.table.columns.get(self.table.survival.group or "")
@@ -104,7 +104,7 @@ class LifeTable:
         return dict(zip(self.groups, totals.tolist(), strict=True))
 
     def curves(self, state: State) -> dict[str, list[SurvivalPoint]]:
-        """Return each group's curve, up to the last interval that has clearly more rows at risk than noise."""
+        """Return each group's curve. A curve ends once its rows at risk no longer significantly exceed the noise."""
         fit = RegressionState(state)
         counts = fit.curve_counts.reshape(len(self.groups), -1)
         return {group: self._curve(counts[index], fit.curve_noise_sd) for index, group in enumerate(self.groups)}

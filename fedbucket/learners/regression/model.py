@@ -22,7 +22,7 @@ from fedbucket.tables.rows.encoding import Floats, range_ends
 
 # Thresholds for the share of a term's variance that the site effects explain.
 _INSEPARABLE_SHARE = 0.99  # above it, the interval is withheld
-_NEARLY_INSEPARABLE = 0.95  # above it, site is given as the reason for an interval that is withheld anyway
+_NEARLY_INSEPARABLE = 0.95  # above it, an interval that is already withheld is attributed to the site effects
 
 _MIN_INFORMATION = 0.1  # the floor of an eigenvalue, relative to the information that the whitening expects
 _PLAUSIBLE_SCALES = 6  # scales from the centre, beyond which a value is reported as unusual
@@ -90,18 +90,20 @@ class RegressionModel:
         is_clipped_fit = "late.information" in self.state
         if is_clipped_fit and len(self.design.sites) > 1 and self.status == FitStatus.CONVERGED:
             limits = np.where(codes == Withheld.GIVEN, _INSEPARABLE_SHARE, _NEARLY_INSEPARABLE)
-            codes = np.where(self._explain_by_sites() > limits, Withheld.INSEPARABLE, codes)
+            codes = np.where(self._measure_site_collinearity() > limits, Withheld.INSEPARABLE, codes)
         inseparable = codes == Withheld.INSEPARABLE
-        if inseparable.any():  # in the columns' own units, an interaction enters its main effects
+        # Converting to the columns' own units mixes an interaction into its main effects, so withhold those too.
+        if inseparable.any():
             depends = (self.design.to_own_units(self.state)[:, inseparable] != 0).any(axis=1)
             codes = np.where(depends, Withheld.INSEPARABLE, codes)
         codes = np.where(np.isin(codes, list(Withheld)), codes, Withheld.NO_INFORMATION)
         return [Withheld(int(code)) for code in codes]
 
-    def _explain_by_sites(self) -> Floats:
+    def _measure_site_collinearity(self) -> Floats:
         """Return the share of each term's variance that the errors of the site effects explain; 0 for intercepts.
 
-        Noise hides that the information is singular. It then shows as model-based errors that move together.
+        An input that is constant within each site makes the information matrix singular, but noise hides the
+        singularity. What remains visible is that the term's error is almost a combination of the site effects' errors.
         """
         fit = ClippedState(self.state)
         is_site = self.design.is_intercept[1:]
@@ -117,7 +119,7 @@ class RegressionModel:
 
     @property
     def goodness(self) -> Goodness | None:
-        """The fit statistics; None unless it is a converged exact fit of version 2."""
+        """The goodness of fit; None unless this is a converged exact fit of version 2 or later."""
         is_measured = "model.goodness" in self.state and not self.is_noised and not self.table.has_only_curves
         if not is_measured or self.status != FitStatus.CONVERGED:
             return None
@@ -159,24 +161,24 @@ class RegressionModel:
         """Return probabilities, shape (n, 2); or means, hazard ratios or risks, shape (n, 1).
 
         A missing number counts as its column's centre, and an unknown category as the reference level. A hazard ratio
-        compares with a row that has only such values. A row gets NaN unless its exposure, and each number whose
-        logarithm is a term, is above 0.
+        is relative to a row with every number at its centre and every category at its reference. A row gets NaN unless
+        its exposure, and each number whose logarithm is a term, is above 0.
         """
-        parsed = self._at_site(parsed)
+        parsed = self._add_site_column(parsed)
         linear = self.design.matrix(self.state, parsed) @ self.tensors.coefficients
         return np.where(self.design.lacks_logarithm(parsed)[:, None], np.nan, self._apply_inverse_link(linear, parsed))
 
     def split_linear(self, row: Parsed) -> dict[tuple[str, ...], float]:
-        """Return the terms of one row's linear predictor, without the intercept, added up by the columns they read."""
+        """Return the terms of one row's linear predictor, without the intercept, keyed by the columns they read."""
         design = self.design
         parts = defaultdict[tuple[str, ...], float](float)
-        effects = design.matrix(self.state, self._at_site(row))[0] * self.tensors.coefficients
+        effects = design.matrix(self.state, self._add_site_column(row))[0] * self.tensors.coefficients
         for term, effect in zip(design.terms[1:], effects[1:].tolist(), strict=True):
             columns = dict.fromkeys(design.source(factor.column) for factor in term if factor.column != SITE)
             parts[tuple(columns)] += effect
         return dict(parts)
 
-    def _at_site(self, parsed: Parsed) -> Parsed:
+    def _add_site_column(self, parsed: Parsed) -> Parsed:
         if self.site not in self.design.sites:
             return parsed
         site_index = self.design.sites.index(self.site)

@@ -19,7 +19,7 @@ from fedbucket.tables.rows.columns import Columns
 
 
 class RegressionSite(SumSite):
-    """A regression holds out no rows, so only a test set, or the rows of its own fit, can be scored."""
+    """A site of a regression. No rows are held out, so it scores a test set or its training rows."""
 
     def list_input_warnings(self) -> list[Notice]:
         return [*self._warn_of_dependence(), *self._warn_of_logarithms(), *self._warn_of_event_rate()]

@@ -9,13 +9,14 @@ from fedbucket.learners.regression.state import ExactState
 from fedbucket.learners.regression.status import FitStatus, Withheld
 from fedbucket.learners.sums.per_site import list_sites, read_sites
 
-# While another term diverges, a term keeps its estimate if its last standardised step and its error are small.
+# If a site's fit has not converged, a term still gets an estimate if its own last step and its standard error are below
+# these limits. Both are in standardised units.
 _LARGEST_STEP = 1e-3
-_LARGEST_ERROR = 5.0  # a term with a larger error has lost its information with the separated rows
+_LARGEST_ERROR = 5.0  # a larger error means that separation has left no information on the term
 
 
 def estimate_by_site(model: RegressionModel) -> Iterator[SiteEstimate]:
-    """Yield every site's estimate, or why it has none, for one term of the main input after the other."""
+    """Yield one `SiteEstimate` per term of the main input and site. A site without an estimate has a `problem`."""
     design = model.design
     states = read_sites(model.state, list_sites(model.state))
     if design.main_input is None or not any(states.values()):

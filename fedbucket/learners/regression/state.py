@@ -13,7 +13,7 @@ class FitCounts(NamedTuple):
         rows: the rows that the fit uses.
         responses: the sum of their responses, such as the events or positive cases.
         incomplete: the rows that are left out for a missing input.
-        persons: the clusters of the standard errors.
+        persons: the number of persons, by whom the standard errors are clustered.
     """
 
     rows: float
@@ -23,7 +23,13 @@ class FitCounts(NamedTuple):
 
 
 class LastStep(NamedTuple):
-    """The tensor `fit.last`: the best penalised log-likelihood, its rows, and the size of the step from it."""
+    """The tensor `fit.last`, which describes the last accepted coefficients.
+
+    Attributes:
+        objective: their penalised log-likelihood.
+        rows: the number of rows on which `objective` was computed; −1 if it must not be compared.
+        size: the largest element, in absolute value, of the Newton step that started from them.
+    """
 
     objective: float
     rows: float
@@ -40,7 +46,7 @@ class RegressionState(StateView):
 
     coefficients = TensorField("model.coefficients")  # (terms,), the intercept first
     covariance = TensorField("model.covariance")  # (terms, terms)
-    status = Scalar("model.status")  # a `Status`
+    status = Scalar("model.status")  # a `FitStatus`
     flagged = TensorField("model.flagged")  # (terms,): 1 for a term that causes a bad status
     fitted_rounds = Scalar(FITTED_ROUNDS)
     is_noised = Scalar("model.is_noised")

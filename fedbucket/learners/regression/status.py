@@ -36,7 +36,7 @@ class Withheld(IntEnum):
 
 
 USABLE = (FitStatus.CONVERGED, FitStatus.TOO_NOISY, FitStatus.INCOMPLETE, FitStatus.UNSETTLED)
-"""The fits that have estimates. All but the first are private fits whose intervals are withheld."""
+"""The statuses with estimates. Apart from `CONVERGED`, they belong to private fits whose intervals are withheld."""
 
 
 def model_tensors(design: Design, is_noised: bool) -> dict[str, Floats]:

@@ -32,15 +32,15 @@ _SCALES: dict[str | None, Literal["odds", "hazard", "rate", "value"]] = {
     "gaussian": "value",
     None: "hazard",
 }
-_SHRUNK = Notice(
+_SHRUNK_NOTICE = Notice(
     "excess-noise", "The noise is large for these rows, so the coefficients are shrunk and have no intervals."
 )
-_MEAN_SITE = Notice(
+_MEAN_SITE_NOTICE = Notice(
     "mean-intercept",
     "The predictions take the mean of the sites' intercepts.",
     remedy="For your own site's, pass --client, or call at_site.",
 )
-_LACKING_SITE = Notice(
+_MISSING_INTERCEPT_NOTICE = Notice(
     "withheld", "Some sites have no intercept of their own, for lack of events.", "Predictions for them are unreliable."
 )
 
@@ -130,11 +130,11 @@ class RegressionTableModel(TableModel):
             client = make_id(str(client))
         if client not in self.predictor.design.sites:
             return self
-        notices = [notice for notice in self.notices if notice != _MEAN_SITE]
+        notices = [notice for notice in self.notices if notice != _MEAN_SITE_NOTICE]
         return replace(self, predictor=replace(self.predictor, site=client), notices=tuple(notices), warnings=())
 
     def decide(self, outputs: Floats) -> NDArray[Any]:
-        """Return the predictions. A row that has no probabilities, for lack of a logarithm, gets an empty class."""
+        """Return the predictions. A row gets the class "" if a logarithm of its inputs is undefined."""
         predictions = super().decide(outputs)
         if self.classes:
             return np.where(np.isnan(outputs[:, 0]), "", predictions)
@@ -163,9 +163,9 @@ def load_regression(file: TableModelFile, source: str) -> RegressionTableModel:
     model = RegressionModel(file.table, file.state)
     notices = list(list_warnings(model))
     if model.status == FitStatus.TOO_NOISY:
-        notices.append(_SHRUNK)
+        notices.append(_SHRUNK_NOTICE)
     if model.design.sites:
-        notices.append(_MEAN_SITE)
+        notices.append(_MEAN_SITE_NOTICE)
     if Withheld.NOT_ESTIMABLE in model.withheld:
-        notices.append(_LACKING_SITE)
+        notices.append(_MISSING_INTERCEPT_NOTICE)
     return RegressionTableModel(model, file.privacy, is_fitted=model.fitted_rounds > 0, notices=tuple(notices))

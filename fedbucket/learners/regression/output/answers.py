@@ -10,7 +10,10 @@ from fedbucket.wording import capitalize_first, count, series
 
 
 def find_answers(terms: TermTable, curves: Curves | None) -> tuple[Answer | None, list[Answer]]:
-    """Return the answer, and the other finding of a survival study that has both curves and a main input."""
+    """Return the headline answer, and a list of further findings.
+
+    If a survival study has a main input, its hazard ratio is the answer, and the curves give a further finding.
+    """
     main = terms.design.main_input
     if terms.coefficients and main is not None:
         effect = _describe_main_effect(terms, main)

@@ -19,9 +19,9 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings.tables.regression import Survival
 from fedbucket.wording import SPACE, capitalize_first, format_compact, shorten_name
 
-_MAX_ROWS = 12  # times in the table
-_STRIDES = (1, 2, 4, 6)  # these keep months and quarters on whole years
-_MAX_AT_RISK = 8  # numbers below a curve
+_MAX_ROWS = 12  # the most grid times that the table lists
+_STRIDES = (1, 2, 4, 6)  # the table lists every k-th time; these values of k divide a year's months evenly
+_MAX_AT_RISK = 8  # the most numbers at risk that are printed below a curve
 _MIN_SHARE_AT_RISK = 0.1  # the share of a group that must still be at risk at the time that the answer names
 _MEDIAN_NOTE = (
     "The median is interpolated within its interval. Its confidence interval spans the intervals in which the band "
@@ -47,7 +47,7 @@ class Curves:
 
     @property
     def unit(self) -> str | None:
-        """The agreed unit of time, or else the one that the time column's name has."""
+        """The schema's unit of time, or else the unit in the time column's name, as in "os_months"."""
         return self.names.unit(self.survival.time) or find_time_unit(self.survival.time)
 
     @property
@@ -64,9 +64,9 @@ class Curves:
         return f"{self.names.label(self.survival.group)}: {name_level(group)}"
 
     def answer(self) -> Answer:
-        """Return survival at the horizon, or else at the last time at which each group still has a tenth at risk."""
-        time = self._choose_time()
-        shares = {group: _share(point) for group, point in self._find_points(time).items()}
+        """State the survival at the horizon, or else at a late time at which a tenth of each group is at risk."""
+        time = self._choose_answer_time()
+        shares = {group: _survival_estimate(point) for group, point in self._find_points(time).items()}
         if self.unit:
             when = f"At {format_compact(time)} {self.unit}"
         else:
@@ -133,7 +133,7 @@ class Curves:
                 if point is None:
                     cells += [NOT_GIVEN, NOT_GIVEN]
                 else:
-                    cells += [format_share(_share(point), sign=False), self._format_count(point.at_risk)]
+                    cells += [format_share(_survival_estimate(point), sign=False), self._format_count(point.at_risk)]
             rows.append(Row(format_compact(time), tuple(cells)))
         if any(NOT_GIVEN in row.cells for row in rows):
             notes = (f"{NOT_GIVEN}: too few {self.names.nouns} remain at risk.", *notes)
@@ -155,7 +155,7 @@ class Curves:
     def list_notices(self) -> Iterator[Notice]:
         """Warn if the answer is for an earlier time than the requested horizon."""
         horizon = self.survival.horizon
-        if horizon is not None and horizon != self._choose_time():
+        if horizon is not None and horizon != self._choose_answer_time():
             reason = f"Too few {self.names.nouns} remain at risk, so survival is stated for an earlier time."
             yield Notice("withheld", f"Not every curve reaches the horizon of {format_compact(horizon)}.", reason)
 
@@ -164,16 +164,16 @@ class Curves:
         return {point.group: point for point in self.estimates.curves if point.time == time}
 
     @property
-    def _round_times(self) -> tuple[float, ...]:
+    def _regular_times(self) -> tuple[float, ...]:
         grid = self.survival.grid
         stride = min(stride for stride in _STRIDES if len(grid) <= stride * _MAX_ROWS)
         return grid[stride - 1 :: stride]
 
     def _list_times(self) -> list[float]:
-        listed_times = {*self._round_times, self._choose_time(), self.survival.horizon}
+        listed_times = {*self._regular_times, self._choose_answer_time(), self.survival.horizon}
         return sorted({point.time for point in self.estimates.curves if point.time in listed_times})
 
-    def _choose_time(self) -> float:
+    def _choose_answer_time(self) -> float:
         common_times = [point.time for point in min(self.groups.values(), key=len)]
         if self.survival.horizon is not None and self.survival.horizon in common_times:
             return self.survival.horizon
@@ -181,7 +181,7 @@ class Curves:
         for index, time in enumerate(common_times):
             if all(curve[index].at_risk >= _MIN_SHARE_AT_RISK * curve[0].at_risk for curve in self.groups.values()):
                 mature_times.append(time)
-        return max(set(mature_times) & set(self._round_times), default=mature_times[-1])
+        return max(set(mature_times) & set(self._regular_times), default=mature_times[-1])
 
     def _name_with_size(self, group: str) -> str:
         if group not in self.estimates.curve_rows:
@@ -212,12 +212,12 @@ class Curves:
         )
 
 
-def _share(point: CurvePoint) -> Estimate:
+def _survival_estimate(point: CurvePoint) -> Estimate:
     return estimate_from_bounds(point.survival, point.low, point.high)
 
 
 class MedianSurvival(NamedTuple):
-    """The time by which half have had the event, and its interval; None where the curve ends before."""
+    """The median survival time and its interval. `time` or `high` is None if the curve ends before reaching it."""
 
     time: float | None
     low: float

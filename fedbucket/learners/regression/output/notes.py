@@ -27,7 +27,7 @@ SITE_DISCLOSURE = Notice(
     "model learns each site's rate.",
     "To decline, create the study with --no-site-effects.",
 )
-_DISPERSION_THRESHOLD = 1.2  # dispersion from which standard errors are a tenth too small
+_DISPERSION_THRESHOLD = 1.2  # from this dispersion on, standard errors are about 10 % too small
 
 
 def describe_own_fits(table: Table) -> Notice:
@@ -79,7 +79,7 @@ def _warn_of_overdispersion(model: RegressionModel) -> Iterator[Notice]:
 
 
 def _warn_of_counts(model: RegressionModel) -> Iterator[Notice]:
-    """Warn that a private fit's totals cover another number of rows or persons than its estimates."""
+    """Warn that a private fit counted the outcome on a different number of rows or persons than it fitted."""
     if not model.table.person:
         yield CHANGED_ROWS
     elif model.table.family != "gaussian":

@@ -51,7 +51,7 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
     context = []
     if answer:
         context = [*forest.describe(), *map(str, other_findings), *_describe_rows(terms, summary)]
-    notices = [*_list_warnings(terms, curves), *forest.list_notices(), *stored_notices, *_note_sites(terms)]
+    notices = [*_list_warnings(terms, curves), *forest.list_notices(), *stored_notices, *_warn_if_unadjusted(terms)]
     details = []
     if estimates.coefficients:
         details.append(tabulate_coefficients(estimates, remarks))
@@ -66,7 +66,7 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
         notices=without_repeats(notices),
         exhibits=tuple(_list_exhibits(terms, curves, remarks)),
         details=tuple(details),
-        methods=(*methods, *_describe_idle_sites(terms)),
+        methods=(*methods, *_describe_uninformative_sites(terms)),
         data=tuple(data),
         main_figures=_tabulate_estimates(estimates),
         last_stage="Analysed for hazard ratios" if has_hazard_ratios else "Analysed",
@@ -103,29 +103,32 @@ def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str
     yield f"{text}."
 
 
-def _note_sites(terms: TermTable) -> Iterator[Notice]:
+def _warn_if_unadjusted(terms: TermTable) -> Iterator[Notice]:
     settings = terms.names.settings
     is_adjusted = terms.design.sites or terms.is_stratified
     if terms.coefficients and not is_adjusted and len(settings.roster) > 1:
         yield Notice("not-adjusted-for-site", "Not adjusted for site.")
 
 
-def _describe_idle_sites(terms: TermTable) -> Iterator[str]:
-    """Yield which sites added nothing to the estimates, as far as site effects or per-site results show."""
+def _describe_uninformative_sites(terms: TermTable) -> Iterator[str]:
+    """Yield a sentence on the sites that added nothing to the estimates.
+
+    Only site effects or per-site results can reveal such sites.
+    """
     design = terms.design
     estimates = terms.estimates
-    idle = []
+    uninformative = []
     for estimate in estimates.by_site:
         if estimate.rows == 0 or (terms.is_stratified and estimate.problem == "no events"):
-            idle.append(estimate.site)
+            uninformative.append(estimate.site)
     if design.sites and terms.coefficients and design.table.survival is None:
         if estimates.coefficients[0].term == _INTERCEPT:
             site_terms = [term for term in design.terms if design.is_site_effect(term)]
-            idle += [terms.level(term[0]) for term in site_terms if term not in terms.coefficients]
-        else:  # the reference is idle, so no site can be compared with it
-            idle.append(design.sites[0])
-    if idle:
-        sites = series(sorted(set(idle)))
+            uninformative += [terms.level(term[0]) for term in site_terms if term not in terms.coefficients]
+        else:  # the intercept is missing, so the reference site itself added nothing
+            uninformative.append(design.sites[0])
+    if uninformative:
+        sites = series(sorted(set(uninformative)))
         yield f"No information came from {sites}, for lack of usable rows or of differing outcomes."
 
 
@@ -134,7 +137,7 @@ def _format_cases(cases: float, settings: FederationSettings) -> str:
     if settings.guarantee is None:
         return format_count(estimate_from_sd(cases, 0.0))
     study = study_of(settings)
-    # These studies count the events in other rounds.
+    # These studies count the events in rounds whose noise `noise_in_cases` does not describe, so they get no margin.
     if study.table.regression.version == 1 or study.table.has_only_curves:
         rounded_cases = float(f"{cases:.2g}")
         return f"about {format_significant(rounded_cases, 1)}"
@@ -162,7 +165,7 @@ def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:
 
 def _group_withheld_terms(terms: TermTable) -> dict[str, list[str]]:
     """Return the names of the withheld terms that need a warning, by reason."""
-    # The answer does not rest on the sites' own intercepts, and the table marks the withheld ones.
+    # Withheld site effects need no warning: the answer does not depend on them, and the table marks them.
     design = terms.design
     site_terms = {design.name_term(term) for term in design.terms if design.is_site_effect(term)}
     withheld: dict[str, list[str]] = defaultdict(list)
@@ -170,7 +173,8 @@ def _group_withheld_terms(terms: TermTable) -> dict[str, list[str]]:
         if coefficient.withheld and coefficient.term not in site_terms:
             withheld[coefficient.withheld].append(coefficient.term)
 
-    # Any withheld term also withholds the intercept, which the main table does not show.
+    # Any withheld term also withholds the intercept. The main table omits the intercept, so it needs no further
+    # warning.
     if len(withheld) > 1 or site_terms:
         return {reason: names for reason, names in withheld.items() if names != [_INTERCEPT]}
     return withheld

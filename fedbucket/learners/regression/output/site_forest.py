@@ -25,7 +25,7 @@ _NOTES = (
 
 @dataclass(frozen=True)
 class SiteForest:
-    """The per-site results of a study. Without any, its methods yield nothing."""
+    """Presents a study's per-site estimates. If the study has none, every method yields nothing."""
 
     terms: TermTable
 
@@ -80,7 +80,7 @@ class SiteForest:
             yield Notice("withheld", warning, "The random-effects summary leaves such sites out.")
 
     def list_data(self) -> Iterator[DataTable]:
-        """Yield the summaries with every digit, per unit and on the scale of the link."""
+        """Yield the unrounded summaries, as coefficients per unit (such as log odds ratios)."""
         columns = ["term", "estimate", "low", "high", "tau_squared", "i_squared", "sites"]
         rows = []
         for term, summary in self.summaries.items():

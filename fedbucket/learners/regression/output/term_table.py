@@ -1,4 +1,7 @@
-"""A regression's terms as a journal prints them: ratios per round step, grouped levels, and a forest plot."""
+"""A regression's terms as a journal prints them, with grouped levels and a forest plot.
+
+A numeric input's effect is stated per *step*: a round change of the input, such as 10 years.
+"""
 
 import math
 from collections.abc import Iterator
@@ -24,12 +27,12 @@ from fedbucket.learners.results.rounding import (
 from fedbucket.protocol.settings import Category, Date
 from fedbucket.wording import capitalize_first
 
-_DAYS_PER_YEAR = 365.25  # days
+_DAYS_PER_YEAR = 365.25
 _LARGEST_LOG = 700.0  # its exponential is still a finite float
 
 
 class EffectUnit(NamedTuple):
-    """The change of a numeric input that its effect is stated for: in the term's own unit, and in words."""
+    """The step for which a numeric input's effect is stated, such as `EffectUnit(10.0, "per 10 years")`."""
 
     size: float
     words: str
@@ -57,7 +60,7 @@ class TermTable:
 
     @property
     def is_stratified(self) -> bool:
-        """Whether it is Cox's model, in which each site has its own baseline hazard."""
+        """Whether this is an exact Cox model, in which each site has its own baseline hazard."""
         return self.design.table.survival is not None and self.names.settings.guarantee is None
 
     @cached_property
@@ -65,7 +68,8 @@ class TermTable:
         """The coefficient of each term that has one, except the intercept."""
         remaining = list(self.estimates.coefficients)
         by_term = {}
-        for term in self.design.terms:  # both are in the same order, and two terms may have the same name
+        # Match terms and coefficients by their common order, because two terms may have the same name.
+        for term in self.design.terms:
             if remaining and remaining[0].term == self.design.name_term(term):
                 by_term[term] = remaining.pop(0)
         by_term.pop((), None)
@@ -83,7 +87,7 @@ class TermTable:
         return self.per_step(term, estimate_from_bounds(coefficient.estimate, coefficient.low, coefficient.high))
 
     def per_step(self, term: Term, coefficient: Estimate) -> Estimate:
-        """Return the ratio or difference per step for a term's coefficient per unit."""
+        """Convert a term's coefficient per unit to its ratio or difference per step."""
         size = math.prod(self.step(factor.column).size for factor in term if factor.is_value)
         figures = [size * figure for figure in (coefficient.value, *coefficient.ends)]
         if self.estimates.ratio:

@@ -18,7 +18,7 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.parsing import ParsedCells, parse_raw
 from fedbucket.tables.schema.sites import Sites
 
-_MAX_CODES = 12  # distinct numbers that may be the codes of a category
+_MAX_CODES = 12  # a numeric column with at most this many distinct integers may hold category codes
 _MIN_FILLED_SHARE = 0.25  # a target that spans a smaller share of its bounds gets a remark
 _INTERVALS = 5  # the intervals of a private study's grid. Each costs a parameter and its noise
 

@@ -21,10 +21,13 @@ from fedbucket.wording import SPACE, count
 
 ASSUMED_RATE = 0.2
 _MIN_RATE = 1e-6
-_PER_LEVEL = 3.0  # a level's error over that of a standardised input, if one row in eight has it
-_ROWS_PER_NOISE = 8.0  # the information exceeds its noise from this many rows per (noise × parameters^1.5)
+# The standard error of a level that one row in eight has, as a multiple of a standardised input's standard error.
+_LEVEL_ERROR_FACTOR = 3.0
+# Intervals need at least this many rows × noise × parameters^1.5, so that the information matrix exceeds its noise.
+_ROWS_PER_NOISE = 8.0
 _MAX_SUGGESTED_ROWS = 1e15
-# Fitted to the median widths of `benchmarks.tables.regression_coverage`: the least, and factors on the expected noise.
+# The smallest relative width, and a factor on the expected noise for each type of outcome. They were fitted to the
+# median widths of `benchmarks.tables.regression_coverage`.
 _MIN_WIDTH = 1.4
 _EVENT_NOISE = 1.4
 _SURVIVAL_NOISE = 2.2
@@ -37,7 +40,7 @@ class PlannedFit:
 
     Attributes:
         noise_sd: the standard deviation of the noise in a total that spent the fit's whole budget.
-        event_rate: the share of the rows with an event. A number or a count ignores it.
+        event_rate: the share of the rows with an event. It is ignored if the outcome is a number or a count.
     """
 
     sums: ClippedSums
@@ -53,22 +56,22 @@ class PlannedFit:
             return False
         if self.sums.design.table.family == "gaussian":
             return True
-        error = _PER_LEVEL * math.hypot(self._noise, self._sampling_error)
-        return error < LARGEST_ERROR and self._noise * math.sqrt(size) < LARGEST_NOISE
+        error = _LEVEL_ERROR_FACTOR * math.hypot(self._noise_error, self._sampling_error)
+        return error < LARGEST_ERROR and self._noise_error * math.sqrt(size) < LARGEST_NOISE
 
     @property
     def width(self) -> float:
-        """A typical interval's width over that of an exact study."""
+        """The width of a typical interval, as a multiple of its width in an exact study."""
         if self.sums.may_have_tail:
             factor = _NUMBER_NOISE
         elif self.sums.design.table.survival:
             factor = _SURVIVAL_NOISE
         else:
             factor = _EVENT_NOISE
-        return math.hypot(_MIN_WIDTH, factor * self._noise / self._sampling_error)
+        return math.hypot(_MIN_WIDTH, factor * self._noise_error / self._sampling_error)
 
     @property
-    def _variance(self) -> float:
+    def _response_variance(self) -> float:
         if self.sums.may_have_tail:
             return 1.0
         variance = self.event_rate
@@ -77,12 +80,12 @@ class PlannedFit:
         return max(variance, _MIN_RATE)
 
     @property
-    def _noise(self) -> float:
-        return expected_error(self.sums.parameters, self.rows, self._variance, self.noise_sd)
+    def _noise_error(self) -> float:
+        return expected_error(self.sums.parameters, self.rows, self._response_variance, self.noise_sd)
 
     @property
     def _sampling_error(self) -> float:
-        return 1 / math.sqrt(self.rows * self._variance)
+        return 1 / math.sqrt(self.rows * self._response_variance)
 
 
 def forecast_regression(settings: FederationSettings, event_rate: float | None = None) -> Forecast:
@@ -119,7 +122,10 @@ def forecast_regression(settings: FederationSettings, event_rate: float | None =
 
 
 def measure_event_rate(table: Table, rows: Columns | Iterable[Columns]) -> float | None:
-    """Return the share of the complete rows with an event; None if there are none. It has no noise: never send it."""
+    """Return the share of the complete rows that have an event; None if no row is complete.
+
+    The result has no privacy noise, so it must never leave the site.
+    """
     total = events = 0
     parts = [rows] if isinstance(rows, Columns) else rows
     for part in map(Design(table).complete_rows, parts):

@@ -128,7 +128,9 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
 
         adjusts_for_site = table.survival is not None or self.site_effects is not False
         if not request.private and not table.has_only_curves and adjusts_for_site:
-            table = change_section(table, version=WITHHOLDING_VERSION)  # no rows show what is constant within sites
+            # Without data, an input that is constant within sites cannot be detected. This version withholds such a
+            # term instead of failing.
+            table = change_section(table, version=WITHHOLDING_VERSION)
         table = _propose_site_effects(table, request)
         return self.adapt_to_roster(table, {_ANY_SITE: 1}, request.private)
 
@@ -170,7 +172,7 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
 
     @classmethod
     def needs_all_clients(cls, content: Mapping[str, Any]) -> bool:
-        """Return whether the fit is exact: its estimates should then be those of all rows."""
+        """Return True for an exact fit, whose estimates should equal a fit on the pooled rows of all sites."""
         return drafts.is_exact(content)
 
     def _resolve(self, scope: Scope, names: Collection[str]) -> Self:
@@ -241,7 +243,8 @@ def propose_regression(
 def _find_doubts(sites: Sites, table: Table, rows: PooledRows, request: RegressionSpecification) -> dict[str, str]:
     """Return a remark on each column that the user should check."""
     doubtful = _describe_codes(sites, table) | file_survey.describe_incomplete_rows(table, rows)
-    for name in table.non_negative:  # a prediction may have ignored these columns
+    # The underlying proposal for a prediction may have ignored the time and exposure columns, and so not checked them.
+    for name in table.non_negative:
         for doubt in sites.list_time_doubts(name):
             doubtful[name] = doubt
     if request.private:
@@ -308,7 +311,10 @@ def _adjust_for_site(
 def _adapt_grid(
     table: Table, rows: PooledRows, request: RegressionSpecification, is_given: bool, unit: str | None
 ) -> Table:
-    """Return the table with a grid that suits the rows. A private study keeps its coarse grid without `steps`."""
+    """Return the table with a time grid that suits the rows.
+
+    A grid that the user gave (`is_given`) is kept. So is a private study's coarse grid, unless `request.steps` is set.
+    """
     if table.survival is None:
         return table
     longest = [np.nanmax(part.values[table.survival.time], initial=0.0) for part in rows]
@@ -336,7 +342,7 @@ def _find_unit(table: Table, requested_unit: str | None) -> str | None:
 def _adapt_files(
     sites: Sites, proposed: Table, request: RegressionSpecification, events: list[str] | None
 ) -> dict[str, Any]:
-    """Return the content of the table that was proposed for a prediction, with the columns as a regression takes them.
+    """Adapt the columns of a table that was proposed for a prediction to a regression, and return its content.
 
     Args:
         events: the two levels of a survival model's target.
@@ -347,7 +353,8 @@ def _adapt_files(
     numeric_outcomes = {name for name in (request.time, request.exposure) if name and name != target}
     for name, column in columns.items():
         column.pop("missing", None)
-        # A flag with a rare value is proposed as a number, and its scale is known.
+        # A 0/1 column with a rare value is proposed as a number. Its scale is known, so no range rounds are needed for
+        # it.
         if column["kind"] == "numeric" and name != target and file_survey.is_flag(sites, name):
             column |= {"centre": 0, "scale": 1}
     columns |= {name: sites.describe_number(name) for name in numeric_outcomes}

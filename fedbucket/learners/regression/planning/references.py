@@ -1,4 +1,4 @@
-"""The reference level that a new regression gives each category for which none is named."""
+"""Choose a reference level for each category for which the user has not named one."""
 
 import math
 import re
@@ -12,14 +12,15 @@ from fedbucket.tables.formats.cells import cell_to_number
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.schema.levels import find_baseline
 
-# The least size of a reference over that of the largest level. A rare one widens the interval of every other level.
+# A reference level needs at least this share of the largest level's rows, because a rare reference widens the interval
+# of every other level. A natural reference, such as "no" or the lowest stage, may be rarer than an arbitrary one.
 _MIN_NATURAL_RATIO = 0.1
 _MIN_ARBITRARY_RATIO = 0.5
 _GRADED = re.compile(r"(?i).*(\d|\b(i{1,3}|iv|v)[abc]?$).*")  # has a digit, or ends with a stage such as "IIIa"
 
 
 def choose_references(table: Table, rows: Columns | None = None, ordered: Collection[str] = ()) -> Table:
-    """Return the table with a natural reference for each input, or else a common one.
+    """Give each category a natural reference level, such as "no" or the lowest stage, or else a frequent level.
 
     Args:
         rows: pilot rows. Without them, only the names of the levels decide.

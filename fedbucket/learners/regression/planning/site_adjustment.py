@@ -19,12 +19,16 @@ from fedbucket.tables.blocks.streaming import StoredRows
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-_SINGULAR_EIGENVALUE = 1e-10  # eigenvalue of the terms' covariance, scaled by their variances over all sites
+# A smaller eigenvalue of the terms' covariance, scaled by their variances over all sites, counts as 0.
+_SINGULAR_EIGENVALUE = 1e-10
 _UNADJUSTED = "The model is not adjusted for site, so differences between sites can confound its estimates."
 
 
 def find_inseparable_inputs(table: Table, sites: Sequence[StoredRows]) -> list[str]:
-    """Return the inputs with a term that the pooled rows determine, but the comparisons within sites do not."""
+    """Return the inputs that would become collinear with the site effects, such as a hospital's number of beds.
+
+    Such an input has a term that can be estimated from the pooled rows, but not from comparisons within sites.
+    """
     design = Design(table)
     if len(sites) < 2 or not design.inputs:
         return []
@@ -69,7 +73,10 @@ def _read_chunks(design: Design, sites: Sequence[StoredRows]) -> Iterator[Column
 
 
 def _has_varying_outcome(design: Design, state: State, site: StoredRows, rows: int) -> bool:
-    """Return whether a site informs the slopes. Its own intercept would fit no events, or only events, perfectly."""
+    """Return whether a site's rows carry information on the slopes.
+
+    They do not if the site has no events, or only events, because its own intercept would fit them perfectly.
+    """
     if design.table.family == "gaussian":
         return True
     events = 0
@@ -96,7 +103,7 @@ def warn_of_inseparable(inputs: Sequence[str], is_adjusted: bool) -> Notice:
 
 
 def find_obstacle(settings: FederationSettings, event_rate: float | None) -> Notice | None:
-    """Return why a study should do without the site effects that it has; None if it can afford them."""
+    """Return why a study should drop its site effects; None if it can keep them, or has none."""
     table = settings.table
     if table is None or not table.regression.site_effects:
         return None

@@ -23,7 +23,7 @@ from fedbucket.tables.schema.levels import find_event
 _TERMLESS = "has only one level that can be named, and so yields no term"
 FIELDS = {name: name for name in (*Glm.model_fields, *Survival.model_fields) if name not in ("version", "ties")}
 FIELDS |= {"reference": "references", "range": "bounds"}
-"""The field that each setting comes from."""
+"""Maps each setting of `[table]` to the request's field that sets it, so that errors can name that field."""
 
 
 @dataclass(frozen=True)
@@ -34,10 +34,11 @@ class RegressionSpecification:
         event: COLUMN, or COLUMN=LEVEL.
         interactions: each as FIRST:SECOND.
         references: each as COLUMN=LEVEL.
-        inputs: the only ones that get coefficients, each as COLUMN or log(COLUMN); empty for all, and "" for none.
+        inputs: the inputs that get coefficients, each as COLUMN or log(COLUMN). An empty sequence selects all columns,
+            and [""] selects none.
         bounds: the agreed range of a numeric response.
         private: False turns differential privacy off, whatever the scope says.
-        site_effects: whether each site gets an intercept. None gives them wherever the study can have them.
+        site_effects: whether each site gets an intercept. None means yes, if the data and the privacy budget allow it.
         per_site: whether an exact study also gives each site's own estimate of the main input.
         horizon: the time at which the answer states survival.
         steps: the most steps of the grid, whatever the number of events.
@@ -97,7 +98,7 @@ def specify_table(
     Args:
         content: the settings of a table with the outcome's columns and every possible input. It is changed in place.
         ignored: why each of the other columns cannot be an input.
-        include: inclusion criteria, whose columns need not be inputs; None keeps those of `content`.
+        include: inclusion criteria, whose columns need not be inputs. None keeps the criteria in `content`.
     """
     columns = content["columns"]
     names = {*columns, *ignored}
@@ -174,7 +175,7 @@ def _select_inputs(
 ) -> dict[str, str]:
     """Move the columns that neither an input nor a criterion needs to `ignore`, and return them with the reason.
 
-    The model's section lists its inputs only if they are not simply the other columns.
+    The model's section gets the setting `inputs` only if the inputs differ from all remaining non-outcome columns.
     """
     columns = content["columns"]
     section = content[content["model"]]
@@ -216,7 +217,7 @@ def _parse_criteria(content: Mapping[str, Any], include: Sequence[str]) -> Colle
 
 
 def _find_main_input(name: str | None, inputs: Collection[str]) -> str | None:
-    """Return the main input as the inputs have it: a column stands for its logarithm if only that is among them."""
+    """Return the main input's name among `inputs`. For example, "age" becomes "log(age)" if only that is an input."""
     if name not in inputs and f"log({name})" in inputs:
         return f"log({name})"
     return name

@@ -14,10 +14,10 @@ from fedbucket.protocol.settings.tables.regression import MAX_STEPS
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-FOLLOWED = 0.95  # the quantile of the times up to which a grid reaches
-_EVENTS_PER_STEP = 10  # in each group
-_COARSE_STEPS = 7  # steps that any study may have, as a private one does
-_DAYS_PER_MONTH = 365.25 / 12  # days
+FOLLOWED = 0.95  # a grid extends to this quantile of the follow-up times
+_EVENTS_PER_STEP = 10  # a fine grid needs this many events per step on average, in each group
+_COARSE_STEPS = 7  # a grid may always have this many steps, however few the events
+_DAYS_PER_MONTH = 365.25 / 12
 _MONTHS = (1, 2, 3, 6, 12, 24, 60, 120)
 _CALENDAR_STEPS: dict[str, Sequence[float]] = {
     "seconds": (),
@@ -31,14 +31,17 @@ _CALENDAR_STEPS: dict[str, Sequence[float]] = {
 
 
 def find_time_unit(text: str) -> str | None:
-    """Return the unit of time that a name such as "os_months" has; None unless it has exactly one."""
+    """Return the unit of time in a name such as "os_months"; None unless the name contains exactly one unit."""
     words = {word.lower() for word in re.findall("[A-Z]?[a-z]+|[A-Z]+", text)}
     units = words & _CALENDAR_STEPS.keys()
     return units.pop() if len(units) == 1 else None
 
 
 def choose_grid(table: Table, rows: Columns, unit: str | None, steps: int | None, horizon: float | None) -> list[float]:
-    """Return the finest grid in calendar steps with at most `steps`, or else about ten events per step and group."""
+    """Return the finest suitable grid of round steps, such as weeks or months.
+
+    The grid has at most `steps` steps. If `steps` is None, a fine grid needs about ten events per step in each group.
+    """
     survival = table.survival
     assert survival is not None, "only a survival model has a grid"
     rows = rows.take(rows.values[survival.time] > 0)
@@ -67,7 +70,7 @@ def divide_grid(grid: Sequence[float], unit: str | None, steps: int) -> list[flo
 
 
 def add_horizon(grid: Sequence[float], horizon: float | None, steps: int | None = None) -> list[float]:
-    """Return a grid that has the horizon. It replaces a time nearby, so that no step becomes very short."""
+    """Insert the horizon into the grid. It replaces the nearest time if that is very close, or if the grid is full."""
     if horizon is None:
         return list(grid)
     nearest = min(grid, key=lambda time: abs(time - horizon))
@@ -101,7 +104,7 @@ def warn_of_event_times(settings: FederationSettings) -> Iterator[Notice]:
 
 
 def is_fine(grid: Sequence[float]) -> bool:
-    """Return whether a grid has more steps than a study gets regardless of its events."""
+    """Return whether a grid has more steps than the coarse grid that every study may have."""
     return len(grid) > _COARSE_STEPS
 
 

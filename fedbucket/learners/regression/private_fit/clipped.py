@@ -2,9 +2,10 @@
 
     (ranges × 3 →) totals → (histogram, step) × 7 → histogram → measurement × 10 (→ curves)
 
-These are the numbers for `rounds = 25`. Scores are not weighted, and are clipped at a threshold that the histograms
-place beyond nearly all rows. The steps approach the solution and learn a whitening. The measurements spend most of the
-budget, and the estimate is one Newton step from their mean point with their mean score.
+These are the numbers for `rounds = 25`. A row's *score* is the gradient of its log-likelihood. Scores are not weighted.
+They are clipped at a threshold, which the histograms of their norms place beyond nearly all rows. The steps approach
+the solution, and learn a *whitening*: a linear map that decorrelates the scores. The measurements, also called the
+*late* rounds, spend most of the budget. The estimate is one Newton step from their mean point, with their mean score.
 """
 
 from collections.abc import Iterator
@@ -31,7 +32,8 @@ from fedbucket.tables.rows.encoding import Floats
 
 Stage = Literal["ranges", "totals", "histogram", "step", "last histogram", "measurement", "curves"]
 
-# Shares of μ². Ranges and curves come off the top. The others, with `MEASUREMENTS`, divide the rest.
+# Shares of the privacy budget (μ²). The first two are shares of the whole. The others, and `MEASUREMENTS`, are shares
+# of the remainder.
 _RANGES_SHARE = 0.1
 _CURVES_SHARE = 0.1
 _TOTALS_SHARE = 0.02
@@ -39,11 +41,11 @@ _HISTOGRAMS_SHARE = 0.09
 _STEPS_SHARE = 0.235
 _LAST_HISTOGRAM_SHARE = 0.035
 
-_STEPS_PER_ROUND = 0.3
-_QUANTILES = np.array([0.025, 0.16, 0.5, 0.84, 0.975])
+_STEPS_PER_ROUND = 0.3  # the share of the fitting rounds that are steps; as many are histograms
+_QUANTILES = np.array([0.025, 0.16, 0.5, 0.84, 0.975])  # the median, and about ±1 and ±2 SD of a normal
 _MIN_SPREAD = 1e-3  # the smallest scale of a column, relative to its median
 _NO_SPREAD = 1e-11  # a smaller spread means that the range rounds saw only zeros
-_DISAGREEMENT_SDS = 6  # standard deviations
+_DISAGREEMENT_SDS = 6  # two row counts disagree if they differ by this many standard deviations of noise
 
 
 def fit_share(table: Table) -> float:
@@ -59,16 +61,16 @@ def fit_share(table: Table) -> float:
 def noise_in_cases(study: StudyParameters) -> float:
     """Return the standard deviation of the noise in the number of events, or in the total of a count."""
     sums = ClippedSums(Design(study.table))
-    per_total = study.noise_at(
-        fit_share(study.table) * _TOTALS_SHARE / 3
-    )  # rows, responses and exposures share the round
+    share_per_total = fit_share(study.table) * _TOTALS_SHARE / 3  # rows, responses and exposures share the round
+    per_total = study.noise_at(share_per_total)
     return float(sums.largest_response * np.sqrt(sums.pieces) * per_total)
 
 
 def counts_disagree(table: Table, state: State) -> bool:
     """Return whether the totals and the fitting rounds counted different numbers of rows, far beyond their noise.
 
-    Counts of persons can differ in unchanged tables: the totals have only the complete share of a person's rows.
+    Counts of persons can differ even if no table has changed. The totals count a person only by the share of their rows
+    that is complete, whereas the fitting rounds count each person once.
     """
     if table.has_only_curves or table.regression.version == 1:
         return False
@@ -76,7 +78,8 @@ def counts_disagree(table: Table, state: State) -> bool:
     first_count = float(ClippedState(state).counts.rows)
     if flow is None or not first_count:  # the round of the totals was void
         return False
-    # Incomplete rows are counted with at most the fit's whole budget, so their noise bounds that of the totals.
+    # The state does not record the noise of the totals. Bound it by scaling up the noise in the count of incomplete
+    # rows, which spends at most the fit's whole budget.
     first_sd = flow["incomplete"].error * np.sqrt(3 / _TOTALS_SHARE)
     return bool(abs(first_count - flow["used"].value) > _DISAGREEMENT_SDS * np.hypot(first_sd, flow["used"].error))
 
@@ -222,7 +225,8 @@ class ClippedLearner(SumLearner):
 def _choose_centre_and_scale(quantiles: Floats) -> tuple[float, float]:
     """Return the median and a scale from a column's `_QUANTILES`.
 
-    The next round widens a scale that is too small, but nothing repairs one that is far too large.
+    When in doubt, the scale is chosen small. The next round widens a scale that is too small, but nothing repairs a
+    scale that is far too large.
     """
     least, low, median, high, most = quantiles
     central_spread = max((high - low) / 2, _MIN_SPREAD * abs(median))

@@ -1,8 +1,11 @@
 """The coefficients of a private regression from version 2 on, their covariance, and the terms without an interval.
 
-The covariance is the empirical sandwich, plus the noise, plus half the squared last step, which shows how far the fit
-had settled. A number has no bound, so a few clipped rows can matter to its slope unseen: its noise counts twice.
-Version 3 adds what a long tail of the response may have lost (`long_tails`), which also counts twice for a number.
+The covariance has three parts: the empirical sandwich estimate, the privacy noise, and half the square of the last
+Newton step, which allows for incomplete convergence. Version 3 adds an allowance for the part of the response's long
+tail that clipping may have removed (`long_tails`).
+
+Numeric inputs are unbounded, so a few clipped rows can bias their slopes without showing in any count. To allow for
+that, the variances from the noise and from the tail are doubled for numeric terms.
 """
 
 import numpy as np
@@ -17,14 +20,19 @@ from fedbucket.learners.regression.status import Withheld
 from fedbucket.learners.sums.learner import State
 from fedbucket.tables.rows.encoding import Floats
 
-LARGEST_ERROR = 0.4  # on a log or logit scale, per level or per scale. Beyond it, the normal approximation fails
-# With the allowance for a long tail. A lower limit would leave mainly the studies that happened not to see the tail.
+# A term with a larger standard error is withheld, because the normal approximation fails. The error is on the log or
+# logit scale, for one level of a category or one `scale` of a number.
+LARGEST_ERROR = 0.4
+# The same limit, after adding the allowance for a long tail. It is higher because otherwise intervals would be given
+# mainly in the studies whose noise happened to hide the tail.
 _LARGEST_TAIL_ERROR = 0.7
 _LARGEST_REACH = 1000.0  # an input with outliers beyond this many scales withholds all intervals
-_CURVATURE = 4.0  # widening per squared error: on a log scale, noise in a small count is skewed
+# `_widen` multiplies a standard error by about 1 + this × error², because a noised small count is skewed on the log
+# scale.
+_WIDENING_RATE = 4.0
 _NEAR_THRESHOLD = 0.62  # an event's score counts as clipped from this share of the threshold
 _MIN_INFORMATION = 0.5  # relative to the information that the whitening expects
-_PRIOR_SD = 0.4  # the prior of a balanced coefficient, by which withheld terms are shrunk
+_PRIOR_SD = 0.4  # the prior standard deviation of a coefficient of `balanced_matrix`, for `_shrink`
 
 
 def publish_point(sums: ClippedSums, state: State, point: Floats) -> dict[str, Floats]:
@@ -97,9 +105,10 @@ def _has_lost_information(fit: ClippedState) -> bool:
 
 
 def _has_clipped_events(design: Design, fit: ClippedState, bread: Floats, to_terms: Floats) -> NDArray[np.bool_]:
-    """Mark the levels whose events, or whose reference's, are so few that each event's score nears the threshold.
+    """Mark the levels with so few events that each event's score is close to being clipped.
 
-    Such an event has a whitened score of about √(rows × the term's model-based variance).
+    A level is also marked if its reference level has so few events. Such an event has a whitened score of about √(rows
+    × the term's model-based variance).
     """
     variances = np.diag(bread @ fit.whitening @ to_terms.T)
     is_level = ~design.has_number
@@ -111,7 +120,7 @@ def _has_clipped_events(design: Design, fit: ClippedState, bread: Floats, to_ter
 def _widen(covariance: Floats, noise: Floats) -> Floats:
     """Return the covariance with larger errors for the terms that are both uncertain and noisy."""
     squares = np.sqrt(np.abs(np.diag(covariance) * np.diag(noise)))
-    factors = 1 + _CURVATURE * np.minimum(squares, LARGEST_ERROR**2)
+    factors = 1 + _WIDENING_RATE * np.minimum(squares, LARGEST_ERROR**2)
     return np.asarray(covariance * np.outer(factors, factors))
 
 
@@ -130,7 +139,10 @@ def _judge_terms(design: Design, covariance: Floats, step: Floats, bread: Floats
 
 
 def _withhold_dependents(design: Design, state: State, withheld: Floats) -> Floats:
-    """Withhold also the terms that a withheld one enters, in the columns' own units: intercepts and main effects."""
+    """Also withhold each term that depends on a withheld term.
+
+    Converting to the columns' own units mixes slopes into the intercept, and interactions into their main effects.
+    """
     enters = (design.to_own_units(state) != 0) | (design.from_balanced() != 0)
     has_interval = withheld == Withheld.GIVEN
     depends_on_withheld = enters[:, ~has_interval].any(axis=1)
@@ -140,7 +152,7 @@ def _withhold_dependents(design: Design, state: State, withheld: Floats) -> Floa
 def _shrink(sums: ClippedSums, solution: Solution, slopes: NDArray[np.intp], covariance: Floats) -> Floats:
     """Return the point with these slopes at their posterior mean, so that their noise does not spoil predictions.
 
-    The intercepts move along, so that the mean prediction stays.
+    The intercepts are adjusted, so that the mean linear predictor does not change.
     """
     if not len(slopes):
         return solution.point

@@ -1,4 +1,4 @@
-"""The parent's steps in a private regression from version 2 on. All of it is post-processing of the totals.
+"""The parent's steps in a private regression from version 2 on. They cost no further privacy budget.
 
 The whitening W is learned so that the whitened information is about `rows` times the identity.
 """
@@ -19,8 +19,9 @@ from fedbucket.learners.regression.state import FitCounts
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
-# Margins: the clipping threshold over the largest score norm that a histogram shows clearly. Within them, the threshold
-# is raised until the noise is `_CHEAP_NOISE` times the sampling error. The upper one lets noise vanish as ε grows.
+# A margin is the clipping threshold divided by the largest score norm that a histogram clearly shows. The threshold
+# starts at the early or late margin, and is raised until the noise is `_CHEAP_NOISE` times the sampling error. It stops
+# at the largest margin, so that the noise still vanishes as ε grows.
 _EARLY_MARGIN = 1.5
 LATE_MARGIN = 2.5
 _LARGEST_MARGIN = 8.0
@@ -28,7 +29,8 @@ _CHEAP_NOISE = 0.7
 
 MEASUREMENTS = 0.62  # the late rounds' share of the fit's budget
 _MEAT_CAP = 0.35  # the cap on a unit's squared score, over the squared threshold
-_PIECE_DAMPING = 8.0  # events per standard deviation of noise; steadies the pieces that have few events
+# Curvature that is added to steady the time intervals with few events, in events per standard deviation of noise.
+_PIECE_DAMPING = 8.0
 _LONGEST_PIECE_STEP = 1.5
 
 # The steps before the late rounds.
@@ -36,15 +38,17 @@ _STEP_SIZE = 0.8
 _MIN_SIGNAL_SHARE = 0.3  # a score that is mostly noise still gives this share of its step
 _MIN_EIGENVALUE = 0.1  # limits how far one round stretches the whitening
 
-# If the expected noise in the linear predictors exceeds `LARGEST_NOISE`, a fit of events aims only at predictions.
+# If the expected noise in the linear predictors exceeds `LARGEST_NOISE`, a logistic or survival fit gives no intervals.
+# It then clips harder and shrinks its coefficients, so that it still predicts well.
 LARGEST_NOISE = 0.55
 _SHRUNK_THRESHOLD = 0.8  # the threshold of such a fit, over the norm of a row with an event
 _SHRUNK_RIDGE = 0.5  # the penalty of such a fit, per parameter and standard deviation of noise
 
-# Standard deviations of a term that fit below the threshold. In a linear model, outliers have large residuals too.
+# A term's values up to this many standard deviations escape clipping without any squeeze. The limit is lower in a
+# linear model, whose outliers have large residuals too.
 _USUAL_REACH = 11.0
 _USUAL_GAUSSIAN_REACH = 6.0
-_LARGEST_BLUR = 0.2  # noise in a squeezed term's linear predictor. More would disturb the other terms
+_LARGEST_BLUR = 0.2  # the most noise that squeezing may cause in a linear predictor; more would disturb other terms
 _LARGEST_SQUEEZE = 30.0
 
 
@@ -52,7 +56,8 @@ class Solution(NamedTuple):
     """One Newton step from the mean of the late rounds' points.
 
     Attributes:
-        point: where the step leads.
+        point: the parameters after the step.
+        step: the change in the parameters.
         bread: (parameters, parameters), which maps a whitened score to a step.
         unmeasured: (parameters, k), the whitened directions whose information is within the noise.
         meat: the whitened variance of the score over samples.
@@ -112,7 +117,7 @@ class ClippedNewton:
         factor = np.sqrt(3 / sums.totals_share)  # undoes the weights of `sum_totals`
         sd = factor * total.noise_sd
         (counted_rows,), responses, exposures = np.split(factor * totals, [1, 1 + sums.pieces])
-        rows = max(float(counted_rows), 10 * self.noise_sd, 1.0)
+        rows = max(float(counted_rows), 10 * self.noise_sd, 1.0)  # noise can make the count tiny or negative
 
         if sums.design.table.family == "gaussian":
             intercepts = np.clip(responses / rows, -1, 1)
@@ -139,7 +144,12 @@ class ClippedNewton:
         }
 
     def choose_caps(self, state: State, histogram: Total, next_sd: float, is_late: bool) -> dict[str, Floats]:
-        """Return the caps of the rounds up to the next histogram, whose mean total has the noise `next_sd`."""
+        """Return the caps for the rounds up to the next histogram.
+
+        Args:
+            next_sd: the standard deviation of the noise in the mean of those rounds' totals.
+            is_late: whether those rounds are the measurements.
+        """
         if not (is_late and self.sums.allows_for_tail):
             threshold = self._choose_threshold(state, histogram, next_sd, is_late)
             return {"fit.caps": self._complete_caps(state, threshold, next_sd)}
@@ -162,7 +172,7 @@ class ClippedNewton:
         return bool(predictor_noise > LARGEST_NOISE)
 
     def approach(self, state: State, total: Total, index: int) -> dict[str, Floats]:
-        """Return a better whitening and point. Both changes are shortened by their share of noise."""
+        """Take step number `index`: update the whitening and the point. A noisier total gives smaller updates."""
         fit = ClippedState(state)
         rows = fit.scale.rows
         moments = self._unpack(state, total)
@@ -205,7 +215,10 @@ class ClippedNewton:
         return {"fit.squeeze": _inverse_square_root(np.eye(len(directions)) + stretched @ stretched.T)}
 
     def measure(self, state: State, total: Total, coverage: float) -> dict[str, Floats]:
-        """Return the sums with one more late round, and the next point. The anchor steadies the first points."""
+        """Add a late round to the running sums, and choose the next point.
+
+        The first measurements are noisy, so the next point is pulled towards `anchor`, less so with each round.
+        """
         fit = ClippedState(state)
         moments = self._unpack(state, total)
         tally = LateTally(
@@ -290,7 +303,10 @@ class ClippedNewton:
         return np.array(Caps(threshold, information_cap, meat_cap))
 
     def _read_outliers(self, state: State, total: Total, rows: float) -> dict[str, Floats]:
-        """Return each term's reach, and wider scales for the inputs that are mostly one value, such as 0."""
+        """Return each term's reach (see `estimate_reach`), and the corrected scales of the inputs.
+
+        If most of an input's values are equal, its learned scale is too small. It is widened to match the outliers.
+        """
         design = self.sums.design
         counts = total.values / math.sqrt(OUTLIER_SHARE)
         sd = total.noise_sd / math.sqrt(OUTLIER_SHARE)
@@ -316,7 +332,7 @@ class ClippedNewton:
 
     @cached_property
     def _penalty(self) -> Floats:
-        """The agreed ridge penalty's Hessian. It spares intercepts and site effects."""
+        """The Hessian of the agreed ridge penalty. Intercepts and site effects are not penalised."""
         design = self.sums.design
         standard = design.from_balanced()[~design.is_intercept, 1:]
         return np.pad(design.table.regression.ridge * standard.T @ standard, (0, self.sums.pieces))
@@ -366,7 +382,7 @@ def typical_tail(parameters: int, variance: float) -> float:
 
 
 def _read_histogram(histogram: Total) -> tuple[float, float]:
-    """Return the largest norm that is clear of the noise, and the sum of the squared norms up to it."""
+    """Return the largest score norm with a significant count, and the sum of the squared norms up to that norm."""
     counts = histogram.values
     sd = histogram.noise_sd
     is_plausible = counts > 2 * sd

@@ -1,11 +1,14 @@
 """A client's sums for a private regression from version 2 on. A unit (row or person) adds a norm of at most 1.
 
-A unit with the whitened, squeezed score s sends a = s/max(C, ‖s‖). Few units reach the threshold C, so most have room
-left for their information over a cap T and for ssᵀ over a cap M. A trace bounds the Frobenius norm of the information,
-so these two have a joint norm of at most √((trace/T)² + (‖s‖²/M)²), and are shrunk to fit within √(1 − ‖a‖²).
+Let s be a unit's score after whitening and squeezing (`ClippedNewton.squeeze`), and C the clipping threshold. The unit
+sends a = s/max(C, ‖s‖). Few units reach the threshold, so most have some of their norm to spare. They use it for two
+matrices: their information divided by a cap T, and ssᵀ divided by a cap M. The information's trace bounds its Frobenius
+norm, so the two matrices have a joint norm of at most √((trace/T)² + (‖s‖²/M)²). They are scaled down, if necessary, to
+fit within √(1 − ‖a‖²).
 
-The parameters are the slopes, then an intercept per piece: one for a GLM, and one per interval of the grid for
-survival, which is a Poisson model with a count per interval. Arrays have one column per row.
+The parameters are the slopes, followed by one intercept per *piece*. A GLM has a single piece. A survival model has one
+piece per interval of the time grid, and is fitted as a Poisson model with one count per interval. Arrays are
+transposed: each row of the table is a column.
 
 Products with the parent's tensors are summed in a fixed order, so a unit's result does not depend on its position.
 """
@@ -27,7 +30,7 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 EDGES = 2.0 ** np.arange(-9, 10, 0.5)  # the upper ends of the bins of whitened score norms
-OUTLIER_SHARE = 2 / 3  # of the first round's budget, if any term is numeric
+OUTLIER_SHARE = 2 / 3  # the share of the totals round's budget that counts outliers, if any term is numeric
 _MAX_MAGNITUDE = 1e12  # limits the parent's whitening, coefficients and caps, and an exposure: all products stay finite
 _LARGEST_LOG = 30.0
 _TILE_ROWS = 1024  # rows that stay in the CPU cache
@@ -67,7 +70,7 @@ class _Rows:
         return (self.inputs + piece for piece in self.pieces)
 
     def by_unit(self, values: Floats) -> Floats:
-        """Return the sums of each unit's columns."""
+        """Add up the rows of each person, from shape (k, n) to (k, units). Without persons, nothing changes."""
         if self.units is None:
             return values
         return np.array([np.bincount(self.units, line, len(self.weights)) for line in values], np.float64)
@@ -143,7 +146,10 @@ class ClippedSums:
         return self.parameters + matrices * packed_size(self.parameters)
 
     def sum_totals(self, state: State, rows: Columns) -> Floats:
-        """Return the totals of units, responses and exposures, three parts of norm 1, and the counts of outliers."""
+        """Return the totals of units, responses and exposures, followed by the counts of outliers.
+
+        A unit adds a norm of at most 1 to each of the three totals, which divide `totals_share` equally.
+        """
         rows = self.design.complete_rows(rows)
         responses, exposures = self._outcomes(state, rows)
         parts = np.vstack([np.ones(len(rows)), responses / self.largest_response, np.minimum(exposures, 1)])
@@ -154,7 +160,8 @@ class ClippedSums:
     def sum_histogram(self, state: State, rows: Columns, is_late: bool = False) -> Floats:
         """Return the counts of whitened score norms. A unit adds 1 to at most one bin.
 
-        With `allows_for_tail`, the late histogram has all clipped units in its last bin, where they exceed the noise.
+        With `allows_for_tail`, the last histogram counts all clipped units in its last bin. Together they can stand out
+        from the noise, which they would not if they were spread over many bins.
         """
         evaluated = self._evaluate(state, rows)
         norms = np.sqrt(_squared_norms(evaluated.scores()))
@@ -164,7 +171,7 @@ class ClippedSums:
         return np.bincount(bins, evaluated.weights, len(EDGES) + 1)[:-1].astype(np.float64)
 
     def sum_moments(self, state: State, rows: Columns, with_meat: bool) -> Floats:
-        """Return the score, the packed information and, if asked, the packed meat, each over its cap."""
+        """Return the score, the packed information and, if asked, the packed meat, each divided by its cap."""
         caps = Caps(*np.clip(ClippedState(state).caps, 1 / _MAX_MAGNITUDE, _MAX_MAGNITUDE))
         evaluated = self._evaluate(state, rows)
         scores = evaluated.scores()

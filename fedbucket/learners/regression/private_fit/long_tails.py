@@ -1,12 +1,13 @@
-"""How version 3 of a private regression allows for a long tail in a number or a count. All of it is post-processing.
+"""How version 3 of a private regression allows for a long tail in its response. This costs no further budget.
 
-A long tail spreads over histogram bins that each hold less than the noise. A threshold that follows the visible bins
-therefore clips it, which shifts the estimates and also narrows their intervals. So the tail's end is predicted from
-the residuals' variance and the number of clipped units. The threshold makes room for a typical row at that end, and
-each level's variance allows for the few such rows that its larger whitened scores may still lose.
+A long tail spreads over histogram bins whose counts are each smaller than the noise. A threshold that follows only the
+visible bins would clip the tail, which shifts the estimates and also narrows their intervals. So the tail's end is
+predicted from the residuals' variance and the number of clipped units. The threshold is raised to nearly cover a
+typical row at that end. Rows of a rare level have larger whitened scores and may still be clipped, so that level's
+variance is increased.
 
-A handful of outliers beyond that end shows in no noised count, yet can decide the pooled fit. Only the agreed bounds
-limit them, so every term's variance allows for them up to the bound.
+A handful of outliers beyond the predicted end shows in no noised count, yet can dominate the pooled fit. Only the
+agreed bounds limit them, so every term's variance allows for outliers up to those bounds.
 
 The constants are calibrated on `benchmarks.tables.skewed_tables.SKEWED_DEVELOPMENT`, not derived.
 """
@@ -31,24 +32,27 @@ IGNORED_TAIL = Notice(
     "Use version 3.",
 )
 
-_CLEARLY_CLIPPED = 2.0  # standard deviations of noise, beyond which clipped units count
-_CLIPPED_NORM = 3.5  # the assumed score norm of a clipped unit, in thresholds
-_MANY_CLIPPED = 5.0  # standard deviations. With more, the steps have fitted a heap of zeros, and the norms are larger
+_CLEARLY_CLIPPED = 2.0  # this many standard deviations of noise are subtracted from the count of clipped units
+_CLIPPED_NORM = 3.5  # the assumed score norm of a clipped unit, as a multiple of the threshold
+# If the clipped units exceed this many standard deviations of noise, the steps have probably fitted only the many
+# responses of 0. The clipped norms are then assumed to be larger.
+_MANY_CLIPPED = 5.0
 _COLLAPSED_SHARE = 0.15  # share of clipped units, beyond which the histogram says nothing about the tail
 _TINY_THRESHOLD = 0.005  # a threshold below this share of the score norm at the bound is uninformative too
 _TAIL_SCALES = 20.0  # the tail reaches at most this many gamma scales
 _TAIL_DEVIATIONS = 13.0  # the tail reaches at most this many standard deviations
 _MIN_RANGE_SHARE = 0.3  # a number's tail reaches at least this share of the distance to the bound
-_THRESHOLD_SHARE = 0.75  # the least threshold, over the score norm of a typical row at the tail's end
+_THRESHOLD_SHARE = 0.75  # the smallest threshold, as a share of a typical row's score norm at the tail's end
 _LARGEST_LEVERAGE = 2.0  # the score norm of an unusual row at the bound, over that of a typical one
-_FULLY_COUNTED = 0.5  # a score above this share of the threshold lacks room for its whole meat
+# A score above this share of the threshold leaves too little norm for its ssᵀ, which is then scaled down.
+_FULLY_COUNTED = 0.5
 _UNSEEN_SURPLUS = 6.0  # multiplies the meat that a level shows beyond the average
-_NEARER_EXCESS = 3.0  # the most thresholds that each of the nearer outliers loses
+_MODERATE_EXCESS = 3.0  # a moderate outlier is assumed to lose at most this multiple of the threshold
 
-# The rows that noise is assumed to hide, per standard deviation.
+# The number of rows that noise is assumed to hide, per standard deviation of the noise.
 _UNSEEN_ROWS = 1.25  # in a level, at the tail's end
-_ROWS_AT_BOUND = 0.6
-_NEARER_OUTLIERS = 3.0
+_ROWS_AT_BOUND = 0.6  # extreme outliers, at the agreed bound
+_MODERATE_OUTLIERS = 3.0  # moderate outliers, short of that bound
 
 
 @dataclass(frozen=True)
@@ -97,7 +101,8 @@ class LongTail(_FittedResponse):
     Attributes:
         rows: the estimated number of units.
         squares: the sum of the squared score norms that the histogram shows below the steps' threshold.
-        clipped, noise_sd: the noised count of the units beyond that threshold.
+        clipped: the noised count of the units beyond that threshold.
+        noise_sd: the standard deviation of that count's noise.
     """
 
     rows: float
@@ -109,18 +114,23 @@ class LongTail(_FittedResponse):
     def least_threshold(self) -> float:
         """The threshold below which clipping would bias every term.
 
-        The clipped units are extrapolated as a Pareto tail of index 2, up to where one is left or the bound ends it.
+        The clipped units are extrapolated as a Pareto tail of index 2. That tail ends at the norm that only one unit is
+        expected to exceed, or at the largest norm that the agreed bound allows.
         """
         extrapolated = self._early_threshold * np.sqrt(self._clearly_clipped)
         at_tail_end = _THRESHOLD_SHARE * self._largest_residual * self._norm_per_residual
         return float(max(at_tail_end, min(extrapolated, _LARGEST_LEVERAGE * self.norm_at_bound)))
 
     def find_excess(self, threshold: float) -> Floats:
-        """Return for each slope how many thresholds a row of its level loses at the tail's end; 0 for a number."""
+        """Return, for each slope, how much score a row of that level loses to clipping at the tail's end.
+
+        The result is in multiples of `threshold`. It is 0 for a numeric term.
+        """
         design = self.sums.design
         jumps = np.where(design.has_number, 0.0, np.diag(design.from_balanced()))[1:]
         whitened_jumps = ClippedState(self.state).whitening[:, :-1] * jumps
-        # With a share p of the rows, a level's squared jump is 1/(p(1 − p)). Less 3, that is about (1 − p)/p.
+        # A jump is the change in a balanced term when its indicator goes from 0 to 1. For a level with a share p of the
+        # rows, the squared whitened jump is 1/(p(1 − p)). Subtracting 3 approximates the level's leverage, (1 − p)/p.
         leverages = np.square(whitened_jumps).sum(axis=0) - 3 / self._variance
         norms = self._largest_residual * np.sqrt(np.maximum(leverages, 0))
         return np.asarray(np.maximum(norms / threshold - _FULLY_COUNTED, 0))
@@ -135,16 +145,18 @@ class LongTail(_FittedResponse):
 
     @property
     def _has_collapsed(self) -> bool:
-        """Whether the steps may have fitted a heap of equal responses, and clipped all others."""
+        """Whether the steps may have fitted only one very frequent response, such as 0, and clipped all others."""
         is_tiny = self._early_threshold < _TINY_THRESHOLD * self.norm_at_bound
         return is_tiny or self._clearly_clipped > _COLLAPSED_SHARE * self.rows
 
     @cached_property
     def _largest_residual(self) -> float:
-        """The least of the distance to the bound, and the tail's end by its scale and by its variance.
+        """The predicted residual at the tail's end.
 
-        The scale is a gamma distribution's, the variance over the mean. A number's mean is measured from the nearer
-        bound, and a count's variance is that beyond Poisson's. Without skew, the scale is therefore small.
+        It is the smallest of three limits: the distance to the agreed bound, a multiple of the standard deviation, and
+        a multiple of the scale of a gamma distribution (variance / mean). For a number, that mean is measured from the
+        nearer bound. For a count, only the variance in excess of Poisson's counts. The scale is therefore small if the
+        response is not skewed.
         """
         if self._has_collapsed:
             return self._distance_to_bound
@@ -163,7 +175,11 @@ class LongTail(_FittedResponse):
 
 
 def estimate_unseen(sums: ClippedSums, state: State, meat: Floats, noise_sd: float) -> Floats:
-    """Return the covariance of the whitened score that clipping may have removed. `noise_sd` is in units."""
+    """Return the covariance of the whitened score that clipping may have removed.
+
+    Args:
+        noise_sd: the noise in the mean of the late rounds' totals, to which one row or person adds at most 1.
+    """
     return _estimate_level_tails(state, meat, noise_sd) + _estimate_outliers(sums, state, noise_sd)
 
 
@@ -171,8 +187,8 @@ def _estimate_outliers(sums: ClippedSums, state: State, noise_sd: float) -> Floa
     """Return the meat lost by the few outliers that noise hides. They may lie in any direction."""
     threshold = ClippedState(state).caps.score
     at_bound = np.maximum(_FittedResponse(sums, state).norm_at_bound - _FULLY_COUNTED * threshold, 0)
-    nearer = np.minimum(at_bound, _NEARER_EXCESS * threshold)
-    squares = noise_sd * (_ROWS_AT_BOUND * np.square(at_bound) + _NEARER_OUTLIERS * np.square(nearer))
+    moderate = np.minimum(at_bound, _MODERATE_EXCESS * threshold)
+    squares = noise_sd * (_ROWS_AT_BOUND * np.square(at_bound) + _MODERATE_OUTLIERS * np.square(moderate))
     return np.asarray(squares / sums.parameters * np.eye(sums.parameters))
 
 

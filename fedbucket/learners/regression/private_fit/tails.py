@@ -1,7 +1,8 @@
 """How far each numeric term's values reach, from a noised histogram of its outliers.
 
-A few rows far out in a skewed input can decide the pooled fit. Clipping their scores would bias all coefficients, and
-they are too few to be counted under noise. The many rows that lie somewhat less far out predict them.
+A few rows far out in a skewed input can dominate the pooled fit. Clipping their scores would bias all coefficients, but
+they are too few to be counted under noise. They are therefore extrapolated from the many rows that lie somewhat less
+far out. Distances are measured from the input's centre, in multiples of its scale (`design.scales`).
 """
 
 import numpy as np
@@ -14,12 +15,16 @@ _PARETO_INDEX_LIMITS = (2.0, 5.0)
 
 # The standard deviations of noise from which a bin's count is significant.
 _CLEAR_SDS = 2.5  # if no earlier bin is empty
-_CLEAR_IN_PAIRS = 3.0  # if a neighbour is as large
-_CLEAR_ALONE = 4.5
+_CLEAR_IN_PAIRS = 3.0  # if a neighbouring bin passes this threshold too
+_CLEAR_ALONE = 4.5  # for an isolated bin
 
 
 def count_outliers(terms: Floats, weights: Floats) -> Floats:
-    """Return the histograms of standardised terms, shape (terms, n), in one vector. A row adds a norm of at most 1."""
+    """Return each term's histogram of outliers, concatenated. A row adds a norm of at most 1.
+
+    Args:
+        terms: the standardised numeric terms, shape (terms, n).
+    """
     bins = np.searchsorted(TAIL_EDGES, np.abs(terms), "right")
     outliers_per_row = np.count_nonzero(bins, axis=0)  # bin 0 holds the ordinary values, and is not sent
     shares = weights / np.sqrt(np.maximum(outliers_per_row, 1))
@@ -30,8 +35,8 @@ def count_outliers(terms: Floats, weights: Floats) -> Floats:
 def estimate_reach(counts: Floats, noise_sd: float, beyond: float) -> Floats:
     """Return for each term the value that about `beyond` rows exceed, in scales; 0 where no outliers are seen.
 
-    The tail is extrapolated as Pareto's from each bin that is clear of the noise, and is taken to be heavy unless the
-    next bin clearly shows otherwise. The reach is infinite if the open bin holds rows.
+    A Pareto tail is extrapolated from each bin with a significant count. It is assumed to be heavy unless the next bin
+    clearly shows otherwise. The reach is infinite if the last, open-ended bin holds rows.
     """
     return np.array([_extrapolate(histogram, noise_sd, beyond) for histogram in counts.reshape(-1, len(TAIL_EDGES))])
 
@@ -41,12 +46,13 @@ def estimate_spread(counts: Floats, noise_sd: float, rows: float) -> Floats:
     squares = []
     for histogram in counts.reshape(-1, len(TAIL_EDGES)):
         clear_counts = np.where(_find_clear(histogram, noise_sd), histogram, 0.0)
+        # A bin's values are taken to be √2 times its lower edge.
         squares.append(2 * np.square(TAIL_EDGES) @ clear_counts)
     return np.sqrt(np.array(squares, np.float64) / rows)
 
 
 def _find_clear(counts: Floats, noise_sd: float) -> NDArray[np.bool_]:
-    """Mark the bins that hold rows. A false positive far out would spoil the term, so it needs more evidence."""
+    """Mark the occupied bins. An isolated bin needs more evidence, as a false one would inflate the term's reach."""
     z_scores = counts / noise_sd
     has_no_gap_so_far = np.logical_and.accumulate(z_scores > _CLEAR_SDS - 1)
     continues_bulk = np.append([True], has_no_gap_so_far[:-1])
