@@ -17,7 +17,7 @@ BEST_ALONE = "best_alone"
 LOCAL_MODELS = ("alone", "alone_boosting", BEST_ALONE)
 MODEL_ORDER = ("federated", *LOCAL_MODELS, "pooled", "pooled_boosting", "constant", "personalized")
 
-_LEADING = ("auc", "log_loss", "calibration_error", "predicted_over_observed", "accuracy", "r2")
+_LEADING_METRICS = ("auc", "log_loss", "calibration_error", "predicted_over_observed", "accuracy", "r2")
 
 
 @dataclass(frozen=True)
@@ -40,9 +40,9 @@ class ClientResult:
 
     Attributes:
         rows: the number of rows evaluated.
-        own: whether they are the client's held-out rows instead of the common test set.
-        personalized_gains: the gain of its personalised model over its better local model, by metric.
-        best_alone_model: the name of its better local model; None if it has only one.
+        own: whether the evaluated rows are the client's held-out rows, and not the common test set.
+        personalized_gains: the gain of the client's personalised model over its better local-only model, by metric.
+        best_alone_model: the name of that better model; None if the client has only one local-only model.
     """
 
     client: str
@@ -55,12 +55,15 @@ class ClientResult:
 
 def metric_order(names: Iterable[str]) -> list[str]:
     """Return the names with the leading metrics first, then the others by name."""
-    ranks = {name: rank for rank, name in enumerate(_LEADING)}
+    ranks = {name: rank for rank, name in enumerate(_LEADING_METRICS)}
     return sorted(names, key=lambda name: (ranks.get(name, len(ranks)), name))
 
 
 def results_of(models: Mapping[str, Any], gains: Mapping[str, Any]) -> dict[str, MetricComparison]:
-    """Turn metrics and gains by model into results by metric; metrics that the federated model lacks are dropped."""
+    """Regroup metrics and gains, which are keyed by model, into one comparison per metric.
+
+    Metrics that the federated model lacks are dropped.
+    """
     metrics_by_model = {model: as_numbers(metrics) for model, metrics in models.items()}
     results = {}
     for name in metric_order(metrics_by_model.get("federated", {})):
@@ -96,7 +99,7 @@ def _parse_gains(stored: Mapping[str, object]) -> dict[str, Gain]:
 
 
 def mean_of(by_client: Mapping[str, Any]) -> dict[str, float]:
-    """Return the means of those metrics that all clients have."""
+    """Average each metric over the clients. A metric that some client lacks is left out."""
     all_metrics = [as_numbers(metrics) for metrics in by_client.values()]
     common = set.intersection(*map(set, all_metrics)) if all_metrics else set()
     return {name: fmean(metrics[name] for metrics in all_metrics) for name in common}

@@ -40,8 +40,8 @@ class Row:
     """One row of a table. Without cells it is the heading of the indented rows below it.
 
     Attributes:
-        mark: its point in the table's forest plot.
-        full_label: the label where the row stands without its heading.
+        mark: the row's point in the table's forest plot.
+        full_label: the label to use in an output that shows the row without its heading.
     """
 
     label: str
@@ -58,9 +58,9 @@ class Table:
 
     Attributes:
         name: its id on a page, and the stem of its files.
-        head: the headings, starting with that of the labels. A line break starts a smaller second line.
-        axis: makes it a forest plot of the rows' marks.
-        plotted: the index of the cell that the marks stand for.
+        head: the column headings. The first heads the row labels. A line break starts a smaller second line.
+        axis: if given, the rows' marks are drawn on this axis as a forest plot.
+        plotted: the index of the cell whose value each row's mark shows.
     """
 
     name: str
@@ -102,8 +102,8 @@ class LinePlot:
     """Series on two axes.
 
     Attributes:
-        footer_title, footer: numbers below the plot, such as those at risk: per row a name, and texts with
-            their places on the x axis.
+        footer_title, footer: rows of numbers below the plot, such as the numbers at risk. Each row is a name and a
+            tuple of (x position, text) pairs.
     """
 
     title: str
@@ -132,7 +132,8 @@ class RoundsPlot:
 
     Attributes:
         scored: each round's number and value.
-        constant: what the constant baseline is called.
+        void: the numbers of the void rounds.
+        constant: the display name of the constant baseline.
     """
 
     title: str

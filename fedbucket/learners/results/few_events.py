@@ -14,10 +14,11 @@ from fedbucket.learners.results.intervals import (
 )
 
 FEW_EVENTS = 100  # a smaller count without noise gets Poisson's exact limits
-_FEW_PAIRED = 50  # with fewer rows of the rarer outcome, an AUC also gets a score interval
+_FEW_EVENTS_FOR_AUC = 50  # with fewer rows of the rarer outcome, an AUC also gets a score interval
 _NEAR_BOUNDARY = 3.5  # for a smaller count, Wilson's limit is too close to the estimate
 _MIN_DISPERSION = 0.1
-_MIN_DIVISOR = 0.1  # the lower limit of the expected events, over their estimate
+# A ratio is withheld if the lower limit of the expected events is below this share of their estimate.
+_MIN_DIVISOR = 0.1
 _SERIES_TERMS = 400  # terms of the incomplete gamma function's series, enough for `FEW_EVENTS`
 _BISECTIONS = 36
 
@@ -34,10 +35,12 @@ def find_poisson_limits(events: float) -> tuple[float, float]:
 
 
 def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
-    """Return counted / (counted + others) with Wilson's interval; None without rows, or if noise hides them.
+    """Return counted / (counted + others) with Wilson's interval.
 
-    The errors are those of independent noise, whose variance the score test adds to the binomial one. Up to three
-    rows from either end, the limit is Poisson's, as Brown, Cai and DasGupta (2001) advise.
+    Returns None if there are no rows, or if their number is not significant beside the noise.
+
+    The `error` of each argument is its independent privacy noise, whose variance is added to the binomial variance. If
+    either count is three or less, Poisson's limit is used on that side (Brown, Cai and DasGupta, 2001).
     """
     rows = counted.value + others.value
     noise_sd = math.hypot(counted.error, others.error)
@@ -71,7 +74,7 @@ def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) ->
     The count's limits are combined with the divisor's error by the method of Donner and Zou (2012).
 
     Args:
-        observed: the count of events. Its error is that of the noise alone.
+        observed: the count of events. Its `error` covers only the privacy noise, not sampling.
     """
     divisor = expected.value
     divisor_low, divisor_high = expected.ends
@@ -81,7 +84,7 @@ def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) ->
     events_low, events_high = _find_count_limits(events, observed.error, rows)
 
     # The limits are the roots of (events − ratio·divisor)² = (the count's margin)² + ratio²·(the divisor's margin)².
-    # Each term is estimate² − margin², for the divisor relative to its square.
+    # Each term below is estimate² − margin². The divisor's terms are also divided by divisor².
     events_low_term = events_low * (2 * events - events_low)
     events_high_term = events_high * (2 * events - events_high)
     divisor_low_term = divisor_low / divisor * (2 - divisor_low / divisor)
@@ -95,10 +98,13 @@ def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) ->
 
 
 def approximate_event_ratio(observed: Estimate, expected: Estimate, rows: float) -> Estimate:
-    """Return the same ratio as a meta-analysis of logarithms takes it: above 0, with the error value × se(log).
+    """Return observed over expected events in a form that can be pooled on the log scale.
 
-    Without noise, the variance of the logarithm is the usual 1/events, and no event counts as half of one. With noise,
-    the error is read off the upper limit: the delta method would give a site without visible events no weight.
+    The value is always positive, and its `error` is value × the standard error of log(value).
+
+    Without noise, the variance of the logarithm is the usual 1/events, and zero events are replaced by 0.5. With noise,
+    the error is derived from the count's upper limit. The delta method would give almost no weight to a site whose
+    events are lost in the noise.
     """
     events = max(observed.value, observed.error / 2, 0.5)
     log_error = math.sqrt(_find_dispersion(events, rows) / events)
@@ -111,12 +117,12 @@ def approximate_event_ratio(observed: Estimate, expected: Estimate, rows: float)
 
 
 def widen_auc(auc: Estimate, events: float, others: float) -> Estimate:
-    """Return an AUC or a concordance whose interval, with few events, includes that of Newcombe (2006)."""
+    """If either outcome is rare, widen the interval of an AUC or a concordance to include Newcombe's (2006)."""
     events = max(events, 1.0)
     others = max(others, 1.0)
-    if min(events, others) >= _FEW_PAIRED:
+    if min(events, others) >= _FEW_EVENTS_FOR_AUC:
         return auc
-    areas = np.linspace(0, 1, 2001)
+    areas = np.linspace(0, 1, 2001)  # candidate values of the true AUC, in steps of 0.0005
     covariance_terms = ((events + others) / 2 - 1) * ((1 - areas) / (2 - areas) + areas / (1 + areas))
     variances = areas * (1 - areas) * (1 + covariance_terms) / (events * others)
     is_compatible = np.square(areas - auc.value) <= Z**2 * variances

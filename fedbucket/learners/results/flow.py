@@ -32,8 +32,8 @@ CHANGED_ROWS = Notice(
     "Repeat the study, and refresh tables only between studies.",
 )
 _SIGNIFICANT_SDS = 4.0  # standard deviations of noise
-_MAX_COLUMNS = 5  # in a reason
-_MARGINS = (
+_MAX_COLUMNS = 5  # the most columns that a reason names
+_MARGINS_NOTE = (
     f"± is the 95{SPACE}% margin of the privacy noise. Every study draws new noise, so counts differ between studies."
 )
 
@@ -67,7 +67,7 @@ class Flow:
 
     @property
     def title(self) -> str:
-        """Its heading."""
+        """The diagram's heading."""
         return f"Flow of {self.nouns}"
 
     @property
@@ -89,7 +89,11 @@ def read_counts(summary: Mapping[str, Any]) -> dict[str, Estimate] | None:
 
 
 def list_columns(settings: FederationSettings, required: Sequence[str] = ()) -> dict[str, list[str]]:
-    """Return the columns behind each reason. `required` are those whose cells can make a row incomplete."""
+    """Map each reason for leaving out a row to the columns that can cause it.
+
+    Args:
+        required: the columns in which a missing or invalid value makes a row incomplete.
+    """
     table = settings.table
     assert table is not None, "only a table has rows"
     columns = {
@@ -102,14 +106,17 @@ def list_columns(settings: FederationSettings, required: Sequence[str] = ()) -> 
 
 
 def name_reason(reason: str, columns: Sequence[str]) -> str:
-    """Return a reason with the columns behind it."""
+    """Append the responsible columns to a reason, as in "Inclusion criteria not met (age)"."""
     if columns:
         return f"{reason} ({join_first_few(columns, _MAX_COLUMNS)})"
     return reason
 
 
 def can_occur(settings: FederationSettings, fate: str, count: Estimate) -> bool:
-    """Return whether rows can have this fate in a study. The count of any other fate is pure noise."""
+    """Return whether to show this fate. If the study's design rules a fate out, its count is pure noise.
+
+    Malformed lines are shown only if their count exceeds five standard deviations of noise.
+    """
     assert settings.table is not None, "only a table has rows"
     return {
         "malformed": count.value > 5 * count.error + 0.5,
@@ -124,8 +131,8 @@ def can_occur(settings: FederationSettings, fate: str, count: Estimate) -> bool:
 def add_counts(counts: Iterable[Estimate]) -> Estimate:
     """Return the sum of counts with independent noise.
 
-    A count may have been raised to 0. The value keeps that, so that no total is smaller than its parts. The interval is
-    centred on the sum without it, which is unbiased.
+    A negative noised count may have been raised to 0. The value adds up the raised counts, so that no total is smaller
+    than its parts. The interval is centred on the sum of the original counts, which is unbiased.
     """
     counts = list(counts)
     unbiased_total = sum(_undo_clipping(count) for count in counts)
@@ -136,7 +143,7 @@ def add_counts(counts: Iterable[Estimate]) -> Estimate:
 
 
 def _undo_clipping(count: Estimate) -> float:
-    """Recover a count that was raised to 0 from the upper end of its interval."""
+    """Return a count as it was before it was raised to 0. The upper end of its interval still reveals that value."""
     if count.value > 0:
         return count.value
     _, high = count.ends
@@ -219,7 +226,7 @@ def build_flow(
         stages = [describe_stage("In the sites' tables", counts.values(), BEFORE_INCLUSION | later_reasons)]
     stages.append(Stage(last_stage, format_count(counts["used"], with_margin=True)))
     if any(count.error for count in counts.values()):
-        margins = [_MARGINS]
+        margins = [_MARGINS_NOTE]
     else:
         margins = []
     return Flow(nouns, tuple(stages), (*margins, *notes), counts["used"])

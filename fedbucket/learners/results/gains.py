@@ -36,7 +36,10 @@ def _count_significant_losses(losses: Sequence[Gain]) -> int:
 
 
 def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
-    """Describe which clients do better local-only, without and with personalisation; empty without local models."""
+    """Describe which clients do better with a local-only model, before and after personalisation.
+
+    Returns "" if no local-only models were measured.
+    """
     federated = _describe_losers(gains_of(clients, metric), metric)
     gains = [entry.personalized_gains[metric] for entry in clients if metric in entry.personalized_gains]
     if not federated or not gains:

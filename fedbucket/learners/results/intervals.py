@@ -1,4 +1,4 @@
-"""95 % intervals of figures that are computed from noised counts. All of it is post-processing."""
+"""95 % intervals of estimates that are computed from noised counts. They cost no further privacy budget."""
 
 import math
 
@@ -8,7 +8,8 @@ from fedbucket.protocol.documents import Document
 from fedbucket.tables.rows.encoding import Floats
 
 Z = 1.96  # standard deviations on each side of a 95 % interval
-MIN_CLARITY = 3.5  # standard deviations of a divisor, from which a ratio has a bounded interval
+# A divisor's *clarity* is its value over its standard deviation. A ratio is reported only above this clarity.
+MIN_CLARITY = 3.5
 
 
 class Estimate(Document):
@@ -38,9 +39,10 @@ class Estimate(Document):
         return high - low
 
     def within(self, least: float = -math.inf, most: float = math.inf) -> "Estimate":
-        """Return the estimate limited to the values that the figure can have. Its error stays.
+        """Clip the value and its interval to the possible range, such as 0 to 1. `error` is unchanged.
 
-        An interval that noise has pushed beyond a limit keeps the width of one error, so that it does not look exact.
+        If noise has pushed the whole interval beyond a limit, the result is still one standard error wide, so that it
+        does not look exact.
         """
 
         def clip(number: float) -> float:
@@ -65,8 +67,8 @@ def estimate_from_bounds(value: float, low: float, high: float) -> Estimate:
 def guard_selection(clarity: float) -> float:
     """Return the factor that widens an interval whose divisor is `clarity` standard deviations from 0.
 
-    A figure with a barely visible divisor is given mainly in runs whose noise raised it. Without the factor, the
-    intervals of just these runs would miss too often.
+    This corrects a selection effect. A ratio whose true divisor is barely significant is reported mainly when noise has
+    raised the divisor. Without the factor, the reported intervals would miss the true ratio too often.
     """
     return 1 + 8 / clarity**2
 

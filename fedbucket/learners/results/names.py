@@ -12,7 +12,7 @@ _PERSON_NOUNS = {
     "woman",
 }
 _MAX_INPUTS = 20  # a sentence names at most this many
-_IRREGULAR = {"child": "children", "man": "men", "woman": "women"}
+_IRREGULAR_PLURALS = {"child": "children", "man": "men", "woman": "women"}
 
 
 @dataclass(frozen=True)
@@ -29,17 +29,17 @@ class Names:
     @property
     def noun(self) -> str:
         """What the study counts, in the singular."""
-        singular, _ = self._forms
+        singular, _ = self._noun_forms
         return singular
 
     @property
     def nouns(self) -> str:
         """What the study counts, in the plural."""
-        _, plural = self._forms
+        _, plural = self._noun_forms
         return plural
 
     @property
-    def _forms(self) -> tuple[str, str]:
+    def _noun_forms(self) -> tuple[str, str]:
         """The singular and plural of the study's noun. A noun that would confuse rows with persons is replaced."""
         table = self.settings.table
         if table is None:
@@ -57,9 +57,10 @@ class Names:
         return getattr(self._column(name), "label", None) or name
 
     def phrase(self, name: str) -> str:
-        """Return a column's label for the middle of a sentence. A column name keeps its case.
+        """Return a column's label for the middle of a sentence, with its first letter in lower case.
 
-        So does a label that begins with an acronym, or reads as a proper name: "Glasgow Coma Scale", "Crohn's disease".
+        The case is kept for a column without a label, and for a label that starts with an acronym or looks like a
+        proper name, such as "Glasgow Coma Scale" or "Crohn's disease".
         """
         label = self.label(name)
         first, *others = label.split() or [""]
@@ -97,7 +98,7 @@ class Names:
 
 
 def name_level(level: str) -> str:
-    """Return a category's level, which may be empty."""
+    """Return a level's display name, which is "(empty)" for the empty level."""
     return level or "(empty)"
 
 
@@ -106,8 +107,8 @@ def _is_capitalized(word: str) -> bool:
 
 
 def _pluralize(noun: str) -> str:
-    if noun in _IRREGULAR:
-        return _IRREGULAR[noun]
+    if noun in _IRREGULAR_PLURALS:
+        return _IRREGULAR_PLURALS[noun]
     if noun.endswith("y") and noun[-2:-1] not in "aeiou":
         return f"{noun[:-1]}ies"
     if noun.endswith(("s", "x", "ch", "sh")):

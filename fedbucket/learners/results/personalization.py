@@ -7,12 +7,12 @@ from fedbucket.learners.results.exhibits import CI, Row, Table
 from fedbucket.learners.results.scores import Gain, Scores, gains
 from fedbucket.wording import capitalize_first, format_gain, label, metric, model_label
 
-_OTHERS = {"federated": "the federated model", BEST_ALONE: "your better local model"}
+_COMPARED_MODELS = {"federated": "the federated model", BEST_ALONE: "your better local model"}
 
 
 def judge_personalization(scores: Mapping[str, Scores]) -> Iterator[str]:
     """Yield one sentence for each model that the personalised one is compared with, on the leading metric."""
-    for model, phrase in _OTHERS.items():
+    for model, phrase in _COMPARED_MODELS.items():
         if model not in scores:
             continue
         by_metric = gains(scores["personalized"], scores[model])
@@ -21,7 +21,7 @@ def judge_personalization(scores: Mapping[str, Scores]) -> Iterator[str]:
         leading = metric_order(by_metric)[0]
         gain = by_metric[leading]
         figure = f"the gain in {label(leading)} is {format_gain(leading, gain)}"
-        yield f"The personalised model is {_judge(gain)} {phrase}: {figure}."
+        yield f"The personalised model is {_phrase_comparison(gain)} {phrase}: {figure}."
 
 
 def tabulate_personalization(scores: Mapping[str, Scores]) -> Table:
@@ -37,7 +37,7 @@ def tabulate_personalization(scores: Mapping[str, Scores]) -> Table:
     return Table("personalization", f"On {scores['federated'].rows:,} held-out rows", head, tuple(rows), ())
 
 
-def _judge(gain: Gain) -> str:
+def _phrase_comparison(gain: Gain) -> str:
     if not gain.gain:
         return "as good as"
     direction = "better than" if gain.gain > 0 else "worse than"

@@ -16,11 +16,11 @@ _LIMITS = {"logit": (1e-3, 1 - 1e-3), "log": (1e-9, math.inf), "identity": (-mat
 
 
 class Pooled(Document):
-    """The mean of the sites' true figures.
+    """A random-effects estimate of the mean of one metric over the sites.
 
     Attributes:
-        tau_squared: their variance, on `scale`.
-        i_squared: the share of the observed variance that is not error.
+        tau_squared: the variance of the true values between sites, on `scale`.
+        i_squared: the share of the observed variance that is due to real differences between sites.
     """
 
     mean: Estimate
@@ -33,8 +33,8 @@ class Pooled(Document):
 def pool(figures: Sequence[Estimate], scale: Scale) -> Pooled | None:
     """Return the summary of DerSimonian and Laird (1986); None for fewer than two sites.
 
-    The interval is that of Hartung and Knapp (2001), never narrower than with their factor at 1: with few sites, the
-    usual normal interval misses too often.
+    With few sites, the usual normal interval misses too often. The interval therefore follows Hartung and Knapp (2001),
+    with their variance factor floored at 1.
     """
     if len(figures) < 2:
         return None

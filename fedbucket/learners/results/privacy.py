@@ -10,7 +10,8 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.wording import WITHOUT_NOISE, format_compact, join_first_few, series
 
 INCOMPLETE = "The summary lacks its ε, unit or δ, and none means anything without the others."
-WEAK_EPSILON = 10.0  # beyond it, an outcome can become tens of thousands of times as likely
+# With a larger ε, one record can make a result over e¹⁰ ≈ 22,000 times as likely.
+WEAK_EPSILON = 10.0
 NO_COLLUSION = Notice(
     "no-collusion",
     "No collusion is allowed for.",
@@ -30,7 +31,7 @@ class Privacy:
 
     Attributes:
         brief: ε with its unit and δ, as a phrase.
-        sentence: the same for the methods paragraph.
+        sentence: the guarantee as a sentence for the methods paragraph.
         notices: why the guarantee is weaker than it looks.
     """
 
@@ -45,7 +46,8 @@ def read_privacy(privacy: Mapping[str, Any], unit_names: Mapping[str, str], true
 
     Args:
         unit_names: what to call a unit of privacy, such as "patient" for "person".
-        true_bound: the ε that a row can cost under an outdated hold-out rule; None under any other.
+        true_bound: the larger ε that a row can really cost, if the study uses an outdated hold-out rule. Otherwise
+            None.
     """
     if privacy.get("mechanism") is None:
         return Privacy(is_private=False, brief=_NOT_RECORDED, sentence=f"Differential privacy is {_NOT_RECORDED}.")

@@ -12,7 +12,7 @@ UNSAFE = "†"
 LARGEST_UNSAFE = 4
 
 _MAX_DECIMALS = 8
-_LARGEST_PLAIN = 1e15
+_LARGEST_PLAIN = 1e15  # a larger number is written with an exponent
 
 
 def format_number(value: float, decimals: int) -> str:
@@ -69,16 +69,19 @@ def format_estimate(estimate: Estimate, interval_name: str = "") -> str:
     """Return a value and its interval, to two significant digits of the interval's width.
 
     Example:
-        format_estimate(between(6.7953, 5.1, 8.49), "95 % CI") == "6.8 (95 % CI 5.1 to 8.5)"
+        format_estimate(estimate_from_bounds(6.7953, 5.1, 8.49), "95 % CI") == "6.8 (95 % CI 5.1 to 8.5)"
     """
     low, high = estimate.ends
     if not high > low:
         return format_significant(estimate.value)
-    return _join(estimate, decimals_for(high - low, 2), interval_name)
+    return _format_with_decimals(estimate, decimals_for(high - low, 2), interval_name)
 
 
 def format_ratio(estimate: Estimate, interval_name: str = "") -> str:
-    """Return a ratio, an AUC or a similar score with its interval: two decimals, and more if these say too little."""
+    """Format a ratio, an AUC or a similar score with its interval.
+
+    The default is two decimals. A small value or a narrow interval gets more, and a value from 10 on gets fewer.
+    """
     low, high = estimate.ends
     decimals = 2
     if low >= 10:
@@ -95,11 +98,15 @@ def format_ratio(estimate: Estimate, interval_name: str = "") -> str:
             return format_number(number, 0) if number < 1e6 else f"{number:.1e}"
         return format_number(number, decimals)
 
-    return _bracket(write(estimate.value), write(low), write(high), interval_name)
+    return _append_interval(write(estimate.value), write(low), write(high), interval_name)
 
 
 def format_percent(share: float, decimals: int = 0, sign: bool = True) -> str:
-    """Return a share as a percentage. One that would round to 0 or 100, but is neither, is marked with < or >."""
+    """Format a share as a percentage. A share near 0 or 1 becomes "<1 %" or ">99 %" (with `decimals=0`).
+
+    Args:
+        sign: whether to append the percent sign.
+    """
     step = 10.0**-decimals
     percent = 100 * share
     if 1e-9 < percent < step:
@@ -112,7 +119,7 @@ def format_percent(share: float, decimals: int = 0, sign: bool = True) -> str:
 
 
 def format_share(estimate: Estimate, interval_name: str = "", sign: bool = True) -> str:
-    """Return a share and its interval as percentages: whole, unless the interval is narrower than a point."""
+    """Format a share and its interval as percentages, with decimals if the interval spans less than one point."""
     low, high = estimate.ends
     if high > low:
         decimals = min(max(decimals_for(100 * (high - low)), 0), 3)
@@ -120,14 +127,17 @@ def format_share(estimate: Estimate, interval_name: str = "", sign: bool = True)
         decimals = 0
     low_text = format_percent(low, decimals, sign=False)
     high_text = format_percent(high, decimals, sign=False)
-    return _bracket(format_percent(estimate.value, decimals, sign), low_text, high_text, interval_name)
+    return _append_interval(format_percent(estimate.value, decimals, sign), low_text, high_text, interval_name)
 
 
 def format_count(count: Estimate, with_margin: bool = False, most: float = math.inf) -> str:
-    """Return a count. A noised one is rounded to its margin's digit, or is a range if its interval includes 0.
+    """Format an exact or noised count.
 
-    An exact count from 1 to 4 is marked as unsafe to publish. `most` is the printed size of the count's group, which
-    rounding does not exceed.
+    A noised count is rounded to the leading digit of its margin, as in "11,140 ± 70". If its interval includes 0, the
+    interval is given instead. An exact count from 1 to 4 is marked as unsafe to publish.
+
+    Args:
+        most: the printed size of the count's group. Rounding never makes the count exceed it.
     """
     margin = round_margin(margin_of(count))
     if not margin:
@@ -153,10 +163,10 @@ def round_count(count: Estimate) -> float:
 
 
 def format_by_margin(estimate: Estimate) -> str:
-    """Return a mean or a quartile with at least two significant digits, within a quarter of its margin.
+    """Format a mean or a quartile, with two or more significant digits and a rounding error up to margin / 4.
 
     Example:
-        format_by_margin(between(54.3, 42.0, 60.0)) == "54"
+        format_by_margin(estimate_from_bounds(54.3, 42.0, 60.0)) == "54"
     """
     value = estimate.value
     margin = margin_of(estimate)
@@ -193,7 +203,10 @@ def format_p(p_value: float) -> str:
 
 
 def round_epsilon(epsilon: float) -> float:
-    """Return a computed ε, rounded up to three significant digits. The margin of a calibration does not show."""
+    """Round a computed ε up to three significant digits.
+
+    A tiny excess from the calibration of the noise is ignored, so 4.0000001 gives 4.0 and not 4.01.
+    """
     if not 0 < epsilon < math.inf:
         return epsilon
     decimals = 2 - math.floor(math.log10(epsilon))
@@ -205,12 +218,12 @@ def format_spent(epsilon: float) -> str:
     return f"{math.ceil(10 * epsilon - 1e-6) / 10:.1f}"  # the tolerance keeps 4.00000001 from becoming 4.1
 
 
-def _join(estimate: Estimate, decimals: int, interval_name: str) -> str:
+def _format_with_decimals(estimate: Estimate, decimals: int, interval_name: str) -> str:
     value, low, high = (format_number(number, decimals) for number in (estimate.value, *estimate.ends))
-    return _bracket(value, low, high, interval_name)
+    return _append_interval(value, low, high, interval_name)
 
 
-def _bracket(value: str, low: str, high: str, interval_name: str) -> str:
+def _append_interval(value: str, low: str, high: str, interval_name: str) -> str:
     if interval_name:
         return f"{value} ({interval_name} {low} to {high})"
     return f"{value} ({low} to {high})"

@@ -12,11 +12,12 @@ from fedbucket.protocol.records import Metrics
 
 Answer = Literal["majority class", "mean"]
 
-_ERRORS = {"mae", "mse", "msle", "mape", "smape", "nll", "bce", "ece", "wer", "cer", "brier"}
-_STUDENTS_T = (1.959964, 2.372271, 2.822499, 2.555850, 1.589534)  # coefficients of the powers of 1/degrees
+_ERROR_METRIC_WORDS = {"mae", "mse", "msle", "mape", "smape", "nll", "bce", "ece", "wer", "cer", "brier"}
+_T_SERIES = (1.959964, 2.372271, 2.822499, 2.555850, 1.589534)  # coefficients of the powers of 1/degrees
 _EXACT_T = {1: 12.706205, 2: 4.302653, 3: 3.182446, 4: 2.776445, 5: 2.570582}  # where that series is too low
 _ROUNDING_TOLERANCE = 1e-9  # a relative width below this is rounding error
-_ERRORS_INSIDE = re.compile("loss|error|entropy|deviance|perplexity|rmse|rmsle")  # also of "logloss" and "BCELoss"
+# These also match within a word, as in "logloss" and "BCELoss".
+_ERROR_METRIC_PATTERN = re.compile("loss|error|entropy|deviance|perplexity|rmse|rmsle")
 
 
 class Scores(Document):
@@ -49,11 +50,13 @@ class ClientEvaluation(Document):
 
     Attributes:
         round: the number of the global model.
-        alone: trained to convergence on the client's data only, without noise; None unless rows are `held_out`.
+        alone: the scores of the local-only model, trained to convergence without noise; None unless rows are
+            `held_out`.
         constant: None for a NumPy task, whose targets only its own code sees, and unless rows are `held_out`.
         held_out: false for a model that was fitted on all rows, whose scores on them are optimistic.
-        alone_boosting, best_alone: of a table, the client's boosted trees, and the better of those and its additive
-            model by cross-validation.
+        alone_boosting: for a table, the scores of the client's local-only boosted trees.
+        best_alone: for a table, the scores of those trees or of the local-only additive model, whichever
+            cross-validation prefers.
         notices: what the client must know before it uses the model.
     """
 
@@ -85,7 +88,7 @@ def is_error(metric: str) -> bool:
     words = {word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", metric)}
     if words & {"neg", "negative"}:
         return False
-    return bool(words & _ERRORS or _ERRORS_INSIDE.search(metric.lower()))
+    return bool(words & _ERROR_METRIC_WORDS or _ERROR_METRIC_PATTERN.search(metric.lower()))
 
 
 def gains(model: Scores, over: Scores) -> dict[str, Gain]:
@@ -96,9 +99,9 @@ def gains(model: Scores, over: Scores) -> dict[str, Gain]:
 def _gain(model: Scores, over: Scores, metric: str) -> Gain:
     """Return the gain, with a grouped jackknife interval (Miller, 1974) from Student's t.
 
-    The difference is paired, so errors that both models make cancel. Agreement on few rows does not prove equality:
-    the variance of an accuracy is increased by 1/(n + 2)², as if the models had disagreed on one more row
-    (Agresti and Min, 2005). Another metric has no interval if no group changes the difference.
+    The difference is paired, so errors that both models make cancel. If the models agree on a few rows, the variance is
+    0, although that does not prove them equal. For accuracy, the variance is therefore increased by 1/(n + 2)², as if
+    they had disagreed on one more row (Agresti and Min, 2005). Any other metric gets no interval in that case.
     """
     sign = -1 if is_error(metric) else 1
     gain = sign * (model.metrics[metric] - over.metrics[metric])
@@ -126,11 +129,11 @@ def students_t(degrees: int) -> float:
     """
     if degrees in _EXACT_T:
         return _EXACT_T[degrees]
-    return sum(term * (1 / degrees) ** power for power, term in enumerate(_STUDENTS_T))
+    return sum(term * (1 / degrees) ** power for power, term in enumerate(_T_SERIES))
 
 
 def average(scores: Sequence[Scores]) -> Scores:
-    """Return the mean of several models' metrics on the same rows; raises ValueError if there are none."""
+    """Return the mean of several models' metrics on the same rows. `scores` must not be empty."""
     partial = zip(*(model.partial for model in scores), strict=False)
     return Scores(
         rows=scores[0].rows,
@@ -156,6 +159,6 @@ def combine_scores(places: Sequence[Scores]) -> Scores:
 
 
 def _mean(metrics: Sequence[Metrics], weights: Sequence[int] | None = None) -> Metrics:
-    """Return the means of those metrics that all have."""
+    """Average each metric over the entries of `metrics`. A metric that some entry lacks is left out."""
     common = [name for name in metrics[0] if all(name in values for values in metrics)]
     return {name: fmean([values[name] for values in metrics], weights) for name in common}

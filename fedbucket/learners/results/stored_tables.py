@@ -1,4 +1,4 @@
-"""Tables with every digit, as a summary stores them and a CSV file holds them, and their form for a reader."""
+"""Unrounded tables, as summary.json and CSV files store them, and their conversion to rounded exhibits."""
 
 import json
 import math
@@ -55,13 +55,14 @@ class ResultTable(Document):
     """One table in the field `tables` of a summary.
 
     Attributes:
-        name: identifies it on the page, and is the stem of its CSV file.
-        rows: the first cell of a row is its label. None is a figure that is missing or withheld.
-        notes: sentences that belong below it.
-        chart: "bars" draws the second column by label, and "lines" each further column over the first.
-            "forest" draws the last three columns as an estimate with its interval by label, and the last row as their
-            summary. "calibration" draws these over the column before them.
-        is_detail: whether a terminal leaves it to the page and the exports.
+        name: the table's id on the page, and the stem of its CSV file.
+        rows: the first cell of a row is its label. A cell is None if its value is missing or withheld.
+        notes: sentences to print below the table.
+        chart: how to draw the table. "bars" draws the second column as one bar per row. "lines" plots each further
+            column against the first. For "forest" and "calibration", the last three columns are an estimate and its
+            interval. "forest" draws one estimate per row, with the last row as the summary. "calibration" plots the
+            estimates against the preceding column.
+        is_detail: whether the table is omitted in the terminal, and appears only on the page and in exports.
     """
 
     name: Annotated[str, Field(pattern=r"^[a-z][a-z0-9-]*$")]
@@ -123,7 +124,7 @@ def _format_cell(cell: Cell) -> str:
 
 
 def tabulate_estimates(estimates: Mapping[str, Estimate | None]) -> DataTable:
-    """Return figures without p-values, by their terms. None is a figure that is withheld."""
+    """Return the table "estimates" with one row per term, and empty p-values. None marks a withheld estimate."""
     rows: list[tuple[Cell, ...]] = []
     for term, estimate in estimates.items():
         if estimate is None:

@@ -29,17 +29,19 @@ class StudyResult:
 
     Attributes:
         title: what kind of result it is, such as "Odds ratios".
-        answer: None if there is no result yet, or none at all.
+        answer: the main finding in one sentence; None if the study has no result.
         context: sentences below the answer.
         notices: everything that qualifies the answer. Outputs show them beside it.
         exhibits: the tables and figures for a paper. The first table is the one that a terminal shows.
-        details: further tables and figures, which a page folds.
+        details: further tables and figures, which a page shows in a collapsed section.
         methods: the sentences of the methods paragraph.
         estimates: the model's metrics on held-out rows, by which runs are compared.
-        data: the same numbers with every digit, one table per CSV file.
-        main_figures: the figures behind the answer, unless they are `estimates`. It starts with `ESTIMATE_COLUMNS`.
+        data: the exhibits' numbers, unrounded, with one table per CSV file.
+        main_figures: the numbers behind the answer, if they are not in `estimates`. The table's first columns are
+            `ESTIMATE_COLUMNS`.
         last_stage: the label of the used rows in the flow diagram.
-        released_answer: the study's own answer, where `answer` has a local run's exact figures instead.
+        released_answer: the answer from the study's released sums. It is set only if `answer` instead uses exact
+            numbers, which only a local run can compute.
     """
 
     title: str
@@ -58,7 +60,7 @@ class StudyResult:
     main_figures: DataTable | None = None
 
     def as_released(self) -> "StudyResult":
-        """Return the result that leads with what the study has released, as a publication must."""
+        """Return the result for publication: `released_answer` becomes the answer, and the exact answer context."""
         if self.released_answer is None:
             return self
         context = (str(self.answer), *self.context)
