@@ -21,7 +21,8 @@ from fedbucket.tables.rows.encoding import Floats
 
 _FOLDS = 3
 _ENOUGH_ROWS = 2000  # once this many rows are validated, a further fold is not worth its time
-_SEED = 0  # draws the rows and columns that a tree sees. It protects nothing, and equal rows give equal models
+# Seeds the sampling of rows and columns for each tree. Privacy does not rely on it, so it is fixed for reproducibility.
+_SEED = 0
 _SITE = "\0site"  # the pooled trees' further input; no file has a column of this name
 
 
@@ -30,7 +31,7 @@ class OwnModels:
     """The local-only models of one site.
 
     Attributes:
-        additive: None if the table is too wide for it.
+        additive: the additive model; None if the table is too wide for that model.
         rows: the number of training rows.
         fitted: the training rows themselves, which only the log link needs.
         validated: the validation rows of all folds.
@@ -68,7 +69,7 @@ class OwnModels:
 
 @dataclass(frozen=True)
 class PooledAtSite:
-    """Trees of all sites' rows, which predict for the site with this number."""
+    """Boosted trees that were fitted to all sites' rows, and predict for the site with the index `site`."""
 
     table: Table
     trees: BoostedTrees
@@ -85,7 +86,8 @@ def fit_own_models(table: Table, rows: Columns, persons: Indices, is_final: bool
 
     Args:
         persons: shape (n,): rows with the same number are validated together.
-        is_final: whether the models will be kept. Their trees then take about three times as long, for a small gain.
+        is_final: whether the models will be saved for use. The trees are then fitted more thoroughly, which takes about
+            three times as long for a small gain.
     """
     rows = without_negative_amounts(table, rows)
     folds = _choose_folds(persons)
@@ -107,9 +109,10 @@ def fit_own_models(table: Table, rows: Columns, persons: Indices, is_final: bool
 
 
 def fit_pooled_boosting(table: Table, sites: Sequence[tuple[Columns, Indices]], knows_site: bool) -> list[PooledAtSite]:
-    """Return for each site the trees of all sites' rows and persons; raises TooFewRows.
+    """Fit boosted trees to all sites' rows, and return one predictor per site; raises TooFewRows.
 
     Args:
+        sites: each site's rows, and each row's person.
         knows_site: whether the site is an input, as it would be for an analyst with the pooled rows.
     """
     rows = join_columns([site_rows for site_rows, _ in sites])

@@ -1,4 +1,4 @@
-"""A weighted sum of the scores of the federated model, a site's additive model and its trees, and its file."""
+"""A personalised model: a weighted sum of the federated model and a site's two local-only models."""
 
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
@@ -31,7 +31,7 @@ class Stack:
     """A site's personalised model.
 
     Attributes:
-        weights: shape (3,): those of the three models' scores, in this order.
+        weights: the weights of the scores of `federated`, `additive` and `boosting`, shape (3,).
         intercept: shape (outputs,).
     """
 
@@ -58,7 +58,10 @@ class Stack:
         return predict_values(self.table, scores, rows)
 
     def to_tensors(self) -> dict[str, Floats]:
-        """Return its tensors. Every name has a prefix, so that no earlier version takes a part for the whole."""
+        """Return the stack's tensors.
+
+        Every name has a prefix. Otherwise an earlier release could load one of the three models as the whole model.
+        """
         parts = {
             "federated": self.federated.to_tensors(),
             "additive": self.additive.to_tensors(),
@@ -116,7 +119,7 @@ class StackedTableModel(TableModel):
         return apply_log_link(graph, self.table, scores, parsed)
 
     def _list_seen_inputs(self) -> set[str]:
-        """Return the inputs of which the site has values. A term's last node counts the missing ones."""
+        """Return the inputs with at least one value at the site. A term's last node counts missing values."""
         local_model = self.predictor.additive
         return {term.name for term in local_model.terms if local_model.mass[term.nodes][:-1].sum() >= 1}
 
@@ -126,14 +129,14 @@ class StackedTableModel(TableModel):
 
 def load_stack(file: TableModelFile, source: str) -> StackedTableModel:
     """Return the stack in a file; raises InvalidTensorFile if it is damaged."""
-    federated = load_additive(_select(file, "federated."), source).predictor
-    additive = load_additive(_select(file, "additive."), source).predictor
+    federated = load_additive(_extract_part(file, "federated."), source).predictor
+    additive = load_additive(_extract_part(file, "additive."), source).predictor
     check_tensors(file, {WEIGHTS: (3,), _INTERCEPT: federated.intercept.shape}, source)
-    boosting = read_trees(_select(file, "boosting."), source)
+    boosting = read_trees(_extract_part(file, "boosting."), source)
     stack = Stack(federated, additive, boosting, file.state[WEIGHTS], file.state[_INTERCEPT])
     return StackedTableModel(stack, file.privacy, is_fitted=True, client=file.personalized_for)
 
 
-def _select(file: TableModelFile, prefix: str) -> TableModelFile:
+def _extract_part(file: TableModelFile, prefix: str) -> TableModelFile:
     tensors = {name.removeprefix(prefix): tensor for name, tensor in file.state.items() if name.startswith(prefix)}
     return replace(file, state=tensors)
