@@ -1,7 +1,7 @@
 """The baseline table ("Table 1") of a statistics study: post-processing of its sums.
 
-Every figure has a 95 % interval for its exact value on the same rows, which includes the privacy noise and the binning.
-That is not sampling error.
+Every figure has a 95 % interval for the exact value that the same rows would give. The interval covers privacy noise
+and binning, but not sampling error.
 """
 
 import math
@@ -50,7 +50,7 @@ def baseline_table(study: Counting, state: State, sites: Mapping[str, State] | N
     """Return the table as JSON content: `groups`, of which the first is all rows, and `lines` with a cell for each.
 
     A cell has a `value`, its interval from `low` to `high`, and `noise`: a standard error such that value ± 1.96 ×
-    noise contains the interval. A withheld cell is empty, and the line's `withheld` has the reason in its place.
+    noise contains the interval. A withheld cell is empty, and the line's list `withheld` has the reason at that index.
 
     Args:
         sites: each site's state, for a table that has the groups of every site. `state` decides which levels are named.
@@ -89,7 +89,12 @@ def _name_site_groups(sites: Sequence[str], groups: Sequence[str]) -> list[str]:
 def _list_lines(
     study: Counting, parts: list[list[_Group]], overall: Histograms, by: str | None
 ) -> list[dict[str, Any]]:
-    """Return the table's lines. Each of `parts` is a total followed by its groups, and is made consistent by itself."""
+    """Return the table's lines.
+
+    Args:
+        parts: one list for the whole study, or one list per site. A list starts with the total, followed by its groups.
+            The counts are made consistent within each list.
+    """
     all_groups = list(chain(*parts))
     levels = {}
     for name, column in study.table.columns.items():
@@ -103,7 +108,7 @@ def _list_lines(
     sizes = []
     for groups in parts:
         sizes.append(reconcile_sizes([group.size for group in groups], residual, threshold))
-    lines = [_line("", "count", list(chain(*sizes)))]
+    lines = [_make_line("", "count", list(chain(*sizes)))]
 
     for name, column in study.table.columns.items():
         if not isinstance(column, Category):
@@ -139,7 +144,10 @@ def _read_groups(study: Counting, state: State, overall: Histograms) -> dict[str
 
 
 def _level_bins(study: Counting, name: str, overall: Histograms) -> dict[str, list[int]]:
-    """Return the bins of each line of a category. A learned level below the threshold is not named."""
+    """Map each line's label to the bins of a category that it covers.
+
+    A level whose name came from the data, and whose count is below the privacy threshold, goes into the "other" line.
+    """
     table = study.table
     counts = overall[name].counts
     threshold = study.threshold_of(name)
@@ -158,7 +166,10 @@ def _level_bins(study: Counting, name: str, overall: Histograms) -> dict[str, li
 
 
 def _find_residual(study: Counting, name: str, levels: Mapping[str, list[int]]) -> int | None:
-    """Return the place of the line for unlisted texts, unless it also holds levels that are too rare to be named."""
+    """Return the index of the line that holds only unlisted values.
+
+    Returns None if there is no such line, as when rare levels have been merged into it.
+    """
     column = study.table.columns[name]
     assert isinstance(column, Category), "only a category has levels"
     for index, bins in enumerate(levels.values()):
@@ -175,7 +186,7 @@ def _count_levels(
     sizes: list[Estimate],
     threshold: float,
 ) -> list[list[Count]]:
-    """Return a column's consistent counts by level and group. A number has two levels: missing, and all others."""
+    """Return a column's consistent counts by level and group. A number has two levels: missing and present."""
     bins = list(levels.values())
     if isinstance(study.table.columns[name], Category):
         residual = _find_residual(study, name, levels)
@@ -195,7 +206,7 @@ def _count_levels(
 
 def _describe_count(name: str, level: str, counts: Sequence[Count]) -> dict[str, Any]:
     statistic = "count" if level else "missing"
-    line = _line(name, statistic, [count.rows for count in counts], level=level)
+    line = _make_line(name, statistic, [count.rows for count in counts], level=level)
     for cell, count in zip(line["cells"], counts, strict=True):
         if count.share is not None:
             share = count.share if count.share.error else count.share.within(0, 1)
@@ -205,7 +216,7 @@ def _describe_count(name: str, level: str, counts: Sequence[Count]) -> dict[str,
 
 def _describe_numbers(name: str, is_date: bool, groups: list[_Group]) -> Iterator[dict[str, Any]]:
     summaries = [group.numbers[name] for group in groups]
-    line = _line(name, "mean", [summary.mean for summary in summaries], is_date)
+    line = _make_line(name, "mean", [summary.mean for summary in summaries], is_date)
     for cell, summary in zip(line["cells"], summaries, strict=True):
         clipped = summary.clipped
         if clipped is not None:
@@ -216,19 +227,19 @@ def _describe_numbers(name: str, is_date: bool, groups: list[_Group]) -> Iterato
 
     sds = [summary.sd for summary in summaries if summary.sd is not None]
     if sds:  # only an exact study has them, and its quartiles need no bins
-        yield _line(name, "standard deviation", sds)
+        yield _make_line(name, "standard deviation", sds)
         width = None
     else:
         width = float(np.diff(groups[0].histograms[name].edges).max(initial=0.0))
     for statistic, share in _QUARTILES.items():
-        yield _line(name, statistic, [summary.quantiles[share] for summary in summaries], is_date, bin_width=width)
+        yield _make_line(name, statistic, [summary.quantiles[share] for summary in summaries], is_date, bin_width=width)
 
 
 def _share_fields(name: str, share: Estimate) -> dict[str, float | None]:
     return {name: share.value, f"{name}_noise": share.error, f"{name}_low": share.low, f"{name}_high": share.high}
 
 
-def _line(
+def _make_line(
     column: str,
     statistic: str,
     figures: Sequence[Figure],
@@ -236,18 +247,18 @@ def _line(
     level: str = "",
     bin_width: float | None = None,
 ) -> dict[str, Any]:
-    """Return one line. The noise of a date is in days, and `bin_width` is that of the widest bin."""
+    """Return one line as JSON content. A date's noise is in days, and `bin_width` is the widest bin's width."""
     return {
         "column": column,
         "statistic": statistic,
         "level": level,
         "bin_width": bin_width,
-        "cells": [_cell(figure, is_date) for figure in figures],
+        "cells": [_make_cell(figure, is_date) for figure in figures],
         "withheld": [figure if isinstance(figure, str) else None for figure in figures],
     }
 
 
-def _cell(figure: Figure, is_date: bool) -> dict[str, Any]:
+def _make_cell(figure: Figure, is_date: bool) -> dict[str, Any]:
     if isinstance(figure, str):  # withheld
         return {}
     low, high = figure.ends

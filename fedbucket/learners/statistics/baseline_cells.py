@@ -18,7 +18,7 @@ FOUR_FIFTHS = (
     "about four fifths of the eligible rows"
 )
 UNNAMED = ("(other or missing)", "(other)")
-"""The levels that stand for all unlisted ones."""
+"""The labels of the line or group that collects all unlisted levels."""
 DIVIDED_PERSONS = (
     "Each person is divided equally among the values of their rows: one positive row in four counts as a quarter. "
     "Only the total is a number of persons; to count those who ever have a value, make it an inclusion criterion"
@@ -39,7 +39,14 @@ _INTERVAL_FIELDS = (
 
 
 class Cell(Document):
-    """One figure of one group. Dates are in ISO 8601, with their noise in days. A withheld cell has no `value`."""
+    """One statistic of one group. Dates are in ISO 8601, with their noise in days.
+
+    Attributes:
+        value, noise, low, high: the estimate, its standard error and its 95 % interval; None if it is withheld.
+        share: for a count, its share of the group. The fields `share_…` give the share's uncertainty.
+        clipped_low, clipped_high: for a mean, the range to which the values were clipped.
+        outside: the share of the values outside that range. The fields `outside_…` give its uncertainty.
+    """
 
     value: float | str | None = None
     noise: float | None = None
@@ -74,7 +81,7 @@ class Cell(Document):
 
     @property
     def is_clipped(self) -> bool:
-        """Whether it is a mean of values that may have been clipped."""
+        """Whether the cell is a mean of values that may have been clipped."""
         return (self.outside_high or 0.0) > 1e-9
 
 
@@ -90,7 +97,15 @@ class BaselineLine(Document):
 
 
 class BaselineTable(Document):
-    """The table. Its first line has the size of each group. Counts are `consistent` from 0.4.0 on."""
+    """A baseline table. Its first line has the size of each group.
+
+    Attributes:
+        by: the column that defines the groups.
+        counting: what a count means, if a person can have several rows.
+        measured_means: whether means come from sums of the values, and not from histograms.
+        consistent: whether the counts were adjusted to add up. That is so from 0.4.0 on.
+        all_rows: False for an old study that left out its held-out rows.
+    """
 
     by: str | None
     unit: str
@@ -106,7 +121,7 @@ class BaselineTable(Document):
         """Return one CSV row per line and group. A withheld value is empty, and has its reason in the column `note`.
 
         Args:
-            counting: what a count means, for the note of every other row.
+            counting: a sentence on what a count means. It becomes the note of each row that is not withheld.
         """
         rows = []
         for line in self.lines:
@@ -131,7 +146,7 @@ class BaselineTable(Document):
         )
 
     def has_rows(self, count: Estimate | None) -> bool:
-        """Return whether a line or a group of missing or unlisted values is shown for this count."""
+        """Return whether a count of missing or unlisted values is large enough to show its line or group."""
         if count is None:
             return False
         if self.consistent:
@@ -152,7 +167,7 @@ class BaselineTable(Document):
         return DataTable("estimates", (*ESTIMATE_COLUMNS, "group", "share"), rows)
 
     def without_empty_groups(self) -> "BaselineTable":
-        """Return the table without the groups that have no rows, and without a residual group that may have none."""
+        """Drop the empty groups. The group of unlisted values is dropped unless `has_rows` holds for it."""
         indices = []
         for index, (group, cell) in enumerate(zip(self.groups, self.lines[0].cells, strict=True)):
             if index == 0 or self._shows_group(group, cell.estimate):

@@ -1,7 +1,7 @@
 """Noised counts made consistent: none is negative, levels add up to their group, and groups to the total.
 
-All of it is post-processing. A value is the least-squares projection onto these constraints. Its interval is that of
-the unbiased estimate, widened to contain the value, so that projecting cannot lower its coverage.
+This costs no further privacy budget. Each value is the least-squares projection onto these constraints. It keeps the
+unbiased estimate's interval, widened to contain the projected value, so that projecting cannot lower the coverage.
 """
 
 import math
@@ -16,13 +16,13 @@ from fedbucket.learners.results.intervals import Estimate, Z, estimate_from_boun
 from fedbucket.learners.statistics.summaries import exceeds_noise
 from fedbucket.tables.rows.encoding import Floats
 
-_FALSE_PRESENCE_RATE = 0.025  # the chance that a table calls any empty level present
+_FALSE_PRESENCE_RATE = 0.025  # the chance that noise makes any empty level of a table look occupied
 _MAX_SWEEPS = 2000
 _SWEEP_TOLERANCE = 1e-7  # in rows
 
 
 class Count(NamedTuple):
-    """A number of rows, and its share of its group; None if noise hides the group's size."""
+    """A number of rows, and their share of the group. `share` is None if noise hides the group's size."""
 
     rows: Estimate
     share: Estimate | None = None
@@ -31,7 +31,8 @@ class Count(NamedTuple):
 def estimate_count(histogram: Floats, bins: Sequence[int], noise_sd: float, size: Estimate) -> Count:
     """Return the best linear unbiased estimate of the rows in some bins. `size` estimates the rows in all bins.
 
-    The bins' deviation from the histogram's mean is independent of every column's total, and so of `size`.
+    The bins' deviations from the histogram's mean are independent of every column's total. They are therefore also
+    independent of `size`, which is estimated from those totals.
     """
     raw_count = float(histogram[list(bins)].sum())
     bin_share = len(bins) / len(histogram) if noise_sd else 0.0
@@ -51,7 +52,10 @@ def find_threshold(cells: int) -> float:
 
 
 def reconcile_sizes(sizes: Sequence[Estimate], residual: int | None, threshold: float) -> list[Estimate]:
-    """Return the total, which comes first, and groups that add up to it. `residual` is as in `reconcile_counts`."""
+    """Adjust the groups' sizes so that they add up to the total.
+
+    Both `sizes` and the result start with the total. `reconcile_counts` describes the other arguments.
+    """
     total, *group_sizes = sizes
     total = total.within(0)
     if not group_sizes:
@@ -69,7 +73,8 @@ def reconcile_counts(
         counts: for each level, its count in all rows and then in each group.
         sizes: the result of `reconcile_sizes`.
         residual: the index of a level that is usually empty. It gets no rows unless its count is significant.
-        threshold: the result of `find_threshold`. The intervals of a level that reaches it in no cell start at 0.
+        threshold: the z-score from `find_threshold`. If none of a level's counts reaches it, the level may be empty,
+            and its intervals start at 0.
     """
     if not sizes[0].error:
         return [list(level) for level in counts]
@@ -84,7 +89,7 @@ def reconcile_counts(
     reconciled = []
     for level, level_values, present in zip(counts, values.tolist(), is_present.tolist(), strict=True):
         cells = zip(level, level_values, sizes, strict=True)
-        reconciled.append([_move_count(count, value, size, present) for count, value, size in cells])
+        reconciled.append([_replace_count(count, value, size, present) for count, value, size in cells])
     return reconciled
 
 
@@ -94,7 +99,11 @@ def project_counts(values: Floats, total: float) -> Floats:
 
 
 def _project_table(values: Floats, sizes: Floats, is_used: NDArray[np.bool_]) -> Floats:
-    """Project the column of all rows first, so that raising each group's cell to 0 does not inflate a rare level."""
+    """Project counts of shape (levels, 1 + groups) onto the constraints.
+
+    The levels' totals in column 0 are projected first. Otherwise, raising each group's negative count to 0 would
+    inflate the total of a rare level.
+    """
     projected = np.zeros_like(values)
     level_totals = project_counts(values[is_used, 0], sizes[0])
     projected[is_used, 0] = level_totals
@@ -124,15 +133,15 @@ def _find_shifts(rows: Floats, totals: Floats) -> Floats:
     return np.asarray(shifts.min(axis=1))
 
 
-def _move_count(count: Count, value: float, size: Estimate, is_present: bool) -> Count:
-    rows = _move(count.rows.within(0), value, is_present)
+def _replace_count(count: Count, value: float, size: Estimate, is_present: bool) -> Count:
+    rows = _replace_value(count.rows.within(0), value, is_present)
     if count.share is None or not size.value:
         return Count(rows)
-    share = _move(count.share.within(0, 1), min(value / size.value, 1.0), is_present)
+    share = _replace_value(count.share.within(0, 1), min(value / size.value, 1.0), is_present)
     return Count(rows, share)
 
 
-def _move(unbiased: Estimate, value: float, is_present: bool) -> Estimate:
+def _replace_value(unbiased: Estimate, value: float, is_present: bool) -> Estimate:
     """Return the projected `value`, with the unbiased interval widened to contain it."""
     low, high = unbiased.ends
     low = min(low, value) if is_present else 0.0

@@ -35,7 +35,7 @@ class HistogramLearner(SumLearner):
     A row is in one group, so groups do not raise the sensitivity.
 
     Attributes:
-        groups: the level of `table.baseline.by` that each group has; a single group without that setting.
+        groups: each group's level index in the column `table.baseline.by`; [0] without that setting.
     """
 
     def __init__(self, study: StudyParameters, most_edges: int) -> None:
@@ -43,12 +43,12 @@ class HistogramLearner(SumLearner):
         self._columns = {name: study.table.columns[name] for name in sorted(study.table.columns)}
         self._numeric = {name: column for name, column in self._columns.items() if not isinstance(column, Category)}
         self._most_edges = most_edges
-        self._sizes = []  # the number of counts of each column
+        self._histogram_sizes = []  # the number of counts of each column
         for column in self._columns.values():
             if isinstance(column, Category):
-                self._sizes.append(len(column.levels) + 1)
+                self._histogram_sizes.append(len(column.levels) + 1)
             else:
-                self._sizes.append(most_edges + 2)
+                self._histogram_sizes.append(most_edges + 2)
         self._by = study.table.baseline.by if study.table.baseline else None
         self.groups = [0] if self._by is None else study.table.possible_levels(self._by)
 
@@ -67,7 +67,7 @@ class HistogramLearner(SumLearner):
         all_counts = stored.counts
         if members is not None and len(members) < len(self.groups):
             all_counts = stored.group_sums[members].sum(axis=0)[: len(all_counts)]
-        column_counts = np.split(all_counts, np.cumsum(self._sizes)[:-1])
+        column_counts = np.split(all_counts, np.cumsum(self._histogram_sizes)[:-1])
         padded_edges = dict(zip(self._numeric, stored.edges, strict=True))
 
         histograms = {}
@@ -80,7 +80,7 @@ class HistogramLearner(SumLearner):
         return histograms
 
     def shown_edges(self, state: State) -> dict[str, Floats]:
-        """Return the edges of equal bins, in which a histogram is shown. They are among those that were counted."""
+        """Return the edges of the equal-width bins for display. They are a subset of the counted edges."""
         edges = state.get("statistics.shown_edges", StatisticsState(state).edges)
         return {name: np.unique(padded) for name, padded in zip(self._numeric, edges, strict=True)}
 
@@ -88,15 +88,15 @@ class HistogramLearner(SumLearner):
         """Return the noise in a count over the groups with these indices."""
         return StatisticsState(state).noise_sd * math.sqrt(len(members) / len(self.groups))
 
-    def _divide(self, rows: Columns) -> list[Columns]:
+    def _split_by_group(self, rows: Columns) -> list[Columns]:
         if self._by is None:
             return [rows]
         return [rows.take(rows.values[self._by] == level) for level in self.groups]
 
-    def _count(self, state: State, rows: Columns) -> Floats:
+    def _count_histograms(self, state: State, rows: Columns) -> Floats:
         edges = dict(zip(self._numeric, StatisticsState(state).edges, strict=True))
         counts = []
-        for name, size in zip(self._columns, self._sizes, strict=True):
+        for name, size in zip(self._columns, self._histogram_sizes, strict=True):
             values = rows.values[name]
             if name in edges:
                 bins = np.searchsorted(np.sort(edges[name]), values, "right")

@@ -80,7 +80,7 @@ def describe_counts(
         sites: each site's count; None for a site that did not answer.
         unit: "rows" or "persons".
         outcome: the column in which an eligible row needs a value, if there is one.
-        persons: the exact number of persons beside that of rows, by site and for `ALL_SITES`.
+        persons: for an exact study of rows, the number of persons at each site and at `ALL_SITES`.
     """
     is_noised = total.error > 0
     columns = ["site", unit]

@@ -6,11 +6,14 @@ from fedbucket.learners.results.stored_tables import DataTable
 from fedbucket.learners.statistics.baseline_cells import UNNAMED, BaselineTable
 
 Differences = dict[tuple[str, str, str], float | None]
-"""By a line's column, statistic and level: the second group less the first; None if neither group varies."""
+"""Standardised differences (second group minus first), keyed by a line's column, statistic and level.
+
+A difference is None if neither group varies.
+"""
 
 
 def find_compared_groups(baseline: BaselineTable) -> list[int]:
-    """Return the indices of the two named groups; none unless the table is exact, and has exactly two."""
+    """Return the indices of the two groups to compare; [] unless the table is exact and has two named groups."""
     if not baseline.exact or baseline.by is None or baseline.groups[0] != "all":
         return []
     unnamed = (*UNNAMED, "(missing)")
@@ -19,7 +22,7 @@ def find_compared_groups(baseline: BaselineTable) -> list[int]:
 
 
 def standardise_differences(baseline: BaselineTable) -> Differences:
-    """Return the difference of each mean and share, over the root of the mean of the two groups' variances."""
+    """Return (m₂ − m₁) / √((v₁ + v₂) / 2) for each mean and share, where m and v are a group's mean and variance."""
     indices = find_compared_groups(baseline)
     if not indices:
         return {}
@@ -50,7 +53,7 @@ def _bernoulli_variance(share: float) -> float:
 
 
 def list_data(differences: Differences) -> list[DataTable]:
-    """Return the differences with every digit, if there are any."""
+    """Return a list with the unrounded table of differences, or [] if there are no differences."""
     columns = ["column", "statistic", "level", "difference"]
     if not differences:
         return []

@@ -30,9 +30,9 @@ def round_edges(column: Numeric | Date, low: float, high: float, bins: int = BIN
 
 
 def split_full_bins(edges: Floats, learned: Distribution, most: int) -> Floats:
-    """Return up to `most` edges: the given ones, and more where bins are expected to hold most rows.
+    """Split the bins that `learned` expects to be fullest, until there are at most `most` edges.
 
-    Equal bins alone would put every quartile of a skewed column into the first one.
+    Equal bins alone would put every quartile of a skewed column into the first bin.
     """
     least_width = NARROW * float(np.diff(edges).max())
     least_rows = learned.mass.sum() / most
@@ -58,7 +58,7 @@ def _cut_fullest_bin(edges: Floats, learned: Distribution, least_rows: float, le
 def _find_cut(learned: Distribution, low: float, high: float, least_width: float) -> float | None:
     """Return a value that about halves the rows of a bin; None if it cannot be split.
 
-    Edges of the learned distribution come first, because they enclose the values that many rows share.
+    An edge of the learned distribution is preferred, because those edges enclose the values that many rows share.
     """
     inner = learned.edges[(learned.edges > low) & (learned.edges < high)]
     if len(inner):

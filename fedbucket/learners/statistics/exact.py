@@ -2,8 +2,9 @@
 
     quantiles × 4 → histograms
 
-Every round adds up each column's moments, and narrows the brackets around the two values on either side of each
-quantile. The sums are exact and not bounded, so they can disclose individuals, as a quantile itself does.
+A quantile is interpolated between two neighbouring values of the column. The search keeps a *bracket* for each of them:
+an interval that is known to contain the value. Every round narrows the brackets, and adds up each column's moments. The
+sums are exact and not bounded, so they can disclose individuals, as a quantile itself does.
 """
 
 import math
@@ -23,8 +24,9 @@ from fedbucket.protocol.sums import SumRound
 from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.encoding import Floats
 
-_COMFORTABLE_SIZE = 2**17  # elements of a sum; wide tables get fewer parts to stay near it
-_PARTS_LIMITS = (64, 512)  # five rounds then give five to nine digits
+# Wide tables cut each bracket into fewer parts, so that a sum has about this many elements.
+_TARGET_SUM_SIZE = 2**17
+_PARTS_LIMITS = (64, 512)  # parts per bracket and round; five rounds then find five to nine digits
 _EXACT_WIDTH = 1e-7  # relative width of a bracket that counts as one value
 _UNSETTLED = "the rounds that locate it were void, or had different sites"
 _LARGEST_TOTAL = 2.0**40  # no honest digit or count is larger
@@ -41,7 +43,7 @@ class ExactStatisticsLearner(HistogramLearner):
         self._shape = (row_sets, len(self._numeric))
         self._brackets_shape = (*self._shape, len(QUANTILES), 2)
         bracket_count = math.prod(self._brackets_shape)
-        self._parts = int(np.clip(_COMFORTABLE_SIZE // max(bracket_count, 1), *_PARTS_LIMITS))
+        self._parts = int(np.clip(_TARGET_SUM_SIZE // max(bracket_count, 1), *_PARTS_LIMITS))
 
         # A sum has the moments' digits, the counts below each bracket's edges and, in the last round, the histograms.
         self._moments_end = 3 * DIGITS * math.prod(self._shape)
@@ -52,7 +54,7 @@ class ExactStatisticsLearner(HistogramLearner):
         search_rounds = self.study.table.exact_extra_rounds
         share = 1 / (search_rounds + 1)
         rounds = [SumRound("quantiles", self._search_end, share)] * search_rounds
-        rounds.append(SumRound("histograms", self._search_end + len(self.groups) * sum(self._sizes), share))
+        rounds.append(SumRound("histograms", self._search_end + len(self.groups) * sum(self._histogram_sizes), share))
         return tuple(rounds)
 
     def initial_state(self) -> State:
@@ -61,8 +63,8 @@ class ExactStatisticsLearner(HistogramLearner):
             "exact.moments": np.zeros((*self._shape, 3)),
             "exact.brackets": brackets,
             "statistics.edges": self._choose_edges(brackets),
-            "statistics.counts": np.zeros(sum(self._sizes)),
-            "statistics.groups": np.zeros((len(self.groups), sum(self._sizes))),
+            "statistics.counts": np.zeros(sum(self._histogram_sizes)),
+            "statistics.groups": np.zeros((len(self.groups), sum(self._histogram_sizes))),
             "statistics.noise_sd": np.zeros(1),
         }
 
@@ -79,7 +81,7 @@ class ExactStatisticsLearner(HistogramLearner):
             return self.sanitize({**state, **self.step(round_, state, total)})
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
-        groups = self._divide(rows)
+        groups = self._split_by_group(rows)
         row_sets = [rows] if self._by is None else [rows, *groups]
         means = StatisticsState(state).moments[..., 1]
         moments = np.zeros((*self._shape, 3))
@@ -92,12 +94,12 @@ class ExactStatisticsLearner(HistogramLearner):
                     deviations = values - means[row_set, column]
                     moments[row_set, column] = len(values), deviations.sum(), np.square(deviations).sum()
                 for index in np.ndindex(len(QUANTILES), 2):
-                    edges = self._cut(state, (row_set, column, *index))
+                    edges = self._cut_stored_bracket(state, (row_set, column, *index))
                     below[row_set, column, *index] = np.searchsorted(values, edges)
 
         counts = []
         if self.plan[round_].kind == "histograms":
-            counts = [self._count(state, group) for group in groups]
+            counts = [self._count_histograms(state, group) for group in groups]
         return np.concatenate([widen(moments.ravel()), below.ravel(), *counts])
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
@@ -119,7 +121,7 @@ class ExactStatisticsLearner(HistogramLearner):
             row_set, column, quantile, side = index
             position = (sizes[row_set, column] - 1) * QUANTILES[quantile]
             rank = math.floor(position) if side == 0 else math.ceil(position)
-            brackets[index] = narrow_bracket(self._cut(state, index), below[index], rank)
+            brackets[index] = narrow_bracket(self._cut_stored_bracket(state, index), below[index], rank)
 
         updates = {"exact.moments": moments, "exact.brackets": brackets}
         if self.plan[round_].kind == "quantiles":
@@ -134,7 +136,7 @@ class ExactStatisticsLearner(HistogramLearner):
         brackets = StatisticsState(state).brackets[row_set]
         return {name: _summarise(moments[index], brackets[index]) for index, name in enumerate(self._numeric)}
 
-    def _cut(self, state: State, index: tuple[int, ...]) -> Floats:
+    def _cut_stored_bracket(self, state: State, index: tuple[int, ...]) -> Floats:
         low, high = StatisticsState(state).brackets[index].tolist()
         return cut_bracket(low, high, self._parts)
 
@@ -176,6 +178,6 @@ def _interpolate(brackets: Floats, fraction: float) -> Figure:
     first, second = np.array([(neighbour.value, *neighbour.ends) for neighbour in neighbours])
     value, low, high = (first + fraction * (second - first)).tolist()
     quantile = estimate_from_bounds(value, low, high)
-    if high - low <= _EXACT_WIDTH * np.abs(brackets).max() + 1e-290:
+    if high - low <= _EXACT_WIDTH * np.abs(brackets).max() + 1e-290:  # the tiny constant admits a bracket around 0
         return quantile.model_copy(update={"error": 0.0})
     return quantile

@@ -11,8 +11,8 @@ from fedbucket.learners.sums.learner import study_of
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, Table
 
-_WIDE_POINTS = 10.0  # percentage points
-_SMALL_GROUP = 0.1  # share of the rows. The groups' sizes are not known beforehand
+_WIDE_POINTS = 10.0  # a wider margin, in percentage points, causes a warning
+_SMALL_GROUP = 0.1  # the assumed share of a small group, because the real sizes are not known beforehand
 
 
 def forecast_margins(settings: FederationSettings) -> Forecast:
@@ -22,7 +22,8 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
         return Forecast()
     table = study.table
     learner = choose_learner(study)
-    count_margin = Z * learner.count_scale * study.noise_at(learner.plan[-1].share)  # of a count over all groups
+    # The margin of a count over all groups.
+    count_margin = Z * learner.count_scale * study.noise_at(learner.plan[-1].share)
 
     points = {"overall": 100 * count_margin / study.rows}
     by = table.baseline.by if table.baseline else None
@@ -32,9 +33,8 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
         points["in groups of equal size"] = points["overall"] * group_factor
     if table.per_site:
         fewest_rows = min(entry.examples for entry in settings.client)
-        points["at the smallest site"] = (
-            100 * group_factor * count_margin / math.sqrt(len(settings.client)) / fewest_rows
-        )
+        site_margin = 100 * group_factor * count_margin / math.sqrt(len(settings.client)) / fewest_rows
+        points["at the smallest site"] = site_margin
 
     is_wide = max(points.values()) > _WIDE_POINTS
     if by is not None:

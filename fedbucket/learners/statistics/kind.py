@@ -64,7 +64,7 @@ class StatisticsKind(ReportKind):
         return present_statistics(self.settings, fields)
 
     def list_clipped_columns(self) -> list[str]:
-        """Return no columns: the table states the range of each mean itself."""
+        """Return an empty list, because the baseline table itself states the range to which each mean is clipped."""
         return []
 
 

@@ -18,18 +18,19 @@ from fedbucket.tables.rows.encoding import Floats
 
 _MAX_EDGES = 63
 _MIN_BINS = 4
-_RANGE_SHARE = 0.5
-_EXACT_REACH = 1000  # without noise, a mean takes in values this many times as far out as the learned bins
+_RANGE_SHARE = 0.5  # the share of the budget for the range rounds
+# Without noise, a mean's clipping range is this many times as wide as the learned bins.
+_EXACT_REACH = 1000
 _MIN_RADIUS = 1e-100
-_BINS_FACTOR = 1.2  # bins per square root of the rows over the noise
+_BINS_FACTOR = 1.2  # number of bins = this factor × √(rows / noise)
 _TAIL_LIMITS = (0.002, 0.1)  # the share of the rows beyond each end of the equal bins
 
 
 class StatisticsLearner(HistogramLearner):
     """Counts rows in about ten equal bins of every numeric column.
 
-    With `table.method = 2`, the number of bins depends on the noise, and full bins are split. With `table.baseline`, a
-    row also adds each number, scaled to −1…1.
+    With `table.method = 2`, the number of bins depends on the noise, and full bins are split. With `table.baseline`,
+    the study also measures means: a row adds each of its numbers, clipped and scaled to −1…1.
     """
 
     adds_up = True
@@ -38,13 +39,13 @@ class StatisticsLearner(HistogramLearner):
         super().__init__(study, EQUAL_EDGES if study.table.method == 1 else _MAX_EDGES)
         without_range = {name: column for name, column in self._numeric.items() if column.range is None}
         self._ranges = RangeFinder(study, without_range, _RANGE_SHARE)
-        self._averaged = list(self._numeric) if study.table.baseline else []
-        self._group_size = sum(self._sizes) + len(self._averaged)
-        self._scale = math.sqrt(len(self._columns) + len(self._averaged))
+        self._averaged_columns = list(self._numeric) if study.table.baseline else []
+        self._group_size = sum(self._histogram_sizes) + len(self._averaged_columns)
+        self._row_norm = math.sqrt(len(self._columns) + len(self._averaged_columns))
 
     @property
     def count_scale(self) -> float:
-        return self._scale * math.sqrt(len(self.groups))
+        return self._row_norm * math.sqrt(len(self.groups))
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
@@ -54,7 +55,7 @@ class StatisticsLearner(HistogramLearner):
 
     def initial_state(self) -> State:
         state = self._ranges.initial_state()
-        counted = {"statistics.counts": np.zeros(sum(self._sizes)), "statistics.noise_sd": np.zeros(1)}
+        counted = {"statistics.counts": np.zeros(sum(self._histogram_sizes)), "statistics.noise_sd": np.zeros(1)}
         if self.study.table.baseline is not None:
             counted["statistics.groups"] = np.zeros((len(self.groups), self._group_size))
         return {**state, **self._choose_edges(state), **counted}
@@ -62,15 +63,17 @@ class StatisticsLearner(HistogramLearner):
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
         if self.plan[round_].kind == "ranges":
             return self._ranges.sum_rows(state, rows)
-        return np.concatenate([self._sum_group(state, part) for part in self._divide(rows)])
+        return np.concatenate([self._sum_group(state, part) for part in self._split_by_group(rows)])
 
     def _sum_group(self, state: State, rows: Columns) -> Floats:
         limits = self.mean_limits(state)
-        sums = [(_scale_values(rows.values[name], *limits[name]) * rows.weights).sum() for name in self._averaged]
-        return np.concatenate([self._count(state, rows), sums]) / self._scale
+        sums = [
+            (_scale_values(rows.values[name], *limits[name]) * rows.weights).sum() for name in self._averaged_columns
+        ]
+        return np.concatenate([self._count_histograms(state, rows), sums]) / self._row_norm
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
-        """Return the tensors that a round changes. Counts are those of the clients that took part, not scaled up."""
+        """Return the tensors that a round changes. Counts are not scaled up to compensate for absent clients."""
         if total is None:
             return {}
         if self.plan[round_].kind == "ranges":
@@ -78,13 +81,13 @@ class StatisticsLearner(HistogramLearner):
             return {**updates, **self._choose_edges(updates)}
         noise_sd = np.array([self.count_scale * total.noise_sd])
         if self.study.table.baseline is None:
-            return {"statistics.counts": self._scale * total.values, "statistics.noise_sd": noise_sd}
-        groups = self._scale * total.values.reshape(len(self.groups), self._group_size)
-        counts = groups.sum(axis=0)[: sum(self._sizes)]
+            return {"statistics.counts": self._row_norm * total.values, "statistics.noise_sd": noise_sd}
+        groups = self._row_norm * total.values.reshape(len(self.groups), self._group_size)
+        counts = groups.sum(axis=0)[: sum(self._histogram_sizes)]
         return {"statistics.counts": counts, "statistics.noise_sd": noise_sd, "statistics.groups": groups}
 
     def mean_limits(self, state: State) -> dict[str, tuple[float, float]]:
-        """Return by numeric column the centre and radius of the interval to which a mean limits its values."""
+        """Return, for each numeric column, the centre and radius of the interval to which its mean clips values."""
         limits = {}
         for (name, column), edges in zip(self._numeric.items(), StatisticsState(state).edges, strict=True):
             low = float(edges.min())
@@ -100,7 +103,7 @@ class StatisticsLearner(HistogramLearner):
     def summarise(self, state: State, members: list[int]) -> dict[str, NumberSummary]:
         histograms = self.histograms(state, members)
         noise_sd = self.noise_sd(state, members)
-        if self._averaged:
+        if self._averaged_columns:
             measured = self._measured_sums(state, members, histograms)
         else:
             measured = {}
@@ -112,11 +115,11 @@ class StatisticsLearner(HistogramLearner):
         return summaries
 
     def _measured_sums(self, state: State, members: list[int], histograms: Histograms) -> dict[str, MeasuredSum]:
-        sums = StatisticsState(state).group_sums[members].sum(axis=0)[sum(self._sizes) :]
+        sums = StatisticsState(state).group_sums[members].sum(axis=0)[sum(self._histogram_sizes) :]
         limits = self.mean_limits(state)
         rows = count_rows([counts for _, counts in histograms.values()], self.noise_sd(state, members))
         measured = {}
-        for name, total in zip(self._averaged, sums.tolist(), strict=True):
+        for name, total in zip(self._averaged_columns, sums.tolist(), strict=True):
             centre, radius = limits[name]
             measured[name] = MeasuredSum(total, centre, radius, rows, missing=float(histograms[name].counts[-1]))
         return measured

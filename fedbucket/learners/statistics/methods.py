@@ -10,7 +10,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 
 def choose_learner(study: StudyParameters) -> HistogramLearner:
-    """Return the exact learner for a study without noise, unless that started with `table.method = 1`."""
+    """Return the exact learner if the study has no noise and `table.method` > 1, and otherwise the binned one."""
     is_exact = not study.noise_sd and study.table.method > 1
     if is_exact:
         return ExactStatisticsLearner(study)

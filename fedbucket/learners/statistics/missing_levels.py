@@ -10,7 +10,8 @@ from fedbucket.protocol.settings.tables.models import SECTIONS
 def add_missing_levels(table: Mapping[str, Any]) -> dict[str, Any]:
     """Return the unvalidated content of a `[table]` with "" as the last level of each category that lacks it.
 
-    Under privacy the further count would add noise. An outcome's classes and a column with criteria stay as agreed.
+    Only exact studies do this, because in a private study the extra count would add noise. The outcome, and any column
+    with inclusion criteria, keep their agreed levels.
     """
     columns = table.get("columns")
     if not isinstance(columns, dict):

@@ -1,7 +1,8 @@
-"""Exact order statistics from sums of counts: each round cuts the bracket around one into equal parts.
+"""Find exact order statistics from sums of counts.
 
-The parts are equal in the bits of a float64, so every round gains the same number of digits, whatever the unit of the
-column and however far its outliers lie.
+A *bracket* is an interval that contains the wanted value. Each round cuts it into parts, and keeps the part with the
+value. All parts contain equally many float64 numbers, so every round gains the same number of digits, whatever the unit
+of the column and however far its outliers lie.
 """
 
 import numpy as np
@@ -15,14 +16,14 @@ WIDEST = 1e100  # the first bracket is from −WIDEST to WIDEST
 
 def cut_bracket(low: float, high: float, parts: int) -> Floats:
     """Return `parts` + 1 edges from `low` to `high`, with about equally many floats between neighbours."""
-    first = _position(low)
-    last = _position(high)
+    first = _rank_among_floats(low)
+    last = _rank_among_floats(high)
     positions = np.array([first + (last - first) * index // parts for index in range(parts + 1)], np.int64)
     return np.asarray(np.sign(positions) * np.abs(positions).view(np.float64), np.float64)
 
 
 def narrow_bracket(edges: Floats, below: Floats, rank: int) -> tuple[float, float]:
-    """Return the edges around the value of this rank, from 0, given how many values lie below each edge.
+    """Return the two edges around the value of a zero-based `rank`. `below` counts the values below each edge.
 
     If the value has left the bracket, because other clients answered, the search starts again on that side.
     """
@@ -32,12 +33,12 @@ def narrow_bracket(edges: Floats, below: Floats, rank: int) -> tuple[float, floa
 
 
 def read_bracket(low: float, high: float) -> Estimate:
-    """Return the number with the fewest digits in a bracket. It is the value itself if that has few enough."""
+    """Return the number with the fewest digits in a bracket. This recovers a value such as 36.6 exactly."""
     last = max(low, float(np.nextafter(high, low)))
     return estimate_from_bounds(round_between(low, last), low, last)
 
 
-def _position(value: float) -> int:
+def _rank_among_floats(value: float) -> int:
     """Return the rank of a float among all floats, counted from 0.0. Positive floats are ordered like their bits."""
     magnitude = int(np.float64(abs(value)).view(np.int64))
     return -magnitude if value < 0 else magnitude

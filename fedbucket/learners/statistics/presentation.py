@@ -28,7 +28,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.wording import SPACE, capitalize_first, count, join_first_few, series
 
-_MAX_BINS = 20  # a histogram with this many bins leaves out those that hold little but noise
+_MAX_BINS = 20  # from this many bins on, a histogram omits the counts that are at most twice the noise
 _NOTABLE_CLIPPING = 0.01  # the share of clipped values from which a mean gets a warning
 
 
@@ -103,7 +103,7 @@ def present_statistics(settings: FederationSettings, summary: Mapping[str, Any])
         data.append(baseline.to_data(name, describe_counting(settings)))
     return StudyResult(
         title="Baseline table",
-        answer=_answer(overall),
+        answer=_state_answer(overall),
         notices=tuple(notices),
         exhibits=tuple(exhibits),
         details=(*cells, *_list_histograms(statistics, baselines["baseline"], names, counting)),
@@ -121,13 +121,14 @@ def _read_sizes(baseline: BaselineTable) -> tuple[Estimate, dict[str, Estimate]]
     return total, dict(zip(levels, sizes, strict=True))
 
 
-def _answer(table: TableOne) -> Answer:
+def _state_answer(table: TableOne) -> Answer:
     baseline = table.baseline
     names = table.names
     total, sizes = _read_sizes(baseline)
     rows = describe_count(total, names.nouns)
     groups = [level for level, size in sizes.items() if size.ends[0] >= 0.5]
-    is_divided = names.settings.protects_persons  # a group's size is then not a number of persons
+    # A person can be divided between groups, whose sizes are then not numbers of persons.
+    is_divided = names.settings.protects_persons
     is_precise = margin_of(total) < total.value / 4
     if baseline.by and len(groups) == 2 and is_precise and not is_divided:
         smaller = min(groups, key=lambda level: sizes[level].value)

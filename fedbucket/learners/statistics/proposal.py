@@ -73,7 +73,7 @@ class StatisticsRequest(ModelRequest):
         table = self.propose_from_schema(proposal.table, scope)
         if not scope.is_private and not self.only_counts:
             table = build_table(add_missing_levels(table.model_dump(mode="json")), {"by": "by"})
-        if scope.target is None:  # then no row is left out for it
+        if scope.target is None:  # the target is only a placeholder, and excludes no rows
             proposal = replace(proposal, rare=(), unknown=0)
         return replace(proposal, table=table)
 
@@ -94,7 +94,7 @@ class StatisticsRequest(ModelRequest):
 
 
 def _propose_columns(sites: Sites, scope: Scope, groups: Sequence[str]) -> SchemaProposal:
-    """Return a schema of all suitable columns. It needs a target, for which any such column will do."""
+    """Propose a schema of all suitable columns. A schema needs a target, so any suitable column stands in."""
     if scope.target is not None:
         return propose(sites, scope.target, DEFAULT_MODEL, scope.person, groups)
     if scope.person == "":

@@ -22,10 +22,12 @@ from fedbucket.protocol.weights import layout
 
 
 def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | None = None) -> dict[str, Any] | None:
-    """Return the results in global model `round_`, as the statistics page takes them; None if it has none.
+    """Return the content of the statistics page from global model `round_`.
+
+    Returns None unless that is the final model, and its last round was completed.
 
     Args:
-        table: the study's schema with its columns in the order in which to show them. Published settings sort them.
+        table: the schema with its columns in display order. The default has them sorted, as in the published settings.
     """
     settings = kind.settings
     table = table or kind.table

@@ -1,8 +1,8 @@
 """Means and quantiles from a noised histogram, with 95 % intervals for the exact value on the same rows.
 
 The bins come from earlier rounds, and noise may have put them anywhere. Given the bins, the counts have fresh noise of
-known size. So the intervals assume nothing about the bins, nor about where the rows lie within one: badly placed bins
-make a figure wide or withheld, but not wrong. Sampling error is not included.
+known size. So the intervals assume nothing about the bins, nor about where the rows lie within a bin. Badly placed bins
+can widen an interval or cause an estimate to be withheld, but cannot make it wrong. Sampling error is not included.
 """
 
 import math
@@ -28,9 +28,11 @@ _UNRESOLVED = "the learned bins are too wide for the values: agree on a range"
 _OUTSIDE = "too many rows may lie outside the learned range: agree on a range"
 _TOTAL_SDS = 4.0  # standard deviations of noise that the number of rows must exceed
 _VAST_RATIO = 20  # a bin whose edges differ by this factor does not show the magnitude of its values
-_BIN_SDS = 3.0  # standard deviations of noise from which bins hold rows
-_REPEATED_SHARE = 0.2  # share of the rows in a narrow bin from which they are taken to equal its round lower edge
-_MAX_OUTSIDE_SHARE = 0.25  # the largest share of clipped rows for a mean; its interval may reach twice that
+_BIN_SDS = 3.0  # bins count as occupied beyond this many standard deviations of noise
+# If a narrow bin holds more than this share of the rows, they are assumed to repeat one value: the bin's lower edge.
+_REPEATED_SHARE = 0.2
+# A mean is withheld if a larger share of the rows is clipped, or if that share's interval exceeds twice this limit.
+_MAX_OUTSIDE_SHARE = 0.25
 
 
 class ClippedRange(NamedTuple):
@@ -47,7 +49,7 @@ class NumberSummary:
 
     Attributes:
         quantiles: the quantile at each share in `QUANTILES`.
-        clipped: None if the mean is withheld, or is that of the values themselves.
+        clipped: how the values were clipped for the mean; None if they were not, or if the mean is withheld.
         sd: the sample standard deviation; None if the study does not measure it.
     """
 
@@ -58,7 +60,13 @@ class NumberSummary:
 
 
 class MeasuredSum(NamedTuple):
-    """The noised sum of (value − centre) / radius, limited to −1…1, with the group's rows and the missing values."""
+    """The noised sums from which a column's mean is computed.
+
+    Attributes:
+        total: the sum of (value − centre) / radius, with each term clipped to −1…1.
+        rows: the number of rows in the group.
+        missing: how many of those rows have no value in the column.
+    """
 
     total: float
     centre: float
@@ -97,7 +105,8 @@ class BinnedColumn:
         """Return the quantiles, and the mean of the values clipped to the outer edges.
 
         Args:
-            is_agreed: whether the parties chose these edges. The mean is then given however many rows lie outside.
+            is_agreed: whether the edges come from an agreed range. The mean is then reported even if many rows lie
+                outside that range.
         """
         is_outer = np.isin(np.arange(len(self.counts)), [0, len(self.edges)])
         outside = self._average(is_outer.astype(np.float64))
@@ -113,7 +122,7 @@ class BinnedColumn:
             return NumberSummary(_UNRESOLVED, quantiles)
 
         clipped = ClippedRange(float(self.edges[0]), float(self.edges[-1]), outside.within(0, 1))
-        if measured and measured.radius > clipped.high - clipped.low:  # it reaches beyond the bins
+        if measured and measured.radius > clipped.high - clipped.low:  # the mean's range is wider than the bins
             _, most_outside = clipped.outside.ends
             clipped = ClippedRange(
                 low=measured.centre - measured.radius,
@@ -129,22 +138,20 @@ class BinnedColumn:
         return NumberSummary(mean.within(clipped.low, clipped.high), quantiles, clipped)
 
     def _list_vast_bins(self) -> Iterator[tuple[float, float]]:
-        """Yield the edges of bins that hold rows, reach from near 0 far out, and have no rows beyond them.
+        """Yield the edges of each outermost occupied bin that spans over an order of magnitude, such as 0 to 10⁶.
 
-        Such a bin may be any factor too wide. An interval would cover, but the value within it would mislead.
+        The values in such a bin could all be tiny. An interval would still cover the true value, but a point estimate
+        inside the bin would mislead.
         """
         for index, (low, high) in enumerate(pairwise(self.edges.tolist()), start=1):
             near, far = sorted([abs(low), abs(high)])
             beyond = self.counts[index + 1 :] if high > 0 else self.counts[:index]
-            if (
-                far > max(_VAST_RATIO * near, 1e-9)
-                and self._has_rows(self.counts[[index]])
-                and not self._has_rows(beyond)
-            ):
+            is_vast = far > max(_VAST_RATIO * near, 1e-9)
+            if is_vast and self._has_rows(self.counts[[index]]) and not self._has_rows(beyond):
                 yield low, high
 
     def _has_rows(self, counts: Floats) -> bool:
-        """Return whether the bins' total is significant, or any one bin is by a stricter threshold."""
+        """Return whether the bins' total is significant, or a single bin passes a threshold that is 15 % stricter."""
         least = _BIN_SDS * self.noise_sd + 1e-3
         return bool(counts.sum() > least * math.sqrt(len(counts)) or counts.max() > 1.15 * least)
 
@@ -176,7 +183,11 @@ class BinnedColumn:
         )
 
     def _quantile(self, share: float) -> Figure:
-        """Return a quantile, between the nearest edges that have significantly fewer and more rows below them."""
+        """Return a quantile, or why it is withheld.
+
+        Its interval runs between the nearest edges that have significantly less, and significantly more, than `share`
+        of the rows below them.
+        """
         below = np.cumsum(self.counts[:-1])
         total = float(self.counts.sum())
         bins_below = np.arange(1, len(self.counts))

@@ -24,7 +24,7 @@ from fedbucket.learners.statistics.differences import Differences, find_compared
 from fedbucket.wording import SPACE
 
 _QUARTILES = ("median", "lower quartile", "upper quartile")
-_MAX_PLOTTED = 24
+_MAX_PLOTTED_LEVELS = 24
 _MAX_SERIES = 6
 
 
@@ -37,7 +37,7 @@ class TableOne:
 
     @property
     def is_noised(self) -> bool:
-        """Whether its figures have margins, from noise or from binning."""
+        """Whether the table's figures have margins, from noise or from binning."""
         return not self.baseline.exact
 
     @property
@@ -55,7 +55,7 @@ class TableOne:
 
     @cached_property
     def columns(self) -> dict[str, list[BaselineLine]]:
-        """The lines of each column. A line for missing or other values needs a count above 0."""
+        """The lines of each column. A line for missing or other values is omitted if all its counts are 0."""
         columns: dict[str, list[BaselineLine]] = {}
         for line in self.baseline.lines[1:]:
             is_residual = line.statistic == "missing" or line.level in (*UNNAMED, "(missing)")
@@ -96,7 +96,7 @@ class TableOne:
         return Table(name, caption, tuple(head), tuple(rows), notes)
 
     def figure(self) -> Figure | None:
-        """Return the share of each level by group or, without categories, each number's quartiles."""
+        """Plot each level's share by group. A table without categories gets plots of its quartiles instead."""
         indices = range(1, len(self.baseline.groups))
         if not self.baseline.by or not 0 < len(indices) <= _MAX_SERIES:
             indices = range(1)  # plot only the group of all rows
@@ -116,9 +116,9 @@ class TableOne:
         else:
             notes = []
         notes += self.counting_notes
-        if len(rows) > _MAX_PLOTTED:
-            notes.append(f"The first {_MAX_PLOTTED} of {len(rows)} levels are shown.")
-        plot = DotPlot("Shares", Axis("Share", "percent", reference=0.0), series, tuple(rows[:_MAX_PLOTTED]))
+        if len(rows) > _MAX_PLOTTED_LEVELS:
+            notes.append(f"The first {_MAX_PLOTTED_LEVELS} of {len(rows)} levels are shown.")
+        plot = DotPlot("Shares", Axis("Share", "percent", reference=0.0), series, tuple(rows[:_MAX_PLOTTED_LEVELS]))
         return Figure("shares", f"{self.share_of} with each characteristic", (plot,), tuple(notes))
 
     def _plot_quartiles(self, indices: range, series: tuple[str, ...]) -> Figure | None:
@@ -146,16 +146,16 @@ class TableOne:
         label = self.names.label(column)
         if "mean" not in by_statistic:
             yield Row(f"{label}, n (%)")
-            yield from (self._count_row(line.level, f"{label}: {line.level}, n (%)", line) for line in lines)
+            yield from (self._make_count_row(line.level, f"{label}: {line.level}, n (%)", line) for line in lines)
             return
         yield Row(self.names.with_unit(column))
         deviations = by_statistic.get("standard deviation")
-        yield self._mean_row(column, by_statistic["mean"], deviations)
-        yield self._median_row(column, [by_statistic[name] for name in _QUARTILES], deviations)
+        yield self._make_mean_row(column, by_statistic["mean"], deviations)
+        yield self._make_median_row(column, [by_statistic[name] for name in _QUARTILES], deviations)
         if "missing" in by_statistic:
-            yield self._count_row("Missing, n (%)", f"{label}: missing, n (%)", by_statistic["missing"])
+            yield self._make_count_row("Missing, n (%)", f"{label}: missing, n (%)", by_statistic["missing"])
 
-    def _count_row(self, label: str, full_label: str, line: BaselineLine) -> Row:
+    def _make_count_row(self, label: str, full_label: str, line: BaselineLine) -> Row:
         cells = []
         for cell, size in zip(line.cells, self.baseline.lines[0].cells, strict=True):
             cells.append(_format_level(cell, size.estimate))
@@ -165,7 +165,7 @@ class TableOne:
             cells.append(f"±{format_margin(max(margins))} points" if margins else NOT_GIVEN)
         return Row(label, tuple(cells), is_indented=True, full_label=full_label)
 
-    def _mean_row(self, column: str, means: BaselineLine, deviations: BaselineLine | None) -> Row:
+    def _make_mean_row(self, column: str, means: BaselineLine, deviations: BaselineLine | None) -> Row:
         decimals = self._choose_decimals([means], deviations)
         cells = [_format_cell(cell, decimals) for cell in means.cells]
         if deviations is not None:
@@ -176,9 +176,9 @@ class TableOne:
                 if sd.value is not None:
                     cells[index] += f" ({_format_cell(sd, decimals)}{days})"
         label = "Mean" if deviations is None else "Mean (SD)"
-        return self._number_row(column, label, cells, [means])
+        return self._make_number_row(column, label, cells, [means])
 
-    def _median_row(self, column: str, quartiles: Sequence[BaselineLine], deviations: BaselineLine | None) -> Row:
+    def _make_median_row(self, column: str, quartiles: Sequence[BaselineLine], deviations: BaselineLine | None) -> Row:
         decimals = self._choose_decimals(quartiles, deviations)
         values = [cell.value for cell in _list_cells(quartiles) if isinstance(cell.value, float)]
         if decimals is not None and all(round(value, decimals) == round(value) for value in values):
@@ -190,9 +190,9 @@ class TableOne:
                 cells.append(median)
             else:
                 cells.append(f"{median} ({lower} to {upper})")
-        return self._number_row(column, "Median (IQR)", cells, quartiles)
+        return self._make_number_row(column, "Median (IQR)", cells, quartiles)
 
-    def _number_row(self, column: str, label: str, cells: list[str], lines: Sequence[BaselineLine]) -> Row:
+    def _make_number_row(self, column: str, label: str, cells: list[str], lines: Sequence[BaselineLine]) -> Row:
         if self.is_noised:
             cells = [*cells, self._format_widest_margin(column, _list_cells(lines))]
         cells = [*cells, *self._format_difference(lines[0])]
@@ -217,7 +217,10 @@ class TableOne:
         return [NOT_GIVEN if difference is None else format_number(difference, 2)]
 
     def _choose_decimals(self, lines: Sequence[BaselineLine], deviations: BaselineLine | None) -> int | None:
-        """Return the decimals that show two digits of the standard deviation; None if margins decide the rounding."""
+        """Return the decimals that show at least two digits of the smallest standard deviation.
+
+        Returns None for a noised table, in which each figure is rounded according to its own margin.
+        """
         if self.is_noised:
             return None
         spreads = []
