@@ -1,7 +1,8 @@
 """Two rounds of counts that place the bins of numbers and dates, and the bin of each row.
 
-The first round counts on a floating-point grid that fits any column. The second divides the occupied cells further.
-Values are compared as float32, like XGBoost and most other tools for trees.
+The first round counts on a floating-point grid that fits any column. The parent joins the occupied cells of that grid
+into *spans*, and the second round ("zoom") counts in finer cells within each span. Values are compared as float32, as
+in XGBoost and most other tools for trees.
 """
 
 import numpy as np
@@ -34,7 +35,9 @@ def as_float32(column: Numeric | Date, values: Floats) -> Floats:
 
 
 def bin_rows(table: Table, cuts: Floats, rows: Parsed) -> list[NDArray[np.intp]]:
-    """Return each input's bins, shape (n,). A number's bin counts the cuts up to it; the last is for missing values.
+    """Return each row's bin in each input, as one array of shape (n,) per input.
+
+    A number's bin is the number of cuts that do not exceed it. The last bin is for missing values.
 
     Args:
         cuts: shape (numeric inputs, bins − 2), each row increasing.
@@ -50,7 +53,7 @@ def bin_rows(table: Table, cuts: Floats, rows: Parsed) -> list[NDArray[np.intp]]
 
 
 def _count_cuts(cuts: Floats, values: Floats) -> NDArray[np.intp]:
-    """Return how many cuts are at most each value, and one more than all for NaN: a binary search without branches."""
+    """Count the cuts that do not exceed each value, by a branchless binary search. NaN gets len(cuts) + 1."""
     bits = (len(cuts) + 1).bit_length()
     padded = np.append(cuts, np.full(2**bits - len(cuts), np.inf))
     counts = np.zeros(len(values), np.min_scalar_type(2**bits - 1))
@@ -72,20 +75,20 @@ class BinFinder:
     def __init__(self, table: Table, bins: int) -> None:
         columns = {name: table.columns[name] for name in (*table.features, table.target)}
         self._columns = {name: column for name, column in columns.items() if not isinstance(column, Category)}
-        self._inputs = len(self._columns) if table.classes else len(self._columns) - 1
-        self._cuts = bins - 2
+        self._numeric_inputs = len(self._columns) if table.classes else len(self._columns) - 1
+        self._cuts_per_column = bins - 2
         room = (LARGEST_UPLOAD - OTHER_NUMBERS) // max(1, len(self._columns))
         self._grid = _make_grid(min(_MAX_GRID_BITS, room.bit_length() - 1))
-        self._zoomed = min(_MAX_ZOOMED_CELLS, room)
+        self._zoom_cells = min(_MAX_ZOOMED_CELLS, room)
         self.grid_size = len(self._columns) * (len(self._grid) - 1)
-        self.zoom_size = len(self._columns) * self._zoomed
+        self.zoom_size = len(self._columns) * self._zoom_cells
 
     def initial_state(self) -> State:
         """Return the tensors before the first round. A span has its two ends and its number of cells."""
         return {
             "bins.spans": np.zeros((len(self._columns), _SPANS, 3)),
-            "model.cuts": np.full((self._inputs, self._cuts), LARGEST),
-            "model.ranges": np.zeros((self._inputs, 2)),
+            "model.cuts": np.full((self._numeric_inputs, self._cuts_per_column), LARGEST),
+            "model.ranges": np.zeros((self._numeric_inputs, 2)),
             "model.target": np.array([0.0, 1.0]),
         }
 
@@ -95,8 +98,8 @@ class BinFinder:
 
     def count_in_spans(self, state: State, rows: Parsed) -> Floats:
         """Return the sum of the second round."""
-        lower_edges = [lows for lows, _ in map(self._cells, TreesState(state).spans)]
-        return self._count(rows, lower_edges, self._zoomed)
+        lower_edges = [lows for lows, _ in map(self._list_cell_edges, TreesState(state).spans)]
+        return self._count(rows, lower_edges, self._zoom_cells)
 
     def read_grid(self, total: Floats) -> State:
         """Return the spans of the second round, and coarse bins that serve if that round is void."""
@@ -108,8 +111,8 @@ class BinFinder:
 
     def read_spans(self, state: State, total: Floats) -> State:
         """Return the final bins."""
-        cells = map(self._cells, TreesState(state).spans)
-        by_column = zip(cells, total.reshape(len(self._columns), self._zoomed), strict=True)
+        cells = map(self._list_cell_edges, TreesState(state).spans)
+        by_column = zip(cells, total.reshape(len(self._columns), self._zoom_cells), strict=True)
         return self._place_bins([(lows, highs, counts[: len(lows)]) for (lows, highs), counts in by_column])
 
     def _count(self, rows: Parsed, lower_edges: list[Floats], size: int) -> Floats:
@@ -120,11 +123,14 @@ class BinFinder:
             histogram[: len(below)] = np.diff(below, prepend=0)
         return counts.ravel()
 
-    def _cells(self, spans: Floats) -> tuple[Floats, Floats]:
-        """Return the lower and upper edges of the second round's cells. Any spans give increasing lower edges."""
+    def _list_cell_edges(self, spans: Floats) -> tuple[Floats, Floats]:
+        """Return the lower and upper edges of the second round's cells.
+
+        The parent's spans are not trusted, so the lower edges are forced into ascending order.
+        """
         starts, ends, cell_counts = spans.T
-        parts = np.clip(cell_counts, 0, self._zoomed).astype(np.intp)
-        span_of_cell = np.repeat(np.arange(len(spans)), parts)[: self._zoomed]
+        parts = np.clip(cell_counts, 0, self._zoom_cells).astype(np.intp)
+        span_of_cell = np.repeat(np.arange(len(spans)), parts)[: self._zoom_cells]
         first_cells = np.cumsum(parts) - parts
         index_in_span = np.arange(len(span_of_cell)) - first_cells[span_of_cell]
         widths = (ends[span_of_cell] - starts[span_of_cell]) / parts[span_of_cell]
@@ -132,14 +138,14 @@ class BinFinder:
         return lows, lows + widths
 
     def _join_cells(self, counts: Floats) -> Floats:
-        """Return the spans of a column. They share the cells by the square root of their rows."""
+        """Join a column's occupied grid cells into spans. Each span gets finer cells in proportion to √(its rows)."""
         spans = np.zeros((_SPANS, 3))
         occupied = np.flatnonzero(counts >= 1)
         if len(occupied):
             groups = np.array_split(occupied, min(_SPANS, len(occupied)))
             shares = np.sqrt([counts[group].sum() for group in groups])
             spans[: len(groups), :2] = [(self._grid[group[0]], self._grid[group[-1] + 1]) for group in groups]
-            spare_cells = self._zoomed - len(groups) - 1
+            spare_cells = self._zoom_cells - len(groups) - 1
             spans[: len(groups), 2] = 1 + np.floor(spare_cells * shares / shares.sum())
         return spans
 
@@ -152,10 +158,10 @@ class BinFinder:
             counts = all_counts[occupied]
             if not len(counts):
                 continue
-            if index == self._inputs:
-                state["model.target"] = _standardize((lows + highs) / 2, highs - lows, counts)
+            if index == self._numeric_inputs:
+                state["model.target"] = _measure_mean_and_sd((lows + highs) / 2, highs - lows, counts)
                 continue
-            cuts = choose_cuts((highs[:-1] + lows[1:]) / 2, counts, self._cuts)
+            cuts = choose_cuts((highs[:-1] + lows[1:]) / 2, counts, self._cuts_per_column)
             state["model.cuts"][index, : len(cuts)] = cuts
             state["model.ranges"][index] = lows[0], highs[-1]
         return state
@@ -170,7 +176,12 @@ def _make_grid(bits: int) -> Floats:
 
 
 def choose_cuts(gaps: Floats, counts: Floats, most: int) -> Floats:
-    """Return those gaps between occupied cells that give bins of about equal mass. A frequent value takes one bin."""
+    """Choose up to `most` cuts that give bins of about equal mass. A frequent value fills only one bin.
+
+    Args:
+        gaps: the candidate cuts, one between each two neighbouring occupied cells, shape (k − 1,).
+        counts: the rows in those cells, shape (k,).
+    """
     if len(gaps) > most:
         bins = most + 1
         capped_counts = np.minimum(counts, counts.sum() / bins)
@@ -183,8 +194,9 @@ def choose_cuts(gaps: Floats, counts: Floats, most: int) -> Floats:
     return np.unique(rounded).astype(np.float64)
 
 
-def _standardize(middles: Floats, widths: Floats, counts: Floats) -> Floats:
+def _measure_mean_and_sd(middles: Floats, widths: Floats, counts: Floats) -> Floats:
     """Return the mean and the standard deviation of a histogram; the latter is never 0."""
     mean = np.sum(counts * middles) / counts.sum()
+    # A uniform distribution within a bin has the variance width² / 12.
     variance = np.sum(counts * ((middles - mean) ** 2 + widths**2 / 12)) / counts.sum()
     return np.array([mean, max(float(np.sqrt(variance)), 1e-30)])

@@ -62,7 +62,7 @@ class Forest:
         bins: the number of bins of each input.
         columns, leaves: the input that each split tests, and the leaf that it divides.
         steps: the step in which each split was made.
-        sides: the bits of the bins that go right, in words of 48.
+        sides: one bit per bin, which is set if the bin goes right. Each word holds 48 bits.
         increments: shape (trees, SPLITS, 2, outputs).
     """
 
@@ -76,7 +76,7 @@ class Forest:
 
     @classmethod
     def from_state(cls, schedule: Schedule, state: State, steps: int) -> "Forest":
-        """Return the forest after its first `steps`. Any finite tensors from the parent give valid trees."""
+        """Return the forest after its first `steps`. The parent's tensors are clipped, so the trees are valid."""
         trees = slice(schedule.started * steps)
 
         def integers(name: str, low: int, high: int | Indices) -> Indices:
@@ -119,8 +119,9 @@ class Forest:
     def find_leaves(self, bins: list[Indices]) -> NDArray[np.uint8]:
         """Return each row's leaf in each tree, shape (n, trees).
 
-        Each bin of each column admits a set of leaves, and one leaf is in all of a row's sets (Lucchese et al.,
-        "QuickScorer", SIGIR 2015). That is fast enough for a client to keep nothing between rounds.
+        For each bin of each column, a bit set marks the leaves that a row in that bin can still reach. The intersection
+        of a row's sets contains exactly its leaf (Lucchese et al., "QuickScorer", SIGIR 2015). This is so fast that a
+        client need not cache the leaves between rounds.
         """
         all_leaves, admitted = self._admitted_leaves
         rows = len(bins[0])
@@ -171,7 +172,7 @@ class Forest:
 
 def _find_set_bit(words: NDArray[np.int64]) -> NDArray[np.int32]:
     """Return the position of the single set bit in each word, which is the word's exponent as a float32."""
-    biased_exponents = words.astype(np.float32).view(np.int32) >> 23
+    biased_exponents = words.astype(np.float32).view(np.int32) >> 23  # float32 has 23 mantissa bits, and the bias 127
     return np.asarray(biased_exponents - 127)
 
 

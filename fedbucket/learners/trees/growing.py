@@ -14,10 +14,12 @@ from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.encoding import Floats
 
 _SPLIT_TENSORS = ("columns", "leaves", "steps", "sides", "increments", "weights", "gains")
-_AIMED_SHARE = 0.55  # the intended share of the decrease that a step's slope predicts; a perfect line search gets ½
+# The rate is adapted so that the loss falls by this share of the decrease that a step's slope predicts. With a perfect
+# line search on a quadratic loss, the share would be ½.
+_AIMED_SHARE = 0.55
 _MAX_GROWTH = 1.5  # the rate grows by at most this factor per step
-_MAX_SLOWDOWN = 64  # the scheduled rate over the smallest one
-_MIN_HELD_OUT = 20  # rows whose loss may choose the steps to keep
+_MAX_SLOWDOWN = 64  # the rate never falls below the scheduled rate divided by this
+_MIN_HELD_OUT = 20  # early stopping needs at least this many held-out rows
 
 
 class _Losses(NamedTuple):
@@ -68,7 +70,7 @@ def grow(table: Table, schedule: Schedule, state: State, total: Floats) -> State
         is_root = growth.nodes == 1
         asked_categories = [are_categories[column] for column in growth.columns]
         for split in choose_splits(open_nodes, asked_categories, schedule.outputs):
-            # A node other than the root has taken its own value in an earlier step.
+            # A node other than the root already added its own value to the scores when it was created.
             values = split.values if is_root else split.values - split.own_value
             increments = round_increments(rate * values)
             _append_split(grown, growth.tree, split, growth.columns[split.place], leaves[split.node], step, increments)
@@ -93,10 +95,10 @@ def _append_split(
 
 
 def _adapt_rate(schedule: Schedule, state: State, training: _Losses, is_squared: bool) -> float:
-    """Return the rate of this step, from how the last one turned out.
+    """Return this step's learning rate, adapted to how much the previous step lowered the loss.
 
-    All growing trees correct the same residuals. With few columns or strong ones they make the same correction, and
-    together overshoot. That shows as a smaller decrease of the loss than the slope promised.
+    All growing trees correct the same residuals. If there are few columns, or a few dominant columns, the trees make
+    the same correction and together overshoot. The loss then falls by less than the step's slope predicted.
     """
     rate = TreesState(state).rate
     predicted_decrease = TreesState(state).predicted_decrease
@@ -113,7 +115,8 @@ def _adapt_rate(schedule: Schedule, state: State, training: _Losses, is_squared:
 def _record_losses(state: State, step: int, training: _Losses, held_out: _Losses) -> dict[str, Floats]:
     """Return the curves of the loss, and the steps to keep.
 
-    A curve continues by the change on the same rows, so an absent client does not move it.
+    Each new point is the previous point plus the change in loss, which is measured on one set of rows. A client that
+    misses a round therefore causes no jump in the curve.
     """
     losses = TreesState(state).losses.copy()
     measured = TreesState(state).measured_steps.copy()
@@ -133,7 +136,8 @@ def _record_losses(state: State, step: int, training: _Losses, held_out: _Losses
     if step and measured[HELD_OUT]:
         newest_first = losses[1 : step + 1, HELD_OUT][::-1]  # of equal losses, the latest wins
         best -= int(newest_first.argmin())
-    kept_steps = step + 1 if best == step else best  # the newest step is not measured yet
+    # The step just taken has no measured loss yet. Keep it too, if the latest measured step is the best.
+    kept_steps = step + 1 if best == step else best
     return {
         "model.losses": losses,
         "model.measured": measured,

@@ -1,7 +1,8 @@
 """A client's sum in a fitting round: residuals, curvatures and rows per open node and bin, and the model's loss.
 
-Every row's values are rounded to multiples of `STEP`, which the masks' step divides. Sums are therefore exact, and do
-not depend on the order of the rows, on how they are divided over sites, or on secure aggregation.
+Every row's values are rounded to multiples of `STEP`, which secure aggregation's fixed-point format represents exactly.
+Sums are therefore exact, and do not depend on the order of the rows, on how they are divided over sites, or on secure
+aggregation.
 """
 
 import math
@@ -27,12 +28,12 @@ _LARGEST_RESIDUAL = 256.0  # standard deviations of the target
 _CHUNK_ROWS = 2**15
 _SPARSE_SHARE = 0.6  # if a smaller share of the rows is in open leaves, only those rows are summed
 # Each row adds this to its first curvature, so that one histogram also counts the rows. It exceeds a chunk's summed
-# curvatures, and the sums stay exact.
+# curvatures, so the count and the curvature can be separated again without any rounding.
 _COUNT_UNIT = 2.0**14
 
 
 def open_leaves(forest: Forest, growth: Growth, step: int) -> Indices:
-    """Return the leaves of a tree that the previous step made; of a new tree, its root."""
+    """Return the leaves that may be split: the leaves that the previous step created, or a new tree's root."""
     if growth.nodes == 1:
         return np.zeros(1, np.intp)
     splits = np.flatnonzero((forest.columns[growth.tree] != UNUSED) & (forest.steps[growth.tree] == step - 1))
@@ -153,7 +154,7 @@ class StepSums:
 
 
 def split_histograms(schedule: Schedule, growths: list[Growth], flat: Floats) -> list[list[Floats]]:
-    """Return views of a sum: by tree and by asked column, an array of shape (channels, nodes, bins)."""
+    """Return views into a flat sum, of shape (channels, nodes, bins), for each tree and each of its columns."""
     by_tree = []
     start = 0
     for growth in growths:

@@ -71,7 +71,7 @@ class TreesKind(SumKind):
         return results | store_notices([RECONSTRUCTION, *read_notices(results)])
 
     def fit_without_noise(self, rows: Columns) -> BoostedTrees:
-        """Return the same trees on rows in one place, stopped early by a tenth of those rows."""
+        """Fit the federated algorithm to rows in memory. A tenth of the rows is set aside for early stopping."""
         is_validated = np.arange(len(rows)) % _VALIDATION_STRIDE == _VALIDATION_STRIDE - 1
         split = Split(rows.take(~is_validated), rows.take(is_validated))
         learner = TreesLearner(StudyParameters(self.table, self.settings.rounds, len(rows), noise_sd=0.0))

@@ -25,7 +25,7 @@ from fedbucket.protocol.sums import FIT, State, SumRound, Total
 from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.encoding import Floats
 
-_MAX_ROWS = 40_000_000  # with more declared rows, the masks' step is coarser than `STEP`
+_MAX_ROWS = 40_000_000  # with more declared rows, secure aggregation rounds more coarsely than `STEP`
 _LARGEST_SUM = 2.0**50 * STEP  # limits one client's sum, so that the total of several is still exact in float64
 _LARGEST_TOTAL = 1e15  # keeps the parent's arithmetic finite, whatever a client sends
 
@@ -49,24 +49,24 @@ class TreesLearner(SumLearner):
             raise SettingsError("client.examples", [f"boosted trees take at most {_MAX_ROWS:,} rows in all"])
         self.schedule = Schedule(table, study.rounds)
         numeric_bins = [bins for bins, is_numeric in zip(self.schedule.bins, numeric, strict=True) if is_numeric]
-        self._bins = BinFinder(table, max(numeric_bins, default=2))
+        self._bin_finder = BinFinder(table, max(numeric_bins, default=2))
         self._evaluation = RiskSums(len(table.classes), is_noised=False) if table.classes else ErrorSums()
-        self._first_evaluation = BINNING_ROUNDS + study.rounds
+        self._first_evaluation_round = BINNING_ROUNDS + study.rounds
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
         classes = len(self.study.table.classes)
-        share = 1 / self._first_evaluation
+        share = 1 / self._first_evaluation_round
         return (
-            SumRound("grid", classes + self._bins.grid_size, share),
-            SumRound("zoom", classes + self._bins.zoom_size, share),
+            SumRound("grid", classes + self._bin_finder.grid_size, share),
+            SumRound("zoom", classes + self._bin_finder.zoom_size, share),
             *(SumRound(FIT, 2 * LOSSES + size, share) for size in self.schedule.sizes),
             *[SumRound("evaluation", self._evaluation.size, 1 / EVALUATION_ROUNDS, held_out=True)] * EVALUATION_ROUNDS,
         )
 
     def initial_state(self) -> State:
         forest = empty_forest(self.schedule) | initial_progress(self.schedule)
-        return {**forest, **self._bins.initial_state(), **self._evaluation.initial_state()}
+        return {**forest, **self._bin_finder.initial_state(), **self._evaluation.initial_state()}
 
     def row_sum(self, round_: int, state: State, split: Split) -> Floats:
         """Return a client's exact sum. A fitting round also has the loss on the held-out rows.
@@ -102,30 +102,30 @@ class TreesLearner(SumLearner):
         kind = self.plan[round_].kind
         targets = rows.values[table.target]
         if kind == "evaluation":
-            return self._sum_evaluation(round_ - self._first_evaluation, state, rows)
+            return self._sum_evaluation(round_ - self._first_evaluation_round, state, rows)
         if kind == FIT:
             return self.row_sum(round_, state, Split(rows, rows.take(slice(0))))
         class_counts = np.zeros(len(table.classes))
         if table.classes:
             class_counts = np.bincount(targets, minlength=len(table.classes)).astype(np.float64)
         if kind == "grid":
-            return np.append(class_counts, self._bins.count_on_grid(rows.values))
-        return np.append(class_counts, self._bins.count_in_spans(state, rows.values))
+            return np.append(class_counts, self._bin_finder.count_on_grid(rows.values))
+        return np.append(class_counts, self._bin_finder.count_in_spans(state, rows.values))
 
     def advance(self, round_: int, state: State, total: Total | None) -> State:
-        """Return the next global model's tensors. Exact sums are not scaled, so that they stay exact."""
+        """Return the next global model's tensors. Unlike the base class, this does not rescale the exact total."""
         state = self.sanitize(state)
         if total is not None:
             total = Total(np.clip(total.values, -_LARGEST_TOTAL, _LARGEST_TOTAL), noise_sd=0.0, coverage=total.coverage)
         return self.sanitize({**state, **self.step(round_, state, total)})
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
-        """Return the tensors that a round changes. After a void round, the next one works with what is known."""
+        """Return the tensors that a round changes. A void round changes nothing."""
         kind = self.plan[round_].kind
         if total is None:
             return {}
         if kind == "evaluation":
-            return self._evaluation.step(round_ - self._first_evaluation, state, total)
+            return self._evaluation.step(round_ - self._first_evaluation_round, state, total)
         if kind == FIT:
             spans = TreesState(state).spans
             has_bins = spans.any() or spans.size == 0  # a table of categories needs no spans
@@ -134,9 +134,9 @@ class TreesLearner(SumLearner):
             return {}
         class_counts, counts = np.split(total.values, [len(self.study.table.classes)])
         if kind == "grid":
-            bins = self._bins.read_grid(counts)
+            bins = self._bin_finder.read_grid(counts)
         else:
-            bins = self._bins.read_spans(state, counts)
+            bins = self._bin_finder.read_spans(state, counts)
         return {**bins, "model.intercept": self._choose_intercept(class_counts)}
 
     def _choose_intercept(self, class_counts: Floats) -> Floats:

@@ -1,7 +1,7 @@
 """Gradient boosting on rows in one place, with the number of trees chosen by cross-validation.
 
-The federated learner needs few rounds, and pays for that with histograms that are too slow for many local fits. This
-one adds one tree at a time. Both give `BoostedTrees`.
+The federated learner grows many trees at once to save rounds. Its histograms are large, which makes it too slow for
+many local fits. This module instead adds one tree at a time. Both produce `BoostedTrees`.
 """
 
 from collections.abc import Sequence
@@ -24,16 +24,19 @@ from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-_MORE_TREES = 1.2  # all rows support more trees than those of a fold
+# The final model gets this many times the folds' best number of trees, because it has more rows than a fold.
+_FINAL_TREES_FACTOR = 1.2
 _MIN_PROGRESS = 0.002  # the least relative decrease of the validation loss that counts as progress
 _ROW_SHARE = 0.8  # this share of the rows chooses the splits of one tree; all rows give its leaves' values
-_MAX_ROWS = 20_000  # the largest expected size of that sample
+_MAX_SAMPLED_ROWS = 20_000  # the largest expected size of that sample
 _MIN_CUTS = 32
 _MAX_CUTS = 254
-_MIN_ROWS = 5.0  # in a leaf, for a numeric target
-_MIN_CURVATURE = 0.3  # in a leaf, for classes
+_MIN_LEAF_ROWS = 5.0  # the fewest rows in a leaf, for a numeric target
+_MIN_LEAF_CURVATURE = 0.3  # the smallest summed curvature in a leaf, for classes
 _SMALLEST_MEAN = 1e-12  # the floor of the mean amount, because all amounts may be 0 at a site
-_SKETCH_SIZE = 4  # random projections that stand for the residuals of more classes (Iosipoi and Vakhrushev, 2022)
+# With more classes than this, splits are chosen on this many random projections of the residuals (Iosipoi and
+# Vakhrushev, 2022).
+_SKETCH_SIZE = 4
 
 
 class Effort(NamedTuple):
@@ -52,11 +55,11 @@ THOROUGH = Effort(rate=0.05, most_trees=600, patience=40, rows_per_cut=4)
 def fit_boosting(
     table: Table, rows: Columns, validated: Sequence[Indices], seed: int, effort: Effort = QUICK
 ) -> tuple[BoostedTrees, Floats]:
-    """Return the trees of all rows, and the scores of each fold's rows from trees that were fitted without them.
+    """Return the trees fitted to all rows, and the out-of-fold scores of the validation rows.
 
     Args:
-        validated: the rows of each fold. The scores have their order, and a numeric target's unit. Under the log link,
-            they are logarithms of the amount per unit of exposure.
+        validated: the validation rows of each fold. The returned scores follow this order. For a numeric target they
+            are in its unit, and under the log link they are logarithms of the amount per unit of exposure.
     """
     cuts = _place_cuts(table, rows, effort.rows_per_cut)
     random = default_rng(seed)
@@ -88,19 +91,19 @@ def fit_boosting(
     while len(trees) < effort.most_trees and not _has_stalled(losses, effort.patience):
         residuals, curvatures = _differentiate(table, scores, observed)
         sample = _draw_sample(table, is_fitted, residuals, curvatures, random)
-        leaves, divisions = grow_trees(binned, sample, fits, random)
+        leaves, splits = grow_trees(binned, sample, fits, random)
         leaves += LEAVES * np.arange(fits)[:, None]  # number the leaves of all fits consecutively
         leaf_residuals = _sum_leaves(leaves, is_fitted, residuals)
         leaf_curvatures = _sum_leaves(leaves, is_fitted, curvatures)
         newton_steps = leaf_residuals / (leaf_curvatures + L2_PENALTY)
         values = round_increments(effort.rate * newton_steps)
         scores += values.take(leaves, axis=0)
-        trees.append((divisions, values[:LEAVES]))
+        trees.append((splits, values[:LEAVES]))
         losses.append(_sum_losses(table, scores[out_of_fold], targets))
         if losses[-1] < min(losses[:-1]):
             best_scores = scores[out_of_fold]
 
-    tree_count = round(_MORE_TREES * int(np.argmin(losses)))
+    tree_count = round(_FINAL_TREES_FACTOR * int(np.argmin(losses)))
     forest = _build_forest(count_bins(table, cuts), trees[:tree_count], intercepts[0])
     model = BoostedTrees(table, forest, cuts, centre, scale)
     if table.has_log_link:  # trees that stop early predict too small a total
@@ -136,7 +139,7 @@ def _place_cuts(table: Table, rows: Columns, rows_per_cut: int) -> Floats:
 
 
 def _bin_inputs(table: Table, cuts: Floats, rows: Columns) -> BinnedRows:
-    """Return the rows' bins, without those that only pad a number's cuts."""
+    """Return the rows' bins. The empty bins that come from padding a column's cuts are removed."""
     is_category = np.array([isinstance(column, Category) for column in table.features.values()])
     widths = np.array(count_bins(table, cuts))
     widths[~is_category] = (cuts < LARGEST).sum(axis=1) + 2
@@ -190,16 +193,16 @@ def _draw_sample(
     table: Table, is_fitted: NDArray[np.bool_], residuals: Floats, curvatures: Floats, random: Generator
 ) -> Sample:
     _, row_count, outputs = residuals.shape
-    is_drawn = random.random(row_count) < min(_ROW_SHARE, _MAX_ROWS / row_count)
+    is_drawn = random.random(row_count) < min(_ROW_SHARE, _MAX_SAMPLED_ROWS / row_count)
     fits, rows = np.nonzero(is_fitted & is_drawn)
     sampled_residuals = residuals[fits, rows]
     if outputs > _SKETCH_SIZE:
         sampled_residuals = sampled_residuals @ random.normal(size=(outputs, _SKETCH_SIZE))
     elif outputs > 1:
-        # The first output orders a category's levels, so each class takes its turn.
+        # A category's levels are sorted by the first output, so shuffle the classes to give each a chance to be first.
         sampled_residuals = sampled_residuals[:, random.permutation(outputs)]
     channels = np.ascontiguousarray(np.vstack([curvatures[fits, rows].sum(axis=1), sampled_residuals.T]))
-    return Sample(fits, rows, channels, _MIN_CURVATURE if table.classes else _MIN_ROWS)
+    return Sample(fits, rows, channels, _MIN_LEAF_CURVATURE if table.classes else _MIN_LEAF_ROWS)
 
 
 def _sum_leaves(leaves: Indices, is_fitted: NDArray[np.bool_], values: Floats) -> Floats:
@@ -219,9 +222,9 @@ def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[LeafSplit], 
     leaves = np.zeros(shape, np.intp)
     sides = np.zeros((*shape, words), np.uint64)
     increments = np.zeros((*shape, 2, len(intercept)))
-    for tree, (divisions, values) in enumerate(trees):
+    for tree, (splits, values) in enumerate(trees):
         last_splits: dict[int, tuple[int, int]] = {}
-        for split, (leaf, column, goes_right) in enumerate(divisions):
+        for split, (leaf, column, goes_right) in enumerate(splits):
             columns[tree, split] = column
             leaves[tree, split] = leaf
             sides[tree, split] = pack_sides(_pad_sides(goes_right, bins[column]), words)
@@ -229,14 +232,14 @@ def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[LeafSplit], 
             last_splits[split + 1] = (split, 1)
         for leaf, (split, side) in last_splits.items():
             increments[tree, split, side] = values[leaf]
-        if not divisions:
+        if not splits:
             intercept = intercept + values[0]
     steps = np.zeros(shape, np.intp)
     return Forest(bins, columns, leaves, steps, sides, increments, intercept)
 
 
 def _pad_sides(goes_right: NDArray[np.bool_], bins: int) -> NDArray[np.bool_]:
-    """Restore the padding bins. They follow the largest values, and the bin of missing values stays last."""
+    """Restore the padding bins. They go to the same side as the largest values, and the missing bin stays last."""
     padded = np.full(bins, goes_right[-2])
     padded[: len(goes_right) - 1] = goes_right[:-1]
     padded[-1] = goes_right[-1]

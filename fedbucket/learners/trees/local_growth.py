@@ -20,7 +20,8 @@ _SPLITS_BY_LEVEL = (1, 2, 4, 6, 6, 6, 6)
 _COLUMN_SHARE = 0.5  # each level of a tree may split on this random share of the inputs
 _MIN_COLUMNS = 3
 _MAX_COLUMNS = 32
-_LEVEL_PENALTY = 10.0  # keeps the rare levels of a category in the middle of their order
+# Shrinks the effects by which levels are sorted, so that rare levels do not end up at either extreme.
+_LEVEL_PENALTY = 10.0
 _CURVATURE = 0  # indices into `Sample.channels`
 _FIRST_RESIDUAL = 1
 
@@ -31,7 +32,8 @@ class BinnedRows:
 
     Attributes:
         bins: shape (inputs, n). An input's last bin holds missing values and unlisted levels.
-        widths, is_category: shape (inputs,). A width counts the bins.
+        widths: each input's number of bins, shape (inputs,).
+        is_category: shape (inputs,).
     """
 
     bins: Indices
@@ -40,10 +42,10 @@ class BinnedRows:
 
 
 class Sample(NamedTuple):
-    """The pairs of a fit and a row that choose the splits.
+    """The sampled rows from which the splits are chosen. A row appears once for each fit that trains on it.
 
     Attributes:
-        fits, rows: shape (m,).
+        fits, rows: the fit's index and the row's index of each of the m entries.
         channels: shape (1 + residuals, m): the curvature, and then the residuals.
         least_curvature: the smallest summed curvature on each side of a split.
     """
@@ -63,7 +65,12 @@ class LeafSplit(NamedTuple):
 
 
 class _Candidates(NamedTuple):
-    """The best split of each node. Its column's bins begin at `starts` in its row of `goes_right`."""
+    """The best split of each node.
+
+    Attributes:
+        starts: for each node, the index in its row of `goes_right` at which the chosen column's bins begin.
+        goes_right: shape (nodes, bins of all drawn columns).
+    """
 
     gains: Floats
     columns: Indices
@@ -76,7 +83,7 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
     inputs, rows = binned.bins.shape
     leaves = np.zeros((fits, rows), np.intp)
     leaf_counts = np.ones(fits, np.intp)
-    divisions = []
+    splits = []
     column_count = int(np.clip(round(_COLUMN_SHARE * inputs), _MIN_COLUMNS, _MAX_COLUMNS))
     sample_indices = sample.fits * rows + sample.rows
     sampled_bins = binned.bins.take(sample.rows, axis=1)
@@ -103,11 +110,11 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
             column = int(best.columns[leaf])
             start = best.starts[leaf]
             goes_right = best.goes_right[leaf, start : start + binned.widths[column]]
-            divisions.append(LeafSplit(leaf, column, goes_right.copy()))
+            splits.append(LeafSplit(leaf, column, goes_right.copy()))
         leaves = np.where(_route(binned, best, nodes), new_leaves.take(nodes), leaves)
         leaf_counts += is_split.sum(axis=1)
     assert leaf_counts.max() <= LEAVES, "a forest has room for them"
-    return leaves, divisions
+    return leaves, splits
 
 
 def _route(binned: BinnedRows, best: _Candidates, nodes: Indices) -> NDArray[np.bool_]:

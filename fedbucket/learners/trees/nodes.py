@@ -69,8 +69,8 @@ def list_trees(model: BoostedTrees) -> Iterator[Tree]:
             else:
                 levels = tuple(np.flatnonzero(goes_right).tolist())
             missing_goes_left = not goes_right[missing_bins[column]]
-            left = _follow(leaves, split, leaf=leaves[split])
-            right = _follow(leaves, split, leaf=split + 1)
+            left = _find_child(leaves, split, leaf=leaves[split])
+            right = _find_child(leaves, split, leaf=split + 1)
             nodes.append(Node(column, threshold, levels, missing_goes_left, left, right))
         if nodes:
             yield Tree(tree, nodes, model.leaf_values[tree, : len(nodes) + 1])
@@ -90,8 +90,8 @@ def _find_threshold(cuts: Floats, goes_right: np.ndarray) -> float:
     return float(edges[np.count_nonzero(~goes_right)])
 
 
-def _follow(leaves: list[int], split: int, leaf: int) -> Link:
-    """Return the next split of a leaf, or the leaf itself."""
+def _find_child(leaves: list[int], split: int, leaf: int) -> Link:
+    """Return the child that `split` gave the number `leaf`: a later split of that leaf, or else the final leaf."""
     if leaf in leaves[split + 1 :]:
         return Link(leaves.index(leaf, split + 1), is_leaf=False)
     return Link(leaf, is_leaf=True)

@@ -13,10 +13,11 @@ from fedbucket.learners.trees.model import BoostedTrees
 from fedbucket.learners.trees.nodes import Link, Node, Tree, list_trees
 from fedbucket.protocol.settings import Category, Date, Numeric
 
+# The node modes of ONNX's TreeEnsemble.
 _BRANCH_LT = 1
 _BRANCH_MEMBER = 6
 _ML_OPSET = 5  # the first version with TreeEnsemble
-_TENSORS = {
+_TENSOR_ATTRIBUTE_TYPES = {
     "nodes_splits": np.float64,
     "leaf_weights": np.float64,
     "membership_values": np.float64,
@@ -40,7 +41,7 @@ def tree_scores(graph: Graph, model: BoostedTrees, parsed: dict[str, str]) -> st
             _add_tree(attributes, tree, output)
     tensor_attributes = {
         name: numpy_helper.from_array(np.array(attributes[name], dtype))
-        for name, dtype in _TENSORS.items()
+        for name, dtype in _TENSOR_ATTRIBUTE_TYPES.items()
         if name in attributes
     }
 

@@ -18,12 +18,12 @@ SPLITS_PER_LEVEL = 8
 NODES = tuple(min(2**level, 2 * SPLITS_PER_LEVEL) for level in range(DEPTH))
 """The most open nodes of a tree, by level."""
 SPLITS = sum(min(nodes, SPLITS_PER_LEVEL) for nodes in NODES)
-"""The most splits of a tree. Its leaves, one more, fit the bits of a 64-bit word."""
+"""The most splits of a tree. A tree then has few enough leaves to give each one bit of a 64-bit word."""
 LARGEST_UPLOAD = 2_000_000  # the most numbers in one upload
 MAX_ROUNDS = 200
 OTHER_NUMBERS = 64  # the part of an upload that is kept free for losses and counts of rows
 
-_COLUMN_SHARE = 0.4
+_COLUMN_SHARE = 0.4  # each level of a tree may split on this share of the inputs
 _MIN_COLUMNS = 3
 _MAX_BINS = 256  # per numeric column, including one for missing values
 _MIN_BINS = 24
@@ -66,10 +66,11 @@ class Schedule:
     """The trees of a study with `rounds` fitting rounds.
 
     Attributes:
-        outputs: the scores of a row: one per class if there are more than two, otherwise one.
-        channels: the sums per node and bin: residuals, for a classification curvatures, and rows.
-        started: the trees that each step starts.
-        rate: the largest share of its Newton step that a split takes.
+        outputs: the number of scores per row: one per class if there are more than two classes, otherwise one.
+        channels: the number of sums per node and bin. They are the residuals, the curvatures (only for a
+            classification) and the row count.
+        started: how many trees each step starts.
+        rate: the largest learning rate, as a share of a split's Newton step.
         bins: the number of bins of each input, in the order of their names.
 
     Raises:
@@ -106,22 +107,27 @@ class Schedule:
         return self._growths[step]
 
     def size_of(self, growth: Growth) -> int:
-        """Return the numbers in one tree's histograms."""
+        """Return the number of elements in one tree's histograms."""
         return self.channels * growth.nodes * sum(self.bins[column] for column in growth.columns)
 
     @cached_property
     def sizes(self) -> list[int]:
-        """The room for histograms in each fitting round. After void rounds, a round takes an earlier step."""
+        """The number of histogram elements in each fitting round's upload.
+
+        After a void round, the steps lag behind the rounds. So each round has room for any earlier step too.
+        """
         needed = [sum(map(self.size_of, self.growths(step))) for step in range(self.rounds)]
         return [int(size) for size in np.maximum.accumulate(needed)]
 
     def _choose_numeric_bins(self, table: Table) -> int:
-        """Return the most bins with which any draw of columns fits an upload. If none fits, draws lose columns."""
+        """Return the most bins per numeric column with which even the widest draw of columns fits into an upload.
+
+        If even the minimum is too many, `_draw_columns` drops columns from the draws that are too wide.
+        """
         all_bins = count_input_bins(table, numeric_bins=0)
         for bins in range(_MAX_BINS, _MIN_BINS, -1):
-            widest = sorted((category_bins or bins for category_bins in all_bins), reverse=True)[
-                : self._columns_per_draw
-            ]
+            widths = [category_bins or bins for category_bins in all_bins]  # `all_bins` has 0 for a numeric column
+            widest = sorted(widths, reverse=True)[: self._columns_per_draw]
             if sum(widest) <= self._bins_per_node:
                 return bins
         return max(2, min(_MIN_BINS, int(self._bins_per_node)))

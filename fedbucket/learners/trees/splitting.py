@@ -13,7 +13,8 @@ from fedbucket.tables.rows.encoding import Floats
 SMALLEST_LEAF = 10  # rows
 _RIDGE = 5.0  # the penalty on a leaf's value, in units of curvature
 _CATEGORY_RIDGE = 10.0  # the penalty on the mean residual by which levels are sorted
-_CLASS_ORDERS = 3  # a category's levels are sorted by each of this many classes, those with the largest residuals
+# One order of a category's levels is tried for each of this many classes: the classes with the largest residuals.
+_CLASS_ORDERS = 3
 _MIN_GAIN = 1e-9
 _ROWS = -1  # the channel that counts rows
 
@@ -67,7 +68,7 @@ def choose_splits(histograms: Sequence[Floats], are_categories: Sequence[bool], 
 def _measure_gains(totals: Floats, left: Floats, outputs: int) -> Floats:
     """Return the gain of every cut, shape (nodes, cuts); 0 if a side has too few rows."""
     right = totals - left
-    gains = _merit(left, outputs) + _merit(right, outputs) - _merit(totals, outputs)
+    gains = _measure_merit(left, outputs) + _measure_merit(right, outputs) - _measure_merit(totals, outputs)
     smaller_side = np.minimum(left[_ROWS], right[_ROWS])
     return np.where(smaller_side >= SMALLEST_LEAF, gains, 0.0)
 
@@ -77,7 +78,7 @@ def _list_candidates(sums: Floats, is_category: bool, outputs: int) -> Iterator[
     if not sums.size:
         return
     if is_category:
-        residuals, curvatures = _separate(sums, outputs)
+        residuals, curvatures = _split_channels(sums, outputs)
         means = residuals / (curvatures + _CATEGORY_RIDGE)
         class_merits = (residuals * means).sum(axis=2)
         ranked_classes = np.argsort(-class_merits, axis=0, kind="stable")[:_CLASS_ORDERS]
@@ -95,7 +96,7 @@ def _list_candidates(sums: Floats, is_category: bool, outputs: int) -> Iterator[
 
 
 def _assign_sides(order: Indices, cut: int, rows: Floats, side_rows: Floats, is_category: bool) -> NDArray[np.bool_]:
-    """Return the side of every bin. A level or a missing value that the node has not seen follows most of its rows."""
+    """Return whether each bin goes right. A level or missing value without rows here joins the larger side."""
     goes_right = np.ones(len(rows), bool)
     larger_is_right = side_rows[1] > side_rows[0]
     left = order[: cut + 1]
@@ -113,18 +114,18 @@ def _assign_sides(order: Indices, cut: int, rows: Floats, side_rows: Floats, is_
 def _make_split(
     node: int, place: int, gain: float, goes_right: NDArray[np.bool_], sides: Floats, outputs: int
 ) -> NodeSplit:
-    residuals, curvatures = _separate(sides, outputs)
+    residuals, curvatures = _split_channels(sides, outputs)
     own_value = residuals.sum(axis=1) / (curvatures.sum(axis=1) + _RIDGE)
     values = (residuals / (curvatures + _RIDGE)).T
     return NodeSplit(node, place, gain, goes_right, values, own_value, residuals.T, weights=curvatures.mean(axis=0))
 
 
-def _separate(sums: Floats, outputs: int) -> tuple[Floats, Floats]:
-    """Return the residuals and curvatures in the channels of a sum. A regression's curvature is its rows."""
+def _split_channels(sums: Floats, outputs: int) -> tuple[Floats, Floats]:
+    """Return the residuals and curvatures in the channels of a sum. A regression's curvature is its row count."""
     return sums[:outputs], np.maximum(sums[outputs : 2 * outputs], 0)
 
 
-def _merit(sums: Floats, outputs: int) -> Floats:
+def _measure_merit(sums: Floats, outputs: int) -> Floats:
     """Return twice the loss that a leaf's Newton step would remove."""
-    residuals, curvatures = _separate(sums, outputs)
+    residuals, curvatures = _split_channels(sums, outputs)
     return np.asarray((residuals**2 / (curvatures + _RIDGE)).sum(axis=0))

@@ -26,4 +26,4 @@ class TreesState(StateView):
     losses = TensorField("model.losses")  # (rounds, 2): the mean training and held-out loss after each number of steps
     measured_steps = TensorField("model.measured")  # (2,): how many entries each column of `losses` has
     rate = Scalar("fit.rate")
-    predicted_decrease = Scalar("fit.promised")  # in the loss per row, by the slope of the last step
+    predicted_decrease = Scalar("fit.promised")  # the decrease in loss per row that the last step's slope predicted

@@ -24,7 +24,7 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
 
     Args:
         state: the model's tensors, with the gains and weights that importances and SHAP values need.
-        attributes: texts to store with it, beside `levels` and `classes`.
+        attributes: texts to store in the file's attributes, beside `levels` and `classes`.
     """
     table = model.table
     outputs = len(model.forest.intercept)
@@ -35,7 +35,7 @@ def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str])
 
     trees = [_constant_tree(centre + scale * value) for value in model.forest.intercept.tolist()]
     for tree in list_trees(model):
-        trees += [_convert(tree, (scale * tree.values[:, output]).tolist(), state) for output in range(outputs)]
+        trees += [_convert_tree(tree, (scale * tree.values[:, output]).tolist(), state) for output in range(outputs)]
     for number, converted in enumerate(trees):
         size = {"num_nodes": str(len(converted["parents"])), "num_feature": str(len(inputs))}
         converted |= {"id": number, "tree_param": size | {"num_deleted": "0", "size_leaf_vector": "1"}}
@@ -72,10 +72,10 @@ def _describe_objective(classes: int) -> dict[str, Any]:
 
 
 def _constant_tree(value: float) -> dict[str, Any]:
-    return _convert(Tree(0, [], np.zeros((1, 1))), [value], {})
+    return _convert_tree(Tree(0, [], np.zeros((1, 1))), [value], {})
 
 
-def _convert(tree: Tree, values: list[float], state: State) -> dict[str, Any]:
+def _convert_tree(tree: Tree, values: list[float], state: State) -> dict[str, Any]:
     """Return one tree. The children of split s are the nodes 2s + 1 and 2s + 2: XGBoost expects them side by side."""
     links = [Link(0, is_leaf=not tree.nodes)]
     for node in tree.nodes:
@@ -126,7 +126,11 @@ def _convert(tree: Tree, values: list[float], state: State) -> dict[str, Any]:
 
 
 def _reconcile_weights(tree: Tree, state: State) -> Floats:
-    """Return each side's curvature, shape (splits, 2). SHAP needs them to add up, but different steps measured them."""
+    """Return each side's curvature, shape (splits, 2).
+
+    SHAP needs a node's weight to equal the sum of its children's weights. The stored weights were measured in different
+    steps and do not add up, so each inner node's weight is recomputed from its leaves.
+    """
     if not tree.nodes:
         return np.ones((0, 2))
     weights = TreesState(state).side_weights[tree.number, : len(tree.nodes)].copy()
