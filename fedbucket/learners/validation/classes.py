@@ -21,14 +21,19 @@ from fedbucket.tables.rows.encoding import Floats
 
 # The weights of the three parts of a row's vector. Their squares add up to 1.
 _EVALUATION_WEIGHT = math.sqrt(0.6)
-_CELLS = math.sqrt(0.28)
+_CELLS_WEIGHT = math.sqrt(0.28)
 _BRIER_WEIGHT = math.sqrt(0.12)
 
 _WIDEST_BRIER = 0.3  # a Brier score with a wider interval is withheld
 
 
 class ClassSums(OutcomeSums):
-    """A sum has the evaluation's part, the rows by outcome and threshold, the squared errors, and fine bins."""
+    """The sums for a classification.
+
+    A sum has four parts: the `RiskSums` of a training study's evaluation, the row counts by outcome and threshold
+    (*cells*), two sums for the Brier score, and the bins of `fine_auc`. Only an exact study of two classes has the
+    last.
+    """
 
     def __init__(self, table: Table, is_noised: bool) -> None:
         super().__init__(table, is_noised)
@@ -63,7 +68,7 @@ class ClassSums(OutcomeSums):
         evaluation = self._evaluation.sum_rows(1, state, risks, outcomes, rows.weights)
         parts = [
             _EVALUATION_WEIGHT * evaluation,
-            _CELLS * cells,
+            _CELLS_WEIGHT * cells,
             np.array([_BRIER_WEIGHT * (errors @ rows.weights), squares]),
         ]
         if self._fine_size:
@@ -76,8 +81,8 @@ class ClassSums(OutcomeSums):
         evaluation_total = Total(evaluation_sums / _EVALUATION_WEIGHT, total.noise_sd / _EVALUATION_WEIGHT)
         binned = read_risk_counts(self._evaluation.step(1, state, evaluation_total))
         evaluation = evaluate_risks(binned, largest_error=math.inf)
-        counts = (cells / _CELLS).reshape(self._cells_shape)
-        noise_sd = total.noise_sd / _CELLS
+        counts = (cells / _CELLS_WEIGHT).reshape(self._cells_shape)
+        noise_sd = total.noise_sd / _CELLS_WEIGHT
         rows = estimate_from_sd(float(counts.sum()), noise_sd * math.sqrt(counts.size))
 
         if self._fine_size:
@@ -122,7 +127,8 @@ class ClassSums(OutcomeSums):
     def _estimate_brier(self, errors: Estimate, squares: float, rows: Estimate) -> Figure:
         """Return the mean squared error of the risk. With more than two classes, it is summed over the classes.
 
-        Under privacy, the variance of a row's error is not measured. Its bound for values from 0 to 1 stands in.
+        With differential privacy, the variance of a row's squared error is not measured. It is replaced by mean × (1 −
+        mean), the largest variance that values from 0 to 1 can have.
         """
         mean = min(max(errors.value / max(rows.value, 1.0), 0.0), 1.0)
         spread_bound = max(rows.value, 0.0) * mean * (1 - mean)
@@ -145,7 +151,10 @@ def _read_metric(evaluation: Evaluation, name: str) -> Figure:
 
 
 def _invert(ratio: Estimate | None) -> Estimate | None:
-    """Return observed over expected from Fieller's interval of its inverse, which is narrower with many events."""
+    """Turn predicted over observed into observed over expected; None if the ratio is missing or too imprecise.
+
+    With many events, the resulting Fieller interval is narrower than the interval from `compare_events`.
+    """
     if ratio is None or ratio.ends[0] <= 0.5 * ratio.value:
         return None
     low, high = ratio.ends
@@ -160,7 +169,7 @@ def _allow_for_few_events(figures: dict[str, Figure], events: float, others: flo
     if isinstance(auc, Estimate):
         auc = widen_auc(auc, events, others)
     if isinstance(brier, Estimate) and rarer < FEW_EVENTS:
-        # The normal interval misses some events that Poisson's limit allows. Each has an error of up to 1.
+        # Poisson's upper limit allows more events than the normal interval. Each could add a squared error of up to 1.
         _, poisson_limit = find_poisson_limits(rarer)
         unseen_events = poisson_limit - rarer - Z * math.sqrt(rarer)
         low, high = brier.ends

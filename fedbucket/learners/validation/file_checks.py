@@ -32,13 +32,14 @@ class Remark(NamedTuple):
 
 
 class ExclusionCounts:
-    """The rows that are left out, and the signs of a wrong unit, counted part by part.
+    """Counts the rows that a validation leaves out, and collects signs that a column has the wrong unit.
 
     Args:
-        model: the pinned model, where it is at hand.
+        model: the model to validate; None if its file is not available, or if a score or a column is validated.
 
     Attributes:
-        rows, complete: the numbers of all rows, and of those with a usable prediction.
+        rows: the number of rows added so far.
+        complete: how many of those rows have a usable prediction.
     """
 
     def __init__(self, table: Table, model: TableModel | None = None) -> None:

@@ -17,7 +17,10 @@ SIZE = 2 * (len(_FIXED_EDGES) + _LOCATED_EDGES + 1)
 
 
 def count_finely(located: Floats, risks: Floats, outcomes: NDArray[np.intp], weights: Floats) -> Floats:
-    """Return the histograms of both outcomes, on the fixed edges and a subdivision of the located ones."""
+    """Return a histogram of the risks for each outcome.
+
+    The bins combine the fixed edges with a subdivision of `located`, the edges that the locating round has placed.
+    """
     located = np.unique(np.clip(located, 0, 1))
     subdivision = np.interp(np.linspace(0, len(located) - 1, _LOCATED_EDGES), np.arange(len(located)), located)
     bins = np.searchsorted(np.sort(np.append(_FIXED_EDGES, subdivision)), risks, "right")
@@ -25,7 +28,10 @@ def count_finely(located: Floats, risks: Floats, outcomes: NDArray[np.intp], wei
 
 
 def estimate_auc(histograms: Floats) -> Figure:
-    """Return the AUC with the variance of DeLong, DeLong and Clarke-Pearson (1988), plus an allowance for one row."""
+    """Return the AUC with the variance of DeLong, DeLong and Clarke-Pearson (1988).
+
+    That variance is 0 under perfect separation, so it is increased to allow for one row on the wrong side.
+    """
     counts = np.maximum(histograms.reshape(2, -1), 0)
     others, events = counts
     other_rows, event_rows = counts.sum(axis=1)

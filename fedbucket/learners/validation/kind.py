@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from fedbucket.learners.sums.site import SumSite
 
 MODEL_FILE = "validated.safetensors"
-"""The pinned model, beside the study's federation.toml."""
+"""The file of the model to validate, beside federation.toml. The settings *pin* this model by its SHA-256."""
 
 
 class ValidationKind(ReportKind):
@@ -163,7 +163,7 @@ class ValidationKind(ReportKind):
         return present_validation(self.settings, fields)
 
     def count_fates(self, state: State, own: Mapping[str, Estimate]) -> dict[str, Estimate] | None:
-        """Return the flow. Without noise it also has the complete rows that got no prediction."""
+        """Return the flow of rows. An exact study also counts the complete rows that got no prediction."""
         counts = super().count_fates(state, own)
         flow = read_flow(state)
         if counts is None or flow is None or self.settings.guarantee is not None:
@@ -199,7 +199,7 @@ class ValidationKind(ReportKind):
         if by is None:
             return {}
         levels = [level or "(missing)" for level in getattr(self.table.columns[by], "levels", ())] + ["(other)"]
-        return {place: f"{by}: {levels[level]}" for place, level in enumerate(groups)}
+        return {index: f"{by}: {levels[level]}" for index, level in enumerate(groups)}
 
     def _describe_overlap(self) -> Iterator[Notice]:
         pinned = section_of(self.table).model

@@ -63,7 +63,7 @@ class ValidationLearner(SumLearner):
     """Measures given predictions. A row is in one group of `validation.by`, so groups do not raise the sensitivity.
 
     Attributes:
-        groups: the level that each group has; a single group without that setting.
+        groups: each group's level index in the column `validation.by`; [0] without that setting.
     """
 
     needs_all_rows = "the exact concordance of survival times does not add up over blocks, unlike a private validation"
@@ -114,8 +114,8 @@ class ValidationLearner(SumLearner):
     def divide(self, rows: Columns) -> Iterator[Columns]:
         """Yield the chunks to sum.
 
-        Without privacy there is only one, because pairs and a baseline hazard need all rows. A site without rows gets
-        one empty chunk, so that it too checks the model.
+        An exact study has a single chunk, because the concordance and a baseline hazard need all rows at once. A site
+        without rows gets one empty chunk, so that it checks the model like every other site.
         """
         if self.study.noise_sd and len(rows):
             return rows.chunks()
@@ -138,17 +138,17 @@ class ValidationLearner(SumLearner):
         predictions = predict(table, state, rows, self._is_private, self._client)
         predicted_rows = np.flatnonzero(~np.isnan(predictions).any(axis=1))
         if isinstance(self._sums, SurvivalSums) and not self.study.noise_sd and not len(predicted_rows):
-            return self._compare_only(self._sums, state, self.select_scored(state, rows))
+            return self._sum_concordance_only(self._sums, state, self.select_scored(state, rows))
         rows = rows.take(predicted_rows)
         predictions = predictions[predicted_rows]
         if kind == "locate":
             return self._sums.locate(state, predictions, rows)
-        members = self._list_members(rows)
+        members = self._list_group_masks(rows)
         return np.concatenate(
             [self._measure(state, predictions[in_group], rows.take(in_group)) for in_group in members]
         )
 
-    def _list_members(self, rows: Columns) -> list[NDArray[np.bool_]]:
+    def _list_group_masks(self, rows: Columns) -> list[NDArray[np.bool_]]:
         if self._section.by is None:
             levels = np.zeros(len(rows))
         else:
@@ -158,14 +158,18 @@ class ValidationLearner(SumLearner):
     def _open_model(self, state: State) -> TableModel:
         return open_pinned(self.study.table, state, self._is_private).at_site(self._client)
 
-    def _compare_only(self, sums: SurvivalSums, state: State, rows: Columns) -> Floats:
-        """Return the exact sum of a site at which a Cox model gives no risk. The concordance needs only its ranks."""
+    def _sum_concordance_only(self, sums: SurvivalSums, state: State, rows: Columns) -> Floats:
+        """Return an exact sum that has only the concordance's counts.
+
+        This is for a site without a baseline hazard, where a Cox model gives no risks. The hazard ratios still rank the
+        rows, which is all that the concordance needs.
+        """
         totals = np.zeros((len(self.groups), self._size))
         if len(rows):
             hazards = score_rows(self._open_model(state), rows, is_private=False)[:, 0]
-            for place, members in enumerate(self._list_members(rows)):
+            for group, members in enumerate(self._list_group_masks(rows)):
                 pairs = sums.count_pairs(hazards[members], rows.take(members))
-                totals[place, sums.size - len(pairs) : sums.size] = _MEASURED_WEIGHT * pairs
+                totals[group, sums.size - len(pairs) : sums.size] = _MEASURED_WEIGHT * pairs
         return totals.ravel()
 
     def _measure(self, state: State, predictions: Floats, rows: Columns) -> Floats:
@@ -201,7 +205,7 @@ class ValidationLearner(SumLearner):
             weight = 1.0 if self._section.model is None else _MEASURED_WEIGHT
             findings = self._sums.report(state, Total(values[: self._sums.size] / weight, noise_sd / weight))
 
-        if not noise_sd:  # the usual reason mentions noise
+        if not noise_sd:  # `TOO_FEW` blames the noise, so an exact study needs another reason
             reworded = {name: _NONE_TO_COMPARE for name, figure in findings.figures.items() if figure == TOO_FEW}
             findings = findings._replace(figures={**findings.figures, **reworded})
         if self._section.model is None:

@@ -22,7 +22,7 @@ Figure = Estimate | str
 FEW_SURVIVORS = "most rows have the event, and noise hides the others"
 UNDERESTIMATED = "more events occur than the model expects, which is too few to divide by"
 BY_RESULT = (CLIPPED, FEW_SURVIVORS, UNDERESTIMATED)
-"""The reasons that follow from a site's result. A summary of the other sites would be biased."""
+"""Reasons for withholding that depend on a site's own result. Pooling only the other sites would be biased."""
 _SIGNIFICANT_SDS = 3.0  # standard deviations of noise
 
 
@@ -42,7 +42,7 @@ class Findings(NamedTuple):
     Attributes:
         unfamiliar: the share of the rows with an input that a pinned model does not know. Its interval covers only
             the noise.
-        poolable: substitutes, in a summary over sites, for the figures whose intervals are far from symmetric.
+        poolable: approximations to use when pooling over sites, for each figure whose interval is far from symmetric.
     """
 
     rows: Estimate
@@ -54,7 +54,10 @@ class Findings(NamedTuple):
 
 
 def compare_events(observed: Estimate, expected: Estimate, rows: float) -> tuple[Figure, dict[str, Estimate]]:
-    """Return observed over expected, and `Findings.poolable`. The observed count never causes it to be withheld."""
+    """Return observed over expected, and the value for `Findings.poolable`.
+
+    Whether the ratio is withheld depends only on the expected events. The observed count only selects the reason.
+    """
     ratio = estimate_event_ratio(observed, expected, rows)
     if ratio is not None:
         return ratio, {"observed_over_expected": approximate_event_ratio(observed, expected, rows)}

@@ -1,7 +1,9 @@
 """The predictions that a validation study assesses: of a pinned model, of a column, or of a published score.
 
-The parent chooses the model and the bins. So under privacy no bit of a row's prediction may depend on other rows, or
-one row could move others across the edge of a bin.
+A *pinned* model is a model file whose SHA-256 is part of the study's settings.
+
+The parent chooses the model and the bins. So with differential privacy, not even the last bit of a row's prediction may
+depend on other rows. Otherwise one row could move other rows across the edge of a bin.
 """
 
 from functools import lru_cache
@@ -23,7 +25,7 @@ from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-PINNED_MODEL_KEY = f"{SHARED}model"  # the model's file, six bytes per number
+PINNED_MODEL_KEY = f"{SHARED}model"  # the state key of the model file, packed six bytes per float64
 NO_BASELINE_HAZARD = (
     "this Cox model has no baseline hazard, and one from a site's own rows cannot be used under differential privacy: "
     "turn that off, or give the model as a score with `baseline_survival`"
@@ -55,7 +57,7 @@ def pack_file(data: bytes) -> Floats:
 
 
 def unpack_pinned(table: Table, state: State) -> bytes:
-    """Return the pinned model's file; raises InvalidTensorFile if the state has another."""
+    """Return the pinned model's file; raises InvalidTensorFile if the state holds a file with a different digest."""
     pinned = section_of(table).model
     assert pinned is not None, "the study validates a model"
     words = np.clip(state[PINNED_MODEL_KEY], 0, 2.0 ** (8 * _BYTES_PER_NUMBER) - 1).astype("<u8")
@@ -66,7 +68,10 @@ def unpack_pinned(table: Table, state: State) -> bytes:
 
 
 def open_pinned(table: Table, state: State, is_private: bool) -> TableModel:
-    """Return the pinned model. No row decides whether this raises InvalidTensorFile or TaskError."""
+    """Return the pinned model; raises InvalidTensorFile or TaskError.
+
+    These errors do not depend on the data, so they leak nothing.
+    """
     model = load_model(unpack_pinned(table, state))
     check_model(table, model, is_private)
     return model
@@ -131,7 +136,10 @@ def find_valid_cells(table: Table, rows: Columns) -> dict[str, NDArray[np.bool_]
 
 
 def find_complete(table: Table, rows: Columns) -> NDArray[np.bool_]:
-    """Return which rows have all valid cells and, from a column or a score, a risk from 0 to 1."""
+    """Return a mask of the rows whose required values are all valid.
+
+    A risk that comes from a column or a score must also lie between 0 and 1.
+    """
     is_complete = np.ones(len(rows), bool)
     for is_valid in find_valid_cells(table, rows).values():
         is_complete &= is_valid
@@ -183,7 +191,10 @@ def score_rows(model: TableModel, rows: Columns, is_private: bool) -> Floats:
 
 
 def predict(table: Table, state: State, rows: Columns, is_private: bool, client: str = "") -> Floats:
-    """Return the risks of the event, shape (n, 1); those of more than two classes; or the predicted values."""
+    """Return the predictions to validate.
+
+    The shape is (n, 1) for an event's risk or a regression, and (n, classes) for more than two classes.
+    """
     section = section_of(table)
     if section.model is None:
         return predict_from_column_or_score(table, rows)[:, None]
@@ -241,12 +252,18 @@ def _apply_link(score: Score, total: Floats) -> Floats:
         return _evaluate_steps(score.risks, total, below=first_risk)
     if score.link == "identity":
         return total
-    at_most_one = exp_nonpositive(-np.abs(total))
-    exponential: Floats = np.where(total > 0, 1 / at_most_one, at_most_one)
+    exponential = _row_independent_exp(total)
     if score.baseline_survival is not None:
         return 1 - exp_nonpositive(float(np.log(score.baseline_survival)) * exponential)
     if score.link == "logit":
         return exponential / (1 + exponential)
+    return exponential
+
+
+def _row_independent_exp(values: Floats) -> Floats:
+    """Return e^x. Unlike `np.exp`, this rounds a value the same way at every position in the array."""
+    at_most_one = exp_nonpositive(-np.abs(values))
+    exponential: Floats = np.where(values > 0, 1 / at_most_one, at_most_one)
     return exponential
 
 

@@ -28,10 +28,11 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.wording import SPACE, capitalize_first, format_compact, join_first_few, series
 
-_LEADING = ("auc", "concordance", "observed_over_expected", "r2", "mean_error")
+_LEADING_FIGURES = ("auc", "concordance", "observed_over_expected", "r2", "mean_error")
 _RATIOS = ("auc", "concordance", "observed_over_expected", "r2")
-_NO_ERROR = {"observed_over_expected": 1.0, "mean_error": 0.0}
-_FAR_OFF = 2.0  # factor between observed and expected events, beyond which a site gets a warning
+_IDEAL_VALUES = {"observed_over_expected": 1.0, "mean_error": 0.0}
+# A site gets a warning if its observed and expected events significantly differ by more than this factor.
+_MISCALIBRATION_FACTOR = 2.0
 TOO_NARROW = "The intervals take the rows of one person as independent, so they are likely too narrow."
 
 
@@ -95,7 +96,7 @@ def present_validation(settings: FederationSettings, summary: Mapping[str, Any])
 
 @dataclass(frozen=True)
 class _ValidationView:
-    """One validation. `notes` are those of the summary's tables, by their names."""
+    """Builds a validation's answer, notices and exhibits. `notes` maps each stored table's name to its notes."""
 
     findings: Validated
     names: Names
@@ -105,7 +106,7 @@ class _ValidationView:
     def leading(self) -> list[str]:
         """The figures that the answer is about, whether given or withheld."""
         overall = self.findings.overall
-        return [name for name in _LEADING if name in overall.metrics or name in overall.withheld]
+        return [name for name in _LEADING_FIGURES if name in overall.metrics or name in overall.withheld]
 
     @property
     def interval(self) -> str:
@@ -128,7 +129,7 @@ class _ValidationView:
         return Answer(f"In {rows}, ", f"{_phrase(first)} was {value}", f" {ending}.")
 
     def _estimates_by_site(self, name: str) -> dict[str, Estimate]:
-        """Return a figure at each site that has it."""
+        """Return the estimates of the figure `name`, by site. Sites without an estimate are left out."""
         return {site: part.metrics[name] for site, part in self.findings.sites.items() if part and name in part.metrics}
 
     def describe_sites(self) -> Iterator[str]:
@@ -142,12 +143,12 @@ class _ValidationView:
                 yield f"{capitalize_first(_phrase(name))} ranged from {low} at {lowest} to {high} at {highest}."
 
     def list_miscalibrated(self) -> Iterator[Notice]:
-        """Yield a warning about the sites whose whole interval is far from 1, which the overall ratio can hide."""
+        """Warn of sites where observed over expected is significantly far from 1. The overall ratio can hide them."""
         name = "observed_over_expected"
         far_off = []
         for site, ratio in self._estimates_by_site(name).items():
             low, high = ratio.ends
-            if high < 1 / _FAR_OFF or low > _FAR_OFF:
+            if high < 1 / _MISCALIBRATION_FACTOR or low > _MISCALIBRATION_FACTOR:
                 far_off.append(f"{_format(name, ratio)} at {site}")
         if far_off and len(self.findings.sites) > 1:
             yield Notice(
@@ -201,7 +202,7 @@ class _ValidationView:
     def _tabulate(self, name: str, caption: str, parts: Mapping[str, Part | None]) -> Table:
         overall = self.findings.overall
         # The leading figures come first.
-        figures = sorted([*overall.metrics, *overall.withheld], key=lambda figure: figure not in _LEADING)
+        figures = sorted([*overall.metrics, *overall.withheld], key=lambda figure: figure not in _LEADING_FIGURES)
         rows = []
         for figure in figures:
             cells = tuple(_format_cell(figure, part) for part in parts.values())
@@ -228,7 +229,7 @@ class _ValidationView:
         axis = Axis(
             _heading(name),
             "log" if name == "observed_over_expected" else "linear",
-            reference=_NO_ERROR.get(name),
+            reference=_IDEAL_VALUES.get(name),
         )
         head = ("Site", capitalize_first(self.names.nouns), f"{_heading(name)} ({self.interval})")
         return Table(stem, f"{_heading(name)} by site", head, tuple(rows), self.notes.get(stem, ()), axis, plotted=1)

@@ -211,7 +211,11 @@ def _require_columns(sites: Sites, request: ValidationSpecification) -> None:
 
 
 def _judge_files(sites: Sites, table: Table, model: TableModel | None) -> dict[str, str]:
-    """Return remarks by column, on each file by itself; raises TaskError if no file has mostly usable predictions."""
+    """Check each file separately, and return the remarks by column.
+
+    Raises:
+        TaskError: in every file, a score or a column gives no usable prediction for most of the rows.
+    """
     files = [ExclusionCounts(table, model) for _ in sites.files]
     for counts, source in zip(files, sites.sources, strict=True):
         for rows in stream_rows(source, table):

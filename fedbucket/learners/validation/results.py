@@ -19,16 +19,16 @@ _LABELS = {
     "mae": "mean absolute error",
     "rmse": "root mean squared error",
 }
-_POOLED: Mapping[str, Scale] = {
+_POOLING_SCALES: Mapping[str, Scale] = {
     "auc": "logit",
     "concordance": "logit",
     "observed_over_expected": "log",
     "r2": "identity",
     "mean_error": "identity",
 }
-_INTERVAL = ("95 % low", "95 % high")
-_SUMMARY = "random effects"
-MAX_UNFAMILIAR = 0.1
+_INTERVAL_COLUMNS = ("95 % low", "95 % high")
+_SUMMARY_LABEL = "random effects"
+MAX_UNFAMILIAR = 0.1  # a larger share of rows with unfamiliar inputs causes a warning
 _NO_ANSWER = "the site did not answer"
 
 
@@ -50,7 +50,7 @@ class ValidationResults:
     caveats: tuple[str, ...] = ()
 
     def list_warnings(self) -> Iterator[Notice]:
-        """Yield a warning for each site, or else for all rows, where many inputs are unknown to the model."""
+        """Warn of each site where many inputs are unknown to the model. If there is none, check all rows together."""
         doubtful = _find_often_unfamiliar({f" at {site}": findings for site, findings in self.sites.items()})
         if not doubtful:
             doubtful = _find_often_unfamiliar({"": self.overall})
@@ -65,7 +65,7 @@ class ValidationResults:
 
     def to_fields(self) -> dict[str, Any]:
         """Return the fields `validation` and `tables`, which hold the same numbers."""
-        pooled = {name: self.summarise(name) for name in self.overall.figures if name in _POOLED and self.sites}
+        pooled = {name: self.summarise(name) for name in self.overall.figures if name in _POOLING_SCALES and self.sites}
         fields = {
             "overall": _to_json(self.overall),
             "sites": {site: _to_json(findings) for site, findings in self.sites.items()},
@@ -78,9 +78,13 @@ class ValidationResults:
 
     def _tabulate(self, pooled: Mapping[str, Pooled | None]) -> Iterator[ResultTable]:
         rows = tuple(self._list_figures(self.overall))
-        notes = (*self.notes, *self.overall.notes, *_explain({"": self.overall}))
+        notes = (*self.notes, *self.overall.notes, *_explain_withheld({"": self.overall}))
         yield ResultTable(
-            name="validation", title="Validation", columns=("figure", "value", *_INTERVAL), rows=rows, notes=notes
+            name="validation",
+            title="Validation",
+            columns=("figure", "value", *_INTERVAL_COLUMNS),
+            rows=rows,
+            notes=notes,
         )
         if self.overall.calibration:
             yield _tabulate_calibration({"": self.overall}, self.unit)
@@ -109,8 +113,8 @@ class ValidationResults:
         rows = []
         for part, findings in parts.items():
             rows += [(part, *row) for row in self._list_figures(findings, is_part=True)]
-        columns = (noun, "figure", "value", *_INTERVAL)
-        notes = tuple(_explain(parts))
+        columns = (noun, "figure", "value", *_INTERVAL_COLUMNS)
+        notes = tuple(_explain_withheld(parts))
         return ResultTable(
             name=f"validation-by-{noun}",
             title=f"All figures by {noun}",
@@ -123,7 +127,7 @@ class ValidationResults:
     def _tabulate_forest(self, name: str, summary: Pooled | None) -> ResultTable:
         rows = [(site, *_cells(figure)) for site, figure in self._figures_by_site(name).items()]
         mean = summary.mean if summary else ""
-        rows.append((_SUMMARY, *_cells(mean)))
+        rows.append((_SUMMARY_LABEL, *_cells(mean)))
 
         only_this_figure = dict(self.sites)
         for site, findings in self.sites.items():
@@ -135,9 +139,9 @@ class ValidationResults:
         return ResultTable(
             name=f"{name.replace('_', '-')}-by-site",
             title=f"{heading} by site",
-            columns=("site", label, *_INTERVAL),
+            columns=("site", label, *_INTERVAL_COLUMNS),
             rows=tuple(rows),
-            notes=(self._describe_summary(name, summary), *_explain(only_this_figure)),
+            notes=(self._describe_summary(name, summary), *_explain_withheld(only_this_figure)),
             chart="forest",
         )
 
@@ -171,15 +175,19 @@ class ValidationResults:
         return {site: figure for site, figure in self._figures_by_site(name).items() if isinstance(figure, str)}
 
     def summarise(self, name: str) -> Pooled | None:
-        """Return a figure's random-effects summary; None if it would lack a site because of the result there."""
+        """Return a figure's random-effects summary over the sites.
+
+        Returns None if fewer than two sites have the figure, or if a site lacks it for a reason in `BY_RESULT`.
+        """
         if any(reason in BY_RESULT for reason in self._list_missing(name).values()):
             return None
         figures = (findings.poolable.get(name, findings.figures[name]) for findings in self.sites.values() if findings)
-        pooled = pool([figure for figure in figures if isinstance(figure, Estimate)], _POOLED[name])
+        pooled = pool([figure for figure in figures if isinstance(figure, Estimate)], _POOLING_SCALES[name])
         overall = self.overall.figures[name]
         if pooled is None or name not in self.overall.poolable or not isinstance(overall, Estimate):
             return pooled
-        # Counts near 0 were raised for their logarithms. If all are that small, the mean is too high.
+        # Event counts near 0 were raised, so that their logarithms exist. If all sites have such counts, the mean is
+        # too high. So extend its interval down to the lower end of the overall interval.
         low, high = pooled.mean.ends
         overall_low, _ = overall.ends
         mean = estimate_from_bounds(pooled.mean.value, min(low, overall_low), high)
@@ -193,8 +201,8 @@ def _find_often_unfamiliar(parts: Mapping[str, Findings | None]) -> dict[str, Es
 
 
 def _tabulate_calibration(parts: Mapping[str, Findings | None], unit: str, noun: str | None = None) -> ResultTable:
-    """Return the overall calibration or, with `noun`, that of each site or group."""
-    columns = ["predicted risk", unit, "mean predicted", "observed", *_INTERVAL]
+    """Return the overall calibration table. With `noun` ("site" or "group"), it has rows for each of `parts`."""
+    columns = ["predicted risk", unit, "mean predicted", "observed", *_INTERVAL_COLUMNS]
     if noun:
         columns.insert(0, noun)
     rows: list[tuple[Cell, ...]] = []
@@ -230,7 +238,7 @@ def _cells(figure: Figure) -> tuple[Cell, Cell, Cell]:
     return (figure.value, *figure.ends)
 
 
-def _explain(parts: Mapping[str, Findings | None]) -> Iterator[str]:
+def _explain_withheld(parts: Mapping[str, Findings | None]) -> Iterator[str]:
     """Yield one sentence per reason why figures are withheld."""
     by_reason: dict[str, list[str]] = {}
     for part, findings in parts.items():

@@ -51,7 +51,7 @@ class ValidationSpecification:
 
     @property
     def kinds(self) -> dict[str, str]:
-        """The kind that each column of the score, the predictions and the time must have."""
+        """The required kind, "numeric" or "category", of each column that `score`, `column` and `time` name."""
         score_kinds = self.score.kinds if self.score else {}
         return score_kinds | {name: "numeric" for name in (self.column, self.time) if name}
 
@@ -66,7 +66,11 @@ class ValidationSpecification:
 def table_for_model(
     request: ValidationSpecification, is_private: bool, columns: Mapping[str, Any] | None = None
 ) -> Table:
-    """Return the schema that validates a model file: its columns and criteria, and those `columns` that it lacks."""
+    """Return the schema for validating a model file. It has the model's columns and inclusion criteria.
+
+    Args:
+        columns: the settings of further columns, such as `by`. Columns that the model has keep the model's settings.
+    """
     assert request.model is not None, "the request names a model"
     model = load_model(request.model)
     model_table = model.table
@@ -92,7 +96,7 @@ def table_for_model(
     if len(model_table.classes) == 2:
         section["event"] = model_table.positive_class
         section["time"] = survival.time if survival else None
-    table = _complete(content, section, request)
+    table = _build_validation_table(content, section, request)
 
     try:
         check_model(table, model, is_private=False)
@@ -111,10 +115,12 @@ def table_for_predictions(request: ValidationSpecification, content: dict[str, A
     event = _match_level(event_level, columns[content["target"]].get("levels", ()))
     score = _match_levels(request.score, columns) if request.score else None
     section = {"column": request.column, "time": request.time, "event": event or None, "score": score}
-    return _complete(content, section, request)
+    return _build_validation_table(content, section, request)
 
 
-def _complete(content: dict[str, Any], section: dict[str, Any], request: ValidationSpecification) -> Table:
+def _build_validation_table(
+    content: dict[str, Any], section: dict[str, Any], request: ValidationSpecification
+) -> Table:
     section |= {"horizon": request.horizon, "by": _match_optional(request.by, content["columns"])}
     if request.thresholds:
         section["thresholds"] = sorted(set(request.thresholds))

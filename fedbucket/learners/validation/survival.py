@@ -35,15 +35,20 @@ _NOISED_INTERVALS = 3  # time intervals up to the horizon
 _EXACT_INTERVALS = 2048
 _COUNTS_WEIGHT = math.sqrt(0.9)  # the weights of the two parts of a row's vector
 _RISKS_WEIGHT = math.sqrt(0.1)
-_PAIR_UNIT = 2.0**20  # pairs per unit of the sum, which keeps it within the masks' range
-_SIGNIFICANT_SDS = 3.5  # standard deviations of noise by which the rows at risk must be known to exist
+_PAIR_UNIT = 2.0**20  # pair counts are divided by this, so that secure aggregation cannot overflow
+_SIGNIFICANT_SDS = 3.5  # each interval's survivors must exceed this many standard deviations of noise
 _WIDEST_RISK = 0.6  # a predicted risk or a risk group with a wider interval is withheld
-_UNSEEN_EVENTS = 3.0  # pseudo-events, spread over all times, for the effective number of rows
+_PRIOR_EVENTS = 3.0  # the weight of the prior in `_count_effective_rows`, in events
 _NOT_FOLLOWED = "nobody is followed up to the horizon"
 
 
 class _Risk(NamedTuple):
-    """A Kaplan-Meier risk, with the uncensored rows and events that would be as precise. `events.error` is noise."""
+    """A Kaplan-Meier risk, and the uncensored sample that would estimate it equally precisely.
+
+    Attributes:
+        events: the events in that sample. Their `error` covers the privacy noise, but not sampling.
+        rows: the size of that sample.
+    """
 
     risk: Estimate
     events: Estimate
@@ -60,9 +65,9 @@ class SurvivalSums(OutcomeSums):
     def __init__(self, table: Table, is_noised: bool) -> None:
         super().__init__(table, is_noised)
         self._intervals = _NOISED_INTERVALS if is_noised else _EXACT_INTERVALS
-        self._ends = np.array([0.0, *self.section.thresholds, 1.0])
-        self._middles = (self._ends[1:] + self._ends[:-1]) / 2
-        self._radii = np.maximum(np.diff(self._ends) / 2, 1e-12)
+        self._group_edges = np.array([0.0, *self.section.thresholds, 1.0])
+        self._middles = (self._group_edges[1:] + self._group_edges[:-1]) / 2
+        self._radii = np.maximum(np.diff(self._group_edges) / 2, 1e-12)
         self._shape = (len(self._middles), 2 * self._intervals + 1)
         concordance_size = 0 if is_noised else 3
         self.size = math.prod(self._shape) + len(self._middles) + concordance_size
@@ -73,7 +78,7 @@ class SurvivalSums(OutcomeSums):
         times = rows.values[str(self.section.time)]
         events = rows.values[self.table.target] == event_of(self.table)
 
-        groups = np.searchsorted(self._ends[1:-1], risks, "right")
+        groups = np.searchsorted(self._group_edges[1:-1], risks, "right")
         intervals = np.searchsorted(np.linspace(0, horizon, self._intervals + 1)[1:-1], times)
         reaches_horizon = (times > horizon) | ((times == horizon) & ~events)
         before_horizon = np.where(events, intervals, self._intervals + intervals)
@@ -129,7 +134,7 @@ class SurvivalSums(OutcomeSums):
     def _list_risk_groups(self, counts: Floats, offsets: Floats, noise_sd: float) -> tuple[PredictionGroup, ...]:
         """Return the points of the calibration curve whose observed risk is precise enough."""
         groups = []
-        for index, (low, high) in enumerate(pairwise(self._ends.tolist())):
+        for index, (low, high) in enumerate(pairwise(self._group_edges.tolist())):
             observed = self._estimate_risk(counts[index], noise_sd)
             if isinstance(observed, str) or _unless_wide(observed.risk, _WIDEST_RISK) == TOO_WIDE:
                 continue
@@ -183,9 +188,10 @@ class SurvivalSums(OutcomeSums):
 
 
 def _count_effective_rows(events: Floats, at_risk: Floats) -> float:
-    """Return the number of uncensored rows whose binomial variance is Greenwood's.
+    """Return the size of an uncensored sample whose binomial variance equals Greenwood's variance.
 
-    Few events show little of the time at which others could have fallen, so some are assumed at all times alike.
+    Greenwood's variance depends on when the events occur, which a few events hardly show. The result is therefore
+    averaged with a prior in which events are equally likely at all times.
     """
     survivals = np.cumprod(1 - events / at_risk)
     prior_rows = 1 / float(np.mean(np.append(1.0, survivals[:-1]) / at_risk))
@@ -194,7 +200,7 @@ def _count_effective_rows(events: Floats, at_risk: Floats) -> float:
     if event_count < 0.5:
         return prior_rows
     observed_rows = float((1 - survivals[-1]) / (survivals[-1] * greenwood))
-    return (event_count * observed_rows + _UNSEEN_EVENTS * prior_rows) / (event_count + _UNSEEN_EVENTS)
+    return (event_count * observed_rows + _PRIOR_EVENTS * prior_rows) / (event_count + _PRIOR_EVENTS)
 
 
 def _describe_risk(risk: float, rows: float, noise_sd: float) -> _Risk | str:
@@ -226,7 +232,12 @@ def _compare_risks(observed: _Risk | str, expected: Estimate | None) -> tuple[Fi
 
 
 def _estimate_concordance(concordant: float, pairs: float, variance: float, events: float, rows: float) -> Figure:
-    """Return Harrell's concordance. `events` and `rows` are those that are counted up to the horizon, if any are."""
+    """Return Harrell's concordance.
+
+    Args:
+        events, rows: the counts of the Kaplan-Meier estimate, which are used to widen the interval if events are few.
+            Both are 0 at a site that gave only the concordance.
+    """
     if pairs < 0.5:
         return "no pair of rows can be compared"
     concordance = estimate_from_sd(concordant / pairs, math.sqrt(max(variance, 0) + 0.25) / pairs).within(0, 1)

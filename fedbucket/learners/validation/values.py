@@ -22,14 +22,15 @@ _EVALUATION_WEIGHT = math.sqrt(0.7)
 _SIGNED_WEIGHT = math.sqrt(0.15)
 _ABSOLUTE_WEIGHT = math.sqrt(0.15)
 
-_MAX_CLIPPED = 0.05  # share of the rows
-_SKEW = 2.0  # chosen for the coverage on counts with long tails
+_MAX_CLIPPED = 0.05  # the mean errors are withheld if a significantly larger share of the rows is clipped
+_SKEW = 2.0  # how far `_allow_for_skew` widens an interval; chosen for its coverage on counts with long tails
 
 
 class ValueSums(OutcomeSums):
-    """A sum has the evaluation's part, then the errors and the absolute errors, clipped to the same limit.
+    """The sums for a numeric outcome.
 
-    Without privacy it ends with the errors' fourth powers, and otherwise with 0.
+    A sum starts with the `ErrorSums` of a training study's evaluation. The signed and the absolute errors follow,
+    clipped to the same limit. The last element is the sum of the errors' fourth powers, or 0 with differential privacy.
     """
 
     def __init__(self, table: Table, is_noised: bool) -> None:
@@ -99,11 +100,13 @@ class ValueSums(OutcomeSums):
 def _estimate_mean(
     total: Estimate, squares: float, moments: ErrorMoments, excess: float, widest: float = 0.5
 ) -> Figure:
-    """Return a mean in units of the limit. Its interval allows for clipped rows that each lack `excess`.
+    """Return a mean in units of the clipping limit, or why it is withheld.
 
     Args:
         squares: the sum of the squares of the terms in `total`, or a bound on it.
-        widest: the interval beyond which it is withheld. A figure that is summarised over sites has no such limit.
+        excess: how much clipping may have removed from a clipped row's term. An error of twice the limit loses 1, and
+            its square loses 3.
+        widest: the mean is withheld if its interval is wider. This is infinite for a mean that is pooled over sites.
     """
     rows = moments.rows.value
     clipped = moments.clipped_rows
@@ -123,7 +126,10 @@ def _estimate_mean(
 
 
 def _allow_for_skew(mean: Figure) -> Figure:
-    """Widen the upper end of a mean square: a sample without the rare large errors understates it and its error."""
+    """Raise the upper end of a mean square's interval.
+
+    A sample that happens to lack the rare large errors understates both the mean square and its uncertainty.
+    """
     if isinstance(mean, str) or mean.value <= 0:
         return mean
     low, high = mean.ends

@@ -85,7 +85,7 @@ def test_the_bound_holds_for_a_model_that_the_parent_chose(kind, count, scale):
 
 
 def test_search_detects_an_unscaled_part(monkeypatch):
-    monkeypatch.setattr(classes, "_CELLS", 1.0)
+    monkeypatch.setattr(classes, "_CELLS_WEIGHT", 1.0)
     assert largest_moves(learner_with(*SECTIONS["column"])).max() > 1
 
 
