@@ -1,7 +1,8 @@
 """The task `task = "statistics"`, whose single round counts the rows in every bin.
 
-The model is the vector of all counts. A row's gradient is 1 in each of its bins and 0 elsewhere, so that one step over
-all rows, with the number of all declared rows as its rate, adds the rows up. Clipping and noise are those of any round.
+The model is the vector of all counts. The gradient of a row's loss is −1 in each of its bins, and 0 elsewhere. One
+full-batch step, with the total declared rows as its learning rate, therefore yields the histograms. Clipping and noise
+work as in any other round.
 """
 
 import torch
@@ -27,7 +28,7 @@ def model() -> torch.nn.Module:
 
 
 def data(source: str, split: str) -> Dataset[tuple[torch.Tensor, ...]] | None:
-    """Return the bins of the rows that a client trains on; there is nothing to measure on others."""
+    """Return the bins of the training rows. Any other split gives None, because nothing is evaluated."""
     if split != "train":
         return None
     bins = torch.from_numpy(row_bins(source, TABLE))

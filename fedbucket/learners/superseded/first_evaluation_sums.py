@@ -1,4 +1,4 @@
-"""The evaluation rounds of `table.method = 1`, which studies that started with it need to resume and verify.
+"""The evaluation rounds of `table.method = 1`, kept so that older studies can resume and be verified.
 
 Classification: for each output, a histogram of the predicted probability among the rows of its class and among the
 others. The first round has fixed bins, and the second has bins where the rows are. Regression: the first round finds a
@@ -73,9 +73,9 @@ class FirstEvaluationSums:
         return np.pad(moments / math.sqrt(MOMENTS), (0, self.size - MOMENTS))
 
     def step(self, index: int, state: State, total: Total) -> State:
-        """Return the result of evaluation round `index`, and after the first one what the second needs."""
+        """Return the tensors that evaluation round `index` changes. Round 0 also sets round 1's bins or threshold."""
         if not self._table.classes and index == 0:
-            return {"evaluation.threshold": np.array([_threshold(total.values, total.noise_sd)])}
+            return {"evaluation.threshold": np.array([_find_threshold(total.values, total.noise_sd)])}
         if self._table.classes:
             scale = math.sqrt(self._outputs)
             counts = scale * total.values.reshape(self._shape)
@@ -115,7 +115,8 @@ def _next_edges(counts: Floats, noise_sd: float) -> Floats:
     noise = noise_sd * math.sqrt(2 * len(counts))
     is_occupied = (rows > 2.5 * noise) | (rows == rows.max())
     rows = np.where(is_occupied, np.abs(rows), 0.0) + 1e-9
-    positives = rows * _expit((limits[1:] + limits[:-1]) / 2)  # as the model expects them: their counts are too noisy
+    # The positives are taken as the model predicts them, because the counted positives are too noisy.
+    positives = rows * _expit((limits[1:] + limits[:-1]) / 2)
     negatives = rows - positives
     balanced_cdf = np.append(0.0, np.cumsum(positives / positives.sum() + negatives / negatives.sum())) / 2
 
@@ -126,7 +127,7 @@ def _next_edges(counts: Floats, noise_sd: float) -> Floats:
     return pad(_expit(edge_logits), _EDGE_COUNT)
 
 
-def _threshold(counts: Floats, noise_sd: float) -> float:
+def _find_threshold(counts: Floats, noise_sd: float) -> float:
     """Return the upper edge of the last bin that clearly holds rows. The noise in r² grows with its square."""
     occupied = np.flatnonzero(counts > 3.5 * noise_sd + 1e-3)
     if len(occupied):

@@ -28,10 +28,9 @@ COUNTS = "counts"  # the name of the vector in the counting task's model
 _BINS = 10
 _POWERS = range(-3, 10)
 _POSITIVE_EDGES = [digit * 10.0**power for power in _POWERS for digit in (1, 2, 5)]
-_ANY_NUMBER = np.array(
-    [-number for number in reversed(_POSITIVE_EDGES)] + _POSITIVE_EDGES
-)  # the bin in the middle holds 0
-_ANY_DAY = np.array([float(date(year, 1, 1).toordinal()) for year in range(1900, 2101, 5)])
+# The bin in the middle holds 0.
+_NUMBER_EDGES = np.array([-number for number in reversed(_POSITIVE_EDGES)] + _POSITIVE_EDGES)
+_DAY_EDGES = np.array([float(date(year, 1, 1).toordinal()) for year in range(1900, 2101, 5)])
 
 
 @dataclass(frozen=True)
@@ -85,8 +84,8 @@ def row_bins(path: str | Path, table: Table) -> NDArray[np.int64]:
 def _edges(column: Numeric | Date, learned: bool) -> Floats:
     if learned:
         if isinstance(column, Date):
-            return _ANY_DAY
-        return _ANY_NUMBER
+            return _DAY_EDGES
+        return _NUMBER_EDGES
     low, high = range_ends(column)
     return np.append(np.linspace(low, high, _BINS + 1)[:-1], np.nextafter(high, math.inf))
 

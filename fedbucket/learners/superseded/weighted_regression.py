@@ -31,7 +31,7 @@ from fedbucket.protocol.sums import FIT, SumRound
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-# Shares of μ². Ranges and curves come off the top, and the others divide the rest.
+# Shares of the privacy budget (μ²). The first two are shares of the whole, and the others are shares of the remainder.
 _RANGES_SHARE = 0.1
 _CURVES_SHARE = 0.1
 _GRAM_SHARE = 0.06
@@ -46,7 +46,8 @@ _RIDGE = 3.0  # per standard deviation of the study's noise: the shrinkage of a 
 _PIECE_RIDGE = 1.0  # the same penalty for the intervals' deviations from their common hazard
 _MIN_GAIN = 0.15  # an early step keeps at least this share of its length
 _LONGEST_STEP = 1.5  # root mean square of an early step's change to the linear predictors
-# The root mean square noise in the linear predictors, up to which a log link is linear enough for the intervals.
+# The *blur* is the root mean square noise in the linear predictors. With a larger blur, the log link is too far from
+# linear, and the intervals are withheld.
 _LARGEST_BLUR = {"poisson": 0.15, None: 0.15}
 
 
@@ -115,7 +116,7 @@ class PrivateLearner(SumLearner):
                 return self._sums.sum_gram(state, rows)
             case "curves":
                 return LifeTable(self._table).sum_rows(rows)
-        return self._sums.sum_fit(self._parts(round_), state, rows)
+        return self._sums.sum_fit(self._shares_of_round(round_), state, rows)
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         if total is None:
@@ -124,13 +125,13 @@ class PrivateLearner(SumLearner):
             case "ranges":
                 return self._standardise({**state, **self._ranges.step(state, total)})
             case "gram":
-                return self._start(state, total.extrapolated)
+                return self._initialize_fit(state, total.extrapolated)
             case "curves":
                 return LifeTable(self._table).step(total)
         fitted = self._fit(round_, state, total)
         return {**fitted, **self._publish(fitted), "model.fitted_rounds": state["model.fitted_rounds"] + 1}
 
-    def _parts(self, round_: int) -> RoundShares:
+    def _shares_of_round(self, round_: int) -> RoundShares:
         budget = self._budgets[round_ - self._first_fit]
         return RoundShares(*(share / sum(budget) for share in budget))
 
@@ -145,7 +146,7 @@ class PrivateLearner(SumLearner):
             scales[index] = max((high - low) / 2, (most - least) / 6, abs(median) / 100)
         return {**state, "design.centres": centres, "design.scales": scales}
 
-    def _start(self, state: State, total: Total) -> State:
+    def _initialize_fit(self, state: State, total: Total) -> State:
         """Return the whitening that gives rows a norm of about 1, and the fit of the intercept alone."""
         gram = unpack_symmetric(total.values[:-3], self._terms) / np.sqrt(GRAM_SHARE)
         counted_rows, response, exposure = total.values[-3:] / np.sqrt(TOTAL_SHARE)
@@ -191,7 +192,7 @@ class PrivateLearner(SumLearner):
         return float(np.log(mean[0] * rows / exposure / self._sums.exposure_unit(state))), mean
 
     def _fit(self, round_: int, state: State, total: Total) -> State:
-        parts = self._parts(round_)
+        parts = self._shares_of_round(round_)
         full_total = total.extrapolated
         size = self._sums.parameters
         pieces = np.split(full_total.values, np.cumsum(parts.sizes(size))[:-1])
@@ -201,7 +202,9 @@ class PrivateLearner(SumLearner):
         is_late = round_ - self._first_fit >= self._early_rounds
         state = dict(state)
         if parts.information:
-            state |= self._measure(state, information, full_total.noise_sd / np.sqrt(parts.information), is_late)
+            state |= self._read_information(
+                state, information, full_total.noise_sd / np.sqrt(parts.information), is_late
+            )
 
         fit = WeightedState(state)
         penalty = self._penalty(fit)
@@ -224,7 +227,9 @@ class PrivateLearner(SumLearner):
                 scale = _estimate_dispersion(dispersion, full_total.noise_sd / np.sqrt(parts.dispersion))
             else:
                 scale = 1.0
-            state |= self._conclude(state, np.asarray(inverse), scale * unpack_symmetric(meat, size), step, score_sd)
+            state |= self._estimate_covariance(
+                state, np.asarray(inverse), scale * unpack_symmetric(meat, size), step, score_sd
+            )
         return state
 
     def _damp(self, step: Floats, score: Floats, score_sd: float) -> Floats:
@@ -234,8 +239,11 @@ class PrivateLearner(SumLearner):
         length = float(np.linalg.norm(step) / np.sqrt(self._terms))
         return step / max(1.0, length / _LONGEST_STEP)
 
-    def _measure(self, state: State, packed: Floats, noise_sd: float, is_late: bool) -> dict[str, Floats]:
-        """Return the information with its eigenvalues kept above the noise and, late, whether it supports intervals."""
+    def _read_information(self, state: State, packed: Floats, noise_sd: float, is_late: bool) -> dict[str, Floats]:
+        """Return the information matrix, with its eigenvalues kept above the noise.
+
+        A late round also returns the verdict on whether the matrix is precise enough for intervals.
+        """
         cap = WeightedState(state).cap
         size = self._sums.parameters
         measured = cap * unpack_symmetric(packed, size)
@@ -264,7 +272,7 @@ class PrivateLearner(SumLearner):
         penalty[: self._terms, : self._terms] = ridge * slopes.T @ slopes
         return penalty
 
-    def _conclude(
+    def _estimate_covariance(
         self, state: State, inverse: Floats, meat: Floats, step: Floats, score_sd: float
     ) -> dict[str, Floats]:
         """Return the covariance and the status. A last step far beyond its noise shows that the fit has not settled."""
@@ -289,7 +297,8 @@ class PrivateLearner(SumLearner):
         """Return the root mean square of the noise in the linear predictors."""
         inverse_norm = np.linalg.norm(inverse[: self._terms, : self._terms])
         blur = np.sqrt(fit.late_noise_variance / self._terms) / fit.late_rounds * inverse_norm
-        if self._table.family == "poisson":  # from the total count too, which lucky noise cannot flatter as much
+        # Also estimate the blur from the total count, which noise is less likely to overstate than the information.
+        if self._table.family == "poisson":
             _, largest_response = self._sums.response_range
             signal = max(fit.counts.responses / largest_response, 1e-9)
             blur = max(blur, np.sqrt(fit.late_noise_variance) / fit.late_rounds * self._terms / signal)

@@ -32,13 +32,13 @@ class WeightedState(RegressionState):
     """The state of a private regression of version 1."""
 
     whitening = TensorField("fit.whitening")  # (terms, terms)
-    weights = TensorField("fit.weights")  # (parameters,): the whitened coefficients, then those of the intervals
+    weights = TensorField("fit.weights")  # (parameters,): the whitened coefficients, then one per time interval
     cap = Scalar("fit.cap")  # bounds the trace of one row's information
     information = TensorField("fit.information")
-    verdict = Scalar("fit.verdict")  # the `Status` that the late measurement of the information supports
+    verdict = Scalar("fit.verdict")  # the `FitStatus` that the late measurement of the information supports
     late_rounds = Scalar("fit.late", 0)
     late_noise_variance = Scalar("fit.late", 1)  # summed over the late rounds
-    late_coverage = Scalar("fit.late", 2)  # the smallest among them
+    late_coverage = Scalar("fit.late", 2)  # the smallest coverage of any late round
 
 
 class RoundShares(NamedTuple):
@@ -46,7 +46,7 @@ class RoundShares(NamedTuple):
 
     Attributes:
         information: Σ weight·variance·zzᵀ, the derivative of the weighted score.
-        meat: Σ weight²·variance·zzᵀ, its variance.
+        meat: Σ weight²·variance·zzᵀ, the variance of the weighted score.
         dispersion: the squared scores, and their expectation if the dispersion were 1.
     """
 
@@ -155,7 +155,10 @@ class PrivateSums(BoundedResponses):
         return np.maximum(mean - low, high - mean)
 
     def _evaluate_glm(self, rows: Columns, linear: Floats, norms: Floats) -> tuple[Floats, ...]:
-        """Return residuals and variances, shape (n, 1), and for any response a row's largest variance and score."""
+        """Return the residuals and variances, shape (n, 1), and bounds on each row's variance and score, shape (n,).
+
+        The bounds hold whatever the row's response is.
+        """
         family = self.design.table.family
         assert family is not None
         mean = families.mean_of(family, linear + families.offset_of(self.design, rows.values))
