@@ -15,7 +15,7 @@ BUILT_IN: Mapping[str, Path] = {
 
 
 def task_file(folder: Path, task: str) -> Path:
-    """Return the Python file of a task as an agreement names it: one of `BUILT_IN`, or a path relative to `folder`."""
+    """Return a task's Python file. `task` is a key of `BUILT_IN`, or else a path relative to `folder`."""
     return BUILT_IN.get(task) or (folder / task).resolve()
 
 

@@ -29,9 +29,10 @@ _LABELS = {
     "held_out": "included, held out for evaluation",
     "used": "included, used",
 }
-_MAX_LEFT_OUT_SHARE = 0.1  # share of a site's included rows, beyond which its results get a warning
+# A site gets a warning if it leaves out more than this share of its included rows.
+_MAX_LEFT_OUT_SHARE = 0.1
 _SIGNIFICANT_SDS = 3.0  # standard deviations of noise
-_MAX_NAMED_SITES = 10  # sites in a sentence; the table has all
+_MAX_NAMED_SITES = 10  # the most sites that a warning names; the table lists every site
 
 
 def describe_flow(
@@ -43,13 +44,13 @@ def describe_flow(
     sites: Mapping[str, Mapping[str, Estimate]] | None = None,
     rows_changed: bool = False,
 ) -> dict[str, Any]:
-    """Return the field `row_flow`, and the same as `tables`.
+    """Return the fields `row_flow` and `tables` of summary.json. The tables present the same counts for display.
 
     Args:
         counts: the number of rows with each fate, in display order; None if the study does not count them.
         absences: the rounds that each site missed; None if the reader lacks the permission to see them.
         is_local: whether the counts come from the files themselves, and not from the study's sums.
-        columns: the columns behind each reason for leaving out a row. None derives them from the settings.
+        columns: for each reason to leave out a row, the columns that can cause it. None derives them from the settings.
         sites: each site's own `counts`, if the study releases them.
         rows_changed: whether the counts clearly differ between fitting rounds.
     """
@@ -63,7 +64,7 @@ def describe_flow(
     site_warnings = []
     empty_sites = []
     for site, site_counts in (sites or {}).items():
-        site_warning = _describe_loss(settings, site, site_counts, columns)
+        site_warning = _warn_of_left_out_rows(settings, site, site_counts, columns)
         if site_warning:
             site_warnings.append(site_warning)
         used_rows = site_counts["used"]
@@ -79,7 +80,8 @@ def describe_flow(
         "rounds": None if absences is None else absences.rounds,
         "missing_sites": None if absences is None else absences.missed,
         "warning": warning,
-        "rows_changed": rows_changed or None,  # counts cannot show that the rows stayed the same
+        # Never False, because equal counts do not prove that the rows stayed the same.
+        "rows_changed": rows_changed or None,
         "columns": columns,
         "site_warnings": site_warnings,
         "empty_sites": empty_sites,
@@ -87,7 +89,7 @@ def describe_flow(
 
     is_counted = counts is not None
     is_noised = settings.guarantee is not None and is_counted and not is_local
-    notes = [*_list_notes(settings, is_counted, is_noised), *_note_sites(absences, is_counted, is_local)]
+    notes = [*_list_notes(settings, is_counted, is_noised), *_list_site_notes(absences, is_counted, is_local)]
     tables = [_tabulate_counts(settings, unit, counts, is_noised, notes, columns)]
     if absences is not None and warning:
         tables.append(_tabulate_absences(absences))
@@ -95,7 +97,11 @@ def describe_flow(
 
 
 def read_absences(store: Store, settings: FederationSettings, plan: Sequence[SumRound], round_: int) -> Absences | None:
-    """Return the absences before global model `round_`: from its metadata, or else from the rounds' summaries."""
+    """Return the rounds that each site missed before global model `round_`.
+
+    They are read from the model's metadata, or else from the rounds' summaries. Returns None if the metadata lack them,
+    and a summary is missing or the caller may not read it.
+    """
     from fedbucket.aggregator.next_model import read_summary  # a client's package has no aggregator
     from fedbucket.aggregator.public_view import can_read_rounds
 
@@ -161,7 +167,7 @@ def _list_notes(settings: FederationSettings, is_counted: bool, is_noised: bool)
         yield "No line counts a held-out input that is empty or unreadable. At each site, `fedbucket check` does."
 
 
-def _note_sites(absences: Absences | None, is_counted: bool, is_local: bool) -> Iterator[str]:
+def _list_site_notes(absences: Absences | None, is_counted: bool, is_local: bool) -> Iterator[str]:
     if absences is None:
         yield "Which sites are missing from a round is known only to the coordinator."
     elif not absences.missed and absences.rounds:
@@ -170,7 +176,7 @@ def _note_sites(absences: Absences | None, is_counted: bool, is_local: bool) -> 
         yield "The counts are those of the sites in the last fitting round."
 
 
-def _describe_loss(
+def _warn_of_left_out_rows(
     settings: FederationSettings, site: str, counts: Mapping[str, Estimate], columns: Mapping[str, Sequence[str]]
 ) -> str | None:
     """Return a warning if a site has left out many of its included rows, beyond what noise explains."""
@@ -184,6 +190,7 @@ def _describe_loss(
     total = estimate_from_sd(lost_rows, noise_sd)
     included_rows = total.value + counts["used"].value
     lower_bound, _ = total.ends
+    # Less than half a row is rounding error.
     if lower_bound <= max(_MAX_LEFT_OUT_SHARE * included_rows, 0.5):
         return None
 

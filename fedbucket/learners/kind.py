@@ -48,16 +48,16 @@ class ModelKind(ABC):
     """One federation's kind of model. `sums.kind.SumKind` and `tasks.kind.TaskKind` implement most of it.
 
     Attributes:
-        task: the task that a client names; None at a party that has none.
+        task: the task in a client's agreement; None for a party without task code, such as the parent.
         needs_torch: whether a site needs PyTorch.
         has_model: whether the result is a model that can be saved and applied.
-        holds_out_rows: whether sites keep rows out of training, on which models are compared.
+        holds_out_rows: whether sites keep some rows out of training, to compare models on those rows.
         can_personalize: whether a site can adapt the global model to its own rows.
         preloads: slow imports that the worker processes of a local run can share.
         default_rounds: the setting `rounds` that `new` writes.
         keeps_full_quorum: whether `start` keeps the quorum of all sites that `new` writes for secure aggregation.
         result_fields: the fields of summary.json that `export --to json` copies.
-        init_file: the name of a file beside federation.toml that global model 0 carries.
+        init_file: the name of a file beside federation.toml whose content is embedded in global model 0.
     """
 
     needs_torch: ClassVar[bool] = False
@@ -87,7 +87,7 @@ class ModelKind(ABC):
 
     @property
     def run_extra(self) -> str:
-        """The extra that a local run needs."""
+        """The optional dependency group that a local run needs, as in `pip install fedbucket[tables]`."""
         return "local" if self.needs_torch else "tables"
 
     @property
@@ -119,7 +119,10 @@ class ModelKind(ABC):
 
     @abstractmethod
     def is_fitted(self, store: Store, round_: int) -> bool:
-        """Return whether global model `round_` has learned anything. A client's permissions or copies suffice."""
+        """Return whether global model `round_` has learned anything.
+
+        This also works with only a client's permissions, and on a client's copy of the study.
+        """
 
     def find_problem(self, store: Store, round_: int) -> str | None:
         """Return why global model `round_` is unusable although it was fitted; None if it is usable."""
@@ -131,7 +134,10 @@ class ModelKind(ABC):
 
     @abstractmethod
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
-        """Return the answer, exhibits and methods in the fields of `read_results`, which may be missing or older."""
+        """Build the answer, the exhibits and the methods paragraph from the fields of `read_results`.
+
+        Fields may be missing, or may have been written by an older release.
+        """
 
     def describe_rounds(self) -> str | None:
         """Return a sentence on the purpose of each round; None if all rounds have the same purpose."""
@@ -168,11 +174,15 @@ class ModelKind(ABC):
 
     @abstractmethod
     def load_task(self) -> object:
-        """Return the loaded task, whose code runs on the first call; raises TaskError if it does not fit this kind."""
+        """Return the loaded task. The first call runs the task's code.
+
+        Raises:
+            TaskError: the task does not suit this kind of model.
+        """
 
     @abstractmethod
     def open_site(self, access: "SiteAccess") -> "Site[Any]":
-        """Return one organisation's side. This imports the libraries that a site needs."""
+        """Return the `Site` that works on one organisation's data. This imports the libraries that a site needs."""
 
     def get_threads(self) -> int:
         """Return the number of threads that the kind's library computes with."""

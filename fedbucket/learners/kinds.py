@@ -40,25 +40,25 @@ REQUESTS: Mapping[str, str] = {
     "validation": "validation.proposal:ValidationRequest",
     "encoder": "encoder.proposal:EncoderRequest",
 }
-"""The class that proposes each value of `table.model` that has options of its own, in the order of their help."""
+"""The request class of each value of `table.model` that has its own options. The help lists them in this order."""
 _DEFAULT_REQUEST = "proposals.prediction:PredictionRequest"
 
 
 def kind_named(name: str) -> type[ModelKind]:
-    """Return the class in a row of `KINDS`; raises SettingsError if there is none."""
+    """Import and return the class that `KINDS` registers as `name`; raises SettingsError for an unknown name."""
     if name not in KINDS:
         raise SettingsError("table.model", [f"expected one of {', '.join(KINDS)}, got {name!r}: upgrade fedbucket"])
     return cast(type[ModelKind], resolve_name(f"fedbucket.learners.{KINDS[name]}"))
 
 
 def request_named(model: str | None) -> type["ModelRequest"]:
-    """Return the class that proposes a value of `table.model`; for None, the one that proposes the default model."""
+    """Return the request class for a value of `table.model`. None selects the default model."""
     name = REQUESTS.get(model or "", _DEFAULT_REQUEST)
     return cast(type["ModelRequest"], resolve_name(f"fedbucket.learners.{name}"))
 
 
 def list_request_classes() -> tuple[type["ModelRequest"], ...]:
-    """Return each class of request once, starting with that of the default model."""
+    """Return the distinct request classes, with the default model's class first."""
     return tuple(dict.fromkeys(request_named(model) for model in (None, *REQUESTS)))
 
 
@@ -77,7 +77,8 @@ def kind_of(settings: FederationSettings, task: TaskCode | None = None) -> Model
     """Return the kind of a federation's model.
 
     Args:
-        task: the task that a client names. Without it, a custom task is known only as weights that are averaged.
+        task: the task in a client's agreement. Without it, a study with a custom task gets the generic `TaskKind`,
+            which treats the model only as weights to average.
     """
     if settings.is_external:
         return kind_named("external")(settings)

@@ -27,8 +27,8 @@ Indices = NDArray[np.int64]
 
 _MIN_GROUPS = 10
 _GOLDEN_RATIO = 0.6180339887498949  # its multiples spread sorted or periodic rows evenly over the folds
-_PATIENCE = 2  # candidates in a row without progress
-_MIN_IMPROVEMENT = 0.01  # share of the validation loss
+_PATIENCE = 2  # the search stops after this many consecutive candidates without progress
+_MIN_IMPROVEMENT = 0.01  # the relative fall in the validation loss that counts as progress
 
 
 @dataclass(frozen=True)
@@ -36,8 +36,8 @@ class Personalized:
     """A global model adapted to one client.
 
     Attributes:
-        tensors: its weights by name.
-        strength: the chosen candidate, in words.
+        tensors: the adapted weights, by name.
+        strength: a description of the chosen degree of adaptation, such as `UNCHANGED`.
         rows: the number of training rows.
     """
 
@@ -50,7 +50,7 @@ def split_folds(groups: Indices, count: int) -> list[tuple[Indices, Indices]]:
     """Return the rows to fit and to validate on, for each of `count` folds of a cross-validation.
 
     Args:
-        groups: shape (n,). Rows with the same number, such as those of one person, stay together.
+        groups: each row's group number, such as its person, shape (n,). A group's rows stay in one fold.
 
     Raises:
         TooFewRows: there are fewer than ten groups.
@@ -98,7 +98,10 @@ def choose_candidate(global_loss: float, losses: Iterable[float]) -> int | None:
 
 
 def dump_personalized(model: Personalized, global_model: bytes, client: str, table: Table | None) -> bytes:
-    """Return the safetensors file of a personalised model. With `table`, it is complete for `fedbucket predict`."""
+    """Return the safetensors file of a personalised model.
+
+    If `table` is given, the file includes that schema, so `fedbucket predict` needs no other file.
+    """
     inherited = layout.layout_of(global_model).metadata
     metadata = {name: inherited[name] for name in ("federation", BASE) if name in inherited}
     metadata |= {PERSONALIZED: client, PRIVACY: NOT_COVERED, "strength": model.strength}

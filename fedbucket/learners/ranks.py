@@ -6,7 +6,7 @@ from typing import Any, Protocol
 from numpy.typing import NDArray
 
 Frames = Sequence[NDArray[Any]]
-"""One message: arrays, each of which arrives as its bytes (uint8)."""
+"""One message: a sequence of arrays. The receiver gets each array as raw bytes (uint8)."""
 
 
 class Ranks(Protocol):

@@ -37,17 +37,17 @@ class SiteAccess:
     """Where a site finds its task and its data.
 
     Attributes:
-        client: the client's settings. Rounds and the preflight need an agreement on the federation in them.
+        client: the client's settings. For rounds and the preflight, they must contain an agreement to this study.
         folder: the base of relative paths in the settings.
         cache: a folder for copies of data that lie in a bucket.
         kept_bytes: how many bytes of examples may stay in memory between rounds; 0 where the data may change.
         is_deployed: whether rounds log the notes that a local run prints in its preflight.
         clock: returns seconds, for the time limits of baselines and personalisation. The default is constant.
-        state: the client's private state, for what is kept between rounds; None keeps it in memory only.
-        is_table_judged: whether the caller has its own verdict on the table, so that `check` does not assess it again.
+        state: the client's private store for data that outlive a round. With None, such data stay in memory.
+        is_table_judged: whether the caller assesses the table itself, so that `check` need not repeat that work.
         holdout_key: the hold-out key of a trial or a check. None uses the study's key, from `derive_holdout_key`.
         ranks: the other processes of a job under torchrun.
-        is_function: whether the site runs in a cloud function, whose files count as memory.
+        is_function: whether the site runs in a cloud function, where temporary files use up memory.
         shares_memory: whether the process also holds the other sites, as in a local run.
     """
 
@@ -98,22 +98,28 @@ class Site(ABC, Generic[Model]):
 
     @abstractmethod
     def update(self, assignment: Assignment, /) -> Learned:
-        """Return the site's contribution to a round, before noise and masks."""
+        """Return the site's contribution to a round, before differential privacy and secure aggregation."""
 
     @abstractmethod
     def check(self) -> PreflightResult:
-        """Run the preflight checks, which cost no budget. The result depends on rows, so it stays at the site."""
+        """Run the preflight checks, which cost no budget.
+
+        The result depends on private data, so it must stay at the site.
+        """
 
     @abstractmethod
     def check_test_set(self, test: str) -> None:
         """Raise TaskError if models could not be evaluated on `test`."""
 
     def find_row_dependence(self) -> Notice | None:
-        """Return how the encoding of one row depends on other rows, which would break the guarantee; None if not."""
+        """Detect preprocessing that makes one row depend on other rows, which would break the privacy guarantee.
+
+        Returns None if no dependence is found.
+        """
         return None
 
     def list_model_notices(self) -> list[Notice]:
-        """Return the notes of `check` on how privacy may spoil the model. They depend on no row's values."""
+        """Return the preflight's notices on how privacy may spoil the model. They do not depend on data values."""
         return []
 
     def count_unusable_held_out(self) -> int:
@@ -121,22 +127,26 @@ class Site(ABC, Generic[Model]):
         return 0
 
     def list_unreadable_files(self) -> dict[str, str]:
-        """Return why each file that a row names counts as missing, by its path."""
+        """Map the path of each unreadable file that the table refers to, such as an image, to the reason."""
         return {}
 
     def estimate_round(self) -> RoundTime | None:
-        """Return the computing time of a round, by the access's clock; None if it is unknown. Call `check` first."""
+        """Estimate a round's computing time with `access.clock`; None if it is unknown. Call `check` first."""
         return None
 
     def list_input_warnings(self) -> list[Notice]:
-        """Return warnings that the model suits the inputs poorly. They depend on rows, so they stay at the site."""
+        """Warn if the model suits the inputs poorly. The warnings depend on private data, and stay at the site."""
         return []
 
     def load_pretrained(self) -> None:
         """Load and check the pretrained files that every round needs. It reads no data."""
 
     def list_missing_requirements(self) -> list[str]:
-        """Return what this machine lacks for a round, besides data and task; raises TaskError for a wrong file."""
+        """List what this machine lacks for a round, apart from the data and the task.
+
+        Raises:
+            TaskError: a required file is present, but is not the agreed file.
+        """
         return []
 
     def count_summed_rows(self) -> int | None:
@@ -144,12 +154,18 @@ class Site(ABC, Generic[Model]):
         return None
 
     def list_cells(self) -> list[CountedRows]:
-        """Return the cells of an exact sum, as `min_rows.list_cells` does; none if the site uploads trained weights."""
+        """Return the sizes of the groups of rows to which `min_rows` applies (see `min_rows.list_cells`).
+
+        The list is empty if the site uploads trained weights.
+        """
         return []
 
     @abstractmethod
     def open_model(self, data: bytes) -> Model | None:
-        """Return the model in a file; None if it cannot predict yet. The next call may invalidate the result."""
+        """Load a model from a file's content. Returns None if the model cannot predict yet.
+
+        The next call may overwrite the returned model.
+        """
 
     @abstractmethod
     def score(self, model: Model, test: str | None = None) -> Scores | None:
@@ -160,7 +176,7 @@ class Site(ABC, Generic[Model]):
         return None
 
     def score_own_rows(self, model: Model) -> Scores | None:
-        """Return the scores on all of the site's rows, for a model that holds out none."""
+        """Return the scores on all of the site's rows, for a study without held-out rows."""
         return self.score(model, self.source)
 
     def measure(self, model: Model, test: str) -> Metrics:
@@ -169,13 +185,16 @@ class Site(ABC, Generic[Model]):
         return scores.metrics if scores else {}
 
     def score_constant(self, others: Sequence[Self] = (), test: str | None = None) -> ConstantScores | None:
-        """Return the scores of the constant prediction that fits this site and `others`; None if there is none."""
+        """Score a constant prediction, fitted to the training rows of this site and `others`.
+
+        Returns None if the kind has no constant baseline, or if there are no rows to score.
+        """
         return None
 
     def fit_baseline(
         self, others: Sequence[Self] = (), seconds: float = inf, train: TrainSettings | None = None
     ) -> Model | None:
-        """Return the local-only model or, with `others`, the pooled one; None if the kind has none.
+        """Fit the local-only model or, with `others`, the pooled model. Returns None for a kind without baselines.
 
         It is fitted without noise, with full weight on every row, to convergence or for `seconds`.
 
@@ -232,7 +251,10 @@ class Site(ABC, Generic[Model]):
         return None
 
     def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, Model]:
-        """Return the global model in a file, adapted to the site's training rows; raises TooFewRows."""
+        """Adapt the global model in `data` to the site's training rows; raises TooFewRows.
+
+        Returns the adapted model twice: as tensors to save, and in the form that `score` takes.
+        """
         raise TaskError(f"the model of {self.settings.name} cannot be personalised")
 
     def refit_personalized(self, data: bytes) -> Personalized | None:
@@ -240,5 +262,8 @@ class Site(ABC, Generic[Model]):
         return None
 
     def measure_gradient_norms(self, data: bytes, most: int) -> list[float]:
-        """Return the exact gradient norms of at most `most` training examples at the model in a file, if it has any."""
+        """Return the exact gradient norms of up to `most` training examples, under the model in `data`.
+
+        The list is empty for a kind that is not trained on per-example gradients.
+        """
         return []
