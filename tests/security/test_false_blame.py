@@ -4,12 +4,14 @@ One of the five clients may be missing (K − q = 1), so a false complaint and a
 """
 
 import json
+import logging
 from collections.abc import Callable
 
 import pytest
 
 from fedbucket.client import rounds as client_rounds
 from fedbucket.client.ledger.ledger import Ledger
+from fedbucket.deployment.self_hosted.client_loop import Participation
 from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
 from tests.support.settings import PRIVATE
 
@@ -96,7 +98,10 @@ def test_excluded_client_neither_trains_nor_pays(
 
     federation.instead["cedar", 0] = lambda: client_rounds.train(federation.client("cedar"), "orchard", 0)
     federation.instead["alder", 0] = lambda: alder(0)
+    federation.instead["birch", 1] = lambda: Participation(federation.client("birch"), alone=True).poll()
+    caplog.set_level(logging.INFO)
     federation.run()
+    assert "skipped: this site is excluded" in caplog.text
     assert federation.summary(1).averaged == ("alder", "cedar", "doug", "elm")
     assert federation.summary(1).rejected == {"birch": "disputed"}
     assert federation.learners["birch"].calls == [0]

@@ -40,7 +40,7 @@ from fedbucket.protocol.errors import (
     TrainingPaused,
 )
 from fedbucket.protocol.privacy.guarantee import if_masks_fail
-from fedbucket.protocol.public import is_stopped, read_rejections, read_settings
+from fedbucket.protocol.public import is_stopped, open_model, read_disputed_clients, read_rejections, read_settings
 from fedbucket.protocol.records import Finished, Ticket
 from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings
 from fedbucket.protocol.settings.external import EXTERNAL
@@ -300,6 +300,8 @@ class Participation:
             outcome = "update uploaded"
         elif is_beyond_approval(self._client, answer.round):
             outcome = "skipped: this round was not approved"
+        elif self._client.settings.id in read_disputed_clients(open_model(parent, name, answer.round)):
+            outcome = "skipped: this site is excluded after a dispute"
         else:
             outcome = "skipped: the privacy budget is spent"
         spending = describe_spending(self._client, read_settings(parent, name), after_update=not answer.withdrawn)

@@ -265,7 +265,10 @@ class FederationSettings(Message):
 
 
 def with_unused_training(content: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the content of a federation.toml, with a learning rate filled in if its model does not read one."""
+    """Return the content of a federation.toml, with a default learning rate for sum models and scripts.
+
+    Sum models and scripts that submit finished weights ignore the rate. A script's private steps use it.
+    """
     table = content.get("table")
     train = content.get("train", {})
     uses_sums = isinstance(table, dict) and table.get("model") in SUM_MODELS

@@ -388,7 +388,7 @@ def test_parent_settings_come_from_the_environment() -> None:
     assert settings.time_limit == 540
     assert settings.workers == 1
     assert [type(identity) for identity in settings.identity] == [GoogleInAzure, AzureInGoogle]
-    with pytest.raises(SettingsError, match=r"FEDBUCKET_PARENT: expected the text of a coordinator\.toml"):
+    with pytest.raises(SettingsError, match=r"FEDBUCKET_PARENT: expected the text of a parent\.toml"):
         parent_from_environment({"FEDBUCKET_CLIENT": CLIENT})
     with pytest.raises(SettingsError, match=r"identity\[0\]\.trust: expected one of 'gcp-to-azure', 'azure-to-gcp'"):
         parent_from_environment({"FEDBUCKET_PARENT": PARENT.replace("gcp-to-azure", "both-ways")})
