@@ -20,7 +20,7 @@ from fedbucket.client.update import Learned
 from fedbucket.learners.neural.data.collation import load_batches
 from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.local_training import LocalTraining
-from fedbucket.learners.neural.training import _Remaining
+from fedbucket.learners.neural.training import _ResumedSampler
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import RoundClosed, StoreError, StoreUnavailable, TrainingPaused
 from fedbucket.protocol.settings import FederationSettings
@@ -299,7 +299,7 @@ def test_batch_order_matches_torch():
         end = 2 if drop_last else 3
         expected = torch_batches[skip:end]
         batches = load_batches(
-            task, dataset, batch_sampler=_Remaining(dataset, 4, generator, skip, drop_last), generator=generator
+            task, dataset, batch_sampler=_ResumedSampler(dataset, 4, generator, skip, drop_last), generator=generator
         )
         assert [batch.inputs.tolist() for (batch,) in batches] == expected
 

@@ -33,7 +33,7 @@ def use_precision(settings: TrainSettings, device: str) -> AbstractContextManage
 def accumulate_gradient(
     task: Task, module: Module, dataset: Dataset[Any], rows: Sequence[int], settings: TrainSettings, device: str
 ) -> float:
-    """Set the weights' gradients to those of the mean loss of `rows`, and return that loss.
+    """Add the gradient of the mean loss of `rows` to the module's cleared gradients, and return that loss.
 
     At most `settings.micro_batch` examples are loaded and computed at a time.
     """
@@ -42,14 +42,14 @@ def accumulate_gradient(
     for parts in _load_pieces(task, dataset, rows, settings.micro_batch or len(rows)):
         terms = sum(_count_terms(task, module, part) for part in parts)
         if terms == 0:
-            continue  # its mean loss is 0/0
+            continue  # the piece has no counted label, so its mean loss is 0/0
         with use_precision(settings, device):
             loss = compute_loss(task, module, parts, device)
         torch.autograd.backward(loss * (terms / len(rows)))
         loss_sum += loss.item() * terms
         total_terms += terms
 
-    # The number of terms is known only now, so it replaces the provisional divisor.
+    # Each piece was divided by the number of rows. Divide by the number of terms instead, which is now known.
     for parameter in module.parameters():
         if parameter.grad is not None:
             parameter.grad *= len(rows) / total_terms
@@ -66,7 +66,10 @@ def densify_gradients(module: Module, settings: TrainSettings) -> None:
 
 
 def _load_pieces(task: Task, dataset: Dataset[Any], rows: Sequence[int], max_rows: int) -> Iterator[list[Batch]]:
-    """Yield pieces of almost equal size: batch normalisation could not take a last piece of one row."""
+    """Load the rows in pieces of at most `max_rows`.
+
+    The pieces have almost equal sizes, because batch normalisation could not take a last piece of one row.
+    """
     piece_count = math.ceil(len(rows) / max_rows)
     pieces = [piece.tolist() for piece in np.array_split(rows, piece_count)]
     yield from load_batches(task, dataset, batch_sampler=pieces, generator=torch.Generator())

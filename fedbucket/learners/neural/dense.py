@@ -44,7 +44,7 @@ class DenseModel:
 
     @classmethod
     def from_state(cls, table: Table, state: State) -> "DenseModel":
-        """Return the model in tensors that have the shapes of `dense_shapes`."""
+        """Build the model from tensors with the names and shapes that `dense_shapes` gives."""
         tensors = [state[name].astype(np.float64) for name in dense_shapes(table)]
         weights = tensors[::2]
         biases = tensors[1::2]
@@ -98,12 +98,14 @@ def load_dense(file: TableModelFile, source: str) -> DenseTableModel:
 
 
 def _count_inputs(column: Numeric | Category | Date) -> int:
+    """Return how many inputs of the first layer encode a column."""
     if isinstance(column, Category):
         return len(column.levels) + 1
     return 2 if column.missing == "column" else 1
 
 
 def _encode(column: Numeric | Category | Date, values: Floats) -> Floats:
+    """Scale numbers or dates to [−1, 1], with 0 for a missing value. Add a missing-value indicator if declared."""
     assert not isinstance(column, Category), "a category selects a row of weights"
     low, high = range_ends(column)
     clipped = within_agreed_range(column, values)

@@ -53,7 +53,7 @@ def initial_model(
 
     Raises:
         InvalidTensorFile: a weight is not finite.
-        TaskError: the given weights are those of another model.
+        TaskError: the given weights belong to a different model.
         UnsupportedModel: clients would refuse to train this model, and a federation cannot change its model later.
     """
     seed = settings.train.seed
@@ -72,17 +72,18 @@ def initial_model(
     if given is not None:
         load_given_weights(module, given, task.path, base)
 
-    left_out = set(base)
+    omitted_names = set(base)
     mechanism = mechanism_of(settings, settings.roster[0])
     if mechanism is not None:
         convert_batch_norms(module, settings.train.batch_norm)
         refuse_unfit_model(task, module, mechanism)
-        left_out |= list_spectral_vectors(module)  # no round would update them, and stale ones give a wrong model
+        # No round would update these vectors, and stale vectors give a wrong model.
+        omitted_names |= list_spectral_vectors(module)
     refuse_non_finite_weights(module)
 
-    weights = views_of({name: tensor for name, tensor in module.state_dict().items() if name not in left_out})
+    weights = views_of({name: tensor for name, tensor in module.state_dict().items() if name not in omitted_names})
     parameter_names = {name for name, _ in module.named_parameters(remove_duplicate=False)}
-    buffers = list_floating(module).keys() - parameter_names - left_out
+    buffers = list_floating(module).keys() - parameter_names - omitted_names
     buffers |= list_declared_untrained(settings, weights)
     return layout.dump(weights, metadata | name_buffers(settings, buffers))
 

@@ -79,8 +79,15 @@ def refuse_replaced_base(task: Task, module: Module, model: bytes) -> None:
 
 @contextmanager
 def watch_frozen(task: Task, module: Module) -> Iterator[None]:
-    """Raise TaskError if a weight that is frozen on entry has another value after the context; warn of a new weight."""
-    # An embedding with max_norm rescales the rows that it looks up, in every round alike: nothing is lost.
+    """Check that the code in this context leaves the frozen weights unchanged.
+
+    A trainable weight that the code adds is logged as a warning.
+
+    Raises:
+        TaskError: a weight that was frozen on entry has changed or has been removed.
+    """
+    # An embedding with max_norm rescales the rows that it looks up. It does so again in every round, so losing that
+    # change is harmless, and its weight is not watched.
     rescaled = set()
     for name, layer in module.named_modules():
         if getattr(layer, "max_norm", None):

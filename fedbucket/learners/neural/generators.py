@@ -12,14 +12,15 @@ import numpy as np
 import torch
 
 GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
-TWISTER_WORDS = slice(3, 627)  # where torch's state of a Mersenne Twister, in words of 8 bytes, has its 624 numbers
+# Viewed as int64, the state of torch's CPU generator holds the Mersenne Twister's 624 words at these indices.
+TWISTER_WORDS = slice(3, 627)
 
-_UNUSED_STATE = torch.Generator().get_state().numpy().view(np.int64)
+_FRESH_STATE = torch.Generator().get_state().numpy().view(np.int64)
 
 
 @contextmanager
 def keep_generators() -> Iterator[None]:
-    """Put the global generators back into their present states afterwards."""
+    """Restore the states of the global generators when the context ends."""
     python_state = random.getstate()
     numpy_state = np.random.get_state()
     torch_state = torch.get_rng_state()
@@ -34,7 +35,11 @@ def keep_generators() -> Iterator[None]:
 
 
 def seed_generators(key: bytes, own: Sequence[Any] = ()) -> None:
-    """Give the global generators, and a model's `own`, unrelated states that are as secret as `key`."""
+    """Seed every generator from a secret key, each with an independent state.
+
+    Args:
+        own: the generators that a model holds itself. The global generators are always seeded.
+    """
     _seed_torch(torch.default_generator, key + b"/torch")
     seed_numpy_and_python(key)
     gpu_generators = torch.cuda.default_generators if _uses_gpu() else ()
@@ -43,8 +48,8 @@ def seed_generators(key: bytes, own: Sequence[Any] = ()) -> None:
 
 
 def seed_numpy_and_python(key: bytes) -> None:
-    """Give the global generators of NumPy and Python states that are as secret as `key`."""
-    np.random.seed(_expand(key + b"/numpy", 8))
+    """Seed the global generators of NumPy and Python from a secret key."""
+    np.random.seed(_derive_words(key + b"/numpy", 8))
     random.seed(key + b"/python")
 
 
@@ -59,24 +64,24 @@ def _seed_generator(generator: Any, key: bytes) -> None:
     if isinstance(generator, torch.Generator):
         _seed_torch(generator, key)
     elif isinstance(generator, np.random.Generator):
-        seeded = type(generator.bit_generator)(_expand(key, words=8))
+        seeded = type(generator.bit_generator)(_derive_words(key, words=8))
         generator.bit_generator.state = seeded.state
     elif isinstance(generator, np.random.RandomState):
-        generator.seed(_expand(key, 8))
+        generator.seed(_derive_words(key, 8))
     else:
         generator.seed(key)
 
 
 def _seed_torch(generator: torch.Generator, key: bytes) -> None:
     if generator.device.type != "cpu":
-        generator.manual_seed(int.from_bytes(_expand(key, 2).tobytes()))
+        generator.manual_seed(int.from_bytes(_derive_words(key, 2).tobytes()))
         return
-    state = _UNUSED_STATE.copy()  # a seed would have only 32 bits
-    state[TWISTER_WORDS] = _expand(key, TWISTER_WORDS.stop - TWISTER_WORDS.start)
+    state = _FRESH_STATE.copy()  # set the whole state, because manual_seed() uses only 32 bits
+    state[TWISTER_WORDS] = _derive_words(key, TWISTER_WORDS.stop - TWISTER_WORDS.start)
     generator.set_state(torch.from_numpy(state.view(np.uint8)))
 
 
-def _expand(key: bytes, words: int) -> Any:
+def _derive_words(key: bytes, words: int) -> Any:
     """Derive 32-bit words from a key."""
     return np.frombuffer(hashlib.shake_128(key).digest(4 * words), np.uint32)
 

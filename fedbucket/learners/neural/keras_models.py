@@ -1,4 +1,7 @@
-"""Keras 3 on its PyTorch backend. Keras is never imported here: a task that uses it has done so."""
+"""Support for Keras 3 on its PyTorch backend.
+
+This module never imports Keras. If a task uses Keras, the task has already imported it.
+"""
 
 import inspect
 import sys
@@ -29,7 +32,10 @@ def has_keras_layers(model: object) -> bool:
 
 @contextmanager
 def new_keras_session(seed: int) -> Iterator[None]:
-    """Make the layer names and weights of a model depend on `seed` alone: Keras numbers layers through a process."""
+    """Reset Keras, so that a model's layer names and initial weights depend only on `seed`.
+
+    Keras otherwise numbers layers with a counter of the whole process: a second model gets `dense_1` for `dense`.
+    """
     keras = sys.modules["keras"]
     policy = keras.config.dtype_policy()
     keras.backend.clear_session(free_memory=False)
@@ -46,13 +52,14 @@ def enable_random_layers(model: Module) -> None:
     _hooked_models.add(model)
     for layer in _list_layers(model, "Layer"):
         names = {variable.name for variable in layer.variables}
-        if SEED_NAME in names and "moving_mean" not in names:  # batch normalisation must not get the mode
+        # Skip batch normalisation: in training mode it would change its statistics, which are frozen weights.
+        if SEED_NAME in names and "moving_mean" not in names:
             takes_mode = "training" in inspect.signature(layer.call).parameters
             layer.register_forward_pre_hook(partial(_prepare_call, model, takes_mode), with_kwargs=True)
 
 
 def list_keras_notes(model: Module) -> Iterator[str]:
-    """Yield where the built-in trainer differs from Keras's own fit()."""
+    """Yield a note for each way in which the built-in trainer treats this model differently from Keras's fit()."""
     if any(layer.trainable for layer in _list_layers(model, "BatchNormalization")):
         yield (
             "Keras's BatchNormalization keeps its initial statistics, which are frozen weights. Unless they are "
@@ -64,7 +71,7 @@ def list_keras_notes(model: Module) -> Iterator[str]:
 
 
 def _list_layers(model: Module, class_name: str) -> list[Any]:
-    """Return the Keras layers of a class. `modules()` lacks those that Keras keeps in lists."""
+    """Return the Keras layers of a class, including the layers in lists, which `modules()` misses."""
     if not has_keras_layers(model):
         return []
     layer_class = getattr(sys.modules["keras"].layers, class_name)
@@ -72,6 +79,7 @@ def _list_layers(model: Module, class_name: str) -> list[Any]:
 
 
 def _prepare_call(model: Module, takes_mode: bool, layer: Any, args: Any, kwargs: Any) -> tuple[Any, Any]:
+    """In training mode, reseed a layer from torch's generator, and pass `training=True` if the layer accepts it."""
     if not model.training:
         return args, kwargs
     for variable in layer.variables:

@@ -35,12 +35,16 @@ class NeuralKind(TaskKind):
         if self.task is None:
             raise TaskError(f"{self.settings.name} needs a task: name its file, or `table`")
         if self._loaded_task is None:
-            # Functions depend on more than their own code, so a checkpoint of an earlier call must not be resumed.
+            # A task given as functions may use variables that no digest covers. A random version keeps it from resuming
+            # the checkpoint of an earlier call.
             self._loaded_task = _open_task(self.task, self.settings.table, uuid4().hex, approved_digest(self.settings))
         return self._loaded_task
 
     def open_module(self) -> "Module":
-        """Return a module for evaluation. It is reused, unless its base would take memory from training."""
+        """Return a module for evaluation.
+
+        The module is reused between calls, unless its frozen weights are so large that training needs the memory.
+        """
         from fedbucket.learners.neural.task import has_large_base
 
         if self._evaluation_module is not None:
@@ -89,9 +93,9 @@ class NeuralKind(TaskKind):
         torch.set_num_threads(threads)
 
 
-def _open_task(task: TaskCode, table: Table | None, version: str, approved: str | None = None) -> "Task":
+def _open_task(task: TaskCode, table: Table | None, version: str, approved_sha256: str | None = None) -> "Task":
     from fedbucket.learners.neural.task import load_task, task_of
 
     if isinstance(task, Path):
-        return load_task(task, table, approved)
+        return load_task(task, table, approved_sha256)
     return task_of(task, version=version)

@@ -1,6 +1,7 @@
-"""Keeps the rows of checks, scores and baselines out of a loss that is an object.
+"""Reset the state of a task's loss after checks, scoring and baselines.
 
-Each of these builds its own model, but all share the task's loss with private training.
+A loss may be an object that remembers the rows it has seen. Checks, scoring and baselines build their own models, but
+they use the same loss object as private training, which such state must not reach.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""A task's model as a federation trains it: with the global weights, or with its own for a trial."""
+"""Build a task's model for training: with the global weights in a round, or with its initial weights in a check."""
 
 from collections import defaultdict
 from collections.abc import Hashable
@@ -38,10 +38,12 @@ def build_trial_model(task: Task, settings: FederationSettings, device: str) -> 
 def build_global_model(
     task: Task, model: bytes, verdicts: dict[Hashable, bool] | None = None, checks_base: bool = True
 ) -> tuple[Module, OwnModel | None]:
-    """Return the task's module with the weights of a global model.
+    """Return the task's module with the weights of a global model, and the task's initial weights.
 
     Args:
-        verdicts: the path choices of earlier rounds. If given, the task's own weights are returned too, for trials.
+        verdicts: the cached choices between the vectorised and the general way to compute per-example gradients. These
+            choices are tested at the task's initial weights. Without `verdicts`, None is returned in place of those
+            weights.
         checks_base: whether to verify the digest of the frozen weights.
     """
     module = task.model(0)
@@ -57,7 +59,7 @@ def build_global_model(
 
 
 class GlobalModels:
-    """Builds each round's module, and remembers from round to round which path each shape of example takes."""
+    """Builds each round's module, and caches which gradient path suits each shape of example."""
 
     def __init__(self) -> None:
         self._verdicts: defaultdict[Hashable, dict[Hashable, bool]] = defaultdict(dict)
@@ -67,7 +69,8 @@ class GlobalModels:
     ) -> tuple[Module, OwnModel | None]:
         """Return the module with the global weights and, under example-level privacy, the task's own weights."""
         is_per_example = settings.guarantee is not None and settings.guarantee.unit == "example"
-        # A parent that changed the conversions would otherwise make a verdict depend on the round that first needed it.
+        # The global model records which batch norms became group norms, and the cache is keyed by that too. Otherwise a
+        # parent that changed the conversions would make a verdict depend on the round in which it was first needed.
         conversions = [(name, array.tobytes()) for name, array in layout.load(model).items() if name.endswith(GROUPS)]
         verdicts = None
         if is_per_example:
@@ -76,7 +79,10 @@ class GlobalModels:
 
 
 def bind_base(task: Task, seed: int, model: bytes | None = None) -> LoadBase:
-    """Return a function that builds the frozen weights of a module again, with those of a weight file if it has any."""
+    """Return a function that rebuilds a module's frozen weights.
+
+    If the weight file `model` contains frozen weights, they replace the values that the task builds.
+    """
 
     def load_base() -> dict[str, Tensor]:
         with keep_generators():

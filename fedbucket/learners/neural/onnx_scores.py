@@ -15,7 +15,8 @@ def dense_scores(graph: Graph, model: "DenseModel", parsed: dict[str, str]) -> s
     """Return the scores, as `TableModel.add_onnx_scores` specifies them."""
     table = model.table
     parts = [
-        _weigh(graph, table.columns[name], parsed[name], weights) for name, weights in model.input_weights().items()
+        _add_column_contribution(graph, table.columns[name], parsed[name], weights)
+        for name, weights in model.input_weights().items()
     ]
     _, first_bias = model.layers[0]
     scores = graph.constant(first_bias)
@@ -30,7 +31,7 @@ def dense_scores(graph: Graph, model: "DenseModel", parsed: dict[str, str]) -> s
     return graph.op("Add", graph.op("Mul", scores, (high - low) / 2), (low + high) / 2)
 
 
-def _weigh(graph: Graph, column: Numeric | Category | Date, parsed: str, weights: Floats) -> str:
+def _add_column_contribution(graph: Graph, column: Numeric | Category | Date, parsed: str, weights: Floats) -> str:
     """Return a column's contribution to the first layer of a dense model."""
     if isinstance(column, Category):
         return graph.op("Gather", weights, parsed)

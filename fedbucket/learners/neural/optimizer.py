@@ -1,7 +1,7 @@
 """The optimizers of local training: PyTorch's own arithmetic, without its compiler.
 
-`torch.optim.SGD` and `Adam` import that compiler at their first step, which costs each process seconds of CPU time. The
-functions that do their work cost nothing, and give the same bytes.
+`torch.optim.SGD` and `Adam` import that compiler at their first step, which costs each process seconds of CPU time.
+This module calls the underlying functions `sgd` and `adam`, which skip that import and give identical results.
 """
 
 from collections.abc import Iterable
@@ -44,7 +44,7 @@ class LocalOptimizer:
         self.state: dict[int, dict[str, Tensor]] = {}
 
     def remember(self, place: int, name: str, value: Tensor) -> None:
-        """Restore a saved entry of `state` for the parameter with the index `place`."""
+        """Restore one saved entry of `state`. `place` is the parameter's index."""
         if name != "step":  # the step counter always stays on the CPU
             value = value.to(self._parameters[place])
         self.state.setdefault(place, {})[name] = value
@@ -60,11 +60,11 @@ class LocalOptimizer:
         trained = {index: weight for index, weight in enumerate(self._parameters) if weight.grad is not None}
         gradients = [weight.grad for weight in trained.values() if weight.grad is not None]
         if self._kind == "sgd":
-            self._sgd(trained, gradients)
+            self._step_sgd(trained, gradients)
         else:
-            self._adam(trained, gradients)
+            self._step_adam(trained, gradients)
 
-    def _sgd(self, trained: dict[int, Tensor], gradients: list[Tensor]) -> None:
+    def _step_sgd(self, trained: dict[int, Tensor], gradients: list[Tensor]) -> None:
         buffers = [self.state.get(index, {}).get("momentum_buffer") for index in trained]
         sgd(
             list(trained.values()),
@@ -82,7 +82,7 @@ class LocalOptimizer:
                 if buffer is not None:
                     self.state[index] = {"momentum_buffer": buffer}
 
-    def _adam(self, trained: dict[int, Tensor], gradients: list[Tensor]) -> None:
+    def _step_adam(self, trained: dict[int, Tensor], gradients: list[Tensor]) -> None:
         for index, parameter in trained.items():
             if index not in self.state:
                 zeros = {name: torch.zeros_like(parameter) for name in ("exp_avg", "exp_avg_sq")}

@@ -172,7 +172,7 @@ class RoundTrainer:
         difference = {name: np.subtract(weights, before[name], dtype=np.float64) for name, weights in after.items()}
         if not is_private:
             return Learned(difference)
-        # Leave out untrained tensors: noise would change them, and hide nothing.
+        # Leave out untrained tensors: adding noise would corrupt them without protecting anything.
         return Learned({name: difference[name] for name in trained_names}, tied=find_ties(module))
 
     def _warn_of_divergence(self, weights: Iterable[Tensor]) -> None:

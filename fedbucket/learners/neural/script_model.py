@@ -41,7 +41,7 @@ class InitialModel:
 
     Attributes:
         untrained: the floating-point tensors in `content` that have no gradient.
-        tied: the first name of a trained, tied weight, by each further name.
+        tied: maps each alias of a trained, tied weight to the weight's first name.
     """
 
     content: bytes
@@ -50,7 +50,7 @@ class InitialModel:
 
 
 def build_initial_model(model: Any, settings: FederationSettings) -> InitialModel:
-    """Return global model 0 as a task has it: without the frozen base, and with batch normalisation converted."""
+    """Build global model 0 as for a task: without the frozen base, and with batch normalisation converted under DP."""
     task = _build_task({"model": _make_builder(model), "data": lambda *_: None}, "new_from_model()")
     with keep_generators():
         content = initial_model(task, settings)
@@ -83,8 +83,9 @@ class ScriptModel:
 
     Args:
         model: a module, or a function that builds one.
-        may_hold_global_weights: whether the script may have loaded the parent's weights into the module. The trainer
-            tests a model at weights that the parent cannot choose, so the copy then gets new ones.
+        may_hold_global_weights: whether the script may have loaded the parent's weights into the module. If so, the
+            copy gets new random weights, because the trainer must test a model at weights that the parent cannot
+            choose.
     """
 
     def __init__(
@@ -123,9 +124,9 @@ class ScriptModel:
         assert dataset is not None, "the script has passed one"
         notes = check_task(task, dataset, settings, client.device)
         declared = settings.declared(client.id)
-        present = len(self._dataset)
-        if present < declared.examples and not declared.fits(present):
-            notes.append(f"{declared.examples} examples are declared, but there are only {present}")
+        example_count = len(self._dataset)
+        if example_count < declared.examples and not declared.fits(example_count):
+            notes.append(f"{declared.examples} examples are declared, but there are only {example_count}")
         for note in notes:
             if note not in self._logged_notes:
                 log.warning("%s", Notice("data-doubt", f"{client.id}: {note}").line)
@@ -163,7 +164,11 @@ def _to_dataset(dataset: Any) -> Any:
 
 
 def _to_tensor(part: Any) -> torch.Tensor:
-    """Return an array as it is typed. A data frame, or one column of floats, gets PyTorch's default precision."""
+    """Convert an array, a data frame or a series to a tensor.
+
+    An array keeps its dtype. A series of integers or Booleans becomes int64. Any other series, and every data frame,
+    gets PyTorch's default floating-point dtype.
+    """
     try:
         if not hasattr(part, "to_numpy"):
             return torch.as_tensor(part)

@@ -102,7 +102,7 @@ class NeuralSite(Site[Module]):
         self._kind.set_threads(1)  # several threads on a busy machine can be many times slower
         try:
             return timer.estimate(self._training_rows)
-        except TaskError:  # such as a table without rows, which `check` has judged
+        except TaskError:  # for example, an empty table; reporting that is left to `check`
             return None
         finally:
             self._kind.set_threads(threads)
@@ -125,7 +125,7 @@ class NeuralSite(Site[Module]):
             return []
         try:
             notes = check_lost_state(self._task, self._training_rows(), self.settings, self._device)
-        except TaskError:  # such as a table without rows, which `check` has judged
+        except TaskError:  # for example, an empty table; reporting that is left to `check`
             return []
         return [Notice("lost-state", capitalize_first(note)) for note in notes]
 
@@ -149,7 +149,8 @@ class NeuralSite(Site[Module]):
             rows = read_all_rows(test, table)
         else:
             rows = read_split(self.source, table).held_out
-        outputs = model.outputs(rows.values)[: len(cast(Sized, dataset))]  # the declared number may be lower
+        # `dataset` stops at the declared number of examples, so it may be shorter than `rows`.
+        outputs = model.outputs(rows.values)[: len(cast(Sized, dataset))]
         if table.classes:
             log_probabilities = np.log(np.maximum(outputs, np.finfo(np.float64).tiny))
             return score_output(self._task, dataset, log_probabilities)
@@ -173,9 +174,10 @@ class NeuralSite(Site[Module]):
     def fit_baseline(
         self, others: Sequence[Self] = (), seconds: float = inf, train: TrainSettings | None = None
     ) -> Module:
-        """Return the model trained as in the federation or, for one site, by Adam if that fits its rows better.
+        """Train a baseline to convergence on the rows of this site and `others`, with the study's settings.
 
-        Settings that converge over many rounds of many clients may take far longer on the rows of one.
+        For a single site, a second model is trained with Adam, and the model with the lower training loss is returned.
+        Settings that converge over many rounds of many sites may take far longer on the rows of one site.
         """
         sites = (self, *others)
         ids = [site.id for site in sites]

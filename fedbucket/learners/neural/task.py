@@ -42,7 +42,7 @@ from fedbucket.protocol.visible import escape_invisible
 
 _DEFAULT_LOSS = "cross entropy, the loss of a task without loss(output, target),"
 _MAX_DESCRIBED_PARTS = 4  # a longer list is described as a whole
-_LARGE_BASE = 2**24  # bytes of frozen weights
+_LARGE_BASE_BYTES = 2**24  # frozen weights above this size count as large
 _large_modules: WeakSet[Module] = WeakSet()
 _keras_tasks: WeakSet[ModuleType] = WeakSet()
 
@@ -58,7 +58,8 @@ class Task:
         path: where its code is, for messages.
         module: the Python module with the task's functions.
         version: identifies the code. A checkpoint is resumed only with the same version.
-        imported: what a spawned process needs to import it; None for a task of functions.
+        imported: the code and modules that a spawned process needs to import the task. It is None if the task was given
+            as functions instead of a file.
     """
 
     path: Path
@@ -93,6 +94,7 @@ class Task:
         return model
 
     def _build(self, seed: int) -> Any:
+        """Call the task's model(). If the result is the task's first Keras model, rebuild it in a new Keras session."""
         seed_torch(seed)
         if self.module not in _keras_tasks:
             model = self.module.model()
@@ -174,7 +176,10 @@ class Task:
 
     @property
     def loss(self) -> Loss:
-        """loss(output, target), the mean of a batch. It holds the task's own loss, where `ModelState` finds it."""
+        """The function loss(output, target), which returns a batch's mean loss.
+
+        It is a `partial` with the task's loss as an argument, so that `ModelState` can reach a stateful loss object.
+        """
         return partial(self._call_loss, getattr(self.module, "loss", default_loss))
 
     def _call_loss(self, function: Loss, output: Any, target: Any) -> torch.Tensor:
@@ -194,8 +199,8 @@ class Task:
     def metrics(self, output: Any, target: Any) -> Metrics:
         """Return the metrics of a whole split."""
         if not self.has_own_metrics:
-            right, counted = tally_rows(*self.align_classes(output, target)).sum(dim=0)
-            return {"accuracy": (right / counted).item()}
+            correct, counted = tally_rows(*self.align_classes(output, target)).sum(dim=0)
+            return {"accuracy": (correct / counted).item()}
         with self.blamed("metrics()"):
             values = self.module.metrics(output, target)
             if not isinstance(values, Mapping):
@@ -227,7 +232,13 @@ class Task:
             return self.split_example(self.module.collate(list(examples)), "collate()")
 
     def split_example(self, example: Any, call: str) -> tuple[Any, Any]:
-        """Return (input, target) of an example or a batch. A dict with labels is the input, and they are the target."""
+        """Split an example or a batch into (input, target).
+
+        For a dict with the key "labels", the whole dict is the input and its labels are the target.
+
+        Args:
+            call: the task's function that made the example, for the error message.
+        """
         if isinstance(example, Mapping) and LABELS in example:
             return dict(example), example[LABELS]
         if not isinstance(example, tuple | list) or len(example) != 2:
@@ -255,14 +266,18 @@ class Task:
         )
 
     def blamed(self, call: str) -> AbstractContextManager[None]:
-        """Turn whatever the task's code raises into a TaskError that names the task's own line."""
+        """Return a context that wraps any error of the task's code in a TaskError with the task's line number.
+
+        Args:
+            call: the running code as the message names it, such as "model()".
+        """
         return blame_task(self.path, call)
 
 
 def has_large_base(module: Module) -> bool:
     """Return whether a module's frozen weights are so large that no spare copy of it should stay in memory."""
     frozen_bytes = sum(weight.numel() * weight.itemsize for weight in module.parameters() if not weight.requires_grad)
-    return frozen_bytes > _LARGE_BASE
+    return frozen_bytes > _LARGE_BASE_BYTES
 
 
 def seed_torch(seed: int) -> None:

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from fedbucket.protocol.weights import layout
 
-_PIECE = 2**18  # elements: a megabyte of float32
+_PIECE_ELEMENTS = 2**18  # one megabyte of float32
 _STORED_AS = {
     torch.float64: "F64",
     torch.float32: "F32",
@@ -42,12 +42,12 @@ def describe_unsupported(tensor: Tensor) -> str | None:
 
 
 def digest_of(base: Mapping[str, Tensor]) -> str:
-    """Return the SHA-256 of the weight file that holds `base` alone, 64 hexadecimal digits; bfloat16 as float32."""
+    """Return the hexadecimal SHA-256 of a weight file that holds only `base`, with bfloat16 stored as float32."""
     shapes = {name: (_STORED_AS[tensor.dtype], tuple(tensor.shape)) for name, tensor in base.items()}
     digest = hashlib.sha256(layout.encode_header(shapes, {}))
     for name in layout.file_order(shapes):
         stored_as, _ = shapes[name]
-        for piece in _split(base[name]):
+        for piece in _split_into_pieces(base[name]):
             array = np.asarray(_to_array(piece), layout.NUMPY_DTYPES[stored_as])
             digest.update(array.view(np.uint8).data)
     return digest.hexdigest()
@@ -56,7 +56,7 @@ def digest_of(base: Mapping[str, Tensor]) -> str:
 def checksum_of(tensor: Tensor) -> tuple[object, ...]:
     """Return a tensor's dtype, shape and CRC-32. It detects accidental changes in a fraction of a digest's time."""
     checksum = 0
-    for piece in _split(tensor):
+    for piece in _split_into_pieces(tensor):
         checksum = zlib.crc32(piece.view(torch.uint8).numpy().data, checksum)
     return tensor.dtype, tensor.shape, checksum
 
@@ -67,21 +67,21 @@ def has_values(tensor: Tensor, array: NDArray[Any]) -> bool:
         return False
     flat = array.reshape(-1)
     start = 0
-    for piece in _split(tensor):
+    for piece in _split_into_pieces(tensor):
         if not np.array_equal(_to_array(piece), flat[start : start + len(piece)]):
             return False
         start += len(piece)
     return True
 
 
-def _split(tensor: Tensor) -> Iterator[Tensor]:
+def _split_into_pieces(tensor: Tensor) -> Iterator[Tensor]:
     """Yield the elements in row-major order, as flat contiguous pieces on the CPU."""
     tensor = tensor.detach()
-    if tensor.numel() > _PIECE:
-        rows_per_piece = _PIECE // tensor[0].numel()
+    if tensor.numel() > _PIECE_ELEMENTS:
+        rows_per_piece = _PIECE_ELEMENTS // tensor[0].numel()
         parts = torch.split(tensor, rows_per_piece) if rows_per_piece else tensor.unbind()
         for part in parts:
-            yield from _split(part)
+            yield from _split_into_pieces(part)
     elif tensor.numel():
         piece = tensor.cpu().reshape(-1)
         if piece.stride() != (1,):

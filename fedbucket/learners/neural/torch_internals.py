@@ -24,7 +24,7 @@ def is_batch_norm(layer: nn.Module) -> bool:
 
 
 def is_instance_norm(layer: nn.Module) -> bool:
-    """Return whether a layer is an instance norm, with the same fallback."""
+    """Return whether a layer is an instance norm. The fallback recognises torch's own classes and their subclasses."""
     return isinstance(layer, getattr(nn.modules.instancenorm, "_InstanceNorm", _PUBLIC_INSTANCE_NORMS))
 
 
@@ -34,7 +34,11 @@ def count_writes(tensor: Tensor) -> int | None:
 
 
 def find_tensor_hooks(tensor: Tensor) -> list[dict[int, Any]]:
-    """Return the dictionaries that hold hooks on a tensor's gradient. Without them, the preflight finds new hooks."""
+    """Return the dictionaries that hold the hooks on a tensor's gradient.
+
+    The list is empty if there are no hooks, or if torch no longer exposes them. In the second case, detecting new hooks
+    is left to the preflight checks.
+    """
     on_gradient = getattr(tensor, "_backward_hooks", None)
     on_sum = getattr(tensor, "_post_accumulate_grad_hooks", None)
     if on_gradient or on_sum:
@@ -54,7 +58,8 @@ def find_tensor_registries(layer: nn.Module) -> list[dict[str, Any]]:
 def pretend_to_compile() -> Iterator[None]:
     """Make `torch.compiler.is_compiling()` true, so that models avoid branching on values where they can.
 
-    Without the flag nothing changes, and a model that branches on values takes the general path.
+    If torch no longer has the private flag, this does nothing. A model that branches on values then takes the slower
+    general path for per-example gradients.
     """
     flags = vars(torch.compiler)
     if "_is_compiling_flag" not in flags:

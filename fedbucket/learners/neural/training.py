@@ -58,16 +58,16 @@ def fit(
     """
     seed_torch(seed)
     start_training(module.to(device), private)
-    anchor = []
+    initial_weights = []
     if settings.proximal_mu:
-        anchor = [parameter.detach().clone() for parameter in _list_trained(module)]
+        initial_weights = [parameter.detach().clone() for parameter in _list_trained(module)]
     optimizer = LocalOptimizer(
         module.parameters(), settings.optimizer, settings.learning_rate, settings.momentum, settings.weight_decay
     )
 
     tensors = tensors_of_task(task, dataset)
     if tensors is not None:
-        dataset = TensorDataset(*tensors)  # a part of another data set would be copied in every epoch
+        dataset = TensorDataset(*tensors)  # otherwise a Subset would be copied again in every epoch
     size: int = len(dataset)  # type: ignore[arg-type]
     batch_size = settings.batch_size or size
     # Batch normalisation cannot handle a batch of one example, so such a last batch is dropped.
@@ -79,28 +79,28 @@ def fit(
     order = torch.Generator().manual_seed(seed)
     progress = resume(saves, tensors_of(module), optimizer)
     steps = progress.get("steps", 0)
-    totals = progress.get("totals", [0.0] * epochs)
+    loss_sums = progress.get("totals", [0.0] * epochs)
     with task.blamed("training"):
         for epoch in range(epochs):
             finished_batches = max(0, steps - epoch * steps_per_epoch)
-            sampler = _Remaining(dataset, batch_size, order, finished_batches, drop_last)
-            for loss, rows in _differentiate_batches(task, module, dataset, sampler, settings, anchor, device):
+            sampler = _ResumedSampler(dataset, batch_size, order, finished_batches, drop_last)
+            for loss, rows in _differentiate_batches(task, module, dataset, sampler, settings, initial_weights, device):
                 densify_gradients(module, settings)
                 if settings.gradient_clip is not None:
                     torch.nn.utils.clip_grad_norm_(module.parameters(), settings.gradient_clip)
                 optimizer.step()
                 steps += 1
-                totals[epoch] += loss * rows
-                saves.step_done(partial(_checkpoint, module, optimizer, {"steps": steps, "totals": totals}))
-    return [total / rows_per_epoch for total in totals]
+                loss_sums[epoch] += loss * rows
+                saves.step_done(partial(_checkpoint, module, optimizer, {"steps": steps, "totals": loss_sums}))
+    return [total / rows_per_epoch for total in loss_sums]
 
 
 def _normalises_batches(module: Module) -> bool:
     return any(is_batch_norm(layer) and layer.training for layer in module.modules())
 
 
-def _checkpoint(module: Module, optimizer: LocalOptimizer, place: Mapping[str, Any]) -> Checkpoint:
-    return snapshot(tensors_of(module), optimizer, place)
+def _checkpoint(module: Module, optimizer: LocalOptimizer, progress: Mapping[str, Any]) -> Checkpoint:
+    return snapshot(tensors_of(module), optimizer, progress)
 
 
 def digest(tensors: Iterable[torch.Tensor]) -> str:
@@ -125,8 +125,11 @@ def seed_secretly(uniforms: NoiseSource) -> None:
     seed_numpy_and_python(hashlib.sha256(state.numpy().data).digest())  # a task may have seeded them publicly
 
 
-class _Remaining(BatchSampler):
-    """The batches of an epoch but the first `skip`, which are drawn and not loaded."""
+class _ResumedSampler(BatchSampler):
+    """Yields an epoch's batches after the first `skip`.
+
+    The skipped batches are still drawn, so that the order is the same as without an interruption.
+    """
 
     def __init__(
         self, dataset: Dataset[Any], batch_size: int, order: torch.Generator, skip: int, drop_last: bool
@@ -143,25 +146,25 @@ def _differentiate_batches(
     task: Task,
     module: Module,
     dataset: Dataset[Any],
-    sampler: _Remaining,
+    sampler: _ResumedSampler,
     settings: TrainSettings,
-    anchor: list[torch.Tensor],
+    initial_weights: list[torch.Tensor],
     device: str,
 ) -> Iterator[tuple[float, int]]:
-    """Yield the mean loss and the size of each batch, with its gradient in the module's weights."""
+    """Compute each batch's gradient into the weights' `grad`, and yield the batch's mean loss and size."""
     if settings.micro_batch is None:
         for parts in load_batches(task, dataset, batch_sampler=sampler, generator=sampler.order):
             module.zero_grad()
             with use_precision(settings, device):
                 loss = compute_loss(task, module, parts, device)
-            torch.autograd.backward(loss + _proximal_penalty(module, anchor, settings.proximal_mu))
+            torch.autograd.backward(loss + _proximal_penalty(module, initial_weights, settings.proximal_mu))
             yield loss.item(), sum(part.rows for part in parts)
         return
     indices: Any = range(len(cast(Sized, dataset)))  # through a DataLoader, so that the batches are the same as above
     for rows in DataLoader(indices, batch_sampler=sampler, generator=sampler.order, collate_fn=list):
         module.zero_grad()
         mean_loss = accumulate_gradient(task, module, dataset, rows, settings, device)
-        penalty = _proximal_penalty(module, anchor, settings.proximal_mu)
+        penalty = _proximal_penalty(module, initial_weights, settings.proximal_mu)
         if isinstance(penalty, torch.Tensor):
             torch.autograd.backward(penalty)
         yield mean_loss, len(rows)
@@ -171,9 +174,9 @@ def _list_trained(module: Module) -> list[torch.Tensor]:
     return [parameter for parameter in module.parameters() if parameter.requires_grad]
 
 
-def _proximal_penalty(module: Module, anchor: list[torch.Tensor], mu: float) -> torch.Tensor | float:
+def _proximal_penalty(module: Module, initial_weights: list[torch.Tensor], mu: float) -> torch.Tensor | float:
     if mu == 0:
         return 0.0
-    pairs = zip(_list_trained(module), anchor, strict=True)
+    pairs = zip(_list_trained(module), initial_weights, strict=True)
     squared_distances = [((weight - initial) ** 2).sum() for weight, initial in pairs]
     return mu / 2 * torch.stack(squared_distances).sum()

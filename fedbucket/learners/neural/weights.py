@@ -19,7 +19,7 @@ from fedbucket.protocol.public import BASE
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.protocol.weights import layout
 
-_MAX_NAMED = 4  # tensors in a message
+_MAX_NAMED = 4  # the most tensors that one message names
 
 with warnings.catch_warnings(action="ignore", category=UserWarning):
     # torch warns once per process about read-only arrays. Ours are never written to, so use up that warning here.
@@ -35,7 +35,7 @@ def list_floating(module: Module) -> dict[str, torch.Tensor]:
 
 
 def find_ties(module: Module) -> dict[str, str]:
-    """Map each further name of a tied parameter to its first name, which `named_parameters` gives."""
+    """Map each alias of a tied parameter to its first name in `named_parameters()`."""
     first_names = {id(parameter): name for name, parameter in module.named_parameters()}
     ties = {}
     for name, parameter in module.named_parameters(remove_duplicate=False):
@@ -56,7 +56,7 @@ def load_given_weights(
         base: the frozen weights of `module`. If `given` contains any of them, their values must be equal.
 
     Raises:
-        TaskError: the module has other tensors, or ties two that differ; all names that differ are listed.
+        TaskError: the names or shapes differ from the module's, or two names of a tied weight have different values.
     """
     if given.keys() == {f"arr_{number}" for number in range(len(module.state_dict()))}:
         given = {name: given[f"arr_{number}"] for number, name in enumerate(module.state_dict())}
@@ -69,7 +69,7 @@ def load_given_weights(
     state = {name: tensor for name, tensor in module.state_dict().items() if name not in base}
     arrays = _with_tied_names(given, state, find_ties(module), task)
 
-    differences = _differences(arrays, state)
+    differences = _describe_differences(arrays, state)
     if differences:
         extra = sorted(arrays.keys() - state.keys())
         missing = sorted(state.keys() - arrays.keys())
@@ -81,7 +81,7 @@ def load_given_weights(
             "expected a file with the names and shapes of model().state_dict()"
         )
     # Return the module's dtypes. In a file's half precision, a federation would round most of its small steps away.
-    _copy(arrays, state)
+    _copy_into(arrays, state)
     return arrays_of(state)
 
 
@@ -123,9 +123,9 @@ def load_into(module: Module, data: bytes, checks_base: bool = True) -> None:
         checks_base: False if the caller compares the base's digest on another module of the same task.
 
     Raises:
-        TaskError: the module has other tensors than the file, whole numbers for floats, or another base: the model has
-            changed.
-        InvalidTensorFile: the file is unsound.
+        TaskError: the task's model has changed. Its tensors' names, shapes or kinds of number, or its frozen weights,
+            do not match the file.
+        InvalidTensorFile: the file is damaged.
     """
     arrays = layout.load(data)
     base_digest = layout.layout_of(data).metadata.get(BASE)
@@ -137,19 +137,19 @@ def load_into(module: Module, data: bytes, checks_base: bool = True) -> None:
         if checks_base:
             refuse_other_base(local_base, base_digest, "the task's model()")
         state = {name: tensor for name, tensor in state.items() if name not in local_base}
-    differences = _differences(arrays, state)
+    differences = _describe_differences(arrays, state)
     if differences:
         lines = "\n".join(f"  {line}" for line in differences)
         raise TaskError(
             f"the task's model() is not the study's global model:\n{lines}\na study's architecture cannot "
             "change: use the original task, or start a new study (`fedbucket run`: in another folder, --out)"
         )
-    _copy(arrays, state)
+    _copy_into(arrays, state)
     refresh_buffers(module)
 
 
 def arrays_of(state: Mapping[str, torch.Tensor]) -> dict[str, NDArray[Any]]:
-    """Return copies of tensors as arrays; bfloat16, which NumPy lacks, as float32, which holds all of its values."""
+    """Return copies of tensors as arrays. NumPy lacks bfloat16, so that dtype becomes float32, without loss."""
     return {name: array.copy() for name, array in views_of(state).items()}
 
 
@@ -165,19 +165,19 @@ def views_of(state: Mapping[str, torch.Tensor]) -> dict[str, NDArray[Any]]:
 
 
 def _with_spectral_vectors(module: Module, arrays: Mapping[str, NDArray[Any]]) -> dict[str, NDArray[Any]]:
-    """Return the arrays with a fixed start for each power iteration whose vectors the file leaves out."""
+    """Add fixed starting vectors for the power iterations of spectral normalisation, where the file has none."""
     shapes = {name: module.get_buffer(name).shape for name in list_spectral_vectors(module) - arrays.keys()}
     starts = {name: torch.randn(shape, generator=torch.Generator().manual_seed(0)) for name, shape in shapes.items()}
     return {**arrays, **views_of(starts)}
 
 
-def _copy(arrays: Mapping[str, NDArray[Any]], state: Mapping[str, torch.Tensor]) -> None:
+def _copy_into(arrays: Mapping[str, NDArray[Any]], state: Mapping[str, torch.Tensor]) -> None:
     with torch.no_grad():
         for name, tensor in state.items():
             tensor.copy_(torch.from_numpy(np.asarray(arrays[name], order="C")))
 
 
-def _differences(arrays: Mapping[str, NDArray[Any]], state: Mapping[str, torch.Tensor]) -> list[str]:
+def _describe_differences(arrays: Mapping[str, NDArray[Any]], state: Mapping[str, torch.Tensor]) -> list[str]:
     lines = []
     for name in sorted(arrays.keys() | state.keys()):
         escaped_name = escape_invisible(name)  # the name comes from the parent, and is not trusted

@@ -33,7 +33,7 @@ TENSORS = {
 
 @pytest.mark.parametrize("piece", [1, 5, 50, 2**18])
 def test_digest_is_independent_of_the_piece_size(monkeypatch, piece):
-    monkeypatch.setattr(tensor_digests, "_PIECE", piece)
+    monkeypatch.setattr(tensor_digests, "_PIECE_ELEMENTS", piece)
     arrays = arrays_of(TENSORS)
     assert digest_of(TENSORS) == hashlib.sha256(layout.dump(arrays, {})).hexdigest()
     for name, tensor in TENSORS.items():

@@ -21,7 +21,7 @@ def narrow_sums(wanted: bool = True) -> Iterator[None]:
     """Make small models use the float32 sums of large models, unless `wanted` is false."""
     with pytest.MonkeyPatch.context() as patch:
         if wanted:
-            patch.setattr(narrow, "_WEIGHTS", (1, narrow._WEIGHTS[1]))
+            patch.setattr(narrow, "_WEIGHT_COUNT_RANGE", (1, narrow._WEIGHT_COUNT_RANGE[1]))
         yield
 
 

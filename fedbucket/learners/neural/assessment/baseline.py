@@ -27,7 +27,7 @@ ADAM = TrainSettings(optimizer="adam", learning_rate=0.01, batch_size=64)
 
 
 class TimeLimit:
-    """Stops training after `seconds` and keeps no checkpoint."""
+    """A `Checkpointer` that stops training after `seconds`, and saves nothing."""
 
     def __init__(self, seconds: float, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -47,9 +47,10 @@ class TimeLimit:
 
 
 def as_federated(settings: FederationSettings, clients: list[str]) -> TrainSettings:
-    """Return the federation's training settings without privacy. DP-SGD's expected sample becomes the batch size.
+    """Return the federation's training settings, adapted for training without privacy.
 
-    Where a round is one full-batch step, an adaptive server optimizer is what trains, and Adam stands in for it.
+    DP-SGD's expected sample size becomes the batch size. If a round is one full-batch step and the server optimizer is
+    adaptive, that optimizer does the real training. The baseline then uses Adam with the server's learning rate.
     """
     train = settings.train
     strategy = settings.strategy
@@ -59,10 +60,10 @@ def as_federated(settings: FederationSettings, clients: list[str]) -> TrainSetti
     if is_one_step and isinstance(strategy, FedAdaptive):
         return train.model_copy(update={"optimizer": "adam", "momentum": 0.0, "learning_rate": strategy.learning_rate})
     examples = mean(settings.declared(client).examples for client in clients)
-    sample = None
+    expected_batch_size = None
     if settings.guarantee:
-        sample = settings.guarantee.expected_batch(examples)
-    return settings.train.model_copy(update={"batch_size": sample or settings.train.batch_size})
+        expected_batch_size = settings.guarantee.expected_batch(examples)
+    return settings.train.model_copy(update={"batch_size": expected_batch_size or settings.train.batch_size})
 
 
 @restores_loss

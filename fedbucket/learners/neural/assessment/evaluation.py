@@ -76,7 +76,8 @@ def predictions(task: Task, module: Module, dataset: Dataset[Any], device: str) 
 
     are_tensors = isinstance(outputs[0], Tensor) and isinstance(targets[0], Tensor)
     if len(set(sizes)) == 1 and not are_tensors:
-        # Only a batch of another size distinguishes a list of rows from a list of several outputs. It is not joined.
+        # If all batches have n rows, a list of length n may hold one entry per row, or n different outputs. An extra
+        # batch of a different size tells the two apart. That batch is left out of the result.
         probe, probe_output = _run_other_size(task, module, dataset, device, sizes[0])
         outputs.append(probe_output)
         targets.append(probe.targets)
@@ -131,8 +132,8 @@ def tally_split(
 
 def metrics_of_tally(rows: Tensor) -> Metrics:
     """Return the default metrics of some rows of a `MetricCounts`; NaN if none of their labels counts."""
-    right, counted, *loss = rows.sum(dim=0)
-    metrics = {"accuracy": (right / counted).item()}
+    correct, counted, *loss = rows.sum(dim=0)
+    metrics = {"accuracy": (correct / counted).item()}
     if loss:
         metrics["loss"] = (loss[0] / counted).item()
     return metrics
@@ -168,7 +169,8 @@ def run_batches(task: Task, module: Module, dataset: Dataset[Any], device: str) 
         size = _choose_batch_size(first_row.inputs, run(first_row))
         loader = iter(load_batches(task, dataset, batch_size=size))
     while True:
-        with task.blamed("evaluation"):  # not around the yield, where the caller's own errors would be blamed
+        # The yield stays outside, so that the caller's own errors are not reported as the task's.
+        with task.blamed("evaluation"):
             results = [(batch, run(batch)) for batch in next(loader, [])]
         if not results:
             return

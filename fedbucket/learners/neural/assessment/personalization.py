@@ -1,9 +1,9 @@
 """Personalises a PyTorch model: rescales its last layer, and fine-tunes it for a cross-validated number of steps.
 
-Clipping and noise leave a global model underconfident. Fine-tuning would spend its steps on that, and forget what the
-client has no rows of, so the scale is fitted first. The optimizer is DoG, which has no learning rate to tune (Ivgi,
-Hinder and Carmon, "DoG is SGD's Best Friend", 2023). The result is the mean of the folds' weights, which uses
-every row and saves a final fit.
+Clipping and noise leave a global model underconfident. Fine-tuning alone would spend its steps on raising the
+confidence, and meanwhile forget the cases that the client's rows lack. So the last layer's scale is fitted first. The
+optimizer is DoG, which has no learning rate to tune (Ivgi, Hinder and Carmon, "DoG is SGD's Best Friend", 2023). The
+result is the mean of the folds' weights, which uses every row and saves a final fit.
 """
 
 from collections.abc import Callable, Iterator, Sequence, Sized
@@ -36,10 +36,10 @@ _FIRST_STEPS = 16  # each further candidate takes twice as many
 # The longest candidate is limited by the larger of these two.
 _MAX_STEPS = 256
 _MAX_EPOCHS = 20
-_MAX_EVALUATED = 2000  # rows
-_LARGEST_SCALE = 64  # of the last layer
+_MAX_EVALUATED = 2000  # the most rows on which one loss is measured
+_LARGEST_SCALE = 64  # the largest factor on the last layer's weights
 _FIRST_MOVE = 1e-2  # DoG's first step, as a share of the weights' norm
-_AVERAGING = 8  # DoG's polynomial-decay average of the iterates
+_AVERAGING = 8  # γ in DoG's polynomial-decay average of the iterates
 
 
 @restores_loss
@@ -58,8 +58,9 @@ def personalize_module(
 
     Args:
         persons: shape (n,): rows with the same number are validated together. None treats all rows as independent.
-        batch_size: the federation's, if it has one. No more than 64 rows are used per step.
-        is_overdue: asked after each candidate. The next one would take as long as all before it.
+        batch_size: the federation's batch size, if it has one. No more than 64 rows are used per step.
+        is_overdue: called after each candidate, and ends the search if it returns True. It should do so at half of the
+            time limit, because the next candidate takes as long as all earlier candidates together.
 
     Raises:
         TaskError: the task failed, or there are too few rows.
@@ -111,7 +112,8 @@ def find_persons(task: Task, source: str, table: Table | None) -> Indices | None
     """Return a number for the person of each training row, if the built-in table task has a person column."""
     if table is None or table.person is None or task.path not in BUILT_IN.values():
         return None
-    return read_training_rows(source, table)[1]
+    _, persons = read_training_rows(source, table)
+    return persons
 
 
 class _FineTuner:
@@ -129,21 +131,24 @@ class _FineTuner:
         self.start = _flatten([weight.detach() for weight in self._parameters])
 
     def trace(self, scale: int, rows: Indices) -> Iterator[Tensor]:
-        """Yield the weights after each of `list_steps` on `rows`, always in the same tensor."""
+        """Fine-tune on `rows` with DoG, and yield the averaged weights at each step count of `list_steps`.
+
+        The same tensor is yielded each time, and is updated in place.
+        """
         start = self._rescale(scale)
         weights = start.clone()
         average = start.clone()
         step = 0
-        distance = _FIRST_MOVE * (float(start.norm()) or 1.0)
-        squares = 0.0
+        max_distance = _FIRST_MOVE * (float(start.norm()) or 1.0)
+        squared_gradient_sum = 0.0
         for steps in self.list_steps():
             for gradient in self._gradients(weights, rows, steps - step):
                 step += 1
                 norm = float(gradient.norm())
                 if isfinite(norm) and norm > 0:
-                    distance = max(distance, float(torch.dist(weights, start)))
-                    squares += norm**2
-                    weights.sub_(gradient, alpha=distance / sqrt(squares))
+                    max_distance = max(max_distance, float(torch.dist(weights, start)))
+                    squared_gradient_sum += norm**2
+                    weights.sub_(gradient, alpha=max_distance / sqrt(squared_gradient_sum))
                 average.lerp_(weights, (1 + _AVERAGING) / (step + _AVERAGING))
             yield average
 
@@ -184,7 +189,7 @@ class _FineTuner:
         return scale
 
     def _rescale(self, scale: int) -> Tensor:
-        """Return the initial weights, with those of the last trainable layer multiplied by `scale`."""
+        """Return the initial weights, with the last trainable layer's weights multiplied by `scale`."""
         last_layer_ids = set()
         for layer in self._module.modules():
             ids = {id(weight) for weight in layer.parameters(recurse=False) if weight.requires_grad}

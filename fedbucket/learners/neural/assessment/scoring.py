@@ -148,7 +148,10 @@ def _score_tally(task: Task, dataset: Dataset[Any], tally: MetricCounts) -> Scor
 
 
 def _find_examples(task: Task, dataset: Dataset[Any], rows: int) -> torch.Tensor:
-    """Return the number of the example that each row comes from, where collate() keeps an example's rows together."""
+    """Return, for each output row, the index of the example that it comes from.
+
+    A task's collate() may make several rows of one example. These rows are assumed to be consecutive.
+    """
     if task.has_own_collate and rows != len(cast(Sized, dataset)):
         with task.blamed("data()"):
             sizes = [count_rows(batch.targets) for (batch,) in load_batches(task, dataset, batch_size=1)]
@@ -158,10 +161,11 @@ def _find_examples(task: Task, dataset: Dataset[Any], rows: int) -> torch.Tensor
 
 
 def _jackknife(examples: torch.Tensor, measure: Callable[[torch.Tensor | None], Metrics]) -> Scores:
-    """Return the metrics of all rows, and of all but each group; `measure` takes a mask, or None for all.
+    """Return the metrics of all rows, and the metrics with each jackknife group left out in turn.
 
     Args:
-        examples: the example of each row. Its rows are not independent, and are left out together.
+        examples: the index of each row's example. The rows of one example are dependent, and are left out together.
+        measure: computes the metrics of the rows in a mask, or of all rows if it is given None.
     """
     # The groups are random, because rows may be sorted. The seed is fixed, because models are compared group by group.
     example_count = int(examples.max()) + 1

@@ -30,11 +30,12 @@ def evaluate_global_model(
     declared = settings.declared(client.id).validation_examples
     held_out = task.data(source, "validation", declared)
     if share == "noised" and not held_out:
-        return {}, 0  # the absence of rows is as secret as any row
+        return {}, 0  # report a count of 0, to be noised, because having no held-out rows is private too
     if held_out is None:
         return {}, None
 
-    # Training must not see what this module stores of its rows. It builds its own, and checks the base's digest.
+    # Evaluation gets a separate module, so that training cannot see anything that the model stores of the held-out
+    # rows. The base's digest is checked later, when training builds its module.
     module, task_model = models.build(task, settings, assignment.model, checks_base=False)
     if share == "noised" and declared is not None:
         slots = random_slots(len(cast(Sized, held_out)), enough_slots(declared), uniforms)

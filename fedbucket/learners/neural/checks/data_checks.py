@@ -144,7 +144,7 @@ def _describe_missing_sigmoid(task: Task, output: Tensor, targets: Tensor) -> st
 
 
 def describe_non_finite(tensors: tuple[Tensor, ...]) -> str | None:
-    """Return where inputs or targets, examples in front, hold a value that is not finite; None if all are finite."""
+    """Describe where the inputs or targets, shape (n, …), first hold NaN or infinity; None if all values are finite."""
     for name, tensor in zip(("inputs", "targets"), tensors, strict=False):
         is_invalid = ~tensor.isfinite()
         if is_invalid.any():
@@ -156,11 +156,11 @@ def describe_non_finite(tensors: tuple[Tensor, ...]) -> str | None:
             else:
                 column = ""
             if is_invalid.ndim > 1:
-                rows = int(is_invalid.flatten(1).any(dim=1).sum())
+                count = int(is_invalid.flatten(1).any(dim=1).sum())
             else:
-                rows = int(is_invalid.sum())
+                count = int(is_invalid.sum())
             return (
-                f"the {name} of data() hold NaN or infinity in {rows} of {len(tensor)} examples: first in example "
+                f"the {name} of data() hold NaN or infinity in {count} of {len(tensor)} examples: first in example "
                 f"{example}{column}, counted from 0"
             )
     return None

@@ -22,9 +22,10 @@ _NO_CLASS = -100  # the label that cross entropy ignores
 
 
 class NoExamples(TensorDataset):
-    """Stands in for an empty table under differential privacy: one row without values, whose gradient counts as 0.
+    """Stands in for an empty table under differential privacy: one row of NaN, whose gradient counts as 0.
 
-    The parent chooses the classes, so a refusal would show it whether one person has a certain value.
+    A site must not refuse to train on an empty table. The parent chooses the classes, and could choose them so that the
+    table is empty unless one person has a certain value. The refusal would then reveal that value.
     """
 
     def __init__(self, inputs: Tensor, targets: Tensor) -> None:
@@ -93,7 +94,7 @@ def list_data_warnings(
 def refuse_leaking_split(task: Task, source: str, dataset: Dataset[Any]) -> None:
     """Raise TaskError if data() draws a new split at each call, so that held-out rows leak into training.
 
-    It loads the data twice more, which a function's start should not wait for.
+    This loads the data twice more, which is too slow for the start of a cloud function. So only the preflight runs it.
 
     Args:
         dataset: all training examples, as data() has given them.
@@ -116,7 +117,7 @@ def refuse_leaking_split(task: Task, source: str, dataset: Dataset[Any]) -> None
 
 
 def _load_inputs(task: Task, source: str, split: str) -> Tensor | None:
-    """Return the inputs of a split, examples in front; None if there is none, or if it is not in memory."""
+    """Return the inputs of a split, shape (n, …); None if the split is missing or is not held in memory."""
     with suppress(TaskError):  # a task need not have a validation split
         dataset = task.data(source, split)
         if dataset is None:

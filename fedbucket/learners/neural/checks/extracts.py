@@ -109,7 +109,10 @@ def _extract_parquet(source: Path, size: int) -> tuple[Extract, NDArray[np.int64
 
 
 def _extract_folder(source: Path) -> tuple[Extract, int]:
-    """Take the files of the most frequent type as the rows. An extract has copies of some, and of all other files."""
+    """Treat the files of the most frequent type as the rows.
+
+    An extract contains an evenly spaced sample of these files, and every file of any other type.
+    """
     files = sorted(file for file in source.rglob("*") if file.is_file())
     suffix_counts = Counter(file.suffix for file in files)
     suffix = max(suffix_counts, key=suffix_counts.__getitem__)
@@ -132,7 +135,10 @@ def _extract_folder(source: Path) -> tuple[Extract, int]:
 
 
 def _order_rows(arrays: Sequence[NDArray[Any]], rows: int) -> NDArray[np.int64]:
-    """Return the rows of equally long arrays, the most extreme first. The larger extract needs no order."""
+    """Return the row indices of equally long arrays, with the most extreme rows first.
+
+    Above `EXTRACT_ROWS` rows the original order is kept, because no single rows are removed from a large extract.
+    """
     flat = [array.reshape(rows, -1) for array in arrays if array.dtype.kind in "iuf"]
     if not flat or rows > EXTRACT_ROWS:
         return np.arange(rows)

@@ -1,7 +1,8 @@
 """The preflight of a PyTorch task: it runs before the first charge, on the task's own initial weights.
 
-`check_task` depends on no row's values, so deployed clients run it. One row can decide `check_rows` and
-`check_own_training`, and a refusal would reveal that, so only a person runs them: in `check`, `approve` and `run`.
+`check_task` depends on no row's values, so deployed clients run it. The outcomes of `check_rows` and
+`check_own_training` depend on private data, which an automatic refusal would leak to the parent. So these two run only
+when a person calls `check`, `approve` or `run`.
 """
 
 import re
@@ -58,6 +59,7 @@ _REORDERED_ROWS = 4  # how many of the sampled rows are also tried in reverse or
 _MAX_SHAPES = 4
 _MAX_COLLATED_SHAPES = 24
 _NO_GRADIENT = 1e-6  # a sum of gradients, each clipped to 1, counts as 0 below this L2 norm
+_CLEAR_GRADIENT = 1000 * _NO_GRADIENT  # above this L2 norm, a batch's gradient is not just rounding error
 # Matches torch's errors for a wrong dtype or shape.
 _MISMATCH = re.compile(r"same dtype|scalar type|Input type|cannot be multiplied|to have \d+ channels")
 _NOT_FINITE = "look for NaN in the data, an index beyond its embedding, or BCELoss on numbers outside 0 to 1"
@@ -80,7 +82,8 @@ def check_lost_state(task: Task, dataset: Dataset[Any], settings: FederationSett
 def check_order(task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> None:
     """Raise UnsupportedModel if, on synthetic rows, an example's gradient depends on the example before it.
 
-    It must run before any real row, which could set a global once and for all.
+    Run this before the model sees any real row. A real row could set a global variable once, after which the order no
+    longer matters and the check would pass.
     """
     if settings.guarantee is None or settings.guarantee.unit != "example" or device == "mps":
         return
@@ -134,7 +137,8 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
 def check_own_training(task: Task, source: str, settings: FederationSettings) -> list[str]:
     """Run a task's train() once and return notes; raise TaskError if it changes no weight, or changes frozen ones.
 
-    Without privacy and frozen weights it is not run: nothing is spent, and the run reports a model that did not move.
+    train() is skipped if the study has neither privacy nor frozen weights. No budget is then at risk, and the run
+    itself reports a model that did not change.
     """
     module = task.model(derive_seed(settings.train.seed, "initial weights"))
     if settings.guarantee is not None:
@@ -218,9 +222,10 @@ def _note_lost_state(trial: _Trial, general: GeneralPath) -> list[str]:
 
 
 def _raise_programming_error(error: BaseException | None) -> None:
-    """Raise the error of all synthetic rows if real rows would have it too: each would count as 0, at the full charge.
+    """Re-raise an error that every synthetic row caused, if real rows would cause it too.
 
-    Other errors pass, since a task may need valid values, such as boxes with a positive width.
+    Every real row would then count as 0, while the budget is charged in full. Errors that may depend on values are
+    ignored, since a task may need valid inputs, such as boxes with a positive width.
     """
     if error is None:
         return
@@ -256,21 +261,24 @@ def _has_gradient_in_batch(task: Task, module: Module, sample: Subset[Any], devi
         parts = next(iter(load_batches(task, sample, batch_size=_SAMPLED_ROWS)))
         loss = compute_loss(task, module, parts, device)
         loss.backward()  # type: ignore[no-untyped-call]
-    return any(weight.grad is not None and weight.grad.norm() > 1000 * _NO_GRADIENT for weight in module.parameters())
+    return any(weight.grad is not None and weight.grad.norm() > _CLEAR_GRADIENT for weight in module.parameters())
 
 
 def _note_shapes(task: Task, sums: RowSums, chooser: PathChooser) -> list[str]:
-    """Return advice where the default, which knows one example at a time, chooses the slower path."""
+    """Advise on `micro_batch` if the default takes the slower path for these rows.
+
+    For privacy, the default looks at one example at a time, so it cannot know how many shapes there are.
+    """
     rows = sums.rows
-    singles = sums.lazy.singles
-    shapes = len({describe_layout(rows.load(index)) for index in range(len(rows))})
-    if shapes == 1 and singles > 1 and chooser.is_vectorised(rows.load(0)):
+    general_path_count = sums.lazy.singles
+    shape_count = len({describe_layout(rows.load(index)) for index in range(len(rows))})
+    if shape_count == 1 and general_path_count > 1 and chooser.is_vectorised(rows.load(0)):
         return [
             "rows of this length are computed one at a time, because such lengths usually vary. If all rows have one "
             "shape, micro_batch = 64 in client.toml is several times faster"
         ]
     max_shapes = _MAX_COLLATED_SHAPES if task.has_own_collate else _MAX_SHAPES
-    if shapes - singles > max_shapes:
+    if shape_count - general_path_count > max_shapes:
         return [
             "rows differ in shape, and each shape takes a pass of its own: pad to a few lengths. Try micro_batch = 1 "
             "in client.toml only if almost every example has its own shape"

@@ -28,10 +28,10 @@ from fedbucket.protocol.settings import ClientSettings, DpSgdPrivacy, Federation
 from fedbucket.protocol.settings.privacy import count_steps
 
 _FIRST_ROWS = 16
-_GROWTH = 4
+_SAMPLE_GROWTH = 4
 _ENOUGH_SECONDS = 0.3  # after a trial this long, no larger sample is tried
 _NOISE_DRAWS = 2**16
-_LONG_STUDY = 3600  # seconds of all rounds, from which fewer passes are suggested
+_LONG_STUDY_SECONDS = 3600  # if all rounds take longer than this, sampling is suggested
 _READING_SHARE = 0.5  # warn if reading takes more than this share of a function's time limit
 
 
@@ -60,11 +60,11 @@ class RoundTimer:
         train = self.settings.train
         declared = self.settings.declared(self.client.id).examples
         if privacy is None or privacy.unit != "example":
-            per_row = self._time_per_row(partial(self._fit, module), rows, _count(rows))
-            return RoundTime(setup_seconds + per_row * _count(rows) * train.local_epochs, [])
+            per_row = self._time_per_row(partial(self._fit, module), rows, _count_rows(rows))
+            return RoundTime(setup_seconds + per_row * _count_rows(rows) * train.local_epochs, [])
 
-        sum_rows = partial(self._sum, module, task_model)
-        # The general path computes no empty slots.
+        sum_rows = partial(self._sum_clipped, module, task_model)
+        # The vectorised path computes empty slots too, but the general path computes only real rows.
         is_general = sum_rows(_sample_evenly(rows, min(_FIRST_ROWS, declared)))
         if isinstance(privacy, DpSgdPrivacy) or self.settings.samples_rounds:
             share = privacy.round_share
@@ -74,12 +74,12 @@ class RoundTimer:
                 steps = count_steps(train.local_epochs, share)
             slots = enough_slots(declared, share)
             if is_general:
-                slots = ceil(share * _count(rows))
+                slots = ceil(share * _count_rows(rows))
             step_seconds = slots * self._time_per_row(sum_rows, rows, slots) + self._time_noise(module)
             return RoundTime(setup_seconds + steps * step_seconds, [])
 
-        read_seconds = _count(rows) * self._time_per_row(self._digest, rows, _count(rows))
-        slots = _count(rows) if is_general else declared
+        read_seconds = _count_rows(rows) * self._time_per_row(self._digest, rows, _count_rows(rows))
+        slots = _count_rows(rows) if is_general else declared
         step_seconds = slots * self._time_per_row(sum_rows, rows, slots)
         training_seconds = read_seconds + train.local_epochs * step_seconds + self._time_noise(module)
         notes = self._list_full_batch_notes(rows, read_seconds, step_seconds)
@@ -98,7 +98,7 @@ class RoundTimer:
                 "each invocation of a function reads all rows before it resumes, which takes most of its time limit "
                 f"of {self.client.time_limit} s or more: use a job, your own hardware or DP-SGD"
             )
-        if step_seconds * self.settings.rounds > _LONG_STUDY:
+        if step_seconds * self.settings.rounds > _LONG_STUDY_SECONDS:
             notes.append("every round is a pass over all rows; privacy.sampling_probability = 0.1 takes a tenth")
         return notes
 
@@ -113,22 +113,22 @@ class RoundTimer:
             seconds = self.clock() - start
             if seconds >= _ENOUGH_SECONDS or size == max_rows:
                 return seconds / size
-            size = min(_GROWTH * size, max_rows)
+            size = min(_SAMPLE_GROWTH * size, max_rows)
 
     def _fit(self, module: Module, sample: Dataset[Any]) -> None:
         is_private = self.settings.guarantee is not None
         train = limit_micro_batch(self.settings.train, self.client.micro_batch)
         fit(self.task, module, sample, train, seed=0, epochs=1, device=self.client.device, private=is_private)
 
-    def _sum(self, module: Module, task_model: OwnModel, sample: Dataset[Any]) -> bool:
+    def _sum_clipped(self, module: Module, task_model: OwnModel, sample: Dataset[Any]) -> bool:
         """Take a clipped sum, and return whether most rows took the general path."""
-        slots = np.arange(enough_slots(_count(sample)))
-        slots[_count(sample) :] = HOLE
+        slots = np.arange(enough_slots(_count_rows(sample)))
+        slots[_count_rows(sample) :] = HOLE
         with self.task.blamed("training"):
             inputs, targets = private_rows(self.task, sample, self.client.device, self.client.micro_batch)
             sum_rows = bind_rows(module, self.task.loss, 1.0, self.client.micro_batch, inputs, targets, task_model)
             sum_rows(None, slots, NO_CHECKPOINTS)
-        return 2 * sum_rows.lazy.singles > _count(sample)
+        return 2 * sum_rows.lazy.singles > _count_rows(sample)
 
     def _digest(self, sample: Dataset[Any]) -> str:
         with self.task.blamed("data()"):
@@ -141,10 +141,10 @@ class RoundTimer:
         return (self.clock() - start) * weight_count / _NOISE_DRAWS
 
 
-def _count(rows: Dataset[Any]) -> int:
+def _count_rows(rows: Dataset[Any]) -> int:
     return len(cast(Sized, rows))
 
 
 def _sample_evenly(rows: Dataset[Any], size: int) -> Dataset[Any]:
     """Return `size` rows from all parts of a data set; some twice, if it is smaller."""
-    return Subset(rows, np.linspace(0, _count(rows) - 1, size).astype(int).tolist())
+    return Subset(rows, np.linspace(0, _count_rows(rows) - 1, size).astype(int).tolist())

@@ -46,27 +46,30 @@ Moved = Literal["values", "split", "several"] | None
 
 
 def find_dependence(task: Task, source: str) -> Notice | None:
-    """Return how one row of `source` changes the values or the split of others.
+    """Return a notice if removing one row of `source` changes the values or the split of other rows.
 
     Returns:
-        None if it does not, or if that cannot be tried: the data have no known format, or the task takes no extract.
+        None if no dependence is found, or if the check cannot run because the data have an unknown format or the task
+        cannot read an extract.
     """
     return _describe(task, source, _try_extracts(task, source))
 
 
 def refuse_dependent_rows(task: Task, source: str) -> str | None:
-    """Return a round's warning about dependent rows. A split by position only warns, as a study may have started.
+    """Refuse dependent rows before a round, or return a warning about them. None means that nothing was found.
+
+    A split by position only warns, because a refusal would stop a study that has already started.
 
     Raises:
         UnsupportedModel: one row changes the values of others, in a text or `.npz` table.
     """
-    moved = _try_extracts(task, source)
-    notice = _describe(task, source, moved)
-    if moved == "values" and Path(source).suffix in _WARNED_FORMATS:
+    effect = _try_extracts(task, source)
+    notice = _describe(task, source, effect)
+    if effect == "values" and Path(source).suffix in _WARNED_FORMATS:
         return str(notice)
-    if moved == "values":
+    if effect == "values":
         raise UnsupportedModel(f"{str(notice).removesuffix('.')}; nothing was charged")
-    if moved == "several":
+    if effect == "several":
         return f"one row of {source} gives several training examples, and ε holds for each by itself, not for the row"
     remedy = "Hold rows out by their content: `fedbucket check` shows how"
     if notice is None:
@@ -74,9 +77,9 @@ def refuse_dependent_rows(task: Task, source: str) -> str | None:
     return f"{task.path}: {notice.sentence} {notice.detail} {remedy}"
 
 
-def _describe(task: Task, source: str, moved: Moved) -> Notice | None:
-    if moved != "values":
-        return POSITIONAL_SPLIT if moved == "split" else None
+def _describe(task: Task, source: str, effect: Moved) -> Notice | None:
+    if effect != "values":
+        return POSITIONAL_SPLIT if effect == "split" else None
     return Notice(
         "dependent-rows",
         f"{task.path}: removing one row from {source} changes the values of other rows that data() gives.",
@@ -86,19 +89,19 @@ def _describe(task: Task, source: str, moved: Moved) -> Notice | None:
 
 
 def _try_extracts(task: Task, source: str) -> Moved:
-    moved: Moved = None
+    effect: Moved = None
     with _trial_folder(source) as folder:
-        moved = _remove_single_rows(task, Path(source), folder)
-    if moved in ("values", "split"):
-        return moved
+        effect = _remove_single_rows(task, Path(source), folder)
+    if effect in ("values", "split"):
+        return effect
     for size in (EXTRACT_ROWS, _LARGE_EXTRACT_ROWS):
         with _trial_folder(source) as folder:
             has_moved = _moves_split(task, Path(source), folder, size)
             if has_moved is not None:
-                return "split" if has_moved else moved
+                return "split" if has_moved else effect
         if not _has_validation(task, source):
             break
-    return moved
+    return effect
 
 
 def _has_validation(task: Task, source: str) -> bool:
@@ -109,7 +112,7 @@ def _has_validation(task: Task, source: str) -> bool:
 
 @contextmanager
 def _trial_folder(source: str) -> Iterator[Path]:
-    """Yield a folder for extracts. A task that cannot read them is not judged."""
+    """Yield a folder for extracts. If they cannot be written or read, log the error and skip the rest of the block."""
     with private_scratch(scratch_of(source)) as folder:
         try:
             yield folder
@@ -118,9 +121,10 @@ def _trial_folder(source: str) -> Iterator[Path]:
 
 
 def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | None:
-    """Return whether removing many early rows and the last moves others between the splits; None if one is empty.
+    """Return whether removing many rows moves other rows between the training and validation splits.
 
-    A single row can leave a cut such as "the first 80 %" where it is.
+    Two thirds of the first half are removed, and the last row. A single row would not do, because it can leave a cut
+    such as "the first 80 %" in place. None is returned if the task does not split this extract in two.
     """
     write, row_count = open_extract(source, size)
     splits = _load_if_repeatable(task, write, folder, source.name)

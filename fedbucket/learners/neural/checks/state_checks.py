@@ -86,7 +86,8 @@ def note_unscaled_inputs(general: GeneralPath, row: Row) -> Iterator[str]:
     """Yield a warning if the model leaves the scaling of its input columns to batch normalisation."""
     layers = {name: layer for name, layer in general.model.named_modules() if lacks_statistics(layer)}
     if not layers or not all(weight.requires_grad for weight in general.model.parameters()):
-        return  # the outputs of a frozen base would pass for inputs
+        # Raw inputs are recognised by having no gradient, and a frozen base's outputs have no gradient either.
+        return
     names: set[str] = set()
 
     def record(name: str, _: Module, args: tuple[Tensor, ...]) -> None:

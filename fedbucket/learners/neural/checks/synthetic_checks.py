@@ -1,4 +1,4 @@
-"""Preflight checks on synthetic rows and the task's own initial weights. No row and no parent can decide them.
+"""Preflight checks on synthetic rows and the task's own weights, which neither private data nor the parent affect.
 
 They find tasks that would spend their budget on nothing. A check that cannot run on synthetic rows passes.
 """
@@ -74,7 +74,10 @@ def check_synthetic_rows(task: Task, module: Module, like: Batch, per_example: b
 
 
 def _draw(like: Tensor, generator: torch.Generator, binary: bool) -> Tensor:
-    """Return rows of 0 and 1, which suit nearly every index and label, or, for floats, of values between them."""
+    """Draw `_ROWS` random rows with the shape and dtype of `like`.
+
+    The values are 0 or 1, which suit nearly every index and label. Unless `binary` is set, floats are uniform instead.
+    """
     values = torch.rand((_ROWS, *like.shape[1:]), generator=generator)
     if binary or not like.is_floating_point():
         values = values < _SHARE_OF_ONES
@@ -102,7 +105,11 @@ def _loses_gradient(task: Task, module: Module, inputs: Any, output: Any, target
 
 
 def _loses_class_weights(task: Task, output: Any, like: Any, generator: torch.Generator) -> bool:
-    """Return whether rows with one label each weigh unequally in a batch, relative to their gradients alone."""
+    """Detect class weights in the loss that cancel when every batch is a single row.
+
+    With such weights, a row's gradient in a batch is its single-row gradient times a factor that depends only on the
+    row's class. `like` gives the shape and dtype of the targets.
+    """
     if not isinstance(output, Tensor) or not isinstance(like, Tensor):
         return False
     if like[0].numel() != 1 or output.ndim > 2:

@@ -30,7 +30,7 @@ def _index_batches(
 
 
 def in_memory(dataset: Dataset[Any]) -> tuple[Tensor, ...] | None:
-    """Return the tensors of a dataset that has them in memory, examples in front; None for any other."""
+    """Return the tensors of a data set that is held in memory, each of shape (n, …); None for any other data set."""
     if type(dataset) is Subset:
         tensors = in_memory(dataset.dataset)
         if tensors is None:

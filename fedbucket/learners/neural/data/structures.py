@@ -1,4 +1,4 @@
-"""Nested inputs, outputs and targets: tensors inside dicts, tuples and lists, with the rows in front."""
+"""Nested inputs, outputs and targets: tensors inside dicts, tuples and lists, with the rows along axis 0."""
 
 import inspect
 from collections.abc import Callable, Hashable, Mapping, Sequence
@@ -16,7 +16,7 @@ class RowGroup(NamedTuple):
     """Inputs or targets of examples that each yield several rows, such as the slices of a patient.
 
     Attributes:
-        rows: what collate() made of one example, with a further dimension in front for the examples.
+        rows: the tensors that collate() made of each example, shape (examples, rows per example, …).
     """
 
     rows: Any
@@ -27,12 +27,12 @@ class RowList(list[Any]):
 
 
 def group_rows(batch: Any) -> RowGroup:
-    """Return the batch that one example yields as a batch of one example."""
+    """Wrap the rows of one example, shape (rows, …), as a `RowGroup` of shape (1, rows, …)."""
     return RowGroup(map_tensors(lambda tensor: tensor.unsqueeze(0), batch))
 
 
 def ungroup_rows(batch: Any) -> Any:
-    """Return a batch of one example as collate() made it."""
+    """Undo `group_rows`. Any other batch is returned unchanged."""
     if isinstance(batch, RowGroup):
         return map_tensors(lambda tensor: tensor[0], batch.rows)
     return batch
@@ -57,7 +57,13 @@ def map_tensors(function: Callable[..., Any], first: Any, *others: Any) -> Any:
 
 
 def mark_row_lists(rows: Sequence[int], first: Any, *others: Any) -> Any:
-    """Return `first` with a `RowList` for each list whose length is the number of rows, there and in other batches."""
+    """Return the batch `first` with each list that has one entry per row turned into a `RowList`.
+
+    A list has one entry per row if, in every batch, its length equals that batch's size.
+
+    Args:
+        rows: the number of rows in `first` and in each of `others`.
+    """
     if isinstance(first, list | tuple | Mapping):
         lengths = [len(batch) for batch in (first, *others)]
         if lengths == list(rows) and not isinstance(first, Mapping):
@@ -68,6 +74,7 @@ def mark_row_lists(rows: Sequence[int], first: Any, *others: Any) -> Any:
 
 
 def _map_parts(function: Callable[..., Any], first: Any, *others: Any) -> Any:
+    """Apply `function` to each entry of a container and its counterparts in `others`. A leaf is returned as it is."""
     if isinstance(first, Mapping):
         mapped = {}
         for key, value in first.items():
@@ -141,10 +148,11 @@ def to_device(batch: Any, device: str | torch.device) -> Any:
 
 
 def join_rows(batches: Sequence[Any], fill: int = 0, rows: Sequence[int] | None = None) -> Any:
-    """Return batches as one. Shorter rows are padded at their ends: with `fill` if it fits the dtype, else with 0.
+    """Concatenate batches. Shorter rows are padded at their ends: int32 and int64 with `fill`, other dtypes with 0.
 
     Args:
-        rows: the batches' sizes, which weigh a mean over the batch, such as a model's own loss. None weighs all alike.
+        rows: the batches' sizes. Scalars, such as a model's own loss, are averaged with these weights, or with equal
+            weights if this is None.
     """
 
     def join(*parts: Any) -> Any:
@@ -176,7 +184,11 @@ def select_rows(batch: Any, rows: Tensor) -> Any:
 
 
 def call_arguments(module: Module, inputs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the arguments of a model's call: a dict by keyword and a tuple by position, if forward() takes them so."""
+    """Return the (args, kwargs) with which to call a model.
+
+    A dict is unpacked by keyword and a tuple by position, if forward() accepts that. Otherwise the inputs are passed as
+    one argument.
+    """
     if not isinstance(inputs, Mapping | tuple | list):
         return (inputs,), {}
 

@@ -1,6 +1,7 @@
 """Requests and replies between ranks, over gloo. Only bytes are sent, so nothing is unpickled.
 
-The group is not torch's default one. A task's libraries would find that, and wait for collectives that never come.
+The group is not registered as torch's default process group. A task's libraries would detect a default group, and wait
+for collective operations that never come.
 """
 
 from collections.abc import Callable, Iterator
@@ -104,7 +105,8 @@ class RankGroup:
     def _report_loss(self, problem: str) -> Iterator[None]:
         if self._failure is not None:
             raise RankLost(self._failure)
-        self._failure = problem  # stays after Ctrl-C too, because half a message cannot be continued
+        # Assume failure until the block ends. That also covers Ctrl-C, after which half a message cannot be continued.
+        self._failure = problem
         try:
             yield
         except RuntimeError as error:

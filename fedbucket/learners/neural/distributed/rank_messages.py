@@ -19,7 +19,7 @@ class RankRequest(Document):
     Attributes:
         step: "open" is followed by the federation's settings and the global model. "sum" is followed by the row in each
             slot of a span and, if they have changed, by `list_changing_tensors`. "close" frees the rows and the model.
-        table, source: with "open", the client's name for the table, and where rank 0 has it.
+        table, source: with "open", the client's name for the table, and the table's location at rank 0.
         all_slots: with "sum", the number of slots of the whole sum.
     """
 

@@ -1,8 +1,8 @@
-"""Rank 0's side of a clipped sum that ranks divide.
+"""Rank 0's side of a clipped sum that is divided among ranks.
 
-Rank 0 draws the one secret sample and its slots, and gives each rank a span of whole micro-batches. Every slot is in
-exactly one span, and spans depend on public sizes alone. An example is thus computed in the same place of the same
-micro-batch as in one process, and only the order of a float64 sum differs, which `clipped_sum.rounding` covers.
+Rank 0 draws the secret sample and its slots, and gives each rank a span of whole micro-batches. Every slot is in
+exactly one span, and spans depend only on public sizes. An example thus has the same position in the same micro-batch
+as in a single process. Only the order of a float64 sum differs, which `rounding_margin` allows for.
 """
 
 import logging
@@ -54,7 +54,11 @@ def _request_all(ranks: Ranks, frames: Frames) -> None:
 
 @contextmanager
 def save_if_rank_is_lost(saves: Checkpointer, now: Callable[[], Checkpoint]) -> Iterator[None]:
-    """Save the finished steps before RankLost propagates. The job is then shutting down, so a checkpoint is due."""
+    """Save the finished steps before RankLost propagates. The job is then shutting down, so a checkpoint is due.
+
+    Args:
+        now: makes a checkpoint of the current progress.
+    """
     try:
         yield
     except RankLost:
@@ -76,10 +80,13 @@ def divide_slots(start: int, stop: int, micro_batch: int, ranks: int) -> list[sl
 
 
 class DividedSums:
-    """Computes the sums of `RowSums` over all ranks, within `open_round`. The two have compatible checkpoints.
+    """Divides the sums of a `RowSums` among all ranks. Use it within `open_round`.
+
+    Its checkpoints are compatible with a single process's, so either can resume the other's sum.
 
     Args:
         setup: rank 0's `describe_setup`, which every rank must match before it is sent a slot.
+        own: computes the spans of rank 0 itself.
     """
 
     def __init__(self, ranks: Ranks, model: nn.Module, setup: dict[str, str], own: RowSums) -> None:

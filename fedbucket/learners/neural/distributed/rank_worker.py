@@ -36,7 +36,8 @@ class RankWorker:
 
     Args:
         folder: what the paths in the client's settings are relative to.
-        cache: a folder for data that lie in a bucket; None on the machine of rank 0, whose copy is read.
+        cache: the folder for data downloaded from a bucket. It is None on rank 0's machine, where rank 0's copy is read
+            instead.
         find_task: returns the task that the client has approved for these settings, or raises ConsentRefused.
         uniforms: this rank's own secret randomness, for dropout and augmentation.
     """

@@ -14,10 +14,8 @@ from fedbucket.learners.neural.peft.peft_models import CONFIG, Adapted, find_ada
 from fedbucket.learners.neural.task import Task
 
 BASE_FOLDER = "base"
-_DECISIVE_SETTINGS = (
-    "id2label",
-    "pad_token_id",
-)  # settings of a classifier that change its answers, and none of its weights
+# These settings change a classifier's predictions without changing its weights.
+_DECISIVE_SETTINGS = ("id2label", "pad_token_id")
 # Other initialisations, such as PiSSA, move a part of the base into the adapter.
 _BASE_PRESERVING_INITS = (True, False, "gaussian", "eva", "orthogonal")
 _OTHER_SEED = 1
@@ -29,7 +27,10 @@ def is_classifier(adapted: Adapted) -> bool:
 
 
 def load_published_base(adapted: Adapted) -> Any | None:
-    """Load the base by its name; None if it has no name, or if a classifier's settings differ."""
+    """Load the base by its published name, from local files.
+
+    None is returned if the base has no name, cannot be loaded, or is a classifier with different settings.
+    """
     base = adapted.base
     if adapted.base_name is None or not hasattr(base, "from_pretrained"):
         return None
@@ -82,7 +83,7 @@ def build_trained_base(task: Task, adapted: Adapted) -> Any:
 
 
 def save_base(base: Any, written: Path, final: Path) -> None:
-    """Save a base beside its adapter, and name it there.
+    """Save a base beside its adapter, and point the adapter's configuration to it.
 
     Args:
         written: the folder with the saved adapter.

@@ -32,7 +32,9 @@ from fedbucket.protocol.settings.train import BatchNormChoice
 from fedbucket.protocol.weights import layout
 from fedbucket.tables.blocks.scratch import staging_folder
 
-_TRIAL_STEP = 0.05  # sd of the change that stands in for training: a new adapter often has no effect at all
+# A trial export adds noise with this standard deviation in place of training, because an untrained adapter often has no
+# effect at all.
+_TRIAL_STEP = 0.05
 
 
 def save_adapter(
@@ -40,11 +42,11 @@ def save_adapter(
 ) -> list[str]:
     """Write a model's adapter as `PeftModel.from_pretrained` reads it; return the names of the other trained weights.
 
-    Those are written to `OTHER_WEIGHTS` in the same folder.
+    The weights outside the adapter are written to `OTHER_WEIGHTS` in the same folder.
 
     Args:
-        personalized_for: the client whose personalised model this is. The weight files then keep its mark, and only
-            their owner can read the files.
+        personalized_for: the client whose personalised model this is. The weight files are then marked as personalised,
+            and only their owner can read the files.
         exchanged: the names in the model's weight file. Frozen weights among them were drawn at random.
 
     Raises:
@@ -90,7 +92,11 @@ def warn_of_failing_export(task: Task, batch_norm: BatchNormChoice | None = None
 
 
 def _write_and_compare(task: Task, adapted: Adapted, folder: Path) -> bool:
-    """Write the adapter, and return whether its base must be exported too; raises TaskError if that does not help."""
+    """Write the adapter, and return whether its base must be exported too.
+
+    Raises:
+        TaskError: the adapter does not reproduce the model, even with an exported base.
+    """
     if any(hasattr(layer, GROUPS) for layer in adapted.base.modules()):
         raise TaskError(
             f"{task.path}: its batch normalisation is converted to GroupNorm, which a PEFT adapter cannot record: "
@@ -100,7 +106,7 @@ def _write_and_compare(task: Task, adapted: Adapted, folder: Path) -> bool:
         adapted.write(folder)
 
     def compare(build: Callable[[], Any]) -> str | None:
-        seed_torch(2)  # the user's random weights are not those of the trained model
+        seed_torch(2)  # a different seed, because a user's randomly drawn weights differ from the trained model's
         with task.blamed("building the adapter's base"):
             base = build()
         if base is None:

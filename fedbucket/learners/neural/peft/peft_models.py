@@ -16,7 +16,7 @@ CONFIG = "adapter_config.json"
 WEIGHTS = "adapter_model.safetensors"
 OTHER_WEIGHTS = "other_weights.safetensors"  # what a task trains beside the adapter, such as a head of its own
 
-_FILE_PREFIX = "base_model.model."  # of the names in an adapter's file
+_FILE_PREFIX = "base_model.model."  # starts the tensor names in an adapter's file
 _HEADS = {"SEQ_CLS": ("classifier", "score"), "TOKEN_CLS": ("classifier", "score"), "QUESTION_ANS": ("qa_outputs",)}
 
 
@@ -59,7 +59,7 @@ class Adapted:
         return self.config.base_model_name_or_path or getattr(self.base, "name_or_path", None) or None
 
     def collect_weights(self) -> dict[str, Tensor]:
-        """Return the adapter's file by tensor: what PEFT saves, and every other weight of the base that is trained."""
+        """Return the tensors of the adapter's file: all that PEFT saves, and every other trained weight of the base."""
         from peft import get_peft_model_state_dict
 
         saved = get_peft_model_state_dict(self.model, adapter_name=self.name)

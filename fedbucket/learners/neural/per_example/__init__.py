@@ -7,4 +7,7 @@ Terms used in this package:
 - A *slot* is an example's secret position in a sum. An empty slot is marked `HOLE`, and is padded with zeros.
 - A *tap* is a tensor of zeros added to a layer's output. Its gradient δ is the gradient of that output.
 - A *trial* runs the model on synthetic values, so that no real example influences a decision.
+- A *layout* is an example's nesting, shapes and dtypes, without its values.
+- The task's *own weights* are the initial weights that its model() builds. Unlike the global model, they cannot be
+  chosen by the parent.
 """

@@ -1,6 +1,6 @@
 """Self-attention layer by layer, so that its weights can be tapped.
 
-torch's own attention is one function, whose linear layers no tap sees.
+torch computes attention in one function, so `Taps` cannot intercept the linear layers inside it.
 """
 
 import inspect
@@ -39,7 +39,7 @@ def multi_head_attention(taps: "Taps", *args: Any, **kwargs: Any) -> tuple[Tenso
 def _attend(parts: tuple[Tensor, ...], mask: Tensor | None, dropout: float) -> Tensor:
     """Return softmax(QKᵀ/√width + mask)·V for `parts` Q, K and V, all of shape (batch, time, width)."""
     query, key, value = parts
-    if mask is not None:  # torch also looks for rows that are masked as a whole
+    if mask is not None:  # use torch's function, which also handles rows that are entirely masked
         return functional.scaled_dot_product_attention(query, key, value, mask, dropout)
     # With plain matrices, the gradient of K needs no copy into K's memory order.
     query = query.squeeze(0)

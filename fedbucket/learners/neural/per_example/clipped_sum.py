@@ -94,7 +94,8 @@ class ClippedGradients:
         clip_norm: C > 0.
         micro_batch: how many slots are computed at a time (`slots.micro_batches`): memory grows with it. None takes
             `micro_batch.usual_micro_batch`. It becomes 1 where `kernel_probe.needs_single_rows` requires it.
-        in_float64: never use float32 partial sums, whose bound needs every example to stay in its micro-batch.
+        in_float64: whether to avoid the faster float32 partial sums. Their error bound holds only if removing one
+            example leaves all other examples in their micro-batches.
         load_base: reloads the frozen weights if an example overwrites them.
 
     Raises:
@@ -243,13 +244,17 @@ class ClippedGradients:
         return {name: weight for name, weight in self._model.named_parameters() if weight.requires_grad}
 
     def _lay_out_trained(self) -> dict[str, Tensor]:
-        """Return the trained weights for one pass. Some are copies, which `ModelState` would not restore."""
+        """Return the trained weights in the memory layout for one pass.
+
+        Call this again for every pass: some of the results are copies, which `ModelState` would not restore.
+        """
         return {name: _lay_out(weight.detach()) for name, weight in self._list_trained().items()}
 
     def _find_tapped_layers(self, state: ModelState, inputs: Any, targets: Any) -> dict[str, Layer]:
-        """Return the layers to tap, by a trial on zeros, so that no example decides them.
+        """Find the layers to tap. The trial runs on zeros, so the choice does not depend on any example.
 
-        A task that fails on an empty slot fails here. Otherwise a later failure would reveal that a row is missing.
+        Empty slots hold zeros too, so a task that fails on an empty slot always fails here. Otherwise it would fail
+        only when a slot is empty, and so reveal that a row is missing.
         """
         zero_inputs, zero_targets = map_tensors(
             lambda examples: examples.new_zeros((1, *examples.shape[1:])), (inputs, targets)

@@ -3,9 +3,10 @@
 The rounding error is bounded, and the clip norm is reduced by the share `SLACK` to cover it. With u = 2⁻²⁴ (Higham,
 "Accuracy and Stability of Numerical Algorithms", 2002, sections 3.1 and 4.2):
 
-- A norm is taken over 256 coordinates at a time, and is too small by a share of less than 131·u.
-- The examples of 16 slots are added up before they go into the sum in float64. That is off by less than 18·u·16·C.
-  Neighbours differ in one such group, and all other groups have the same bits: together less than 576·u·C.
+- A norm is taken over 256 coordinates at a time, and is underestimated by a share of less than 131·u.
+- The examples of 16 slots are added in float32 before they enter the float64 sum. The error of such a group's sum is
+  less than 18·u·16·C. Neighbouring data sets differ in one group, and all other groups have the same bits. So rounding
+  moves the two sums apart by less than 2·18·16·u·C = 576·u·C.
 - Underflow loses less than 2⁻¹²⁶ per coordinate or per square. That is less than u·C for any supported C.
 """
 
@@ -22,13 +23,16 @@ SLACK = 2.0**-14  # 1024·u
 
 _COORDINATES_PER_NORM = 256
 _SLOTS_PER_GROUP = 16
-_WEIGHTS = (2**17, 2**36)  # the range of weight counts; with fewer, Python's overhead costs more than float64
+_WEIGHT_COUNT_RANGE = (2**17, 2**36)  # with fewer weights, Python's overhead costs more than float64
 _CLIP_NORM_RANGE = (2.0**-20, 2.0**20)  # here underflow is negligible, and no sum overflows
 _OVERFLOW_SCALE = 2.0**70  # divided by this, 256 finite numbers have a finite sum of squares
 
 
 def is_supported(sums: Sums, gradients: Sequence[Gradient | Product], target: float) -> bool:
-    """Return whether `add_clipped` supports these gradients. Only shapes and settings decide that, never a value."""
+    """Return whether `add_clipped` supports these gradients and the clip norm `target`.
+
+    The result depends only on shapes and settings, so no example can change how the others are summed.
+    """
     products = [gradient for gradient in gradients if isinstance(gradient, Product)]
     for product in products:
         is_float32 = product.deltas.dtype == product.seen.dtype == torch.float32
@@ -36,7 +40,7 @@ def is_supported(sums: Sums, gradients: Sequence[Gradient | Product], target: fl
             return False
 
     weight_count = sum(sums[product.weight].numel() for product in products)
-    min_weights, max_weights = _WEIGHTS
+    min_weights, max_weights = _WEIGHT_COUNT_RANGE
     min_norm, max_norm = _CLIP_NORM_RANGE
     return min_weights <= weight_count <= max_weights and min_norm <= target <= max_norm
 

@@ -1,8 +1,8 @@
 """The general path: clipped gradients by plain autograd, one example at a time.
 
-Every example starts from the same model state, on a copy of its tensors, with random numbers of its own. Its term is
-therefore a function of that example alone. It is no longer than the clip norm, and 0 if anything goes wrong. The
-argument is in docs/specification/privacy-proofs.md.
+Every example starts from the same model state, runs on a copy of its tensors, and gets its own random numbers. So an
+example's contribution depends on no other example. Its norm is at most the clip norm, and it is 0 if anything goes
+wrong. The proof is in docs/specification/privacy-proofs.md.
 """
 
 import math
@@ -88,7 +88,11 @@ class GeneralPath:
         self.state.restore()
 
     def run(self, function: Callable[[Any, Any], Result], row: Row, key: bytes) -> Result | None:
-        """Return function(inputs, targets) of one example; None if it raises. Call it within `keep_generators`."""
+        """Return function(inputs, targets) for one example, and restore the model afterwards.
+
+        If the function raises, None is returned and the exception is kept in `error`. The global generators are seeded
+        from `key`, so call this within `keep_generators`.
+        """
         with self.isolate(key):
             try:
                 inputs, targets = map(ungroup_rows, row)
@@ -143,7 +147,10 @@ def measure_norm(gradient: Tensor | None) -> float:
 
 
 def _copy_tensor(tensor: Tensor) -> Tensor:
-    """Return a copy in new, aligned memory, because a row's address in a data set depends on the rows before it."""
+    """Copy a tensor into new, aligned memory.
+
+    Alignment can affect rounding, and a row's address in a data set depends on the rows before it.
+    """
     if tensor.layout != torch.strided:
         return tensor.clone()
     return tensor.clone(memory_format=torch.contiguous_format)

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 Sums = Mapping[str, Tensor]
-"""By parameter, the sum over all examples, float64."""
+"""The float64 sum over all examples, by parameter name."""
 
 _FLOAT64_CHUNK = 2**18  # elements converted at a time: 2 MiB, which fit into a core's second-level cache
 _PRODUCT_CHUNK = 2**24  # gradient elements formed at a time: 64 MiB
@@ -140,7 +140,7 @@ class Product:
     rows: Callable[[Tensor], Tensor]
 
     def formed(self, examples: slice) -> list[Dense]:
-        """Return the gradients of some examples."""
+        """Compute the explicit gradients of the weight and the bias, for a slice of the examples."""
         deltas = self.deltas[examples]
         weight_gradients = torch.bmm(deltas.transpose(1, 2), self.rows(self.seen[examples]))
         gradients = [Dense(self.weight, weight_gradients.flatten(1))]
@@ -172,7 +172,10 @@ def convolution_gradient(
 
 
 def embedding_gradient(padding: int | None, weight: str, _: str | None, seen: Tensor, delta: Tensor) -> LookupGradient:
-    """Return an embedding's gradient from its indices `seen`, shape (examples, …). The `padding` index has none."""
+    """Return an embedding's gradient from the looked-up indices `seen`, shape (examples, …), and δ.
+
+    Lookups of the `padding` index get a zero gradient.
+    """
     indices = seen.flatten(1)
     values = delta.reshape(len(delta), -1, delta.shape[-1])
     if padding is not None:
@@ -226,11 +229,12 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
 
 
 def _choose_form(
-    weight: str, bias: str | None, seen: Tensor, deltas: Tensor, rows: Callable[[Tensor], Tensor]
+    weight: str, bias: str | None, inputs: Tensor, deltas: Tensor, to_rows: Callable[[Tensor], Tensor]
 ) -> Outer | Product:
+    """Return the cheaper `Outer` form if each example has one input row, and otherwise a `Product`."""
     if deltas.shape[1] == 1:
-        return Outer(weight, bias, deltas[:, 0].double(), rows(seen)[:, 0].double())
-    return Product(weight, bias, deltas, seen, rows)
+        return Outer(weight, bias, deltas[:, 0].double(), to_rows(inputs)[:, 0].double())
+    return Product(weight, bias, deltas, inputs, to_rows)
 
 
 def _squared_row_norms(rows: Tensor) -> Tensor:
@@ -238,8 +242,8 @@ def _squared_row_norms(rows: Tensor) -> Tensor:
     return norms.square()
 
 
-def _flatten_middle_axes(seen: Tensor) -> Tensor:
-    return seen.reshape(len(seen), -1, seen.shape[-1])
+def _flatten_middle_axes(tensor: Tensor) -> Tensor:
+    return tensor.reshape(len(tensor), -1, tensor.shape[-1])
 
 
 def add_finite(sums: Sums, gradients: Sequence[Gradient], finite: Tensor, factors: Tensor) -> None:

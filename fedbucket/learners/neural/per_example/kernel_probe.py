@@ -52,6 +52,7 @@ def needs_single_rows(model: nn.Module, functions: Collection[str], device: torc
         functions: the names of the torch functions that the model and its loss called.
     """
     used = _ALWAYS_USED | {name.strip("_").removeprefix("special_") for name in functions}
+    # TorchScript hides its calls, so such a model may use any operation.
     is_opaque = any(isinstance(layer, torch.jit.ScriptModule) for layer in model.modules())
     return any(couples_rows(name, device) for name in OPERATIONS if is_opaque or name in used)
 
@@ -62,7 +63,7 @@ def couples_rows(name: str, device: torch.device) -> bool:
     dtypes = [torch.float32]
     if device.type != "mps":
         dtypes.append(torch.float64)
-    is_coupled = any(_differs(OPERATIONS[name], dtype, device) for dtype in dtypes)
+    is_coupled = any(_depends_on_other_rows(OPERATIONS[name], dtype, device) for dtype in dtypes)
     if is_coupled:
         log.warning(
             "In this build of torch (%s, %s), the rounding of %s depends on other rows of the batch. To keep the "
@@ -74,7 +75,7 @@ def couples_rows(name: str, device: torch.device) -> bool:
     return is_coupled
 
 
-def _differs(operation: Callable[[Tensor], Tensor], dtype: torch.dtype, device: torch.device) -> bool:
+def _depends_on_other_rows(operation: Callable[[Tensor], Tensor], dtype: torch.dtype, device: torch.device) -> bool:
     """Return whether the even rows' results change when the odd rows are replaced by extreme values."""
     shape = (len(_EXTREME_VALUES), _ROWS, _WIDTH)
     indices = np.arange(np.prod(shape)).reshape(shape)

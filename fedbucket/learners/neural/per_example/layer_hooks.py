@@ -39,6 +39,7 @@ log = logging.getLogger(__name__)
 Loss = Callable[[Any, Any], Tensor]
 
 _AUTOCAST_DEVICES = ("cpu", "cuda")
+# `vmap` can batch the backward pass of these functions only with create_graph=True.
 _NEED_GRAPH = {"group_norm", "mish", "_weight_norm", "cumprod"}
 
 
@@ -68,7 +69,7 @@ class Taps(TorchFunctionMode):
     """
 
     def __init__(self, names: Mapping[int, str]) -> None:
-        """Watch the parameters with these names, known by their id()."""
+        """Watch the parameters in `names`, which maps each parameter's id() to its name."""
         super().__init__()
         self._names = names
         self._zeros: Mapping[str, Tensor] = {}
@@ -143,7 +144,10 @@ class Taps(TorchFunctionMode):
         return zeros
 
     def saw(self, weight: Tensor, seen: Tensor) -> None:
-        """Record a layer's input. A later call replaces it, because an LSTM knows its inputs only after its tap."""
+        """Record the input `seen` of the layer with this weight.
+
+        A later call replaces the record. An LSTM needs that, because it knows its recurrent inputs only after the tap.
+        """
         name = self._names.get(id(weight))
         if name is not None:
             self.seen[name] = seen
@@ -164,7 +168,8 @@ class Taps(TorchFunctionMode):
             output = functional.linear(input, *self.cut(weight, bias))
             return self.tap(output, weight, bias, input, linear_gradient)
 
-        # Bias and tap are the same for all examples: added together and in place, they save two copies of the output.
+        # The bias and the tap are the same for all examples. Adding them to each other first, and then to the output in
+        # place, saves two copies of the output.
         vectors = input.reshape(input.shape[:-1].numel(), input.shape[-1])
         output_shape = Size((len(vectors), len(weight)))
         zeros = self._record_call(output_shape, weight, bias, input, linear_gradient)
@@ -213,7 +218,10 @@ class Taps(TorchFunctionMode):
 
 
 def _cross_entropy(input: Tensor, target: Tensor, *args: Any, **kwargs: Any) -> Tensor:  # noqa: A002 - torch's name
-    """Drop the batch axis of a single example. To check that axis, torch would import a symbolic algebra library."""
+    """Compute `cross_entropy`, without the batch axis if there is a single example.
+
+    This only saves time: to check that axis, torch would import a symbolic algebra library.
+    """
     is_mean = not args and kwargs.get("reduction", "mean") == "mean"
     is_single_example = input.ndim == 2 and input.shape[0] == 1 and target.shape == (1,)
     if is_mean and is_single_example:
@@ -241,8 +249,8 @@ def per_example_mode(taps: Taps) -> Iterator[None]:
             pretend_to_compile(),
             taps,
             nan_instead_of_errors(),
-            sdpa_kernel(SDPBackend.MATH),
-        ):  # vmap batches no other attention
+            sdpa_kernel(SDPBackend.MATH),  # the only attention kernel that vmap can batch
+        ):
             yield
     except RuntimeError as error:
         explain_vmap_error(error)

@@ -5,8 +5,8 @@ positions are padding. A row's position in its pass is its slot modulo the block
 only on the row, its shape and its slot.
 
 If shapes vary, most positions of a pass would be padding. So rows of different blocks may share a pass, each in its own
-position. Other rows then decide which pass a row is in, but that changes only the order of a float64 sum, which
-`clipped_sum.rounding` covers.
+position. The pass that a row joins then depends on other rows, but that changes only the order of a float64 sum, which
+`rounding_margin` allows for.
 
 A row that `path_choice` does not vectorise is left out of all passes, and `general_path` adds its gradient.
 """
@@ -160,7 +160,7 @@ class LazyClippedGradients:
     """Sums the clipped gradients of `LazyRows`, with each row on the vectorised or the general path.
 
     Args:
-        own: the weights at which each example's path is chosen; None uses the model's current weights.
+        own: the task's own weights, at which each example's path is chosen. None uses the model's current weights.
 
     Attributes:
         singles: how many rows of the last sum took the general path.
@@ -237,7 +237,14 @@ def choose_paths(general: GeneralPath, own: OwnModel, rows: LazyRows) -> Callabl
 
 @dataclass(frozen=True)
 class RowSums:
-    """Clipped sums over samples of a data set. `stacked` is set if all rows are vectorised from two tensors."""
+    """Computes clipped sums over samples of a data set.
+
+    Attributes:
+        rows: the data set, as rows that are loaded on demand.
+        lazy: sums `rows`, and chooses the path for each row.
+        stacked: (gradients, inputs, targets) if the data set is two tensors that take the vectorised path. It is then
+            used instead of `lazy`.
+    """
 
     model: nn.Module
     rows: LazyRows
@@ -289,8 +296,8 @@ def bind_rows(
 ) -> RowSums:
     """Return the `RowSums` of a data set, given as two tensors or as `LazyRows` in `inputs`.
 
-    All rows of two tensors have the same shape, which no single row decides. So if the task fails on every synthetic
-    row of that shape, its error reveals no row, and is raised here.
+    With two tensors, all rows have the same shape, so the shape reveals nothing about any single row. If the task fails
+    on every synthetic row of that shape, the error therefore leaks nothing, and is raised here.
     """
     own = own or copy_trained(model)
     lazy = LazyClippedGradients(model, loss, clip_norm, own)

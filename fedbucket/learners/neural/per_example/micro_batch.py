@@ -24,7 +24,7 @@ _MODEST_WEIGHTS = 2**21
 
 
 def usual_micro_batch(model: nn.Module, layers: Mapping[str, Layer], row: int) -> int:
-    """Return how many slots to compute together. Only shapes decide that, so no row can affect the others.
+    """Return how many slots to compute together. This depends only on shapes, so no row can affect the others.
 
     The default is 64. To reduce Python's overhead, a modest model gets 128, and a small model of linear layers up to
     1024.
@@ -38,14 +38,14 @@ def usual_micro_batch(model: nn.Module, layers: Mapping[str, Layer], row: int) -
     if not layers or has_untapped_matrix:
         return DEFAULT_MICRO_BATCH  # the activations of an untapped layer, such as a frozen encoder, are unknown
 
-    weights = sum(weight.numel() for weight in model.parameters() if weight.requires_grad)
+    weight_count = sum(weight.numel() for weight in model.parameters() if weight.requires_grad)
     activations = row + sum(layer.shape.numel() for layer in layers.values())
-    scores = sum(layer.shape[:-1].numel() ** 2 for layer in layers.values())  # attention may pair all vectors
+    attention_scores = sum(layer.shape[:-1].numel() ** 2 for layer in layers.values())  # attention may pair all vectors
     size = DEFAULT_MICRO_BATCH
-    if activations + scores <= _MODEST_ACTIVATIONS and weights <= _MODEST_WEIGHTS:
+    if activations + attention_scores <= _MODEST_ACTIVATIONS and weight_count <= _MODEST_WEIGHTS:
         size *= 2
     if all(layer.gradient is linear_gradient for layer in layers.values()):
-        largest_size = min(_MAX_SLOTS, _MAX_ACTIVATIONS // activations, _MAX_GRADIENT_ELEMENTS // weights)
+        largest_size = min(_MAX_SLOTS, _MAX_ACTIVATIONS // activations, _MAX_GRADIENT_ELEMENTS // weight_count)
         return max(size, largest_size)
     return size
 

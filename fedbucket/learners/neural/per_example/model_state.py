@@ -24,7 +24,8 @@ LoadBase = Callable[[], Mapping[str, Tensor]]
 """Returns a new copy of a model's frozen weights, by name."""
 
 _CONTAINERS = (OrderedDict, dict, list, set, deque, bytearray)
-_LARGEST_COPIED = 2**14  # elements of a frozen weight; a larger one is only watched
+# Frozen weights with more elements than this are not copied, but only watched for writes (see `_WatchedBase`).
+_LARGEST_COPIED = 2**14
 _SAMPLE_SIZE = 61  # values of a watched weight that are compared
 
 
@@ -32,8 +33,10 @@ class ModelState:
     """The state of a model at one moment.
 
     Args:
-        load_base: called only if a large frozen weight was overwritten. Without it, one copy of them is kept.
-        loss: restored too, if it is a module, a callable object, a bound method or a partial function.
+        load_base: reloads the frozen weights, and is called only if a large frozen weight was overwritten. Without it,
+            a copy of all frozen weights is kept in memory.
+        loss: the loss function. Its state is restored too, if it is a module, a callable object, a bound method or a
+            partial function.
 
     Attributes:
         generators: the random number generators that the model and the loss hold. The caller seeds them.
@@ -75,7 +78,11 @@ class ModelState:
 
 
 class _Containers:
-    """Dicts, lists and sets. A model has thousands that rarely change, so all are first compared at once."""
+    """The contents of a model's dicts, lists and sets.
+
+    A model has thousands of containers that rarely change. So one quick pass compares them all, and they are examined
+    one by one only if something differs.
+    """
 
     def __init__(self, containers: list[Any]) -> None:
         self._empty = []
@@ -123,11 +130,12 @@ class _TensorState:
     def restore(self) -> None:
         tensor = self._tensor
         if self._values is not None:
-            self._writable.copy_(self._values)  # always: a write through .data leaves no trace
+            self._writable.copy_(self._values)  # copy unconditionally, because a write through .data is not counted
         tensor.data = self._memory
         if self._is_leaf:
             if not tensor.is_leaf:
-                # For a view this raises and fails the round. Otherwise the next example would see the graph.
+                # If the tensor is a view, this raises and fails the round. That is intended: the next example must not
+                # see this example's autograd graph.
                 tensor.detach_()
             if tensor.requires_grad != self._requires_grad:
                 tensor.requires_grad_(self._requires_grad)
@@ -140,8 +148,8 @@ class _TensorState:
 class _WatchedBase:
     """Large frozen weights, which are copied back only after a write.
 
-    torch counts every write but those through `.data` or NumPy. A sample of the values shows most of these, and
-    `frozen_weights.watch_frozen` fails the round for the rest.
+    torch counts all writes except those through `.data` or NumPy. Comparing a sample of the values detects most
+    uncounted writes. If one is missed, `frozen_weights.watch_frozen` fails the round.
     """
 
     def __init__(self, weights: Mapping[str, Tensor], load: LoadBase | None) -> None:

@@ -1,7 +1,8 @@
 """Chooses between the vectorised and the general path, for each shape of example.
 
-The paths round differently, so one row must never decide another's path. Every trial therefore runs on synthetic values
-of the example's own shape, at the task's own weights and with fixed random numbers, and leaves no trace in the model.
+The paths round differently, so a row's path must never depend on any other row. Every trial therefore runs on synthetic
+values of the example's shape, at the task's own weights and with fixed random numbers, and leaves no trace in the
+model.
 """
 
 import warnings
@@ -30,8 +31,8 @@ from fedbucket.learners.neural.per_example.slots import HOLE, fill_slots
 from fedbucket.learners.neural.per_example.synthetic_rows import make_synthetic_row, vary_synthetic_rows
 
 _TRIAL_KEY = b"trial"
-_SHORT_AXIS = 16  # an axis up to this length has few possible lengths
-_TOLERANCE = 0.05  # relative difference of the two paths' gradients; half precision needs about a fifth of it
+_SHORT_AXIS = 16  # axes up to this length never count as rare, because they have few possible lengths
+_TOLERANCE = 0.05  # the allowed relative difference between the paths' gradients; half precision reaches about 0.01
 _REORDERING_TOLERANCE = 1e-5  # relative change of a gradient that another order of summation explains
 _NEGLIGIBLE_SHARE = 1e-3  # below this share of the gradient's norm, a weight's part may be rounding error
 
@@ -73,8 +74,9 @@ class PathChooser:
     """Decides which examples are vectorised.
 
     Args:
-        is_common: whether many examples are expected to share an axis of some length. A shape of its own would take a
-            whole vectorised pass, which is ten times slower than the general path. None expects it of every length.
+        is_common: tells whether many examples are expected to have an axis of a given length. An example with a rare
+            shape would fill a vectorised pass alone, which is ten times slower than the general path. With None, every
+            length counts as common.
     """
 
     def __init__(self, general: GeneralPath, own: OwnModel, is_common: Callable[[int], bool] | None = None) -> None:
@@ -125,7 +127,10 @@ class PathChooser:
         return self._general.run(self._general.differentiate, row, _TRIAL_KEY) is not None
 
     def _is_unpadded_bag(self, row: Row) -> bool:
-        """Return whether the input is a set of any number of vectors, without a mask. Any size is then a rare one."""
+        """Return whether the input is an unordered set of vectors without a mask, as in multiple-instance learning.
+
+        Such a bag cannot be padded, so its size varies between examples, and every size counts as rare.
+        """
         bag, targets = row
         if self._is_common is None or not isinstance(bag, Tensor) or not bag.is_floating_point():
             return False
@@ -134,6 +139,7 @@ class PathChooser:
         return self.passes("order", self._ignores_order, (bag[:, :_SHORT_AXIS], targets))
 
     def _ignores_order(self, row: Row) -> bool:
+        """Return whether reversing a bag's vectors leaves the gradient unchanged."""
         bag, targets = row
         self._general.model.eval()
         forwards = self._general.differentiate(bag.clone(), ungroup_rows(targets)).clone()
@@ -212,7 +218,10 @@ def _is_dense(row: Row) -> bool:
 
 
 def _round_up_axes(length: int, tensor: Tensor) -> Tensor:
-    """Return a tensor whose axes of one length have the next power of two, so that many lengths share one trial."""
+    """Return an uninitialised tensor in which every axis of `length` is enlarged to the next power of two.
+
+    Many lengths then share one cached trial.
+    """
     power_of_two = 2 ** length.bit_length()
     shape = [power_of_two if size == length else size for size in tensor.shape]
     return tensor.new_empty(shape)

@@ -55,7 +55,7 @@ def _build_task(probe: Probe, selection: slice | list[int]) -> Task:
 
 @contextmanager
 def one_thread() -> Iterator[None]:
-    """Let torch compute on one thread: on networks as small as probes, several wait for each other."""
+    """Limit torch to one thread. On networks as small as the probes, more threads only wait for each other."""
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:

@@ -23,8 +23,8 @@ from fedbucket.protocol.settings.train import BatchNormChoice
 
 _MAX_GROUPS = 32
 _MIN_PER_GROUP = 4
-_MIN_FEATURES = 3  # normalising two numbers together leaves a sign, and one number nothing
-_UNTRAINED_TOLERANCE = 1e-4  # largest distance of statistics from their initial 0 and 1
+_MIN_FEATURES = 3  # normalising two numbers together leaves only a sign, and normalising one number leaves nothing
+_UNTRAINED_TOLERANCE = 1e-4  # statistics this close to their initial mean 0 and variance 1 count as untrained
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 
 
@@ -106,7 +106,7 @@ def _count_groups(layer: Any) -> int:
     if is_instance_norm(layer):
         return channels  # in training mode, instance normalisation has one group per channel
     if isinstance(layer, nn.BatchNorm1d):
-        return 1  # a channel may be a single number
+        return 1  # a channel may hold a single number, so normalise all channels together
     return gcd(channels, _MAX_GROUPS, max(1, channels // _MIN_PER_GROUP))
 
 
@@ -125,6 +125,7 @@ def _convert(layer: Any, groups: int) -> None:
 
 
 def _keep_evaluating(layer: nn.Module, mode: bool = True) -> nn.Module:
+    """Stand in for a layer's train(), and keep the layer itself in evaluation mode."""
     type(layer).train(layer, mode)
     layer.training = False
     return layer

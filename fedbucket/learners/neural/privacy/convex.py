@@ -104,10 +104,14 @@ def full_batch_steps(
 def _max_initial_norm(shape: tuple[int, ...], learning_rate: float, steps: int, declared: int) -> float:
     """Return the largest L2 norm of the initial weights that keeps rounding below the share ROUNDED of a row's effect.
 
-    Weights of norm R, for k classes and d inputs, and the unit roundoff u = 2⁻⁵³: a step rounds the weights by uR, each
-    row's outputs by less than 2(d + 8)uR, which reaches its gradient at most doubled, and the sum of n gradients no
-    longer than L by (n + k + 8)uL on average (Higham, "Accuracy and Stability of Numerical Algorithms", 2002, chapter
-    3). Two neighbours may err in opposite directions, and each term is doubled to cover second-order terms.
+    Take weights of norm R for k classes and d inputs, n gradients of norm at most L, and the unit roundoff u = 2⁻⁵³.
+    A step has three rounding errors (Higham, "Accuracy and Stability of Numerical Algorithms", 2002, chapter 3):
+
+    - The weights are rounded by uR.
+    - A row's outputs are rounded by less than 2(d + 8)uR, and the error in its gradient is at most twice that.
+    - The mean of the n gradients is rounded by (n + k + 8)uL.
+
+    Two neighbouring data sets may err in opposite directions, and each term is doubled to cover second-order terms.
     """
     classes, width = shape
     # The three errors are in units of u, for one of the two neighbours.

@@ -54,7 +54,7 @@ def count_correct(
 
     Args:
         slots: the example in each slot; from `random_slots` in production.
-        own: the weights at which each example's path is chosen; None uses the module's current weights.
+        own: the task's own weights, at which each example's path is chosen. None uses the module's current weights.
 
     Raises:
         TaskError: the split is empty, or the task's code failed.
@@ -98,16 +98,16 @@ def _try_vectorised(general: GeneralPath, row: Row) -> bool:
 def _count_singly(task: Task, general: GeneralPath, rows: Mapping[int, Row], key: bytes) -> int:
     """Count on the general path, where an example that raises an error is wrong."""
 
-    def is_right(inputs: Any, targets: Any) -> bool:
+    def is_correct(inputs: Any, targets: Any) -> bool:
         scores = _find_scores(call_model(general.model, inputs))
-        return bool(_are_right(task, scores[None], group_rows(targets)))
+        return bool(_are_correct(task, scores[None], group_rows(targets)))
 
     with keep_generators(), torch.no_grad():
         first_row = next(iter(rows.values()))
-        trial_answer = general.run(is_right, make_synthetic_row(first_row, integer=0), b"trial")
+        trial_answer = general.run(is_correct, make_synthetic_row(first_row, integer=0), b"trial")
         if trial_answer is None and isinstance(general.error, UnsupportedModel):  # the task has no classes
             raise general.error
-        answers = [general.run(is_right, row, key + b"/%d" % slot) for slot, row in rows.items()]
+        answers = [general.run(is_correct, row, key + b"/%d" % slot) for slot, row in rows.items()]
     if None in answers:
         log.warning("%d validation examples count as wrong. The last error was %r", answers.count(None), general.error)
     return answers.count(True)
@@ -130,14 +130,14 @@ def _count_in_slots(task: Task, general: GeneralPath, inputs: Any, targets: Any,
         rows = slots[batch]
         with torch.no_grad(), task.blamed("evaluation"):
             outputs = _score_pass(general, taps, fill_slots(inputs, rows))
-        is_right = _are_right(task, outputs, fill_slots(targets, rows)).cpu()
+        is_correct = _are_correct(task, outputs, fill_slots(targets, rows)).cpu()
         is_present = torch.from_numpy(rows != HOLE)
-        correct += int((is_right & is_present).sum())
+        correct += int((is_correct & is_present).sum())
     return correct
 
 
-def _are_right(task: Task, outputs: torch.Tensor, targets: Any) -> torch.Tensor:
-    """Return which examples have most of their rows right. `outputs` has the shape (examples, rows, classes)."""
+def _are_correct(task: Task, outputs: torch.Tensor, targets: Any) -> torch.Tensor:
+    """Return, per example, whether most of its rows are correct. `outputs` has the shape (examples, rows, classes)."""
     if isinstance(targets, RowGroup):
         labels = targets.rows
     else:
@@ -148,8 +148,8 @@ def _are_right(task: Task, outputs: torch.Tensor, targets: Any) -> torch.Tensor:
             f"expected shapes (n, classes) and (n,), got {tuple(outputs.shape[1:])} and "
             f'{tuple(list_tensors(labels)[0].shape[1:])} for one example; set metrics.share = "none"'
         )
-    is_right = (outputs.argmax(dim=2) == labels) & outputs.isfinite().all(dim=2)
-    return 2 * is_right.sum(dim=1) > is_right.shape[1]
+    is_correct = (outputs.argmax(dim=2) == labels) & outputs.isfinite().all(dim=2)
+    return 2 * is_correct.sum(dim=1) > is_correct.shape[1]
 
 
 def _score_pass(general: GeneralPath, taps: Taps, inputs: Any) -> torch.Tensor:

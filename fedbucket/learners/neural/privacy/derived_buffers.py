@@ -1,7 +1,7 @@
 """Buffers that depend on the weights alone, such as the vectors of spectral normalisation.
 
-Private training discards writes to buffers, and an average of vectors does not fit an average of weights. So they are
-recomputed whenever the weights have changed. No row is used, and no privacy is spent.
+Private training discards writes to buffers, and averaged vectors would not match the averaged weights. So these buffers
+are recomputed whenever the weights have changed. No row is used, and no privacy is spent.
 """
 
 from collections.abc import Callable, Iterator
@@ -20,7 +20,13 @@ _TOLERANCE = 1e-4  # change of a buffer in one iteration, relative to its norm
 
 
 class _DerivedBuffers(NamedTuple):
-    """The buffers of one weight, by name in their layer, and one iteration that updates them."""
+    """The derived buffers of one weight.
+
+    Attributes:
+        path: the layer's name in the model.
+        names: the buffers' names in the layer.
+        update: runs one iteration that updates the buffers.
+    """
 
     path: str
     layer: nn.Module

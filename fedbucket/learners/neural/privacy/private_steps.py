@@ -120,7 +120,7 @@ def dp_sgd(
             its slots secret. A step whose sample exceeds the slots uses noise only. That is so rare that
             `client.privacy.accounting` includes it in δ.
         saves: the checkpoints that training resumes from.
-        own: the weights at which each example's path is chosen; None uses the model's current weights.
+        own: the task's own weights, at which each example's path is chosen. None uses the model's current weights.
         divide: spreads each sum over ranks. The sample, the noise and the step stay in this process.
 
     Raises:

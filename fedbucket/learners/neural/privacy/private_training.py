@@ -53,7 +53,7 @@ class Examples:
         uniforms: uniforms on [0, 1) for secret samples.
         saves: the checkpoints that training resumes from.
         round: the round's number, which sets the learning rate.
-        own: the weights at which each example's path is chosen.
+        own: the task's own weights, at which each example's path is chosen.
         divide: spreads each clipped sum over ranks; None in a single process.
         sha256: the result of `digest_rows`, if it is already known.
     """
