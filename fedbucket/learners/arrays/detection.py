@@ -21,7 +21,7 @@ def is_array_task(task: Path | Mapping[str, Callable[..., Any]]) -> bool:
 
 
 def _has_array_names(names: Collection[str]) -> bool:
-    # A PyTorch task may have a helper of that name.
+    # A PyTorch task, which has model() and data(), may also have a helper called initial_weights.
     return "initial_weights" in names and not ("model" in names and "data" in names)
 
 

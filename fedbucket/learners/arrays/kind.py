@@ -40,7 +40,7 @@ class ArrayKind(TaskKind):
         return ArraySite(self, access)
 
 
-def _open_task(task: TaskCode, table: Table | None, approved: str | None = None) -> ArrayTask:
+def _open_task(task: TaskCode, table: Table | None, approved_sha256: str | None = None) -> ArrayTask:
     if isinstance(task, Path):
-        return load_array_task(task, table, approved)
+        return load_array_task(task, table, approved_sha256)
     return array_task_of(task)

@@ -66,7 +66,11 @@ class ArraySite(Site[Weights]):
     def fit_baseline(
         self, others: Sequence[Self] = (), seconds: float = inf, train: TrainSettings | None = None
     ) -> Weights | None:
-        """Return the weights after all of the federation's rounds; the last finite ones if training diverges."""
+        """Train on this site alone for the study's number of rounds, and return the weights.
+
+        If training diverges or runs out of time, the last finite weights are returned. None is returned if `others` are
+        given, because a NumPy task cannot pool rows.
+        """
         if others:
             return None
         settings = self.settings

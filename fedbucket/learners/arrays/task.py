@@ -42,7 +42,8 @@ class ArrayTask:
 
     Attributes:
         path: where its code is, for messages.
-        imported: what a spawned process needs to import it; None for a task of functions.
+        imported: the code and modules that a spawned process needs to import the task. It is None if the task was given
+            as functions instead of a file.
     """
 
     path: Path
@@ -121,7 +122,7 @@ class ArrayTask:
         return Scores(rows=rows, metrics={name: value for name, value in metrics.items() if isfinite(value)})
 
     def load_model(self, model: bytes) -> Any:
-        """Return what the task's load_model() makes of a model file; without one, the arrays by name."""
+        """Pass a model file's arrays to the task's load_model(). If the task has none, return the arrays by name."""
         weights = _copy(self.read_weights(model))
         with self.running("load_model()"):
             if hasattr(self.module, "load_model"):
@@ -139,7 +140,11 @@ class ArrayTask:
 
     @contextmanager
     def running(self, call: str) -> Iterator[None]:
-        """Run the task's code. Its `numpy.seterr` is undone: clipping must not raise at a value that rows decide."""
+        """Return a context for the task's code, which wraps its errors in TaskError.
+
+        Any `numpy.seterr` of the task is undone afterwards. Otherwise clipping could raise at a value that depends on
+        private data, and the failure would leak.
+        """
         with blame_task(self.path, call), np.errstate(**np.geterr()):
             yield
 
@@ -172,7 +177,9 @@ def array_task_of(functions: Mapping[str, Callable[..., Any]]) -> ArrayTask:
 
 
 def dump_initial_model(task: ArrayTask, settings: FederationSettings, given: Weights | None = None) -> bytes:
-    """Return global model 0: the task's initial weights, or `given` ones, which are taken in order if unnamed.
+    """Return global model 0, from the `given` weights or else from the task's initial weights.
+
+    Given arrays with the names arr_0, arr_1 and so on are matched to the task's weights in order.
 
     Raises:
         TaskError: the task failed, or the given weights are another model's.

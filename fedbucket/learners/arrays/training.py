@@ -67,12 +67,12 @@ class ArrayTraining:
         try:
             metrics = self._share_metrics(task, before, source, settings)
         except FedbucketError as error:
-            self._tolerate(error, assignment, source, "no metrics are shared")
+            self._log_or_raise(error, assignment, source, "no metrics are shared")
             metrics = {}
         try:
             after = task.train(before, source, settings, self._client.id, assignment.round)
         except FedbucketError as error:
-            self._tolerate(error, assignment, source, "the update counts as 0 and is charged")
+            self._log_or_raise(error, assignment, source, "the update counts as 0 and is charged")
             after = before
         if list_non_finite(after):
             log.warning("%s: train() returned weights that are not finite: look for NaN in the data", self._client.id)
@@ -89,8 +89,7 @@ class ArrayTraining:
     def look(self, settings: FederationSettings) -> PreflightResult:
         """Run the preflight: train once from the task's initial weights.
 
-        The outcome depends on the rows, so only a person may run this.
-
+        The outcome depends on private data, so only a person at the site may start this check, and never the parent.
 
         Raises:
             TaskError: train() or evaluate() fails, or train() changes nothing or returns unusable weights.
@@ -130,7 +129,7 @@ class ArrayTraining:
         refuse_unfit_metrics(task, metrics, settings.stop, "evaluate()")
         return drop_undefined_metrics(metrics, self._client.id)
 
-    def _tolerate(self, error: FedbucketError, assignment: Assignment, source: str, consequence: str) -> None:
+    def _log_or_raise(self, error: FedbucketError, assignment: Assignment, source: str, consequence: str) -> None:
         """Log a failure of the task under differential privacy, and raise it otherwise.
 
         A parent can choose weights at which one row makes the task fail. A missing update would reveal that row.
@@ -147,7 +146,7 @@ class ArrayTraining:
 
 
 def _cannot_open(error: BaseException | None, source: str) -> bool:
-    """Return whether the client's data file itself is missing or forbidden, which no row decides."""
+    """Return whether the data file itself is missing or forbidden. Such an error reveals nothing about any row."""
     if not isinstance(error, FileNotFoundError | PermissionError):
         return False
     # Numpy.loadtxt names the file only in its message.

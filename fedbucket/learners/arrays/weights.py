@@ -28,7 +28,7 @@ def as_weights(value: Any, call: str) -> Weights:
 
 
 def conform_weights(weights: Weights, like: Weights, problem: str, remedy: str) -> Weights:
-    """Return `weights` in the order and dtypes of `like`. Values beyond a dtype become infinite.
+    """Return `weights` in the order and dtypes of `like`. A value that overflows its new dtype becomes infinite.
 
     Raises:
         TaskError: names, shapes or kinds of number differ. The message lists them between `problem` and `remedy`.
@@ -51,7 +51,7 @@ def list_non_finite(weights: Weights) -> list[str]:
 
 
 def is_unchanged(weights: Weights, before: Weights) -> bool:
-    """Return whether every trained array equals that of `before`."""
+    """Return whether every floating-point array is the same in `weights` and `before`."""
     return all(np.array_equal(array, before[name]) for name, array in select_floating(weights).items())
 
 

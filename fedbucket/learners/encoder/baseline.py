@@ -20,11 +20,14 @@ _INTERCEPT_PENALTY = 1e-2  # relative to the other weights
 
 
 def fit_baseline(table: Table, rows: Columns) -> Head | None:
-    """Fit the classifier on the federation's features, with the ridge that is best on a fifth of the rows."""
+    """Fit the classifier on features that are prepared as in the study.
+
+    The ridge penalty is chosen on a fifth of the rows. None is returned if no row has an embedding.
+    """
     rows = embedded_rows(table, Columns(rows.values, np.ones(len(rows))))
     if not len(rows):
         return None
-    head = _prepare(table, rows)
+    head = _fit_preprocessing(table, rows)
     features = head.features(rows.values[encoder_of(table).column].astype(np.float64))
     targets = rows.values[table.target]
 
@@ -35,7 +38,7 @@ def fit_baseline(table: Table, rows: Columns) -> Head | None:
     weights = head.weights
     for ridge in _RIDGES:
         weights = _minimize(features[~is_validated], targets[~is_validated], ridge, weights)
-        loss, _ = _loss(weights, features[is_validated], targets[is_validated], 0.0)
+        loss, _ = _compute_loss_and_gradient(weights, features[is_validated], targets[is_validated], 0.0)
         if loss >= best_loss:
             break
         best_loss = loss
@@ -46,7 +49,7 @@ def fit_baseline(table: Table, rows: Columns) -> Head | None:
     return replace(head, weights=final_weights, scale=1.0)
 
 
-def _prepare(table: Table, rows: Columns) -> Head:
+def _fit_preprocessing(table: Table, rows: Columns) -> Head:
     """Return the head after the rounds that centre and whiten."""
     learner = HeadLearner(StudyParameters(table, rounds=1, rows=len(rows), noise_sd=0.0))
     state = learner.initial_state()
@@ -61,14 +64,16 @@ def _minimize(features: Floats, targets: NDArray[Any], ridge: float, start: Floa
     from scipy.optimize import minimize
 
     def objective(flat: Floats) -> tuple[float, Floats]:
-        loss, gradient = _loss(flat.reshape(start.shape), features, targets, ridge)
+        loss, gradient = _compute_loss_and_gradient(flat.reshape(start.shape), features, targets, ridge)
         return loss, gradient.ravel()
 
     solution = minimize(objective, start.ravel(), jac=True, method="L-BFGS-B", options={"maxiter": 200, "ftol": 1e-7})
     return np.reshape(solution.x, start.shape)
 
 
-def _loss(weights: Floats, features: Floats, targets: NDArray[Any], ridge: float) -> tuple[float, Floats]:
+def _compute_loss_and_gradient(
+    weights: Floats, features: Floats, targets: NDArray[Any], ridge: float
+) -> tuple[float, Floats]:
     """Return the summed log loss with its penalty, and the gradient. The intercept is hardly penalised."""
     scores = features @ weights
     rows = np.arange(len(targets))

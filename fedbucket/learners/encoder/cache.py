@@ -14,7 +14,7 @@ from fedbucket.protocol.weights import layout
 
 _PART_ROWS = 2000
 _KEY_BYTES = 32
-_ENCODER = "encoder_sha256"  # metadata
+_ENCODER = "encoder_sha256"  # the metadata key of a stored part
 
 
 class EmbeddingCache:
@@ -22,7 +22,7 @@ class EmbeddingCache:
 
     Args:
         state: the client's private state; None keeps the embeddings in memory only.
-        identity: the digest of the encoder's settings. Parts with another one are ignored.
+        identity: the digest of the encoder's settings. Stored parts with a different digest are ignored.
     """
 
     def __init__(self, state: Store | None = None, federation: str = "", identity: str = "") -> None:
@@ -39,7 +39,12 @@ class EmbeddingCache:
         return self._embeddings.get(key)
 
     def add(self, content: bytes, stamp: bytes, embedding: NDArray[np.float32]) -> None:
-        """Keep an embedding under the digest of its content, and under a second key that is quicker to compute."""
+        """Cache an embedding under two keys.
+
+        Args:
+            content: the digest of the image or text.
+            stamp: a key that is known without reading the content, such as a digest of a file's path, size and times.
+        """
         self._embeddings[content] = embedding
         self._embeddings[stamp] = embedding
         if self._parts is not None:
@@ -52,7 +57,7 @@ class EmbeddingCache:
         self._embeddings[stamp] = embedding
 
     def load(self) -> None:
-        """Read the parts that were not read yet. One that is damaged or has just expired is computed again."""
+        """Read the stored parts that are new. A damaged or expired part is skipped, so its rows are embedded again."""
         if self._parts is not None:
             self._parts.read_new(self._read_part)
 

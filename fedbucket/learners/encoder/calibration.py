@@ -1,7 +1,8 @@
 """Calibration of the scores, by one factor and one bias per class.
 
 Clipped residuals make the scores too sharp, and understate a rare class. The factor brings the mean confidence to the
-accuracy, and each bias brings a class's mean probability to its frequency. Kalman gains damp both by the noise.
+accuracy, and each bias brings a class's mean probability to its frequency. Both updates are scaled by a Kalman gain, so
+they move less when the noise is large.
 """
 
 import math
@@ -23,8 +24,8 @@ _FIRST_SCALE = 0.6
 _FIRST_VARIANCE = 0.25  # the initial variance of the factor's logarithm
 _DRIFT_VARIANCE = 0.02  # each round adds this to that variance
 _CONFIDENCE_SLOPE = 0.2  # the rise of a row's confidence with the factor's logarithm
-_BIAS_VARIANCE = 0.25
-_LONGEST_STEP = 1.0
+_BIAS_VARIANCE = 0.25  # the prior variance of a bias's error
+_LONGEST_STEP = 1.0  # limits one round's change of a bias, and of the factor's logarithm
 
 
 def size(classes: int) -> int:
@@ -42,7 +43,11 @@ def initial_state(classes: int) -> State:
 
 
 def sum_rows(risks: Floats, targets: NDArray[Any], weights: Floats) -> Floats:
-    """Return the sums of confidence minus correctness and, by class, of the residuals and their slopes in the bias."""
+    """Return the rows' weighted sum for a calibration round, shape (1 + 2·classes,).
+
+    It holds the confidence minus the correctness, then each class's residual, and then the derivative of each residual
+    with respect to that class's bias.
+    """
     is_correct = risks.argmax(axis=1) == targets
     one_hot_targets = np.arange(risks.shape[1]) == targets[:, None]
     gaps = risks.max(axis=1) - is_correct
@@ -70,6 +75,7 @@ def step(state: State, total: Total, rows: float) -> State:
 
 
 def _compute_bias_steps(total: Total) -> Floats:
+    """Return a damped Newton step for each class's bias, shape (classes,)."""
     residual_sums, slope_sums = total.values[1:].reshape(2, -1)
     classes = len(slope_sums)
     residuals = residual_sums / _RESIDUAL_WEIGHT

@@ -30,7 +30,7 @@ REPORTED_ROWS = 500  # new embeddings between two lines of progress
 
 
 def find_unreadable(encoder: Encoder, cells: Sequence[str], base: Path | RemoteImages) -> dict[str, str]:
-    """Return why some cells cannot be embedded, by cell. It decodes every image, but needs no encoder."""
+    """Map each cell that cannot be embedded to the reason. This decodes every image, but needs no encoder."""
     if encoder.reads == "image":
         require_pillow()
     reasons = {}
@@ -48,7 +48,7 @@ class Embedder:
     """Embeds cells, each by itself.
 
     Args:
-        folder: the site's own copy of the encoder; None takes what the settings name.
+        folder: the site's own copy of the encoder. With None, the encoder comes from where the settings name it.
         label: starts each line of progress.
     """
 
@@ -67,7 +67,10 @@ class Embedder:
         return _load_network(self._encoder.to_bytes(), self._folder, self._device)
 
     def prepare(self) -> None:
-        """Load the cache and the encoder. The encoder is always loaded, so no row decides whether loading fails."""
+        """Load the cache and the encoder.
+
+        The encoder is loaded even if all rows are cached. Otherwise a loading failure would reveal that a row is new.
+        """
         self.load_network()
         self._cache.load()
 

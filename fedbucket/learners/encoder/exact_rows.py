@@ -20,7 +20,7 @@ def to_grid(values: Floats) -> Floats:
 
 
 def limit_norms(rows: Floats, shortest: float) -> Floats:
-    """Return rows with elements in [−1, 1], divided by their length or by `shortest` if that is more."""
+    """Round rows to the grid, and divide each row by max(its L2 norm, `shortest`). The norms are then at most 1."""
     rows = to_grid(rows)
     lengths = np.sqrt(np.einsum("ij,ij->i", rows, rows))
     return to_grid(rows / np.maximum(lengths, shortest)[:, None])
@@ -33,7 +33,10 @@ def normalize(rows: Floats) -> Floats:
 
 
 def multiply(rows: Floats, weights: Floats) -> Floats:
-    """Return the product of rows on the grid, of length at most 1, and weights, which are clipped to ±1,024."""
+    """Return the exact matrix product of `rows` and `weights`.
+
+    The rows must be on the grid, with norms of at most 1. The weights are first clipped to ±1,024 and rounded.
+    """
     clipped = np.clip(weights, -_LARGEST_WEIGHT, _LARGEST_WEIGHT)
     grid_weights = np.trunc(clipped / _WEIGHT_STEP) * _WEIGHT_STEP
     return rows @ grid_weights

@@ -27,7 +27,7 @@ ARCHITECTURES = {
     "image": ("dinov2", "dinov2_with_registers", "vit", "deit", "resnet", "regnet", "convnext", "convnextv2"),
     "text": ("bert", "distilbert", "roberta", "xlm-roberta", "camembert", "mpnet", "albert", "electra"),
 }
-# A model's own instructions for texts. They are read once, into the settings.
+# The files in which a text encoder states its pooling, length and prompts. They are read once, into the settings.
 _POOLING = "1_Pooling/config.json"
 _SENTENCES = "sentence_bert_config.json"
 _PROMPTS = "config_sentence_transformers.json"
@@ -48,7 +48,7 @@ def pin_encoder(name: str, reads: Literal["image", "text"], column: str, image_s
         image_side: the typical longer side of the images, in pixels.
 
     Raises:
-        TaskError: it cannot be found, or is not supported.
+        TaskError: the encoder cannot be found, or is not supported.
     """
     if Path(name).is_dir():
         folder = Path(name).resolve()
@@ -96,7 +96,7 @@ def read_pinned(encoder: Encoder, folder: Folder | None) -> dict[str, bytes]:
     """Return the content of the encoder's files. These bytes are loaded, so that no file can change after its check.
 
     Args:
-        folder: the site's own copy; None takes what the settings name.
+        folder: the site's own copy. With None, the files come from the Hub or the folder that the settings name.
 
     Raises:
         TaskError: a file is missing or has another digest, or the encoder is not supported or too large.
@@ -226,7 +226,10 @@ def _read_config(source: str, reads: str, files: Mapping[str, bytes]) -> dict[st
 
 
 def _choose_tokens(config: Mapping[str, Any], instructions: Mapping[str, Mapping[str, Any]]) -> int:
-    """Return the length that a sentence encoder states for itself, or a default; at most what the model can read."""
+    """Return the number of tokens after which a text is cut.
+
+    This is the length that the encoder states, or else a default. It never exceeds the model's positions.
+    """
     positions = config.get("max_position_embeddings", 512)
     stated_length = instructions[_SENTENCES].get("max_seq_length")
     if isinstance(stated_length, int):
@@ -238,7 +241,11 @@ def _choose_tokens(config: Mapping[str, Any], instructions: Mapping[str, Mapping
 
 
 def _choose_prefix(settings: Mapping[str, Any]) -> Any:
-    """Return the default prompt, else that for classification, else the query's if documents have a prompt too (E5)."""
+    """Return the prompt to put before each text, or None if there is no suitable prompt.
+
+    The encoder's default prompt is preferred, and then its classification prompt. The query prompt is used only if
+    documents have a prompt too, as in the E5 models.
+    """
     if not isinstance(settings.get("prompts"), dict):
         return None
     prompts = {name.lower(): text for name, text in settings["prompts"].items()}
@@ -252,6 +259,10 @@ def _choose_prefix(settings: Mapping[str, Any]) -> Any:
 
 
 def _choose_pixels(config: Mapping[str, Any], preprocessor: Mapping[str, Any], image_side: int | None) -> int:
+    """Return the side to which images are resized.
+
+    This is the encoder's native size. For small images, DINOv2 uses the smallest side that doubles their size.
+    """
     if config["model_type"] in ("vit", "deit"):  # their position embeddings fit one size
         return int(config.get("image_size", _DEFAULT_PIXELS))
     size = preprocessor.get("crop_size") or preprocessor.get("size") or _DEFAULT_PIXELS

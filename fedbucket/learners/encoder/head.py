@@ -19,7 +19,7 @@ _MAX_LOG_SCALE = 5
 
 
 def encoder_of(table: Table) -> Encoder:
-    """Return the section of a table with `model = "encoder"`."""
+    """Return the [table.encoder] settings of a table with `model = "encoder"`."""
     assert table.encoder is not None, "the settings require the model's section"
     return table.encoder
 
@@ -35,13 +35,17 @@ def embedded_rows(table: Table, rows: Columns) -> Columns:
 
 @dataclass(frozen=True)
 class Head:
-    """Normalises, centres and whitens an embedding, and maps it to class scores. Any finite tensors are safe.
+    """Normalises, centres and whitens an embedding, and maps it to class scores.
+
+    The features have a norm of at most 1 for any finite tensors, so privacy does not need an honest parent.
 
     Attributes:
-        centre: shape (width,).
-        directions, damping: shapes (width, rank) and (rank,). Whitening removes that share of each direction.
-        weights: shape (width + 1, classes).
-        scale, bias: calibrate the scores; `bias` has shape (classes,).
+        centre: the mean of the normalised embeddings, shape (width,).
+        directions: the directions that whitening damps, shape (width, rank).
+        damping: the share of each direction that whitening removes, shape (rank,).
+        weights: the classifier's weights, with the intercepts in the last row, shape (width + 1, classes).
+        scale: the factor that calibrates the scores.
+        bias: the offsets that calibrate the scores, shape (classes,).
     """
 
     table: Table

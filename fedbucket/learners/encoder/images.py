@@ -38,7 +38,10 @@ def read_image_file(path: Path) -> bytes:
 
 
 def decode_image(data: bytes) -> "Image":
-    """Return the first frame in RGB: upright, transparency on white, 16 bits scaled to 8; raises UnreadableInput."""
+    """Decode an image's first frame to RGB; raises UnreadableInput.
+
+    The EXIF orientation is applied, transparent areas become white, and 16-bit pixels are scaled to 8 bits.
+    """
     from PIL import Image, ImageOps
 
     too_large = UnreadableInput(f"has more than {MAX_PIXELS // 10**6} million pixels")

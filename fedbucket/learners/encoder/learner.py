@@ -2,8 +2,9 @@
 
 centre → whiten → fit × rounds → calibrate × 3 → evaluation × 2
 
-In every round a row adds a vector of norm at most 1: a unit vector, or the outer product of two. Nothing is tuned: the
-step follows from the noise and the number of rows, and stopping after few steps is the only regularisation.
+In every round a row adds a vector of norm at most 1: a unit vector, or the outer product of two such vectors. Users
+tune nothing: the step size follows from the noise and the number of rows, and stopping after few steps is the only
+regularisation.
 """
 
 import math
@@ -35,20 +36,21 @@ _WHITEN_SHARE = 0.10
 _CALIBRATE_SHARE = 0.04
 
 _WIDEST_WHITENED = 1024  # whitening uploads width²/2 numbers; a wider encoder calibrates once more instead
-_MAX_DAMPED_DIRECTIONS = 96  # directions that are damped at most
-_NOISE_RIDGE = 0.3  # times the spectral norm of the noise
-_ROW_RIDGE = 2.0  # times the mean eigenvalue
+_MAX_DAMPED_DIRECTIONS = 96
+# Whitening adds a ridge to the eigenvalues. It is the sum of these multiples of two quantities.
+_NOISE_RIDGE = 0.3  # multiplies the spectral norm of the noise
+_ROW_RIDGE = 2.0  # multiplies the mean eigenvalue
 _COUNT_WEIGHT = 0.15  # the weight of the element that counts a row in the first round
 _EMBEDDING_WEIGHT = math.sqrt(1 - _COUNT_WEIGHT**2)  # so that count and embedding together have norm 1
-_DECLARED_ERROR = 0.15  # how far the declared rows are typically from the used ones
+_DECLARED_ERROR = 0.15  # the typical relative difference between the declared and the true row count
 _RESIDUAL_CLIP = 0.15  # longer residuals are cut to this length
 _MOMENTUM = 0.7
 _SCORE_NOISE = 1.3  # about the standard deviation that the noise of all steps leaves in a score
 _SAMPLING_NOISE = 0.7  # counts like privacy noise, so that a fit without privacy does not overfit
-_LARGEST_STEP = 150.0  # per mean gradient
+_LARGEST_STEP = 150.0  # the largest learning rate, as a factor on the mean gradient
 _USUAL_MISFIT = 0.7  # without noise, steps are lengthened when the mean squared clipped residual is below this
-_LARGEST_BOOST = 8.0
-_CHUNK_ROWS = 256  # rows: their intermediate arrays stay in the CPU cache
+_LARGEST_BOOST = 8.0  # the largest factor by which such steps are lengthened
+_CHUNK_ROWS = 256  # few enough rows for their intermediate arrays to stay in the CPU cache
 
 
 class HeadLearner(SumLearner):
@@ -124,7 +126,7 @@ class HeadLearner(SumLearner):
             return np.append(_EMBEDDING_WEIGHT * embedding_sum, _COUNT_WEIGHT * weights.sum())
         if kind == "whiten":
             centred = head.centred(embeddings)
-            return _pack(centred.T @ (centred * weights[:, None]))
+            return _pack_triangle(centred.T @ (centred * weights[:, None]))
         if kind == FIT:
             return self._sum_gradients(HeadState(state), head.features(embeddings), targets, weights)
         if kind == "calibrate":
@@ -133,7 +135,7 @@ class HeadLearner(SumLearner):
         return self._evaluation.sum_rows(index, state, head.probabilities(embeddings), targets, weights)
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
-        """Return the tensors that a round changes. After a void round, the next one works with what is known."""
+        """Return the tensors that a round changes. A void round, whose `total` is None, changes nothing."""
         kind = self.plan[round_].kind
         rows = max(HeadState(state).estimated_rows, 1.0)
         if total is None:
@@ -149,7 +151,10 @@ class HeadLearner(SumLearner):
         return calibration.step(state, total.extrapolated, rows)
 
     def _sum_gradients(self, state: HeadState, features: Floats, targets: NDArray[Any], row_weights: Floats) -> Floats:
-        """Return the summed clipped gradient. Without noise, each class's misfit and row count follow it."""
+        """Return the summed clipped gradient, flattened.
+
+        Without noise, each class's misfit (its sum of squared clipped residuals) and row count are appended.
+        """
         lookahead_weights = state.weights + _MOMENTUM * state.velocity
         residuals = class_probabilities(multiply(features, lookahead_weights))
         residuals[np.arange(len(targets)), targets] -= 1
@@ -167,12 +172,17 @@ class HeadLearner(SumLearner):
         return round_ - (len(self.plan) - len(SHARES))
 
     def _centre(self, total: Total) -> State:
-        """Return the number of rows, and their mean shrunk by the part of it that is noise (James and Stein)."""
+        """Estimate the number of rows and the mean embedding.
+
+        The row count is a precision-weighted mean of the declared and the noised count. The mean embedding is shrunk
+        towards zero by the share of it that is noise (the James-Stein estimator).
+        """
         declared = self.study.rows
         discrepancy = total.values[-1] / _COUNT_WEIGHT - declared
         noise_variance = (total.noise_sd / _COUNT_WEIGHT) ** 2
         prior_variance = (_DECLARED_ERROR * declared) ** 2
-        prior_variance = max(prior_variance, discrepancy**2 - 4 * noise_variance)  # a declaration may be far off
+        # Trust the declared count less if the noised count differs from it by more than two standard deviations.
+        prior_variance = max(prior_variance, discrepancy**2 - 4 * noise_variance)
         correction = discrepancy * prior_variance / (prior_variance + noise_variance)
         rows = max(declared + correction, 1.0)
 
@@ -184,7 +194,7 @@ class HeadLearner(SumLearner):
 
     def _whiten(self, total: Total, rows: float) -> State:
         """Return the directions whose variance stands out from the noise, and how much to damp each."""
-        eigenvalues, vectors = np.linalg.eigh(_unpack(total.values, self._width))
+        eigenvalues, vectors = np.linalg.eigh(_unpack_triangle(total.values, self._width))
         eigenvalues = eigenvalues[-self._rank :]
         vectors = vectors[:, -self._rank :]
         noise_edge = total.noise_sd * math.sqrt(2 * self._width)  # the largest eigenvalue of noise alone
@@ -215,7 +225,7 @@ class HeadLearner(SumLearner):
 
 
 def _choose_boost(misfits: Floats, counts: Floats) -> float:
-    """Return the factor on a step without noise, from each class's summed squares of clipped residuals, and its rows.
+    """Return the factor that lengthens a step without noise, given each class's misfit and row count.
 
     Curvature and sampling noise come from the rows that do not fit yet, so well separated classes allow longer steps.
     """
@@ -226,13 +236,13 @@ def _choose_boost(misfits: Floats, counts: Floats) -> float:
     return float(np.clip(_USUAL_MISFIT / max(misfit, 1e-3), 1, _LARGEST_BOOST))
 
 
-def _pack(matrix: Floats) -> Floats:
+def _pack_triangle(matrix: Floats) -> Floats:
     """Return the upper triangle of a symmetric matrix, scaled so that it keeps the Frobenius norm."""
     rows, columns = np.triu_indices(len(matrix))
     return matrix[rows, columns] * np.where(rows == columns, 1.0, math.sqrt(2))
 
 
-def _unpack(triangle: Floats, width: int) -> Floats:
+def _unpack_triangle(triangle: Floats, width: int) -> Floats:
     rows, columns = np.triu_indices(width)
     matrix = np.zeros((width, width))
     entries = triangle / np.where(rows == columns, 1.0, math.sqrt(2))

@@ -1,7 +1,7 @@
 """Bounds on an encoder's work for one row, checked from its files alone, before any row is read.
 
-The parent chooses the encoder. Without these bounds it could exhaust a member's memory or time on one person's text,
-and learn of that person from the member's silence. Every function raises ValueError for what exceeds a bound.
+The parent chooses the encoder. Without these bounds, the parent could make one person's text exhaust a member's memory
+or time. The member's missing answer would then reveal that person. The checks raise ValueError if a bound is exceeded.
 """
 
 import base64
@@ -26,13 +26,15 @@ _MAX_SIZES = {
 }
 _MAX_ATTENTION = 2**27  # heads × positions², the elements of one layer's attention matrix
 
-_MAX_STEPS = 16  # of a tokenizer's normalizer, pre-tokenizer or post-processor
+_MAX_STEPS = 16  # steps in a tokenizer's normalizer, pre-tokenizer or post-processor
 _MAX_STRING = 512  # characters of a token or a pattern, and of a word that WordPiece splits
 _MAX_SPECIAL_TOKENS = 8
-_MAX_EXPANSION = 1024  # ALBERT's tokenizer has 648
+_MAX_EXPANSION = 1024  # the factor by which a tokenizer may lengthen a text; ALBERT's bound is 648
 _MAX_EXPANDED = 750_000  # characters of a text after normalisation
 _UNICODE_STEPS = {"NFC", "NFD", "NFKC", "NFKD", "Lowercase", "StripAccents", "Strip", "Nmt"}
-_UNICODE_EXPANSION = 18  # of consecutive such steps together: U+FDFA under NFKC (Unicode Standard Annex 15)
+# Consecutive Unicode steps together lengthen a text by at most this factor, which U+FDFA reaches under NFKC (Unicode
+# Standard Annex 15).
+_UNICODE_EXPANSION = 18
 _FIXED_EXPANSIONS = {"BertNormalizer": 4, "ByteLevel": 5, "Metaspace": 2} | dict.fromkeys(
     ("BertPreTokenizer", "Whitespace", "WhitespaceSplit", "Punctuation", "Digits", "UnicodeScripts"), 1
 )
@@ -148,6 +150,7 @@ def _bound_expansion(step: Mapping[str, Any]) -> int:
 
 
 def _shortest_match(pattern: Mapping[str, str]) -> int:
+    """Return a lower bound on the length of a pattern's matches; raises ValueError if its search could be slow."""
     ((form, text),) = pattern.items()
     has_valid_length = 0 < len(text) <= _MAX_STRING
     is_bounded = has_valid_length and (form == "String" or _LINEAR_REGEX.fullmatch(text) is not None)

@@ -28,7 +28,7 @@ class Network:
     """An encoder, built from the checked content of its files alone.
 
     Raises:
-        TaskError: the files are not a working encoder of the agreed width. No row influences that.
+        TaskError: the files are not a working encoder of the agreed width. This error does not depend on the data.
     """
 
     def __init__(self, encoder: Encoder, files: Mapping[str, bytes], device: str = "cpu") -> None:
@@ -62,7 +62,7 @@ class Network:
         except BaseException as error:  # the parent chooses the encoder, and could make it fail on one person's row
             if isinstance(error, UnreadableInput | KeyboardInterrupt | SystemExit):
                 raise
-            raise UnreadableInput("makes the encoder fail") from error  # a tokenizer's panic is no Exception
+            raise UnreadableInput("makes the encoder fail") from error  # a Rust panic is only a BaseException
         if embedding.shape != (self._encoder.width,) or not np.isfinite(embedding).all():
             raise UnreadableInput("has no finite embedding")
         return embedding

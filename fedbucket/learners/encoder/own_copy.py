@@ -49,7 +49,11 @@ Folder = Path | BucketPath
 
 
 def locate_own_copy(client: ClientSettings, base: Path) -> Folder | None:
-    """Return what `encoder` in a client's settings names; None without one. `base` is the folder of the settings."""
+    """Return the location that `encoder` names in a client's settings, or None if it is not set.
+
+    Args:
+        base: the folder of the settings file.
+    """
     if not client.encoder:
         return None
     location = in_bucket(client.encoder)
@@ -60,7 +64,10 @@ def locate_own_copy(client: ClientSettings, base: Path) -> Folder | None:
 
 
 def select_folder(copy: Folder, encoder: Encoder) -> Folder:
-    """Return the folder with an encoder's files. A copy of several has a subfolder for each, as `dinov2-small`."""
+    """Return the folder with an encoder's files.
+
+    `copy` either holds the files itself, or has a subfolder per encoder, such as `dinov2-small`.
+    """
     subfolder = copy / PurePosixPath(encoder.name).name
     if (subfolder / CONFIG).is_file():
         return subfolder

@@ -36,8 +36,8 @@ from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import join_first_few
 
 DEFAULT_ENCODERS = {"image": "facebook/dinov2-small", "text": "sentence-transformers/all-MiniLM-L6-v2"}
-_MIN_CLASS_PERSONS = 5  # persons in each of the two largest classes
-_LISTED_CLASSES = 20  # classes
+_MIN_CLASS_PERSONS = 5  # the two largest classes are accepted with this few persons each
+_LISTED_CLASSES = 20  # the most classes that a description names
 _SAMPLED_IMAGES = 25  # images of each site, whose size chooses the resolution
 
 
@@ -180,7 +180,8 @@ def _choose_classes(sites: Sites, target: str, seen: ValueCounts) -> list[str]:
     largest = {text for text, _ in seen.words.most_common(2) if seen.holders(text) >= _MIN_CLASS_PERSONS}
     levels = sorted({*seen.common(), *largest} - {""})
     covers_most_rows = 2 * sum(seen.words[level] for level in levels) >= seen.words.total()
-    is_small = len(seen.words) <= _LISTED_CLASSES  # then the warning on noise says what is wrong
+    # A few small classes are accepted. The warning about noise then explains that there are too few rows.
+    is_small = len(seen.words) <= _LISTED_CLASSES
     are_usable = 2 <= len(levels) <= MAX_CLASSES and (covers_most_rows or is_small)
     if not are_usable or are_measurements(seen.words):
         raise TaskError(

@@ -19,7 +19,7 @@ _SHORTEST_WORD = 2  # letters
 # English BERT has a few words of other scripts, and 244 Han characters.
 _ENOUGH_WORDS = 100
 _ENOUGH_CHARACTERS = 1500
-_ENOUGH_SHARE = 0.05  # of a small vocabulary
+_ENOUGH_SHARE = 0.05  # in a small vocabulary, this share of all words is enough too
 _SAMPLED_TEXTS = 1000
 _SAMPLED_CHARACTERS = 200
 _MANY_TEXTS = 0.1  # the share of a site's texts from which a warning is given
@@ -29,8 +29,8 @@ def warn_of_script(encoder: str, tokenizer: Mapping[str, Any], sites: Iterable[S
     """Return a warning if many texts of some site are in a script that the encoder lacks; None otherwise.
 
     Args:
-        encoder: its name.
-        tokenizer: the content of its tokenizer.json.
+        encoder: the encoder's name.
+        tokenizer: the content of the encoder's tokenizer.json.
         sites: the texts of each site.
     """
     known_scripts = list_known_scripts(tokenizer)
@@ -48,7 +48,7 @@ def warn_of_script(encoder: str, tokenizer: Mapping[str, Any], sites: Iterable[S
 
 
 def list_known_scripts(tokenizer: Mapping[str, Any]) -> set[str]:
-    """Return the scripts in which a tokenizer has more than an alphabet."""
+    """Return the scripts in which a tokenizer knows many words, and not just single letters."""
     words: Counter[str] = Counter()
     for token in set(_list_tokens(tokenizer)):
         scripts = [script for script in map(_find_script, token) if script]
@@ -63,7 +63,7 @@ def list_known_scripts(tokenizer: Mapping[str, Any]) -> set[str]:
 
 
 def _measure_unknown(texts: Sequence[str], known_scripts: set[str]) -> tuple[float, str]:
-    """Return the share of texts that are mostly in unknown scripts, and the most common of those."""
+    """Return the share of texts that are mostly in unknown scripts, and the most common unknown script."""
     stride = max(1, len(texts) // _SAMPLED_TEXTS)
     sample = [text for text in texts[::stride] if text]
     affected: Counter[str] = Counter()

@@ -132,7 +132,7 @@ class EncoderSite(SumSite):
         return cells
 
     def _read_split(self, source: str | None = None) -> Split:
-        """Return the rows with their texts or paths. A folder that has lost its last image has none."""
+        """Return the rows with their texts or paths. The split is empty if an image folder has no image left."""
         source = source or self.source
         folder = Path(source)
         if self._encoder.reads == "image" and folder.is_dir() and not (has_images(folder) or find_manifest(folder)):
@@ -140,12 +140,15 @@ class EncoderSite(SumSite):
         return self._table_rows.read_located(source, self.settings).rows.sample()
 
     def _embed_split(self) -> Split:
-        """Return the embedded rows. One without an embedding is not held out, so that the flow of rows counts it.
+        """Return the training and held-out rows with their embeddings.
 
-        Under differential privacy it stays held out: a file that is repaired during a study would enter both sets.
+        Without differential privacy, a held-out row that cannot be embedded moves to the training set, where the row
+        flow counts it as excluded. With differential privacy the row stays held out. Otherwise a file that is repaired
+        during the study would contribute to both sets.
         """
         self._embedder.prepare()
-        source = self.source  # one listing of a bucket, so that an image's set and its embedding are of one version
+        # List a bucket only once, so that the same version of an image determines its split and its embedding.
+        source = self.source
         split = self._read_split(source)
         rows = self._embed(join_columns(list(split)), source)
         if split.training.persons is not None and split.held_out.persons is not None:

@@ -37,8 +37,8 @@ class EncoderTableModel(TableModel):
     A row whose image or text cannot be embedded has NaN as its probabilities, and "" as its class.
 
     Attributes:
-        encoder_folder: a copy of the encoder; None takes what the settings name.
-        image_folder: what image paths are relative to.
+        encoder_folder: a copy of the encoder. With None, the encoder comes from where the settings name it.
+        image_folder: the folder that image paths are relative to.
     """
 
     predictor: Head
@@ -49,7 +49,11 @@ class EncoderTableModel(TableModel):
         return replace(self, encoder_folder=Path(folder))
 
     def prepare_scoring(self, path: str | Path, keep: Sequence[str]) -> tuple[TableModel, str | Path, Sequence[str]]:
-        """Return the model for the file's own folder. The rows of a folder of images are named by their paths."""
+        """Return the model, the source and the columns to keep, for scoring `path`.
+
+        The model resolves image paths against the data's folder. For a folder of images, the column of paths is kept
+        too, so that the output identifies each row.
+        """
         column = encoder_of(self.table).column
         model = replace(self, image_folder=folder_of(path))
         if not list_shards(Path(path))[0].is_dir():

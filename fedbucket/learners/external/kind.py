@@ -63,12 +63,12 @@ class ExternalKind(TaskKind):
         return Description(model, ("Only floating-point tensors are uploaded, and no metrics.",))
 
     def load_task(self) -> object:
-        raise self._refuse_to_train()
+        raise self._make_training_error()
 
     def open_site(self, access: "SiteAccess") -> "Site[Any]":
-        raise self._refuse_to_train()
+        raise self._make_training_error()
 
-    def _refuse_to_train(self) -> TaskError:
+    def _make_training_error(self) -> TaskError:
         return TaskError(
             f'{self.settings.name} has trainer = "external": each site\'s own code trains and evaluates it, with '
             "fedbucket.connect() or `fedbucket client fetch` and `client submit`. To try it on this machine, run "

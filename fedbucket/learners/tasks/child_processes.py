@@ -1,7 +1,8 @@
 """Lets processes that a task spawns, such as the workers of a DataLoader, import the task's modules.
 
-A spawned process inherits only `sys.path`. While the task trains, that includes a private folder with one module, which
-has the task's name and carries the bytes that were checked. The task's own files are not read again.
+A spawned process finds modules only through `sys.path`. While the task trains, `sys.path` therefore includes a private
+folder with one generated module, which has the task's name and contains the task's checked code. The task's own files
+are not read again.
 """
 
 import sys
@@ -55,7 +56,7 @@ def share_with_children(task: ImportedTask | None) -> Iterator[None]:
 
 
 def import_task(path: str, code: bytes, others: dict[str, bytes], is_approved: bool, table: bytes | None) -> None:
-    """Run a task in a child process. Its modules replace the one that calls this in `sys.modules`."""
+    """Import a task in a child process. In `sys.modules`, the task replaces the generated module that calls this."""
     source = TaskSource(Path(path), code, others, is_approved)
     schema = None if table is None else Table.from_bytes(table, path)
     source.run(source.create_module(schema))

@@ -38,7 +38,7 @@ class TaskSource(TaskFiles):
     """A task's code as it was read. Exactly these bytes run: neither the files nor cached bytecode are read again.
 
     Attributes:
-        is_approved: whether a study names its digest. Nothing else can then be imported from its folder.
+        is_approved: whether a study pins the code's digest. If so, no other file in its folder can be imported.
     """
 
     is_approved: bool = False
@@ -129,9 +129,9 @@ def drop_undefined_metrics(metrics: Metrics, client: str) -> Metrics:
 
 
 def refuse_unfit_metrics(task: HasPath, metrics: Metrics, stop: StopSettings, call: str = "metrics()") -> None:
-    """Raise TaskError, before anything is charged, for metrics for which the parent would reject the update.
+    """Raise TaskError if the metrics are unusable, so that a client fails before its budget is charged.
 
-    The same holds for metrics without the one by which the federation stops.
+    Metrics are unusable if the parent would reject them, or if they lack the metric that early stopping needs.
     """
     if metrics and stop.patience is not None and stop.metric not in metrics:
         raise TaskError(

@@ -60,7 +60,7 @@ def refuse_import(path: str | os.PathLike[str]) -> ImportError:
 
 
 class _FolderGuard(MetaPathFinder, Loader):
-    """Precedes Python's search of `sys.path`, and takes over where that would end in a guarded folder."""
+    """Runs before Python's search of `sys.path`, and intercepts imports that would come from a guarded folder."""
 
     def __init__(self) -> None:
         self.folders: set[Path] = set()
@@ -88,7 +88,7 @@ class _FolderGuard(MetaPathFinder, Loader):
 
 
 def _belongs_to_program(name: str, origin: str) -> bool:
-    """Return whether the running program finds a module without a task's help, as a script finds those beside it."""
+    """Return whether a module is on the `sys.path` from before any task ran, such as a file beside the script."""
     top_level_spec = PathFinder.find_spec(name.partition(".")[0], _PROGRAM_PATH)
     if top_level_spec is None:
         return False

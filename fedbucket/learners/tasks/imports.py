@@ -1,8 +1,8 @@
 """Imports a task's own modules from the bytes that its digest covers.
 
-They live in a package of their own, and only the task's code finds them under their plain names. So two tasks in one
-process can each have a `utils`, no library sees it, and no file on the Python path can take its place. That also
-holds for a subfolder that the task puts on `sys.path`, and for a module that it loads by its path.
+The modules are imported into a private package, and only the task's code finds them under their plain names. So two
+tasks in one process can each have a `utils`, no library sees either, and no file on the Python path can replace them.
+The same holds for a subfolder that the task puts on `sys.path`, and for a module that the task loads by its path.
 """
 
 import builtins
@@ -130,7 +130,10 @@ class _TaskImporter(MetaPathFinder, Loader):
         return any(file.startswith(prefix) for file in self._sources)
 
     def _is_task_module(self, name: str) -> bool:
-        """Return whether an absolute import names a task module. As in Python, a library precedes a plain folder."""
+        """Return whether an absolute import names a module of the task.
+
+        As in Python, an installed library takes precedence over a folder without `__init__.py`.
+        """
         top = _top_level(name)
         if top not in self._top_level_names or top == "fedbucket" or top in sys.builtin_module_names:
             return False
@@ -140,7 +143,7 @@ class _TaskImporter(MetaPathFinder, Loader):
         return not _is_installed(top, unless_in=self._folder)
 
     def _find_package(self, name: str) -> str | None:
-        """Return the private package that has the top level of an absolute import; None if it is not of the task."""
+        """Return the private package in which to resolve an absolute import; None if the module is not the task's."""
         if self._is_task_module(name):
             return self.package
         top = _top_level(name)
@@ -211,7 +214,7 @@ class _CheckedLoader(SourceFileLoader):
 
 
 def _view_of(module: ModuleType, **replaced: Any) -> ModuleType:
-    """Return a library's module as a task sees it."""
+    """Return a shallow copy of a library's module, with some attributes replaced."""
     view = ModuleType(module.__name__)
     view.__dict__.update(vars(module), __getattr__=partial(getattr, module), **replaced)
     return view

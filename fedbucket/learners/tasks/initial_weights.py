@@ -65,7 +65,7 @@ def find_adapter(path: Path) -> Path | None:
 
 
 def refuse_other_base(given: Path, model: bytes) -> None:
-    """Raise TaskError if the weights in the file at `given` were trained on another base than that of `model`."""
+    """Raise TaskError if the weight file `given` and the weight file `model` record different frozen weights."""
     expected = read_base(model)
     actual = read_base(given.read_bytes())
     if actual and actual != expected:

@@ -80,13 +80,13 @@ class TaskKind(ModelKind):
         if treatments:
             results["batch_norm"] = treatments
         if self.settings.guarantee is not None:
-            results |= self._judge_noise(store, round_)
+            results |= self._read_noise_results(store, round_)
         if self.settings.table is not None:
             absences = read_absences(store, self.settings, (), round_)
             results |= describe_flow(self.settings, None, absences)
         return results
 
-    def _judge_noise(self, store: Store, round_: int) -> dict[str, Any]:
+    def _read_noise_results(self, store: Store, round_: int) -> dict[str, Any]:
         from fedbucket.client.privacy.noise_level import judge_noise  # the parent function's package has no client code
 
         tensors = open_model(store, self.settings.name, round_).layout.floating
@@ -94,7 +94,7 @@ class TaskKind(ModelKind):
         return store_notices(notices) if notices else {}
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
-        """Return only the methods. A task's metrics are those of its rounds, which every run records."""
+        """Return a result with only the methods text. A task's metrics are recorded per round instead."""
         methods = tuple(describe_training(self.settings))
         if "batch_norm" in fields:
             methods += (describe_treatments(fields["batch_norm"]),)

@@ -30,12 +30,13 @@ def count_treatments(tensors: Collection[str], keeps_statistics: bool) -> dict[s
 
 
 def read_treatments(store: Store, settings: FederationSettings, round_: int) -> dict[str, int]:
-    """Return the treatments of a global model; none if a bucket has let the models expire."""
+    """Return `count_treatments` of a global model. The result is empty if the bucket no longer has the models."""
     try:
         last = open_model(store, settings.name, round_)
         variances = [tensor for tensor in last.layout.floating if tensor.name.endswith(_VARIANCE)]
         keeps_statistics = settings.guarantee is not None and bool(variances)
-        if keeps_statistics:  # in a NumPy task, tensors of this name are trained like any other
+        # Check that the statistics are really unchanged: a NumPy task may train tensors of this name.
+        if keeps_statistics:
             first = open_model(store, settings.name, 0)
             pieces = [Piece(variances[0].name, 0, variances[0].count)]
             keeps_statistics = np.allclose(read_all(first, pieces), read_all(last, pieces))
@@ -45,7 +46,7 @@ def read_treatments(store: Store, settings: FederationSettings, round_: int) -> 
 
 
 def describe_treatments(counts: Mapping[str, int]) -> str:
-    """Return a sentence on the result of `count_treatments`, which is not empty."""
+    """Return a sentence that describes a non-empty result of `count_treatments`."""
     words = {"group": "was replaced by GroupNorm", "stored": "kept the initial model's statistics"}
     parts = [f"{words[name]} in {count(counts[name], 'layer')}" for name in words if name in counts]
     return f"Batch normalisation {' and '.join(parts)}."

@@ -17,7 +17,8 @@ from fedbucket.wording import join_first_few
 
 # The running statistics of PyTorch, Keras and Haiku, and Flax's collection of them.
 _STATISTIC = re.compile(r"(running_(mean|var)|moving_(mean|variance))(:0)?$|(^|[./])(batch_stats|(mean|var)_ema)[./]")
-# Flax and Keras's Normalization use plain names. A trained weight may have one of them, so only a pair counts.
+# Flax and Keras's Normalization call their statistics just "mean" and "var" or "variance". A trained weight may have
+# such a name too, so only a mean and a variance side by side count as statistics.
 _PLAIN_VARIANCE = re.compile(r"(^|[./])(?:var|variance)(:0|[./]value)?$")
 _VARIANCE = re.compile(r"(^|[./_])(var|variance)(:0|[./]value|_ema[./]average)?$")
 
@@ -58,7 +59,7 @@ def list_untrained(settings: FederationSettings, names: Collection[str]) -> set[
 
 
 def map_tied_names(settings: FederationSettings, weights: Mapping[str, NDArray[Any]]) -> dict[str, str]:
-    """Return the first name of each group in `train.tied`, by each of its further names.
+    """Map each alias of a tied weight to the first name of its group in `train.tied`.
 
     Raises:
         SettingsError: a group does not name floating-point tensors of one shape.
@@ -76,7 +77,7 @@ def map_tied_names(settings: FederationSettings, weights: Mapping[str, NDArray[A
 
 
 def group_tied_names(first_names: Mapping[str, str]) -> list[list[str]]:
-    """Return the value of `train.tied`, given the first name of a weight by each of its further names."""
+    """Convert a map from aliases to first names into `train.tied`. For example, {"b": "a"} gives [["a", "b"]]."""
     groups: dict[str, list[str]] = {}
     for name, first_name in first_names.items():
         groups.setdefault(first_name, [first_name]).append(name)
@@ -84,7 +85,7 @@ def group_tied_names(first_names: Mapping[str, str]) -> list[list[str]]:
 
 
 def find_shared_memory(weights: Mapping[str, NDArray[Any]]) -> dict[str, str]:
-    """Return the first name of each floating-point array that occurs under several names, by each further name."""
+    """Find floating-point arrays that occur under several names, and map each alias to the array's first name."""
     names_by_memory: dict[object, str] = {}
     first_names = {}
     for name, array in weights.items():
