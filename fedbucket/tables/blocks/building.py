@@ -32,7 +32,7 @@ _FILL_SHARE = 0.9  # a partition fills this share of a block on average, so that
 
 
 class Engine(Protocol):
-    """An ordered map. It may run a call in another process, and more than once."""
+    """Applies a function to items in order, like `map`. It may run a call in another process, and more than once."""
 
     def __call__(self, function: Callable[[Item], Result], items: Sequence[Item], /) -> Iterator[Result]: ...
 
@@ -67,8 +67,8 @@ def read_manifest(folder: Path) -> Manifest | None:
 def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine) -> Manifest:
     """Read a table once, and write its blocks into an empty folder.
 
-    The limit on rows, the free space that is required and the number of partitions follow from the rows before any
-    criterion, so that whether this fails says nothing about who meets the criteria.
+    The row limit, the required disk space and the number of partitions depend on the row count before the inclusion
+    criteria. So a failure reveals nothing about who meets the criteria.
 
     Raises:
         TaskError: the table is malformed, has too many rows or changed meanwhile, or the disk has too little space.

@@ -16,7 +16,14 @@ from fedbucket.tables.rows.left_out import LeftOut
 
 
 class BlockInfo(NamedTuple):
-    """A block's entry in the manifest. `checksum` is the sum of the file's words, and detects accidental damage."""
+    """A block's entry in the manifest.
+
+    Attributes:
+        training, held_out: the numbers of rows.
+        training_units, held_out_units: the summed weights of these rows, which count the protected units.
+        size: the file's size in bytes.
+        checksum: the sum of the file's 64-bit words, which detects accidental damage.
+    """
 
     name: str
     training: int
@@ -28,7 +35,7 @@ class BlockInfo(NamedTuple):
 
 
 class BlockFile(NamedTuple):
-    """All that a process needs to read a block. Only a table's first block has its left-out counts."""
+    """All that a process needs to read a block. The whole table's `left_out` counts go with its first block."""
 
     folder: Path
     plan: RowPlan
@@ -72,7 +79,7 @@ class BlockFile(NamedTuple):
 
 
 def write_block(path: Path, rows: Columns, training: int) -> BlockInfo:
-    """Write rows, of which the first `training` are not held out. A repeated task replaces the file as a whole."""
+    """Write a block whose first `training` rows are for training. An existing file is replaced atomically."""
     arrays = [*rows.values.values(), rows.weights]
     arrays += [array for array in (rows.persons, rows.own_persons) if array is not None]
     unfinished = path.with_name(f"unfinished-{uuid4().hex}")

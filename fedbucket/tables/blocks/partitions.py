@@ -1,7 +1,8 @@
 """Divide a table's rows among files, so that all rows of a person, or else all identical rows, are in one file.
 
-The hash is keyed, so that nobody can choose columns which send many distinct rows to one file. Identical rows may be
-any number: their file is read in pieces, and only its distinct rows are remembered. No identifier is written.
+The hash is keyed, so that the parent cannot choose columns that send many distinct rows to one file. A file may still
+get any number of identical rows, so it is read in pieces, and only its distinct rows are kept in memory. No person's
+identifier is written to disk.
 """
 
 from collections.abc import Iterator
@@ -81,7 +82,7 @@ class Partitioner:
         if plan.table.person is None:
             self._append(used, hash_rows_by_key(_list_cells(used), plan.partition_key))
             return
-        # A person's unused rows stay, without their cells: they decide why the person is left out.
+        # Keep unused rows too, without their cells. Their statuses give the reason why a person is left out.
         identifiers = block[plan.table.person]
         assert isinstance(identifiers, ParsedCells), "blocks need a table of version 2"
         records = np.zeros((len(statuses), plan.record_width), np.uint64)
@@ -95,13 +96,15 @@ class Partitioner:
         """Return the partitions that have rows."""
         if self._plan.table.person is not None or self._plan.own_person is None:
             return self._list_partitions()
-        # The hold-out needs identical rows together, and then `min_rows` needs the site's own persons together.
+        # Partition a second time. The hold-out split needs identical rows in one file, and afterwards the `min_rows`
+        # check needs each person of the site's own person column in one file.
         by_person = Partitioner(self._stem.with_suffix(".own"), self._plan, len(self._paths), self._piece_rows)
         for partition in self._list_partitions():
             for records in partition.read_pieces():
                 persons = records[:, OWN_PERSON]
                 hashes = hash_rows_by_key([persons], self._plan.partition_key)
-                row_numbers = np.arange(len(records), dtype=np.uint64)  # these spread the rows that name nobody
+                # Rows without an identifier are spread by their row numbers.
+                row_numbers = np.arange(len(records), dtype=np.uint64)
                 by_person._append(records, np.where(persons == 0, row_numbers, hashes))
             partition.path.unlink()
         return by_person._list_partitions()
@@ -124,7 +127,7 @@ class Partitioner:
 
 
 def encode_partition(partition: Partition) -> tuple[list[BlockInfo], LeftOut]:
-    """Write a partition's blocks. Return them, and the persons none of whose rows is used. It may be repeated."""
+    """Write a partition's blocks, and return them with the counts of left-out persons. It is safe to repeat."""
     plan = partition.plan
     blocks = []
     left_out = LeftOut()
@@ -194,7 +197,7 @@ def _list_cells(records: Words) -> list[Floats]:
 
 
 def _hash_identifiers(identifiers: ParsedCells, key: bytes) -> Words:
-    """Return two independent words for each row's person, shape (2, n)."""
+    """Return two independent 64-bit hashes of each row's person, shape (2, n): for its partition and its pseudonym."""
     keyed = blake2b(key=key, digest_size=16)
     digests = bytearray()
     for identifier in identifiers.keys:

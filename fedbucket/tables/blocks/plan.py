@@ -10,7 +10,8 @@ from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.rows.columns import Split, read_split
 
-# A record is a row of 64-bit words: these four, then the bits of the parsed cells, then the codes of categories' texts.
+# A record stores a row as 64-bit words: the four fields at these indices, then the bits of the parsed cells from
+# `FIRST_CELL` on, and then the `text_code` of each category.
 STATUS = 0
 IS_HELD_OUT = 1
 PERSON = 2
@@ -82,7 +83,7 @@ class RowPlan:
 
     @property
     def holds_out_by_content(self) -> bool:
-        """Whether the hold-out must see all identical rows."""
+        """Whether rows are held out by their cells, which requires identical rows to be in the same partition."""
         return self.table.holds_out_rows and self.table.person is None
 
     @property
@@ -93,5 +94,5 @@ class RowPlan:
 
     @property
     def disk_per_row(self) -> int:
-        """The most bytes that a row takes during a build: a partition stays until its blocks are written."""
+        """The most bytes that a row takes during a build, when it may be in both a partition and a block."""
         return 2 * 8 * self.record_width

@@ -1,8 +1,9 @@
 """Private folders for copies of a site's data, which do not outlive their use.
 
-Every process that uses a folder holds a shared lock on it, and the last one deletes it. The operating system releases
-the locks of a process that dies, so a folder without a lock is the remains of a crash, unless it is marked as kept.
-A folder elsewhere has a note in the default root, so that the next command finds it without any settings.
+Every process that uses a folder holds a shared lock on it, and the last process to leave deletes the folder. The
+operating system releases the locks of a process that dies. So an unlocked folder was left by a crash, unless it is
+marked as kept. A folder outside the default root is recorded in a note file in that root, so that the next command
+finds the folder without any settings.
 """
 
 import errno
@@ -32,12 +33,12 @@ _KEPT = "kept"
 _NOTE_PREFIX = "elsewhere-"
 _STAGING_PREFIX = ".fedbucket-staging-"
 _NAME_LENGTH = 12  # hexadecimal digits; a folder may hold a socket, whose path has at most 104 bytes
-_KEPT_SECONDS = 7 * 86_400  # after which the folder of a client that never came back is deleted
+_KEPT_SECONDS = 7 * 86_400  # a kept folder is deleted if no client has used it for this long
 _OTHER_FOLDER = f"name another folder with `scratch` in client.toml or with {VARIABLE}"
 
 
 def scratch_root(configured: str | Path | None = None) -> Path:
-    """Return this user's folder in the configured one, in $FEDBUCKET_SCRATCH, or in the system's temporary folder."""
+    """Return this user's scratch folder, inside `configured`, $FEDBUCKET_SCRATCH or the system's temporary folder."""
     default = os.environ.get(VARIABLE) or tempfile.gettempdir()  # noqa: TID251 - a fact of the machine, as TMPDIR is
     return Path(configured or default).absolute() / f"fedbucket-{os.geteuid()}"
 
@@ -68,7 +69,7 @@ class Lease:
         _note_location(self.path)
 
     def keep(self) -> None:
-        """Keep the folder for a later process, provided that this one releases it instead of crashing."""
+        """Keep the folder for a later process when the lease is released. After a crash, it is still deleted."""
         self._release.detach()
         self._release = weakref.finalize(self, _release, self.path, self._lock, os.getpid(), is_kept=True)
 
@@ -106,7 +107,8 @@ def staging_folder(parent: Path) -> Iterator[Path]:
         stack.callback(_forget_location, folder)
         folder.mkdir(0o700)
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
-        with suppress(OSError):  # where nothing can be locked, no folder is taken for abandoned either
+        # A file system without locks is safe too: a folder there is never deleted as abandoned.
+        with suppress(OSError):
             stack.enter_context(_lock_for_use(folder))
             _note_location(folder)
         (folder / "files").mkdir(0o700)
@@ -114,7 +116,7 @@ def staging_folder(parent: Path) -> Iterator[Path]:
 
 
 def open_private(path: Path) -> BinaryIO:
-    """Open a file for appending. A new one is for its owner alone."""
+    """Open a file for appending. If the file is new, only its owner can access it."""
     return os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600), "ab")
 
 
@@ -179,7 +181,7 @@ def _locate_note(folder: Path) -> Path:
 
 
 def _note_location(folder: Path) -> None:
-    """Record a folder outside the default root. Without that, only the next user of its parent would delete it."""
+    """Write a note for a folder outside the default root, so that any later command can clean it up after a crash."""
     with suppress(OSError):
         note = _locate_note(folder)
         note.parent.mkdir(0o700, exist_ok=True)
@@ -204,7 +206,7 @@ def _forget_location(folder: Path) -> None:
 
 
 def _delete_if_own(folder: Path) -> None:
-    """Delete an unused folder in a place where others may have put a link, or a folder of theirs."""
+    """Delete an unused folder, but only if it is private to this user. Others may have put a link in its place."""
     with suppress(OSError):
         if _is_private(folder):
             _delete_if_unused(folder)

@@ -11,7 +11,8 @@ from fedbucket.tables.formats.sources import declaration_of, detect_kind, list_s
 
 _MIN_VALUES_PER_ROW = 8  # a row's weight, person and hashes take about as much memory as this many values
 _CHUNK_BYTES = 2**22
-_SMALL_FILE = 2**23  # bytes of a workbook or statistical file that is not worth a second reading
+# A workbook or statistical file with fewer bytes counts as small, because counting its rows means reading it whole.
+_SMALL_FILE = 2**23
 
 
 def rows_within(values: int, columns: int) -> int:
@@ -20,7 +21,7 @@ def rows_within(values: int, columns: int) -> int:
 
 
 def is_large(source: str | Path, columns: int, most_values: int | None = None) -> bool:
-    """Return whether so many columns of a table are better kept on disk; raises TaskError if it cannot be read."""
+    """Return whether `columns` columns of a table hold too many values for memory; raises TaskError if unreadable."""
     path = Path(source)
     if path.is_file() and path.stat().st_size < _SMALL_FILE and detect_kind(path) in ("workbook", "statistical"):
         return False

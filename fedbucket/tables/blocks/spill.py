@@ -15,7 +15,7 @@ from fedbucket.tables.formats.sources import scratch_of
 
 
 class SpillFile:
-    """A file without a name, which no crash leaves behind, in the scratch folder of `source`; raises ScratchError."""
+    """An anonymous file in the scratch folder of `source`, which vanishes even after a crash; raises ScratchError."""
 
     def __init__(self, source: str | Path) -> None:
         self._root = scratch_root(scratch_of(source))

@@ -17,12 +17,12 @@ from fedbucket.tables.rows.parsing import read_blocks
 
 
 def needs_streaming(source: str | Path, table: Table) -> bool:
-    """Return whether a table is too large to hold, and of a kind that can be counted block by block."""
+    """Return whether a table is too large for memory, and of a kind that can be counted block by block."""
     return table.version > 1 and table.encoder is None and is_large(source, len(table.read_columns))
 
 
 def stream_rows(source: str | Path, table: Table) -> Iterator[Columns]:
-    """Yield the rows of a study that holds none out. A person's rows may be in several parts."""
+    """Yield the rows of a study without a held-out set, in parts. A person's rows may be in several parts."""
     if not needs_streaming(source, table):
         yield read_split(source, table).training
         return
@@ -42,7 +42,7 @@ class StoredRows:
 
 
 class PooledRows(StoredRows):
-    """The rows of several sites. Those beyond the size of a sample are stored on disk.
+    """The rows of several sites. The first `limits.SAMPLE_VALUES` values stay in memory, and the rest go to disk.
 
     Attributes:
         by_site: the rows of each site.
@@ -61,7 +61,7 @@ class PooledRows(StoredRows):
         super().__init__(all_parts)
 
     def sample(self) -> Columns:
-        """Return all rows or, if they are many, a sample in which each is equally likely. It is always the same."""
+        """Return all rows or, for a large table, a uniform sample that is the same at every call."""
         if self._rows <= rows_within(limits.LARGE_VALUES, self._width):
             return join_columns(list(self))
         random = np.random.default_rng(0)  # noqa: TID251 - the same files must give the same proposal

@@ -26,7 +26,7 @@ from fedbucket.tables.rows.left_out import LeftOut
 
 
 class RowCounts(NamedTuple):
-    """The counts of a whole table. Units are rows or, if those are protected, persons."""
+    """The counts of a whole table. A unit is a person if the study protects persons, and otherwise a row."""
 
     training: int
     held_out: int
@@ -53,10 +53,13 @@ class TableRows(ABC):
 
     @abstractmethod
     def parts(self, with_persons: bool = False) -> Iterator[Split]:
-        """Yield the parts. Each has whole persons, with indices of its own, and the first has `left_out`.
+        """Yield the table in parts.
+
+        All rows of a person are in one part, and person indices are local to that part. The first part carries the
+        whole table's `left_out`.
 
         Args:
-            with_persons: keep persons that blocks have, although the sums do not need them.
+            with_persons: return the persons' indices if the blocks store them, even if the sums do not need them.
         """
 
     def map(self, function: Callable[[Split], Result]) -> Iterator[Result]:
@@ -124,7 +127,7 @@ class MemoryRows(TableRows):
 
 
 class BlockRows(TableRows):
-    """Rows in the blocks of a leased folder, which are built unless they are there; raises TaskError."""
+    """Rows stored as blocks in a leased folder. Missing blocks are built first, which may raise TaskError."""
 
     def __init__(self, source: str | Path, plan: RowPlan, lease: Lease, engine: Engine = map_here) -> None:
         self._source = source
@@ -172,7 +175,9 @@ class BlockRows(TableRows):
         try:
             yield from with_progress(self._source, results, [file.info.size for file in self._files])
         except BlockLost:
-            if self.is_intact():  # otherwise the next attempt sees the loss, or another process has rebuilt them
+            # If the manifest no longer matches, the next attempt rebuilds the blocks anyway, or another process already
+            # has.
+            if self.is_intact():
                 empty_folder(self._lease.path)
             raise
 
@@ -203,7 +208,7 @@ def name_blocks(source: str | Path, plan: RowPlan, data_version: object) -> str:
 
 
 def _draw_persons(rows: Columns, share: float, first_row: int) -> Columns:
-    """Return each person's rows with probability `share`. A row that names nobody is a person of its own.
+    """Keep each person's rows with probability `share`. A row without an identifier counts as a separate person.
 
     Args:
         first_row: the number of rows in earlier parts. Adding it makes the persons' indices unique across parts.

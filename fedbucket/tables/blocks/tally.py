@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from fedbucket.tables.blocks.spill import SpillFile
 
-_HELD_VALUES = 2**19  # this many values are sorted or merged at a time
+_BUFFERED_VALUES = 2**19  # this many values are sorted or merged at a time
 _PAGE = 1024  # distinct values per page on disk; only the first value of each page stays in memory
 
 Counted = tuple[NDArray[Any], NDArray[np.int64]]
@@ -17,7 +17,13 @@ Counted = tuple[NDArray[Any], NDArray[np.int64]]
 
 
 class Groups(NamedTuple):
-    """The numbers of distinct values, of all values, and of the most frequent one."""
+    """How the values of a `Tally` repeat.
+
+    Attributes:
+        distinct: the number of distinct values.
+        total: the number of all values.
+        largest: how often the most frequent value occurs.
+    """
 
     distinct: int
     total: int
@@ -29,14 +35,14 @@ class _Run(NamedTuple):
 
     offset: int
     length: int
-    marks: NDArray[Any]
+    page_starts: NDArray[Any]
 
 
 class Tally:
     """Counts values of one NumPy type, without NaN. If they are many, they go to a `SpillFile`.
 
     Args:
-        source: the table that they come from, which names the scratch folder.
+        source: the table that the values come from, which determines the scratch folder.
 
     Example:
         tally = Tally(source)
@@ -47,7 +53,7 @@ class Tally:
     def __init__(self, source: str | Path = "") -> None:
         self.total = 0
         self._source = source
-        self._held: list[NDArray[Any]] = []
+        self._buffered: list[NDArray[Any]] = []
         self._spilled = 0
         self._runs: list[_Run] = []
         self._file: SpillFile | None = None
@@ -56,22 +62,22 @@ class Tally:
         """Count more values; raises ScratchError if the scratch folder cannot take them."""
         if not len(values):
             return
-        if self.total - self._spilled >= _HELD_VALUES:
+        if self.total - self._spilled >= _BUFFERED_VALUES:
             self._spill()
-        self._held.append(values)
+        self._buffered.append(values)
         self.total += len(values)
 
     def __iter__(self) -> Iterator[Counted]:
         """Yield all counts in parts, in ascending order of their values."""
         if not self._runs:
-            if self._held:
-                yield np.unique(np.concatenate(self._held), return_counts=True)
+            if self._buffered:
+                yield np.unique(np.concatenate(self._buffered), return_counts=True)
             return
-        if self._held:
+        if self._buffered:
             self._spill()
-        # Divide the values into ranges that each cover about `_HELD_VALUES` records of all runs together.
-        marks = np.sort(np.concatenate([run.marks for run in self._runs]))
-        bounds = list(np.unique(marks[:: _HELD_VALUES // _PAGE]))
+        # Divide the values into ranges that each cover about `_BUFFERED_VALUES` records of all runs together.
+        page_starts = np.sort(np.concatenate([run.page_starts for run in self._runs]))
+        bounds = list(np.unique(page_starts[:: _BUFFERED_VALUES // _PAGE]))
         for low, high in zip(bounds, [*bounds[1:], None], strict=True):
             records = np.concatenate([self._read_range(run, low, high) for run in self._runs])
             values, indices = np.unique(records["value"], return_inverse=True)
@@ -95,7 +101,7 @@ class Tally:
         return total
 
     def _spill(self) -> None:
-        values, counts = np.unique(np.concatenate(self._held), return_counts=True)
+        values, counts = np.unique(np.concatenate(self._buffered), return_counts=True)
         records = np.empty(len(values), _record_type(values))
         records["value"] = values
         records["count"] = counts
@@ -103,19 +109,19 @@ class Tally:
             self._file = SpillFile(self._source)
         offset = self._file.append(records)
         self._runs.append(_Run(offset, len(values), values[::_PAGE].copy()))
-        self._held = []
+        self._buffered = []
         self._spilled = self.total
 
     def _read_range(self, run: _Run, low: Any, high: Any) -> NDArray[Any]:
         """Return the records of a run from `low` on, and below `high` unless that is None."""
         assert self._file is not None, "a run is in the file"
-        record = _record_type(run.marks)
-        first_page = max(int(np.searchsorted(run.marks, low)) - 1, 0)
+        record = _record_type(run.page_starts)
+        first_page = max(int(np.searchsorted(run.page_starts, low)) - 1, 0)
         start = _PAGE * first_page
         if high is None:
             stop = run.length
         else:
-            stop = min(_PAGE * int(np.searchsorted(run.marks, high)), run.length)
+            stop = min(_PAGE * int(np.searchsorted(run.page_starts, high)), run.length)
         records = self._file.read(run.offset + start * record.itemsize, record, stop - start)
         is_wanted = records["value"] >= low
         if high is not None:
@@ -129,19 +135,19 @@ def _record_type(values: NDArray[Any]) -> np.dtype[Any]:
 
 
 def hash_texts(texts: Sequence[str]) -> NDArray[np.int64]:
-    """Return a 64-bit code for each text, which holds only within this process."""
+    """Return a 64-bit hash of each text. The hashes are valid only within this process."""
     return np.fromiter(map(hash, texts), np.int64, len(texts))
 
 
 def find_ranked(parts: Iterable[Counted], ranks: NDArray[Any]) -> NDArray[np.float64]:
     """Return the values at these zero-based ranks, in the ascending order of all counted values."""
     numbers = np.full(len(ranks), np.nan)
-    passed = 0
+    earlier_count = 0
     for values, counts in parts:
-        ends = passed + np.cumsum(counts)
-        is_here = (passed <= ranks) & (ranks < ends[-1])
+        ends = earlier_count + np.cumsum(counts)
+        is_here = (earlier_count <= ranks) & (ranks < ends[-1])
         numbers[is_here] = values[np.searchsorted(ends, ranks[is_here], "right")]
-        passed = int(ends[-1])
+        earlier_count = int(ends[-1])
     return numbers
 
 

@@ -26,14 +26,14 @@ from fedbucket.tables.schema.persons import hash_identifiers, names_person
 _REPORTED_STRAYS = 10  # distinct strays that are reported per column
 _MAX_STRAYS = 10_000  # distinct strays per column, beyond which counting stops
 _MAX_STRAY_LENGTH = 80  # characters
-_DAYS_PER_DECADE = 3653  # days
+_DAYS_PER_DECADE = 3653
 
 
 class CheckedColumn(Document):
     """The numbers of a column's cells that are missing, outside its range or levels, and unparsable.
 
     Attributes:
-        far_outside: those outside the range even when it is widened to powers of ten, or for dates to decades.
+        far_outside: the cells outside the range even after it is widened to powers of ten, or for dates to decades.
         negative: the negative values of a target that is predicted as never negative.
     """
 
@@ -93,7 +93,7 @@ class Checked(Document):
 
     @property
     def indistinguishable(self) -> int:
-        """How many identical rows may be one person's although no identifier says so."""
+        """The largest number of identical rows that may belong to one person, without an identifier that shows it."""
         if self.unidentified is None:
             return self.alike
         return min(self.alike, self.unidentified + 1)
@@ -199,7 +199,12 @@ def _find_raw_durations(path: str | Path, table: Table, block: Block) -> Iterabl
 
 
 def _match_header(path: str | Path, table: Table) -> tuple[tuple[str, ...], tuple[str, ...], list[str]]:
-    """Return the agreed columns that a file lacks, its columns that the schema does not name, and its unused ones."""
+    """Compare a file's header with the schema.
+
+    Returns:
+        The agreed columns that the file lacks, the file's columns that the schema does not name, and the file's
+        columns that the study does not read.
+    """
     needed = [*table.columns, *table.embedded]
     if table.person:
         needed.append(table.person)

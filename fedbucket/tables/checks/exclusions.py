@@ -20,7 +20,7 @@ _REMEDY = "Fill in or declare these cells, or choose other columns."
 
 
 def warn_of_many(table: Table, checked: Sequence[Checked], incomplete: int, where: str = "") -> Iterator[Notice]:
-    """Yield a notice if some files lose many of their included rows, but not all.
+    """Yield a notice if the files together lose more than the share `MANY` of their included rows, but not all.
 
     Args:
         incomplete: how many rows have an outcome, and lack something else that the model needs.
@@ -45,7 +45,7 @@ def warn_of_many(table: Table, checked: Sequence[Checked], incomplete: int, wher
 
 
 class OutcomeLosses:
-    """The outcomes of all rows and of the usable ones, counted part by part."""
+    """Counts outcomes among all rows and among the usable rows, to detect exclusions that depend on the outcome."""
 
     def __init__(self, table: Table) -> None:
         self._table = table
@@ -64,7 +64,7 @@ class OutcomeLosses:
         return self._all.total - self.usable
 
     def add(self, rows: Columns, usable: Columns) -> None:
-        """Count more rows, and those of them that are usable."""
+        """Count the next `rows`. `usable` is the subset that the model can use."""
         self._all.add(rows.values[self._table.target].copy())  # a view would keep its whole block
         self._usable.add(usable.values[self._table.target].copy())
         self._gaps.update(_count_gaps(self._table, rows))
@@ -87,7 +87,11 @@ class OutcomeLosses:
         yield Notice("biased-exclusion", sentence, f"{detail}{_name_causes(self._gaps, self.lost)}.", remedy)
 
     def _list_contrasts(self) -> Iterator[tuple[float, float, str]]:
-        """Yield (its loss, the other rows' loss, outcome) for each outcome that loses a clearly larger share."""
+        """Find the outcomes whose rows are left out significantly more often than the other rows.
+
+        Yields:
+            The share of the outcome's rows that is left out, the same share for the other rows, and the outcome's name.
+        """
         total = self._all.total
         overall_loss = self.lost / total
         for outcome, low, high in self._list_outcomes():

@@ -1,7 +1,7 @@
 """Decide whether a site's table is fit to train on, for `check` and before a local run.
 
-The verdict depends on single cells, so it must stay at the site. A deployed client never computes it, and `join` and
-`approve`, whose outcome the parent sees, use `verdict` under differential privacy.
+The result can depend on a single cell, so it must stay at the site. A deployed client never computes it. The parent
+sees the outcome of `join` and `approve`, so under differential privacy these commands use the module `verdict` instead.
 """
 
 from collections import Counter
@@ -21,10 +21,9 @@ from fedbucket.tables.detect.survey import Survey
 from fedbucket.tables.formats.sources import Source, declaration_of
 from fedbucket.wording import capitalize_first, count
 
-FREQUENT = 20  # rows from which an unknown category no longer counts as rare
-_MISSPELLING_RATIO = (
-    10  # an unknown class with this many times the rows of an agreed one is probably another spelling of it
-)
+FREQUENT = 20  # a value or a fault no longer counts as rare from this many rows
+# An unknown class with this many times the rows of an agreed class is probably a different spelling of that class.
+_MISSPELLING_RATIO = 10
 
 
 @dataclass(frozen=True)
@@ -36,8 +35,8 @@ class Fitness:
         problems: why the table must not be used as it is.
         notes: what a person should check.
         proposed: a declaration that differs from the given one.
-        warnings: the problems that `verdict.judge_table` does not refuse, because a single row could decide them.
-            None in the result of `assess`.
+        warnings: the problems for which `verdict.judge_table` does not refuse a table, because the refusal could reveal
+            a single row. It is None in the result of `assess`.
     """
 
     checked: Checked
@@ -95,7 +94,7 @@ def assess(source: str | Path, table: Table, is_private: bool = False, *, holdou
 
 
 def _check_without_criteria(source: Source, table: Table, checked: Checked) -> Checked:
-    """Return the counts over all rows, given those under the inclusion criteria."""
+    """Return the counts without inclusion criteria. `checked`, the counts with them, is reused where possible."""
     if not table.include or checked.missing_columns:
         return checked
     return check(source, table.model_copy(update={"include": {}}))
@@ -187,7 +186,7 @@ def _describe_loss(checked: Checked, table: Table, name: str) -> str | None:
 
 
 def _describe_lost_levels(checked: Checked, table: Table, name: str, column: Category) -> str | None:
-    """Return how unlisted values cost a category one of its classes, or most of its cells; None if they do not."""
+    """Describe how unlisted values make a category lose a class or most of its cells; None if nothing is lost."""
     strays = checked.strays.get(name, {})
     if not strays:
         return None
@@ -225,7 +224,7 @@ def _count_frequent(strays: dict[str, int]) -> int:
 
 
 def _find_broad_losses(checked: Checked, table: Table, losses: dict[str, str]) -> dict[str, str]:
-    """Describe the columns that lose many rows. Whether some value occurs at all never decides that.
+    """Describe the columns that lose many rows. The result never depends on whether some value occurs at all.
 
     Args:
         checked: the counts without inclusion criteria.

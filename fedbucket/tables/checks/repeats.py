@@ -1,6 +1,7 @@
-"""Find identifiers that repeat across the units which ε protects, by a column's name or by its values.
+"""Find identifiers that occur in several protected units, such as a patient number in several rows.
 
-This is a guess for the person who reviews a study. It decides nothing, and stays at the site.
+ε protects one unit, so a person who spans several units has weaker protection. The columns are guessed from their names
+and values. The result only informs the person who reviews a study, and stays at the site.
 """
 
 import re
@@ -38,6 +39,9 @@ _SAMPLED_VALUES = 1000  # the form of a column's values is judged by this many d
 _MANY_VALUES = 30  # a column with this many distinct values is not a plain category
 _MIN_FORM_SHARE = 0.9  # the share of values that must have one form
 _ATTRIBUTE_COLUMNS = 50  # a person's fixed attributes are sought among this many leading columns
+_MAX_IDENTIFIER_LENGTH = 128  # characters
+_MAX_SERIAL_DIGITS = 29
+_MIN_LONG_SERIAL = 1000  # serial numbers that do not count from 1 are expected to have at least four digits
 
 Codes = NDArray[np.integer]  # a column of the first block, with a number for each distinct value
 
@@ -53,8 +57,8 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
     """Return the columns of identifiers whose values occur in several units; raises TaskError for an unreadable file.
 
     Args:
-        person: the column that identifies a protected unit; None if each row is one.
-        agreed: the study's own columns. Only their names can mark them as identifiers.
+        person: the column that identifies a protected unit; None if each row is a unit.
+        agreed: the study's own columns. They count as identifiers only by their names, and never by their values.
     """
     header = read_names(source)
     declared = declaration_of(source)
@@ -105,7 +109,8 @@ def _find_identifiers(
             distinct_pairs = dict.fromkeys(zip(cells, units, strict=True))
             once_per_unit = [cell for cell, _ in distinct_pairs]
         counts = Counter(cell for cell in once_per_unit if cell)
-        if units is not None and 2 * counts["1"] > len(set(units)):  # it numbers each person's visits
+        # If most persons have a 1, the column numbers each person's visits.
+        if units is not None and 2 * counts["1"] > len(set(units)):
             continue
         most_units = max(counts.values(), default=0)
         if only_repeated and most_units <= 1:
@@ -144,7 +149,7 @@ def _count_repeats(source: Source, names: Sequence[str], unit: str | None) -> li
 
 
 def _drop_units(pairs: Tally, source: Source) -> Tally:
-    """Return the identifiers of the distinct pairs of an identifier and a unit."""
+    """Turn a tally of (identifier, unit) pairs into a tally that counts each identifier once per unit."""
     identifiers = Tally(source)
     for distinct, _ in pairs:
         identifiers.add(distinct.view(np.int64)[::2])
@@ -158,7 +163,7 @@ def _has_identifier_name(column: str) -> bool:
 def _read_candidates(
     source: Source, first: RawBlock, names: Sequence[str], unit: str | None, is_whole: bool
 ) -> dict[str, list[str]]:
-    """Return the cells of `unit`, and of the columns that their first block does not rule out. Missing ones are "".
+    """Read the column `unit`, and the columns that may be identifiers by their first block. Missing cells are "".
 
     Unless `is_whole`, only the first rows are read.
     """
@@ -190,8 +195,8 @@ def _may_identify(name: str, cells: Sequence[str]) -> bool:
     counts = Counter(cell for cell in cells if cell)
     if are_measurements(counts):
         return False
-    is_spread = 4 * max(counts.values(), default=0) <= counts.total()
-    has_codes = all(len(text) <= 128 for text in counts) and not _PLACES.search(name)
+    is_spread = 4 * max(counts.values(), default=0) <= counts.total()  # no value has more than a quarter of the rows
+    has_codes = all(len(text) <= _MAX_IDENTIFIER_LENGTH for text in counts) and not _PLACES.search(name)
     return _has_identifier_name(name) or (is_spread and has_codes)
 
 
@@ -206,9 +211,9 @@ def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attr
     sample = list(counts)[:_SAMPLED_VALUES]
     if _are_mostly(sample, _DATE.fullmatch):
         return False
-    if all(text.isdecimal() and len(text) < 30 for text in counts):
+    if all(text.isdecimal() and len(text) <= _MAX_SERIAL_DIGITS for text in counts):
         return _are_serial_numbers(counts, cells, attributes)
-    prefixes = {re.sub(r"\d+", "", text) for text in sample}  # diagnosis codes have many
+    prefixes = {re.sub(r"\d+", "", text) for text in sample}  # identifiers have few prefixes, and diagnosis codes many
     max_prefixes = 4 if _repeat_evenly(counts) else 2
     is_series = len(prefixes) <= max_prefixes
     return _are_mostly(sample, _TOKEN.fullmatch) or (is_series and _are_mostly(sample, _CODE.fullmatch))
@@ -236,10 +241,10 @@ def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: 
     is_balanced = len(set(counts.values())) == 1 or _repeat_evenly(counts)
     if is_consecutive:
         counts_from_one = low <= 1 and (is_grouped or is_balanced)
-        return low >= 1000 or counts_from_one
+        return low >= _MIN_LONG_SERIAL or counts_from_one
     repeats_often = len(counts) <= _MIN_FORM_SHARE * counts.total()
     is_sparse = high - low > max(20 * counts.total(), 10_000)  # so that values would rarely repeat by chance
-    return repeats_often and (is_sparse or _repeat_evenly(counts) or (is_grouped and low >= 1000))
+    return repeats_often and (is_sparse or _repeat_evenly(counts) or (is_grouped and low >= _MIN_LONG_SERIAL))
 
 
 def _repeat_evenly(counts: Counter[str]) -> bool:
@@ -252,9 +257,10 @@ def _repeat_evenly(counts: Counter[str]) -> bool:
 
 
 def _determine_an_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
-    """Return whether rows with the same whole number always agree in another column, as a person's do in their sex.
+    """Return whether rows with the same integer always agree in some other column, as a person's rows agree in sex.
 
-    That column must often return to earlier values as the number grows, unlike an age group or a converted unit.
+    An age also determines its age group. To rule that out, the other column must often return to earlier values as the
+    integer grows.
     """
     if not attributes:
         return False

@@ -78,9 +78,9 @@ class RowGroups:
         }
 
     def _splits_identical_rows(self) -> bool:
-        """Return whether the caller needs a split that depends on a row's index among identical ones."""
+        """Return whether the split may separate identical rows, which a count block by block would miss."""
         table = self._table
-        is_wanted = table.holdout != "secret" or bool(self._holdout_key)
+        is_wanted = table.holdout != "secret" or bool(self._holdout_key)  # a caller without the key ignores the split
         return is_wanted and table.holds_out_rows and table.person is None
 
     def _count_split(self) -> None:

@@ -1,14 +1,16 @@
 """Whether `join` and `approve` accept a table under differential privacy.
 
-The parent sees the outcome without a charge, and chooses the schema. A refusal therefore rests only on the header, the
-declaration, and counts whose thresholds the schema cannot move to one person:
+The parent chooses the schema, and sees the outcome without any privacy charge. It must not be able to choose a schema
+under which one person's row changes the outcome. So a refusal depends only on the header, the declaration and these
+counts:
 
-- whether a single value of a category has `FREQUENT` rows. A total over chosen levels could be tuned.
+- whether a single value of a category has `FREQUENT` rows. Totals over several levels are not used, because the parent
+  could choose the levels so that their total lies just at the threshold.
 - how many numbers or dates are unreadable, or outside the range after it is widened to a fixed, coarse grid. A
   risk's range is always 0 to 1.
 - how many lines are malformed, and how many cells show another format.
 
-Whatever else `fitness.assess` refuses becomes a warning for the person who decides.
+Any other problem that `fitness.assess` finds becomes a warning for the person who approves the study.
 """
 
 from collections.abc import Iterator
@@ -122,7 +124,10 @@ def _list_lost_columns(checked: Checked, table: Table) -> Iterator[str]:
 
 
 def _is_spelled_otherwise(checked: Checked, table: Table, name: str) -> bool:
-    """Return whether an unlisted value is frequent while a target's class, or every level of an input, is rare."""
+    """Return whether a category seems to spell its levels differently from the schema.
+
+    The sign is a frequent unlisted value, while an agreed class of the target, or every level of an input, is rare.
+    """
     strays = checked.strays.get(name, {})
     if max(strays.values(), default=0) < FREQUENT:
         return False

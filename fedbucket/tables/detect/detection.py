@@ -24,6 +24,7 @@ _MONTH_FIRST = "%m/%d/%Y"
 _ENCODINGS = ("cp1250", "mac_roman", "cp850", "cp1251", "cp1253", "cp1254", "cp1257", "shift_jis", "gb18030", "euc_kr")
 _SENTINELS = frozenset({-1, -7, -8, -9, -77, -88, -99, -888, -999, -9999, -99999, 99, 777, 888, 999, 9999, 99999})
 _PROBED_DATES = 20  # a format is tried on a whole column only if it reads one of so many frequent texts
+_MIN_ORDINARY_VALUES = 10  # distinct other numbers that a column needs before a sentinel can stand out
 
 
 class Ambiguity(NamedTuple):
@@ -40,7 +41,7 @@ class Detection:
 
     Attributes:
         source: the file, with the proposed declaration.
-        is_needed: whether the given declaration misreads or refuses cells that the proposed one reads.
+        is_needed: whether the proposed declaration must replace the given one, which misreads or refuses some cells.
         ambiguous: the columns that can be read in two ways.
         notes: for each column, what a person should check.
         least_cells: how many cells must show a decimal mark, a date format or an encoding before it counts.
@@ -109,7 +110,7 @@ def detect(
 
 
 def _detect_decimal(detection: Detection, names: Sequence[str]) -> None:
-    """Declare the decimal mark of the file, and of each of these columns whose numbers prove another."""
+    """Declare the file's decimal mark, and override it for any of these columns whose numbers prove a different one."""
     original = detection.declared
     separator = detection.survey.separator
     evidence_by_column = {}
@@ -173,6 +174,7 @@ def _list_marks(texts: Counter[str], least_cells: int) -> dict[str, str]:
     cells = Counter[str]()
     for text, rows in texts.items():
         whole, point, fraction = text.partition(".")
+        # Skip a plain decimal such as 1.5 once the point is proven, which saves time.
         adds_nothing = cells["."] >= least_cells and whole.lstrip("-").isdigit() and len(fraction) < 3
         if "," in text or (point and not adds_nothing):
             evidence = decimal_evidence(text)
@@ -230,7 +232,10 @@ def _need_no_format(texts: Mapping[str, int]) -> bool:
 
 
 def _guess_date_format(texts: Mapping[str, int]) -> str:
-    """Return the format with the fewest distinct days of the month. Monthly data always have day 1."""
+    """Guess the order of day and month: choose the format that gives the fewest distinct days of the month.
+
+    This suits monthly data, whose dates all fall on day 1.
+    """
 
     def count_distinct_days(form: str) -> int:
         return len({_day_of_month(text, form) for text in texts})
@@ -279,6 +284,7 @@ def _list_unmatched_texts(detection: Detection, table: Table) -> Iterator[tuple[
 
 
 def _western_byte(character: str) -> bytes:
+    """Return the byte from which a character was decoded as Windows-1252."""
     return character.encode("cp1252", "ignore") or character.encode("latin-1", "replace")
 
 
@@ -299,7 +305,7 @@ def _note_sentinel(detection: Detection, name: str) -> None:
     """Note usual codes for a missing value, such as 999, that lie far from a column's other numbers."""
     numbers = read_numbers(detection, name)
     others = numbers.keys() - _SENTINELS
-    if len(others) < 10:
+    if len(others) < _MIN_ORDINARY_VALUES:
         return
     low = min(others)
     high = max(others)

@@ -75,7 +75,12 @@ def _split_first_lines(path: Path, declared: FileFormat) -> list[list[str]]:
 
 
 class _UsualWidth(NamedTuple):
-    """The most frequent number of cells above one, and how many rows have it. It compares by `rows` first."""
+    """The most frequent row width, ignoring rows of one cell. Instances compare by `rows` first.
+
+    Attributes:
+        rows: how many rows have this width.
+        cells: the width.
+    """
 
     rows: int
     cells: int
@@ -136,7 +141,8 @@ def survey_rows(source: Source, select: Callable[[Source], Sequence[str]], files
         files: the number of files among which the sample of a large data set is divided.
 
     Raises:
-        TaskError: the file is malformed under every declaration. The error is that of the given one.
+        TaskError: the file is malformed under every declaration. The error under the source's own declaration is
+            raised.
     """
     try:
         return source, take_survey(source, select(source), files)
@@ -152,7 +158,10 @@ def survey_rows(source: Source, select: Callable[[Source], Sequence[str]], files
 
 
 def _list_alternatives(source: Source) -> Iterator[Source]:
-    """Yield other declarations to try. No quoting comes before `multiline`, under which a cell can swallow rows."""
+    """Yield other declarations to try.
+
+    `quoting = false` is tried before `multiline = true`, under which a stray quotation mark can swallow whole rows.
+    """
     if detect_kind(list_shards(Path(source))[0]) != "text":
         return
     footer = {"skip_malformed": True}

@@ -14,9 +14,9 @@ from fedbucket.tables.formats.raw import RawColumn, Skipped, typed_text
 from fedbucket.tables.formats.sources import RawBlock, Source, read_raw
 
 _MAX_DISTINCT = 1500  # distinct values, beyond which a column is sampled
-_SAMPLE_ROWS = 100  # rows of each further block
+_SAMPLE_ROWS = 100  # rows that are counted per block, once a column is sampled
 _LARGE_DISTINCT = 150_000  # distinct values that are kept of a large table, over all columns
-# The limits of one column's share of these.
+# The bounds on one column's share of `_LARGE_DISTINCT`.
 _MIN_KEPT = 3000
 _MAX_KEPT = 20_000
 _MIN_SAMPLED = 300  # distinct values per column and file, however many files there are
@@ -91,18 +91,19 @@ class Survey:
             counts = Counter({text: rows for text, rows in zip(counts, thinned, strict=True) if rows})
             rate /= 2
             self.sampled.add(name)
-        if has_empty:  # however rare they are, the proposal must provide for them
+        if has_empty:  # keep empty cells in the sample, however rare: the proposal must allow for them
             counts.setdefault("", 1)
         self.values[name] = counts
         self._rates[name] = rate
 
     def _limit_distinct(self, name: str) -> int:
-        most = min(max(_LARGE_DISTINCT // len(self.values), _MIN_KEPT), _MAX_KEPT)
+        """Return how many distinct values of a column this file may keep."""
+        column_limit = min(max(_LARGE_DISTINCT // len(self.values), _MIN_KEPT), _MAX_KEPT)
         if name in self.sampled:
-            fewest = _MIN_SAMPLED
+            min_limit = _MIN_SAMPLED
         else:
-            fewest = min(most, _MAX_DISTINCT)
-        return max(most // self.files, fewest)
+            min_limit = min(column_limit, _MAX_DISTINCT)
+        return max(column_limit // self.files, min_limit)
 
     def _count(self, name: str, cells: RawColumn) -> None:
         counts = self.values[name]

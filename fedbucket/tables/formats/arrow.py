@@ -79,7 +79,7 @@ class ArrowText(ArrowColumn):
 
 
 class ArrowDurations(ArrowText):
-    """Cells in an Arrow array of durations. Their texts are the stored ticks, as every version has read them."""
+    """Cells in an Arrow array of durations. For compatibility, their texts are the stored numbers of ticks."""
 
     def __init__(self, cells: Any) -> None:
         super().__init__(cells.cast(pa.string()))
@@ -214,14 +214,17 @@ def _list_categoricals(schema: Any) -> set[str]:
 
 
 def _wrap_with_levels(cells: Any, is_categorical: bool) -> RawColumn:
-    """Return a column with its declared levels. An unordered dictionary alone may be mere compression."""
+    """Wrap an Arrow array, and record whether it is a category and how its levels are ordered.
+
+    An unordered dictionary alone does not make a category, because writers also use dictionaries for compression.
+    """
     column = _wrap_column(cells)
     has_dictionary = pa.types.is_dictionary(cells.type)
     is_ordered = has_dictionary and cells.type.ordered
     column.is_category = is_categorical or is_ordered
     if has_dictionary and column.is_category and len(cells.dictionary) <= _MAX_DECLARED_LEVELS:
         levels = list(_wrap_column(cells.dictionary).texts())
-        if is_ordered or levels != sorted(levels):  # pandas sorts the levels unless somebody has arranged them
+        if is_ordered or levels != sorted(levels):  # pandas sorts levels by default, so any other order is deliberate
             column.level_order = levels
     return column
 

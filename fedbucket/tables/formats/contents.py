@@ -46,7 +46,7 @@ def _digest_image(path: Path) -> bytes:
         return b""
 
 
-@lru_cache(maxsize=2**19)  # every round asks again
+@lru_cache(maxsize=2**19)  # every round needs the same digests
 def _digest_file(path: str, version: tuple[int, ...]) -> bytes:
     """Return a file's SHA-256. `version` only serves as part of the cache's key."""
     with Path(path).open("rb") as file:

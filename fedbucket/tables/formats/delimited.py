@@ -68,7 +68,7 @@ def open_bytes(path: Path, stored: IO[bytes] | None = None) -> Iterator[IO[bytes
 
 @contextmanager
 def open_text(path: Path, encoding: str | None, stored: IO[bytes] | None = None) -> Iterator[IO[str]]:
-    """Open a text file. Without an encoding or a byte order mark, each byte that is not UTF-8 is Windows-1252."""
+    """Open a text file. Without an encoding or a byte order mark, read UTF-8, and invalid bytes as Windows-1252."""
     with open_bytes(path, stored) as file:
         head = file.read(4)
         file.seek(0)
@@ -150,7 +150,7 @@ def _read_header(path: Path, file: IO[str], declared: FileFormat) -> tuple[list[
         raise TaskError(f"{path}, line {number}: expected a header, got an unmatched quotation mark")
     best = max(headers, key=lambda mark: len(headers[mark]))
     if len(headers[best]) == 1 and separator is None:
-        return headers[best], "\t", number  # so that a comma stays in its cell
+        return headers[best], "\t", number  # a single column: use the tab, so that a comma does not split its cells
     row_names = [""] if declared.row_names else []
     return row_names + headers[best], best, number
 

@@ -10,13 +10,13 @@ from fedbucket.tables.formats.raw import BLOCK_ROWS, RawColumn, RawTable
 
 IMAGE = "image"
 CLASS = "class"
-# Some cannot be decoded. They are rows nevertheless, so that `check` reports them.
+# Some of these formats cannot be decoded. Such files still count as rows, so that `check` reports them.
 _SUFFIXES = (".jpg", ".jpeg", ".jfif", ".png", ".bmp", ".webp", ".tif", ".tiff", ".gif", ".heic", ".avif", ".dcm")
 MANIFESTS = ("manifest.csv", "manifest.parquet")
 
 
 def is_image_name(name: str) -> bool:
-    """Return whether a file's name is that of an image."""
+    """Return whether a file name has an image's suffix."""
     return name.lower().endswith(_SUFFIXES)
 
 

@@ -7,12 +7,14 @@ MAX_IMAGE = 64 * 2**20  # bytes of an image file; a larger one counts as missing
 MAX_ROW = 2**25  # characters of a row of text
 MAX_TEXT = 2**36  # characters of a text file, after decompression
 MAX_WORKBOOK = 2**30  # bytes of a workbook, after decompression: a sheet is held in memory
-MAX_ROWS = 10**8  # before inclusion criteria; the margin of `ROW_NORM` covers the rounding of a sum over so many
+# Rows before the inclusion criteria. The margin in `ROW_NORM` covers the rounding error of a sum of this many rows.
+MAX_ROWS = 10**8
 
 # The following limits count values: rows × used columns. A value takes up to 8 bytes.
 MAX_VALUES = 250_000_000  # the largest table that is held in memory
 LARGE_VALUES = 12_000_000  # a larger table is kept in blocks on disk, wherever that is possible
-CROWDED_VALUES = 18_000_000  # if the sites of one process declare more, each table over `SAMPLE_VALUES` counts as large
+# If the sites of one process together declare more values than this, each table over `SAMPLE_VALUES` counts as large.
+CROWDED_VALUES = 18_000_000
 BLOCK_VALUES = 2_000_000  # the size of one block
 SAMPLE_VALUES = 3_000_000  # the sample of a large table, for computations that need all their rows in memory
 POOLED_VALUES = 6_000_000  # the sample of all tables together, for the pooled baselines of a local run

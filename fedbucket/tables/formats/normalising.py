@@ -87,7 +87,10 @@ def name_key(name: str) -> str:
 
 
 def match_name(wanted: str, names: Collection[str]) -> str:
-    """Return the name in `names` that matches `wanted`; `wanted` itself unless exactly one does."""
+    """Return the name in `names` that matches `wanted`, ignoring case and punctuation.
+
+    If no name or several names match, `wanted` is returned unchanged.
+    """
     matches = [name for name in names if name_key(name) == name_key(wanted)]
     return matches[0] if len(matches) == 1 else wanted
 
@@ -140,7 +143,11 @@ def parse_number(cell: str, thousands: str = ",") -> float:
 
 
 def decimal_evidence(cell: str) -> str:
-    """Return the decimal mark that a number proves; "?." or "?," if its mark is ambiguous; "" if it has none."""
+    """Return what a number's spelling shows about the decimal mark.
+
+    The result is the mark itself if the number proves it: "1,5" gives ",". A question mark precedes an ambiguous mark:
+    "1,234" gives "?,". A number without a mark gives "".
+    """
     _, digits, exponent = _split_number(cell)
     ambiguous = _AMBIGUOUS.fullmatch(digits)
     if ambiguous:

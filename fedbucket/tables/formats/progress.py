@@ -13,9 +13,9 @@ from fedbucket.protocol.visible import escape_invisible
 Advance = Callable[[float], None]
 """Takes the share that has been read, from 0 to 1."""
 Report = Callable[[Path, float], None]
-"""Takes a table and the share of it that has been read. A share of 1 ends each pass, also one that failed."""
+"""Takes a table and the share of it that has been read. Every pass ends with a share of 1, even a failed pass."""
 
-_MIN_REPORTED_BYTES = 2**22  # bytes on disk, from which progress is reported
+_MIN_REPORTED_BYTES = 2**22  # a file that is smaller on disk gets no progress report
 _LOG_INTERVAL = 30  # seconds before each line in a log
 _CLEAR = "\r\x1b[K"
 _MAX_NAME_LENGTH = 30  # characters of a file name, so that the line fits a narrow terminal

@@ -51,7 +51,10 @@ def read_object_digest(store: Store, info: ObjectInfo) -> str | None:
 
 
 def combine_digests(digests: set[str | None]) -> str | None:
-    """Return one digest for the files of a folder, which does not depend on how many each query has made."""
+    """Combine the query digests of a folder's files into one; None if no file is an extract.
+
+    The result depends on which queries made the files, but not on the number of files per query.
+    """
     known = sorted(digest for digest in digests if digest is not None)
     if not known:
         return None

@@ -52,7 +52,11 @@ class RawColumn:
         return texts, cell_indices
 
     def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
-        """Return the numbers that can be converted at once, NaN elsewhere, and the rows that are left to parse."""
+        """Convert the cells that need no special parsing.
+
+        Returns:
+            The numbers, with NaN for all other cells, and the indices of the rows that still need parsing.
+        """
         return np.full(len(self), np.nan), np.arange(len(self))
 
     def has_empty(self) -> bool:
@@ -60,7 +64,7 @@ class RawColumn:
         return "" in self._cells
 
     def without_times(self) -> "RawColumn":
-        """Return cells with the same dates and, where that is cheap, fewer distinct texts."""
+        """Return the cells without their times of day, if that is cheap, so that fewer distinct texts need parsing."""
         return self
 
     def durations(self) -> NDArray[np.float64] | None:

@@ -35,7 +35,7 @@ _OTHER_FORMATS = {
 }
 _NUMBER = re.compile(r"\s*[-+]?[\d.,]*\d[\d.,]*(?:[eE][-+]?\d+)?\s*")
 _DECIMAL_COMMA = re.compile(r"\s*[-+]?(\d+|\d{1,3}(\.\d{3})+),\d+\s*")
-_REPORTED_LINES = 10_000
+_REPORTED_LINES = 10_000  # lines between two progress reports
 _MAX_LISTED_COLUMNS = 5  # in an error message
 
 
@@ -119,7 +119,7 @@ def _read_blocks(
 
 
 def default_column_name(place: int) -> str:
-    """Return the default name of a column without one. `place` counts from 1."""
+    """Return the name for an unnamed column. `place` is its position, counted from 1."""
     return f"column {place}"
 
 
@@ -173,7 +173,7 @@ def _open_text(path: Path, encoding: str, every_row: bool) -> _OpenTable:
             f"{path}: expected every name once in the first line, got {escape_invisible(repr(duplicates[0]))} twice"
         )
     if len(names) == 1:
-        separator = "\t"  # so that a comma stays in its cell
+        separator = "\t"  # a single column: use the tab, so that a comma does not split its cells
     rows = _read_records(path, encoding, separator, every_row, path.stat().st_size)
     next(rows)  # the header
     if every_row:
@@ -243,7 +243,7 @@ def _read_records(
             if line == 1 and cells and re.fullmatch("sep=.?", cells[0]):  # Excel's hint at the separator
                 continue
             if keeps_empty or any(cells):
-                keeps_empty = every_row  # from the header on
+                keeps_empty = every_row  # the first row is the header, so empty rows count from here on
                 yield line, cells
 
 

@@ -33,7 +33,7 @@ class RemoteImages(Protocol):
         """Download an image; raises UnreadableInput."""
 
     def digest(self, path: str) -> bytes:
-        """Return the SHA-256 of its content, which is downloaded at most once; empty if it cannot be read."""
+        """Return an image's SHA-256, downloading it at most once. The digest is empty if the image cannot be read."""
 
 
 class Source(str):
@@ -41,7 +41,7 @@ class Source(str):
 
     declared = FileFormat()
     images: RemoteImages | None = None  # where the images are, if the folder has only their names
-    scratch: Path | None = None  # the site's setting
+    scratch: Path | None = None  # `scratch` in the site's client.toml
 
     @classmethod
     def of(cls, path: str | Path, declared: FileFormat | None) -> Self:
@@ -54,7 +54,7 @@ class Source(str):
 
 
 def remote_images_of(source: str | Path) -> RemoteImages | None:
-    """Return the images that a path carries; None if they are files beside it."""
+    """Return the remote images that a `Source` carries; None if the images are local files."""
     if isinstance(source, Source):
         return source.images
     return None
@@ -173,7 +173,7 @@ def _read_partitions(folder: Path, shard: Path) -> dict[str, str]:
 
 
 def read_names(source: str | Path) -> list[str]:
-    """Return the column names of a table, with those of its Hive partitions."""
+    """Return the column names of a table, followed by the names of its Hive partitions."""
     path = Path(source)
     shard = list_shards(path)[0]
     names = open_file(shard, declaration_of(source)).names
@@ -191,7 +191,10 @@ def require_header(source: str | Path, wanted: Sequence[str]) -> None:
 
 
 def locate_columns(names: Sequence[str], wanted: Sequence[str], declared: FileFormat) -> dict[str, list[int]]:
-    """Return the positions in a header of each wanted column. An exact match takes precedence over a folded one."""
+    """Return the positions of each wanted column in a header.
+
+    A name is matched exactly if possible, and otherwise without regard to case and punctuation.
+    """
     exact: dict[str, list[int]] = {}
     folded: dict[str, list[int]] = {}
     for place, name in enumerate(names):
@@ -232,6 +235,7 @@ def read_raw(source: str | Path, wanted: Sequence[str], skipped: list[Skipped] |
 
 
 def _advance_part(advance: Advance, start: int, size: int, total: int, share: float) -> None:
+    """Report a shard's progress `share` as progress of the whole table. `start`, `size` and `total` are in bytes."""
     advance((start + share * size) / max(total, 1))
 
 

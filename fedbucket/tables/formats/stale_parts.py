@@ -1,4 +1,4 @@
-"""Refuse folders whose files are not the table: they hold deleted rows, rows twice, or only some of the rows."""
+"""Refuse folders whose files contain deleted rows, duplicated rows, or only a part of the table."""
 
 import json
 import re
@@ -10,7 +10,7 @@ from fedbucket.protocol.errors import TaskError
 LOG_FOLDERS = ("_delta_log", ".hoodie")
 """The folders that mark the root of a Delta and of a Hudi table."""
 VERSIONED = ".part-of-a-versioned-table"
-"""Marks the local copy of a bucket's prefix whose table has its log elsewhere."""
+"""A marker file in a downloaded folder that is part of a Delta, Iceberg or Hudi table whose log was not downloaded."""
 _JOB = re.compile(r"-tid-(-?\d+)-")  # in the name of each part that Databricks writes
 _EXPORT_AGAIN = "export the table again into an empty folder"
 
@@ -56,7 +56,10 @@ def _list_uncommitted(folder: Path, names: set[str]) -> set[str]:
 
 
 def _list_removed(folder: Path) -> set[str]:
-    """Return the parts that a commit has replaced, and those of its job's failed attempts, which it does not list."""
+    """Return the files that a Databricks commit has replaced, and the files of failed attempts.
+
+    A failed attempt leaves files that carry the job's id, but that the job's commit does not list.
+    """
     removed: set[str] = set()
     for marker in folder.glob("_committed_*"):
         try:

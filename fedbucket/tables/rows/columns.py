@@ -31,8 +31,8 @@ class Columns:
         values: the parsed cells.
         weights: shape (n,). The weights of the rows of one protected unit add up to at most 1.
         persons: shape (n,), the index of each row's person; None unless the model needs it.
-        own_persons: shape (n,), a code of each row's person by the site's own declaration, and 0 for a row that names
-            nobody. Only `min_rows` reads it, so it changes no sum.
+        own_persons: shape (n,), a numeric code of each row's person, from the person column in the site's own settings.
+            It is 0 for a row without an identifier. Only the `min_rows` check uses it in a round, so it changes no sum.
     """
 
     values: Parsed
@@ -129,7 +129,7 @@ def read_split(
 
 
 def code_persons(cells: Sequence[str]) -> NDArray[np.int64]:
-    """Return a numeric code for each cell of a person column, and 0 for a cell that names nobody."""
+    """Return a numeric code for each cell of a person column, and 0 for a missing identifier."""
     raw = cells.raw if isinstance(cells, ParsedCells) else RawColumn(cells)
     identifiers = parse_identifiers(raw)
     distinct_codes = [text_code(key) if key else 0 for key in identifiers.keys]

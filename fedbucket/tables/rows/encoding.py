@@ -88,8 +88,8 @@ def _read_rows(path: str, cache_key: object, table_json: bytes, format_json: byt
     source = Source.of(path, FileFormat.from_bytes(format_json, "[file]"))
     splitter = Splitter(table, source)
     total = 0
-    # The width is rounded down to a power of two. Otherwise the parent could choose the number of levels so that a
-    # single row decides whether the limit is exceeded.
+    # The width is rounded down to a power of two. Otherwise the parent could choose the number of levels so that one
+    # more row exceeds the limit, and the failure would reveal that row.
     coarse_width = 2 ** (encoded_width(table).bit_length() - 1)
     for block in read_blocks(source, table, table.read_columns):
         total += len(block[table.target]) * coarse_width
@@ -200,7 +200,7 @@ class Splitter:
         return {name: np.concatenate(codes) for name, codes in self._codes.items()}
 
     def contents(self) -> list[bytes]:
-        """Return the digest of each row's text or image, as `digest_contents` does; none without an encoder."""
+        """Return the digest of each row's text or image. The list is empty for a table without an encoder."""
         encoder = self._table.encoder
         if encoder:
             return digest_contents(encoder, self.parsed()[encoder.column], self._source)
@@ -212,7 +212,8 @@ class Splitter:
             return held_out_by_key(identifiers, key)[self.persons()]
         contents = self.contents()
         has_content = np.array([bool(content) for content in contents], np.bool_)
-        return held_out_by_key(contents, key) & has_content  # the row flow counts the rows without content
+        # Rows without content stay in the training set, where the row flow counts them as excluded.
+        return held_out_by_key(contents, key) & has_content
 
 
 def hold_out_by_content(

@@ -1,8 +1,13 @@
 """The split of `[table] version = 2` into training and held-out rows.
 
-With `holdout = "secret"`, a keyed hash decides: of the person, or else of an image's or text's content, or else of all
-agreed cells and the index among identical rows. The key makes these choices independent, within a site and between
-sites. docs/specification/privacy-proofs.md proves that a row then costs only one of the two totals.
+With `holdout = "secret"`, a keyed hash decides whether a row is held out. It hashes the first of these that applies:
+
+- the person's identifier;
+- the content of the image or text;
+- all agreed cells, together with the row's index among identical rows.
+
+The key makes these choices independent, within a site and between sites. docs/specification/privacy-proofs.md proves
+that a row then bears the privacy cost of either training or evaluation, but not both.
 
 The two earlier rules are kept for started studies. "inputs" hashes a row's inputs, so that rows with the same inputs
 stay together. "divided" hashes the agreed cells and the index among identical rows, without a key, so that all sites

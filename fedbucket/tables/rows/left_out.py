@@ -34,7 +34,7 @@ def count_left_out(statuses: NDArray[np.int64]) -> LeftOut:
 
 
 def find_statuses(table: Table, block: Block) -> NDArray[np.int64]:
-    """Return `USED` for each used row, and for any other the position of its reason in `LeftOut`."""
+    """Return each row's status: `USED`, or the position in `LeftOut` of the reason why the row is left out."""
     statuses = np.where(has_target(table, block), USED, _WITHOUT_OUTCOME)
     identifiers = block[table.person] if table.person else None
     if isinstance(identifiers, ParsedCells):

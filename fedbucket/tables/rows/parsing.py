@@ -233,7 +233,10 @@ def _parse_levels(raw: RawColumn, column: Category, renamed: Mapping[str, str], 
 
 @lru_cache(256)
 def index_levels(levels: tuple[str, ...]) -> tuple[dict[str, int], dict[str, int]]:
-    """Return the index of each level by its exact text, and by its key. A yes/no column takes t, Y, 1 and the like."""
+    """Return two maps to a level's index: from its exact text, and from its normalised key.
+
+    If the levels are Boolean, such as yes and no, the second map also has spellings such as "t", "y" and "1".
+    """
     exact = {tidy_text(level): index for index, level in enumerate(levels)}
     # In reverse, so that the first of several levels with the same key wins.
     folded = {level_key(level): index for level, index in reversed(exact.items()) if level_key(level) or not level}

@@ -1,4 +1,4 @@
-"""A file's rows for a site's own models: the training rows with their persons, and those of a test set."""
+"""Read a file's rows for a site's local-only models: the training rows with their persons, or a whole test set."""
 
 from pathlib import Path
 
@@ -21,8 +21,8 @@ def read_training_rows(
 ) -> tuple[Columns, NDArray[np.int64]]:
     """Return the training rows in the file's order, each with weight 1, and the index of each row's person.
 
-    If the table has no person column, the site's `own_person` serves. A row without either is a person of its own.
-    With `with_held_out`, the held-out rows follow.
+    If the table has no person column, the site's own column `own_person` is used. A row without an identifier counts as
+    a separate person. With `with_held_out`, the held-out rows follow the training rows.
     """
     own_person = None if table.person else own_person
     split = read_split(path, table, with_persons=True, holdout_key=holdout_key, own_person=own_person)
@@ -36,7 +36,7 @@ def list_training_rows(split: Split, with_held_out: bool = False) -> tuple[Colum
     person_indices = [part.persons for part in parts if part.persons is not None]
     persons = np.concatenate(person_indices) if person_indices else np.arange(len(rows))
     if rows.own_persons is not None:
-        # A person is numbered by the first of their rows. The code 0 names nobody.
+        # A person's index is the position of their first row. The code 0 marks a row without an identifier.
         _, first_rows, person_of_row = np.unique(rows.own_persons, return_index=True, return_inverse=True)
         persons = np.where(rows.own_persons == 0, persons, first_rows[person_of_row])
     return Columns(rows.values, np.ones(len(rows))), persons

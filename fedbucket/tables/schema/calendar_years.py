@@ -1,4 +1,4 @@
-"""Recognise calendar years among the columns that are read as numbers."""
+"""The range and the column names that identify calendar years among numeric columns."""
 
 import re
 

@@ -14,7 +14,7 @@ _CODE_NAME = re.compile(
 )
 _MIN_CODES = 8  # fewer distinct values are taken for codes only if the column's name says so
 _MIN_DIGITS = 3
-_ROWS_PER_CODE = 10
+_ROWS_PER_CODE = 10  # unless the column's name suggests codes, each value needs this many rows on average
 _MAX_DENSITY = 0.25  # codes use less than this share of the values in their span, and a measurement uses most
 _MAX_ROUND_SHARE = 0.7  # if a larger share of the values ends in 0, 5 or 9, they are probably prices or doses
 
@@ -31,22 +31,22 @@ def find_numeric_codes(sites: Sites, table: Table) -> dict[str, int]:
         cells = sum(texts.total() for texts in texts_by_site)
         if not is_named and _ROWS_PER_CODE * distinct > cells:
             continue  # saves parsing a measurement's many values
-        rows = sum(count_numbers(sites, name), Counter[float]())
-        if len(rows) <= 2:
+        rows_by_value = sum(count_numbers(sites, name), Counter[float]())
+        if len(rows_by_value) <= 2:
             continue
-        if is_named or _are_scattered(rows):
-            most_frequent, _ = rows.most_common(1)[0]
+        if is_named or _are_scattered(rows_by_value):
+            most_frequent, _ = rows_by_value.most_common(1)[0]
             codes[name] = int(most_frequent)
     return codes
 
 
-def _are_scattered(rows: Counter[float]) -> bool:
+def _are_scattered(rows_by_value: Counter[float]) -> bool:
     """Return whether the values are integers of one length that repeat often, with irregular gaps between them."""
-    if not _MIN_CODES <= len(rows) <= rows.total() / _ROWS_PER_CODE:
+    if not _MIN_CODES <= len(rows_by_value) <= rows_by_value.total() / _ROWS_PER_CODE:
         return False
-    if not all(value > 0 and value.is_integer() for value in rows):
+    if not all(value > 0 and value.is_integer() for value in rows_by_value):
         return False
-    values = sorted(map(int, rows))
+    values = sorted(map(int, rows_by_value))
     digits = len(str(values[0]))
     if digits < _MIN_DIGITS or len(str(values[-1])) != digits:
         return False

@@ -37,8 +37,13 @@ _DATE_EXAMPLES = 200  # distinct texts of each file on which a shared date forma
 _UNLIKELY_REPEATS = 20
 # Row numbers span at most this many integers per row. Among random integers, one in 200 would then be a repeat.
 _MAX_SPAN_PER_ROW = 100
+_MIN_PHONE_NUMBER = 10**8
+_MAX_UNNAMED_COUNT = 10_000  # larger values are a count only if the column's name says what is counted
+_CROWDED_SHARE = 0.4  # the interquartile range as a share of the range; evenly spread numbers give about 0.5
 _CALLED_NUMBER = re.compile(r"(?i)(number|nr)$")
+# Things that are counted, as in "platelet number".
 COUNTED = re.compile(r"(?i)platelet|cyte|phil|cell|node|lesion|copy|follicle|colony|vessel|child")
+# Things that are identified by a number, as in "record number".
 _NUMBERED = re.compile(
     r"(?i)(record|case|chart|file|serial|study|screening|sample|specimen|accession|hospital|admission|encounter"
     r"|invoice|order|policy|claim|contract|loan|card|ticket|phone|registration|reference|row)[\W_]*(number|nr)$"
@@ -66,7 +71,7 @@ def propose_target(file: Path, name: str, counts: ValueCounts, task: str | None 
             f"{file}: expected a target of numbers, or of at most {MAX_CLASSES} classes; {name!r} has {distinct:,} "
             "different texts: name another column",
         )
-    # The two largest classes are part of the question, so they need fewer persons.
+    # The two largest classes define the study's question, so they are published with fewer persons than other levels.
     largest = {text for text, _ in counts.words.most_common(2) if counts.holders(text) >= MIN_EVIDENCE}
     common = sorted({*counts.common(), *largest} - {""})
     if len(common) < 2:
@@ -142,7 +147,7 @@ def propose_sampled_input(
     rows = sum(detection.survey.rows for detection in sites.detections)
     if not sites.is_large:
         return propose_input(name, counts, files, rows, is_coded, is_requested)
-    # A thin sample of whole amounts has no repeats either, so only all rows tell them from row numbers.
+    # A thin sample of integer amounts has no repeats, and so looks like row numbers. Confirm that verdict on all rows.
     proposed = propose_input(name, counts, files, rows * _MAX_SPAN_PER_ROW, is_coded, is_requested)
     if proposed == ROW_NUMBER:
         values = count_persons(sites.sources, name)
@@ -175,9 +180,10 @@ def find_shared_format(sites: Sites, name: str) -> dict[str, str]:
 
 
 def adapt_to_sums(column: dict[str, Any], counts: ValueCounts) -> dict[str, Any]:
-    """Return a column for the additive model, which learns ranges itself. Two common numbers are a category.
+    """Adapt a column's settings to a sum model, which estimates ranges itself and so needs no `range`.
 
-    So are 0 and 1, even if one of them is rare: these names identify nobody.
+    A numeric column with only two values becomes a category if both are common enough to publish. The values 0 and 1
+    always do, even if one of them is rare, because these level names identify nobody.
     """
     if "duration" in column:
         return without_range(column)
@@ -218,7 +224,10 @@ def _is_row_number(counts: ValueCounts, files: int, sampled_from: int) -> bool:
 
 
 def is_measurement(name: str, counts: ValueCounts, files: int) -> bool:
-    """Return whether a column called "… number" is a count: by its name, or by values that repeat or crowd."""
+    """Return whether a column called "… number" holds counts rather than identifiers.
+
+    The evidence is its name, or small values that repeat or cluster.
+    """
     if not _CALLED_NUMBER.search(name) or names_person(name) or _NUMBERED.search(name):
         return False
     if not find_number_range(counts):
@@ -227,7 +236,7 @@ def is_measurement(name: str, counts: ValueCounts, files: int) -> bool:
     values = [cell_to_number(text) for text in rows]
     low, lower_quartile, upper_quartile, high = find_quantiles(values, list(rows.values()), [0.01, 0.25, 0.75, 0.99])
     if COUNTED.search(name):
-        return bool(high < 10**8)  # a cell number may be a telephone number
+        return bool(high < _MIN_PHONE_NUMBER)  # a "cell number" may be a telephone number
     repeats = max(counts.words.values()) > files  # each file may number its rows from 1
-    is_crowded = upper_quartile - lower_quartile < 0.4 * (high - low)  # evenly spread numbers give about 0.5
-    return bool(high < 10_000 and (repeats or is_crowded))
+    is_crowded = upper_quartile - lower_quartile < _CROWDED_SHARE * (high - low)
+    return bool(high < _MAX_UNNAMED_COUNT and (repeats or is_crowded))

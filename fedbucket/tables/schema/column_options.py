@@ -20,7 +20,7 @@ def match_leading_name(text: str, names: Collection[str]) -> str:
 
 
 def match_term(text: str, names: Collection[str]) -> str:
-    """Return COLUMN, log(COLUMN), or two of those joined by a colon, with the headers' spelling."""
+    """Respell a model term with the headers' column names. A term is COLUMN, log(COLUMN), or TERM:TERM."""
     name = match_name(text, names)
     if name in names:
         return name
@@ -33,7 +33,7 @@ def match_term(text: str, names: Collection[str]) -> str:
 
 
 def split_level(text: str, names: Collection[str]) -> tuple[str, str | None]:
-    """Return the column and the level of COLUMN=LEVEL. A column's name may contain the sign too."""
+    """Split COLUMN=LEVEL. The level is None if there is no "=", or if the whole text is a column's name."""
     name, equals, level = text.partition("=")
     if equals and text not in names:
         return (name, level)

@@ -28,7 +28,11 @@ def refuse_data_as_header(file: Path, counts: Mapping[str, ValueCounts]) -> None
 
 
 def _are_named_after_levels(cells: Sequence[str], counts: Mapping[str, ValueCounts]) -> bool:
-    """Return whether names such as `dead` (alive or dead) are in a header, judging by most of the other columns."""
+    """Return whether the suspicious names `cells` are real headings that equal one of their column's levels.
+
+    An example is a column `dead` with the levels alive and dead. At least half of the other names must clearly be
+    headings.
+    """
     if any(name[:1].isdigit() or not _is_frequent_level(name, counts[name]) for name in cells):
         return False
     others = [name for name in counts if name not in cells]

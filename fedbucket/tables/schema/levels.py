@@ -25,7 +25,7 @@ _NEGATION = re.compile(r"(?:no|not|non|un|without) ?")
 
 
 def find_event(levels: Sequence[str]) -> str | None:
-    """Return the one of two levels that names an event; None unless their names make that clear.
+    """Return which of two levels names an event; None unless their names make that clear.
 
     Example:
         find_event(["case", "control"]) == "case"
@@ -62,7 +62,7 @@ def find_baseline(levels: Sequence[str]) -> str | None:
 
 
 def put_last(levels: Sequence[str], event: str | None) -> list[str]:
-    """Return the levels with the event last. Models of two classes give the risk of the second."""
+    """Return the levels with the event last, because a two-class model predicts the risk of the second level."""
     others = [level for level in levels if level != event]
     return others + [level for level in levels if level == event]
 
@@ -70,7 +70,7 @@ def put_last(levels: Sequence[str], event: str | None) -> list[str]:
 def arrange_levels(levels: Sequence[str], orders: Iterable[Sequence[str]]) -> list[str] | None:
     """Return the levels in the order that files declare; None if they declare none, or contradict each other.
 
-    A declared level that is not among `levels` is never added. Those that no file declares come last.
+    A declared level that is not among `levels` is never added. Levels that no file declares come last.
     """
     sorter = TopologicalSorter[str]()
     for order in orders:

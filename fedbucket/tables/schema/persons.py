@@ -29,7 +29,10 @@ _CODE = re.compile(r"(?=.*[A-Za-z])(?=(.*\d){4})[\w-]+")  # such as P-00417
 _BARE_ID = re.compile(r"(?i)u?id|nr|id[\W_]?(nr|no|num|number|code)")  # names an identifier, but not whose
 _MIN_PERSONS = 10
 _LEVEL_ROWS = 12  # a few values that each have this many rows are the levels of a category
-_MIN_CODES = 30  # distinct values from which a column of codes counts as identifiers
+_MIN_CODES = 30  # a column of codes counts as identifiers from this many distinct values
+_SAMPLED_VALUES = 1000  # distinct values that are inspected per column
+_MAX_MEASUREMENT = 1e6  # a number of larger magnitude may be a signed hash
+_MIN_MEASUREMENTS = 3  # fewer negative or fractional values may be missing-value codes, such as -1
 
 
 @dataclass(frozen=True)
@@ -69,14 +72,16 @@ def holds_identifiers(column: str, values: Sequence[str]) -> bool:
 
 
 def are_measurements(values: Iterable[str]) -> bool:
-    """Return whether several distinct values are fractions or negative. A code such as -1 or a signed hash is not."""
-    numbers = (parse_number(text) for text in islice(values, 1000))
-    small_numbers = [value for value in numbers if abs(value) < 1e6]
-    return sum(value < 0 or value % 1 > 0 for value in small_numbers) >= 3
+    """Return whether distinct values look like measurements, because several are fractional or negative."""
+    numbers = (parse_number(text) for text in islice(values, _SAMPLED_VALUES))
+    small_numbers = [value for value in numbers if abs(value) < _MAX_MEASUREMENT]
+    return sum(value < 0 or value % 1 > 0 for value in small_numbers) >= _MIN_MEASUREMENTS
 
 
 def find_persons(sites: Sites, names: Sequence[str], wanted: str | None = None) -> Persons | None:
-    """Return the persons by the column `wanted`, or by the likeliest of the columns `names`; None if there is none.
+    """Count the persons in the column `wanted`, or else in the likeliest person column among `names`.
+
+    None is returned if no column seems to identify persons.
 
     Raises:
         RequestError: `wanted` is not among `names`.
@@ -108,7 +113,10 @@ def find_persons(sites: Sites, names: Sequence[str], wanted: str | None = None) 
 
 
 def _are_persons(sites: Sites, persons: Persons) -> bool:
-    """Return whether a column has too many values for a category: in one file, or in all and with few rows each."""
+    """Return whether a column has too many distinct values to be a category.
+
+    It needs `_MIN_PERSONS` values in one file. If each value has few rows, that many in all files together suffice.
+    """
     if persons.count < _MIN_PERSONS:
         return False
     if persons.rows < _LEVEL_ROWS * persons.count or persons.count >= _MIN_PERSONS * len(sites.files):
@@ -117,7 +125,7 @@ def _are_persons(sites: Sites, persons: Persons) -> bool:
 
 
 def count_persons(files: Sequence[str | Path], column: str) -> Persons:
-    """Return how the rows of the files belong to the persons in `column`."""
+    """Count the persons that `column` identifies in the files, and their rows."""
     by_file = [_tally_persons(file, column).summarise() for file in files]
     return Persons(
         column,
@@ -137,7 +145,7 @@ def count_sites_per_person(files: Sequence[str | Path], column: str) -> int:
 
 
 def hash_identifiers(cells: Sequence[str]) -> NDArray[np.int64]:
-    """Return a 64-bit hash of each cell that names somebody. The hashes hold only within this process."""
+    """Return a 64-bit hash of each identifier that is not missing. The hashes are valid only within this process."""
     if isinstance(cells, ParsedCells):
         return hash_texts(cells.keys)[cells.key_indices[~cells.missing]]
     return hash_texts([cell for cell in cells if not is_absent(cell)])
@@ -172,7 +180,7 @@ def _is_coded(column: str, values: Sequence[str]) -> bool:
 
 def _are_codes(values: Sequence[str]) -> bool:
     """Return whether all values are codes with the same letters. Diagnosis codes and dates are not."""
-    sample = values[:1000]
+    sample = values[:_SAMPLED_VALUES]
     if not all(_CODE.fullmatch(text) and not re.match(r"\d", text) for text in sample):
         return False
     return len({re.sub(r"\d+", "", text) for text in sample}) == 1

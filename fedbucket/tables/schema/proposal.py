@@ -104,7 +104,8 @@ def propose(
         categories: inputs whose values are codes, even if they look like numbers or dates.
         task: "classification" or "regression"; None lets the target's values decide.
         requested: inputs that the user has named. As categories, they may have any number of levels.
-        is_prediction: whether a small count is a number, and a rare class of two the event.
+        is_prediction: whether the study predicts its target. A target of small counts is then numeric, and a rare class
+            among two classes is the event.
 
     Raises:
         TaskError: a file is not a table, or there is no usable target or input.
@@ -192,7 +193,7 @@ def _build_section(
     if target_column["kind"] == "category":
         task = "classification"
         default_model = "logistic"
-        learned = list(features)  # the classes are part of the question
+        learned = list(features)  # the target is not listed, because its classes define the study's question
     else:
         task = "regression"
         default_model = "linear"
@@ -243,7 +244,10 @@ def _rank_codes(
 
 
 def _find_unnamed_event(sites: Sites, target: str, levels: Sequence[str], counts: ValueCounts) -> str | None:
-    """Return a rare class of two, unless their names or a declared order say which is the event."""
+    """Choose the rare one of two classes as the event.
+
+    None is returned if the classes' names or a declared order already say which is the event, or if neither is rare.
+    """
     if find_event(levels) is not None or arrange_levels(levels, sites.list_orders(target)) is not None:
         return None
     return find_rare_class(levels, counts)
@@ -279,7 +283,7 @@ def _propose_inputs(
 def _list_doubts(
     sites: Sites, counts: Mapping[str, ValueCounts], columns: Mapping[str, dict[str, Any]]
 ) -> dict[str, str]:
-    """Return why each column may be misread. `counts` are those of the possible inputs."""
+    """Return, by column, why it may be misread. `counts` has the value counts of the candidate inputs."""
     doubts_by_column = {name: describe_doubt(value_counts) for name, value_counts in counts.items()}
     doubtful = {name: doubt for name, doubt in doubts_by_column.items() if doubt}
     inputs = [name for name in columns if name in counts]
@@ -332,7 +336,11 @@ def _require_common_columns(sites: Sites) -> list[str]:
 
 
 def choose_target(file: Path, names: Sequence[str], wanted: str | None) -> str:
-    """Return `wanted`, or else a column with a target's usual name, or the last; raises if `wanted` is missing."""
+    """Return the target: `wanted`, or else a column with a name such as "label", or else the last named column.
+
+    Raises:
+        RequestError: `wanted` is not a column.
+    """
     if wanted is None:
         return _guess_target(names)
     if wanted not in names:

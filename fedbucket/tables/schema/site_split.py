@@ -102,7 +102,12 @@ def _list_site_names(whole: Sites, column: str) -> list[str]:
 
 
 def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callable[[int], Indices]) -> Division:
-    """Return sites of equally many rows or persons. `person` is a column, "" for none, or None to look for one."""
+    """Divide a table at random into sites with equally many rows or persons.
+
+    Args:
+        person: the column whose rows stay together. With "" there is no such column, and None searches for one.
+        permute: returns a random permutation of range(n).
+    """
     if person:
         person = match_name(person, whole.names)
     persons = None
@@ -114,7 +119,7 @@ def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callab
         deal = partial(_deal_block, sites=sites, permute=permute, has_persons=persons is not None)
         return _divide_on_disk(whole, names, column, deal)
 
-    # A unit is a person, or a row that names nobody.
+    # A unit is a person, or a single row without an identifier.
     units = np.arange(whole.detections[0].survey.rows)
     if persons is not None:
         cells = parse_identifiers(_read_column(whole.sources[0], persons.column))
@@ -139,9 +144,9 @@ def _deal_block(cells: RawColumn, *, sites: int, permute: Callable[[int], Indice
 
 
 def _number_sites(sites: int, units: int) -> list[str]:
-    most = min(MAX_SITES, units)
-    if not 2 <= sites <= most:
-        raise RequestError("sites", f"expected 2 to {most} sites for this table, got {sites}")
+    max_sites = min(MAX_SITES, units)
+    if not 2 <= sites <= max_sites:
+        raise RequestError("sites", f"expected 2 to {max_sites} sites for this table, got {sites}")
     digits = len(str(sites))
     return [f"site-{number:0{digits}}" for number in range(1, sites + 1)]
 
@@ -219,7 +224,7 @@ def _describe_division(
     detection: Detection, contents: Mapping[str, bytes | ScratchTable], rows_without_site: int
 ) -> Division:
     settings = {name: getattr(detection.declared, name) for name in _CELL_FORMAT}
-    # A guess is not passed on, so that the proposal asks to confirm it.
+    # Leave the guessed formats of ambiguous columns undeclared, so that the proposal asks the user to confirm them.
     settings["columns"] = {
         name: column for name, column in settings["columns"].items() if name not in detection.ambiguous
     }

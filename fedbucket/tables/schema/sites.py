@@ -41,8 +41,8 @@ class Sites:
     """The files of several sites.
 
     Attributes:
-        detections: one per file. An ambiguous column is declared by its likelier reading.
-        names: the columns that all files have once, as the first one spells them.
+        detections: the detected format of each file. An ambiguous column gets its likelier reading.
+        names: the columns that occur exactly once in every file, as the first file spells them.
         partial: the other columns, each with the reason why it cannot be used.
     """
 
@@ -82,7 +82,7 @@ class Sites:
 
     @property
     def is_large(self) -> bool:
-        """Whether the files together are too large to hold."""
+        """Whether the files together are too large to hold in memory."""
         return any(detection.survey.is_large for detection in self.detections)
 
     def values(self, name: str) -> list[Counter[str]]:
@@ -205,7 +205,7 @@ class Sites:
     def _compare_levels(self, name: str) -> Iterator[str]:
         keys_by_file = [set(map(level_key, texts)) - {""} for texts in self.values(name)]
         merged = _merge_booleans(sorted(set().union(*keys_by_file)))
-        if merged.keys() & _DIGITS and merged.keys() & _YES_NO:  # a form's codes need not follow SQL's
+        if merged.keys() & _DIGITS and merged.keys() & _YES_NO:  # a questionnaire may use 1 for no
             yield (
                 "has both digits and yes/no, and 1 is read as yes: if a file's 1 means no, declare `levels` in "
                 f"{column_heading(name)}"
@@ -237,7 +237,10 @@ class Sites:
 
 
 def _detect_all(sources: Sequence[Source]) -> list[Detection]:
-    """Detect each file's format. Files that are large together are all sampled evenly, and share one sample's size."""
+    """Detect each file's format.
+
+    If the files are large together, each is sampled uniformly, and the sample size is divided among them.
+    """
     detections: list[Detection] = []
     for source in sources:
         detections.append(detect(source))
@@ -268,10 +271,11 @@ def _choose_spellings(counts: Counter[str]) -> dict[str, str]:
 
 
 def _merge_booleans(keys: Sequence[str]) -> dict[str, str]:
-    """Return the level that each key is read as, if all are yes/no, true/false or the like; otherwise nothing.
+    """Map spellings of a Boolean to two levels: for example, {"1": "yes", "yes": "yes", "no": "no"}.
 
-    If the keys mix words with 0 and 1, the words become the levels, because digits would make the column numeric.
-    Beside digits, a single letter counts only with its opposite: "t" or "n" alone may be a third level.
+    The result is empty unless all keys are such spellings. If the keys mix words with 0 and 1, the words become the
+    levels, because digits would make the column numeric. Among digits, a single letter counts only together with its
+    opposite: "t" or "n" alone may be a third level.
     """
     present = set(keys) - {""}
     expressed = set(present)
@@ -288,7 +292,7 @@ def _merge_booleans(keys: Sequence[str]) -> dict[str, str]:
 
 
 def _match_names(names: Sequence[str], header: Sequence[str]) -> dict[str, str]:
-    """Return the header's spelling of each name that it has, exactly or apart from case and punctuation."""
+    """Map each name to the header's spelling of it, ignoring case and punctuation if there is no exact match."""
     exact = set(header)
     folded = {name_key(name): name for name in set(header) - set(names)}
     matches = {}

@@ -15,11 +15,14 @@ _CLASS_NAME = re.compile(r"(?i)(^|[\W_])(stage|grade|class|digit|category|type|e
 _LARGEST_COUNT = 50  # beside a few small integers, a larger one is a code such as 99
 _TAIL_SHARE = 0.04  # at most this share of the rows has the last of a count's consecutive values
 _STRAY_SHARE = 0.01  # at most this share of the rows lies beyond a gap in a count's values
-_RARE_EVENT = 1 / 3
-_SKEWNESS_THRESHOLD = 1.0  # an exponential distribution has 2
+_MAX_PLATEAU = 0.6  # a count's second-last value has at most this share of the peak's frequency
+_RARE_EVENT = 1 / 3  # of two classes, one with a smaller share of the rows is taken as the event
+_SKEWNESS_THRESHOLD = 1.0  # the least skewness that suggests the log link; an exponential distribution has 2
 _VARIATION_THRESHOLD = 0.6  # standard deviation over mean; below it, multiplicative and additive effects hardly differ
 _REFUND_SHARE = 0.05  # negative amounts may make up this share of the rows, and of the positive total
-_OUTLIER_FACTOR = 50  # times the mean positive amount: far above any cap that a private sum can afford
+# An amount above this multiple of the mean positive amount is an outlier. It is far above any cap that a private sum
+# can afford.
+_OUTLIER_FACTOR = 50
 _OUTLIER_SHARE = 0.1  # the relative error that a predicted total may have without a warning
 _SITE_FACTOR = 1.7  # a larger ratio between two sites' means suggests the log link
 _MIN_SITE_ROWS = 30
@@ -47,14 +50,14 @@ def _falls_away(frequencies: Sequence[int], total: int) -> bool:
     tail = frequencies[int(np.argmax(frequencies)) :]
     if len(tail) < 3 or tail[-1] > _TAIL_SHARE * total:
         return False
-    if tail[-2] > 0.6 * tail[0]:  # even classes and one rare class
+    if tail[-2] > _MAX_PLATEAU * tail[0]:  # not a tail, but classes of similar size followed by one rare class
         return False
     # A rise within three Poisson standard errors is chance. The last value is exempt, as it may stand for "or more".
     return all(later <= earlier + 3 * math.sqrt(earlier + later) for earlier, later in pairwise(tail[:-1]))
 
 
 def find_rare_class(levels: Sequence[str], counts: ValueCounts) -> str | None:
-    """Return the one of two classes that under a third of their rows have."""
+    """Return the class that has under a third of the rows; None if neither does, or if there are not two classes."""
     if len(levels) != 2:
         return None
     total = sum(counts.words[level] for level in levels)

@@ -64,7 +64,10 @@ class ValueCounts:
             recorded.update(persons)
 
     def holders(self, text: str) -> int:
-        """Return how many persons have a text, exactly up to `MIN_PERSONS`. "" stands for missing cells."""
+        """Return how many persons have a text. "" stands for missing cells.
+
+        The count is exact below `MIN_PERSONS`. A larger count may be too low.
+        """
         if self.persons:
             return len(self.persons.get(text, ()))
         return self.words[text] if text else self.absent

@@ -9,7 +9,8 @@ from fedbucket.tables.formats.normalising import name_key
 from fedbucket.tables.formats.sources import Source, declaration_of, read_names
 
 MAX_COLUMNS = 2000  # noise grows with √columns, and a longer schema cannot be reviewed
-_SITE_COLUMNS = 20  # a margin for columns that only name the site: they do not count, and only the rows show them
+# Columns that only name the site do not count towards the limit. A header cannot identify them, hence this margin.
+_SITE_COLUMNS = 20
 
 
 def refuse_wide_table(file: str | Path, columns: int) -> None:

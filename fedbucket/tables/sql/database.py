@@ -115,7 +115,7 @@ class Database:
         return text
 
     def _list_secrets(self) -> Iterator[str]:
-        """Yield the password, and those among the URL's options, also inside an ODBC connection string."""
+        """Yield the password, and any secret in the URL's options or in an ODBC connection string among them."""
         yield self.url.password or ""
         for name, values in self.url.normalized_query.items():
             for value in values:

@@ -12,7 +12,7 @@ _FILES = "create files on the server"
 _REMEDY = "Use an account that may only read: no check of a query can rule out every write"
 _UNCHECKED = f"this account's privileges could not be checked. {_REMEDY}"
 
-# Every role counts that the account can assume. A superuser is a member of all.
+# This considers every role that the account can assume. A superuser is a member of all roles.
 _POSTGRESQL = """
 WITH roles AS (SELECT oid, rolname, rolsuper FROM pg_roles WHERE pg_has_role(session_user, oid, 'MEMBER')),
 schemas AS (SELECT oid FROM pg_namespace WHERE nspname !~ '^pg_' AND nspname <> 'information_schema')
@@ -43,7 +43,8 @@ def warn_of_privileges(connection: Connection) -> list[str]:
         elif dialect == "oracle":
             return [_UNCHECKED]
         else:
-            return []  # a file has no accounts, and the command warns of any other database
+            # SQLite and DuckDB have no accounts. For any other database, `fedbucket extract` gives its own warning.
+            return []
     except DBAPIError:  # a server that only speaks the same protocol
         return [_UNCHECKED]
     actions = []

@@ -27,9 +27,10 @@ class Query:
         return sha256(self.text.encode())
 
     def find_row_limit(self) -> str | None:
-        """Return the keyword by which the outermost query limits its rows, or any part samples them; None if none does.
+        """Return the keyword by which the query limits or samples its rows, such as "LIMIT", or None.
 
-        A Bernoulli sample does not count, because it draws each row independently.
+        A limit counts only in the outermost query, and a sample counts anywhere. A Bernoulli sample does not count,
+        because it draws each row independently.
         """
         outer = _COMMENT_OR_QUOTED.sub(" ", self.text)
         sample = _SAMPLE.search(outer)

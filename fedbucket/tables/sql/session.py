@@ -18,7 +18,8 @@ _MYSQL = (
 )
 SETUP: Mapping[str, tuple[str, ...]] = {
     "postgresql": (
-        # Committed, so that it outlasts a rollback, and in one message, so that a pooler keeps the same connection.
+        # The setting is committed, so that it outlasts a rollback. The statements are sent in one message, so that a
+        # connection pooler runs them on the same connection.
         "SET default_transaction_read_only = on; COMMIT; BEGIN READ ONLY",
         "SET LOCAL TimeZone = 'UTC'",
         "SET LOCAL DateStyle = 'ISO'",

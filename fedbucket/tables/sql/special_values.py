@@ -86,7 +86,7 @@ def _drop_extreme_date(value: Any) -> Any:
 def keep_unreadable_times(connection: Connection) -> None:
     """Make PostgreSQL's drivers return the text of a date or time that Python cannot hold.
 
-    Otherwise psycopg fails without naming the column, and psycopg2 returns another date.
+    Otherwise psycopg fails without naming the column, and psycopg2 silently returns a wrong date.
     """
     if connection.dialect.name != "postgresql":
         return

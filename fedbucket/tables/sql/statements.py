@@ -51,7 +51,12 @@ _ATTACHED_NUMBER = re.compile(r"^\d[\d.]*(?:E[+-]?\d+)?(?=[A-Z])")  # servers re
 
 @dataclass(frozen=True)
 class _Word:
-    """A token in upper case, with any quotes, so that neither a string nor a quoted name equals a keyword."""
+    """One token of a query.
+
+    Attributes:
+        text: the token in upper case, with any quotes, so that neither a string nor a quoted name equals a keyword.
+        previous: the text of the token before it, or "" at the start.
+    """
 
     text: str
     previous: str
@@ -152,7 +157,7 @@ def _tokenize(text: str, backend: str, quoting: Mapping[str, list[str]]) -> Iter
 def _find_writes(words: Sequence[_Word], queries: set[str], backend: str) -> Iterator[_Word]:
     """Yield the keywords by which a statement writes although it starts like a query.
 
-    Their place decides, since UPDATE can also name a column, and REPLACE a function.
+    A keyword counts only in certain positions, since UPDATE can also name a column, and REPLACE a function.
     """
     open_withs: set[int] = set()  # the depths of WITH clauses whose main statement has not started
     for index, word in enumerate(words):
@@ -174,7 +179,10 @@ def _find_writes(words: Sequence[_Word], queries: set[str], backend: str) -> Ite
 
 
 def _find_output_files(words: Sequence[_Word]) -> Iterator[_Word]:
-    """Yield MySQL's INTO before a file, whatever is attached to it: the server splits more tokens than SQLGlot."""
+    """Yield each word that ends in INTO and precedes MySQL's OUTFILE or DUMPFILE.
+
+    The ending is enough, because the server splits some texts that SQLGlot reads as one token.
+    """
     for word, following in pairwise(words):
         if word.text.endswith("INTO") and following.text in ("OUTFILE", "DUMPFILE"):
             yield word
@@ -199,7 +207,7 @@ def _list_statements_in_withs(words: Sequence[_Word]) -> Iterator[_Word]:
 
 
 def _locate_statements(words: Sequence[_Word], start: int) -> Iterator[int]:
-    """Yield the position of each body of the WITH clause at `start`, and then that of its main statement."""
+    """Yield the positions of the subqueries in the WITH clause at `start`, and then its main statement's position."""
     depth = words[start].depth
     follows_body = False
     for index in range(start + 1, len(words)):

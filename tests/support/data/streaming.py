@@ -8,7 +8,7 @@ from tests.support.data.blocks import use_tiny_blocks
 
 def use_tiny_limits(monkeypatch, folder):
     """Lower the limits, and return the scratch folder."""
-    monkeypatch.setattr(tally, "_HELD_VALUES", 64)
+    monkeypatch.setattr(tally, "_BUFFERED_VALUES", 64)
     monkeypatch.setattr(tally, "_PAGE", 4)
     monkeypatch.setattr(survey, "_MAX_KEPT", 1000)
     monkeypatch.setattr(arrow, "BLOCK_ROWS", 250)
