@@ -28,9 +28,13 @@ class Comparison(Document):
     """Each model's scores by evaluation set: "" for the test set, and a client's id for its held-out rows.
 
     Attributes:
+        constant: the scores of the constant prediction.
+        federated: the scores of the final model.
+        pooled: the scores of one model trained on all clients' rows.
         alone: by client, the scores of its local-only model.
         personalized: by client, the scores of the final model adapted to its data. The models are not kept.
-        own, pooled_boosting: for tables, each client's further local models, and boosted trees of all rows.
+        own: by client, the scores of its boosted trees and of its better local model. Only tables have them.
+        pooled_boosting: the scores of boosted trees fitted on all clients' rows. Only tables have them.
     """
 
     constant: dict[str, ConstantScores]
@@ -95,7 +99,7 @@ def compare(
 
 
 def _train_baselines(
-    pool: Executor, roster: Sequence[str], show: Progress, seconds: float
+    pool: Executor, roster: Sequence[str], progress: Progress, seconds: float
 ) -> dict[str, dict[str, Scores]]:
     seconds_per_client = seconds / 2 / len(roster)  # half of the time; the pooled model gets the other half
     jobs = {pool.submit("baseline", list(roster), seconds / 2): _POOLED}  # first, because it takes longest
@@ -103,17 +107,17 @@ def _train_baselines(
     scores = {}
     for number, future in enumerate(as_completed(jobs), start=1):
         scores[jobs[future]] = value_of(future)
-        show.step("local-only and pooled baselines", number, len(jobs))
-    show.end()
+        progress.step("local-only and pooled baselines", number, len(jobs))
+    progress.end()
     return scores
 
 
 def _fit_own_models(
-    pool: Executor, roster: Sequence[str], last: int, show: Progress, seconds: float
+    pool: Executor, roster: Sequence[str], final_round: int, progress: Progress, seconds: float
 ) -> tuple[dict[str, OwnScores], dict[str, dict[str, Scores]]]:
-    """Return the scores of each client's further local models, and those of its personalised model."""
+    """Return each client's scores for `Comparison.own` and for `Comparison.personalized`."""
     seconds_per_client = seconds / 2 / len(roster)  # as long as a local-only model
-    jobs = {client: pool.submit("own_models", client, last, seconds_per_client) for client in roster}
+    jobs = {client: pool.submit("own_models", client, final_round, seconds_per_client) for client in roster}
     own_models = {}
     personalized = {}
     for number, (client, future) in enumerate(jobs.items(), start=1):
@@ -122,10 +126,10 @@ def _fit_own_models(
             own_models[client] = own_scores
         if personalized_scores:
             personalized[client] = dict(personalized_scores)
-            show.step("personalised models", number, len(jobs))
+            progress.step("personalised models", number, len(jobs))
         elif own_scores:
-            show.step("each site's own models", number, len(jobs))
-    show.end()
+            progress.step("each site's own models", number, len(jobs))
+    progress.end()
     return own_models, personalized
 
 

@@ -34,7 +34,10 @@ class Delivery(Generic[Item]):
     """A pending event, ordered by its due time.
 
     Attributes:
+        due: the time of delivery, in seconds.
+        number: a sequence number, which orders deliveries that are due at the same time.
         copy: the index among an event's injected duplicates. A retry keeps it.
+        failing: whether a failure is injected before or after the handler runs, or None for no failure.
     """
 
     due: float
@@ -98,7 +101,10 @@ class Queue(Generic[Item]):
         return self._heap[0].due if self._heap else None
 
     def failure(self, delivery: Delivery[Item]) -> Failing:
-        """Return whether to inject a failure before or after this handler. Late attempts never get one."""
+        """Draw whether to inject a failure "before" or "after" this handler, or return None for no failure.
+
+        Late attempts never fail, so that injected faults cannot use up all retries.
+        """
         if delivery.attempt >= MAX_ATTEMPTS // 2 or not self._draw_fault("fail"):
             return None
         return self._random.choice(["before", "after"])

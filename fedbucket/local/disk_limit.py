@@ -40,16 +40,16 @@ class DiskLimit:
         All rounds before model `newest` must be in the journal already.
         """
         model_bytes = self._run.parent.stat(str(keys.Model(self._federation, newest))).size
-        allowed = self._count_allowed_rounds(model_bytes)
-        if newest - allowed <= self._pruned_below:
+        allowed_rounds = self._count_allowed_rounds(model_bytes)
+        if newest - allowed_rounds <= self._pruned_below:
             return None
         is_first_time = self._pruned_below == 0
         # Make room for several rounds at once, because pruning reads every ledger.
-        self._pruned_below = newest - max(1, allowed * 3 // 4)
+        self._pruned_below = newest - max(1, allowed_rounds * 3 // 4)
         self._prune_below(self._pruned_below)
         if not is_first_time or not self._run.is_lasting:
             return None
-        last = "round" if allowed == 1 else f"{allowed} rounds"
+        last = "round" if allowed_rounds == 1 else f"{allowed_rounds} rounds"
         return (
             f"from now on only the updates of the last {last} are kept, and each removal is recorded: all would "
             f"take more than {size(self._keep_bytes)} (keep_bytes in local.toml)"
@@ -59,12 +59,12 @@ class DiskLimit:
         bytes_per_round = _COPIES_PER_UPDATE * model_bytes * len(self._clients)
         return max(1, self._keep_bytes // bytes_per_round)
 
-    def _prune_below(self, first: int) -> None:
+    def _prune_below(self, first_kept_round: int) -> None:
         parent = self._run.parent
-        for round_, updates in retention.list_removable_updates(parent, self._federation, first).items():
+        for round_, updates in retention.list_removable_updates(parent, self._federation, first_kept_round).items():
             retention.prune(parent, self._federation, round_, updates)
         for client, settings in self._clients.items():
             state = self._run.state(client)
             releases = retention.list_removable_releases(state, parent, self._federation)
-            old = [info for round_, info in releases.items() if round_ < first]
+            old = [info for round_, info in releases.items() if round_ < first_kept_round]
             retention.prune_releases(state, settings.dataset, old)

@@ -78,6 +78,7 @@ def _compute_calibration(predicted: Floats, is_event: NDArray[np.bool_]) -> tupl
 
 def _summarize_bin(predicted: Floats, is_event: NDArray[np.bool_]) -> CalibrationBin:
     rows = len(predicted)
-    adjusted = (is_event.sum() + 2) / (rows + 4)  # Agresti and Coull: a share of 0 still has an error
+    # The Agresti-Coull adjustment keeps the error positive at a share of 0.
+    adjusted = (is_event.sum() + 2) / (rows + 4)
     error = float(np.sqrt(adjusted * (1 - adjusted) / (rows + 4)))
     return CalibrationBin(predicted=float(predicted.mean()), observed=float(is_event.mean()), error=error, rows=rows)

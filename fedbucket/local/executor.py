@@ -30,11 +30,11 @@ class JobResult:
     Errors are text, because not every exception can be sent between processes.
 
     Attributes:
-        created: the keys of the objects that it created in the parent bucket, in order, whether it failed or not.
+        created: the keys that the job created in the parent bucket, in order, even if it then failed.
         started, ended: seconds since 1970.
-        value: its return value.
-        error: None if it succeeded.
-        permanent: whether a person must act before it can succeed.
+        value: the job's return value.
+        error: the error message, or None if the job succeeded.
+        permanent: whether a person must act before a retry can succeed.
     """
 
     created: list[str]
@@ -66,7 +66,12 @@ class Executor(AbstractContextManager["Executor"], ABC):
 
     @abstractmethod
     def fit(self, model: int, base: int = 0) -> None:
-        """Limit the number of processes to what fits into memory. No job may be running."""
+        """Limit the number of processes to what fits into memory. No job may be running.
+
+        Args:
+            model: the size of a global model, in bytes.
+            base: the size of the task's frozen weights, in bytes.
+        """
 
     @abstractmethod
     def submit(self, method: str, *arguments: Any) -> Future[JobResult]:

@@ -208,7 +208,8 @@ class LocalFederation:
             case keys.UnmaskRequest():
                 self._timer_due = 0.0  # clients without an inbox find the request by their timers
             case keys.Model(_, round_):
-                self._timer_due = 0.0  # clients without an inbox find the model by their timers, which are free here
+                # Clients without an inbox find the model by their timers. Firing them early costs nothing here.
+                self._timer_due = 0.0
                 if round_ > 0:
                     self._on_round_completed(round_ - 1)
             case keys.Receipt(_, round_, client):
@@ -216,7 +217,9 @@ class LocalFederation:
                 asked = participants(self._store, self._settings, round_)
                 self._progress.answered(round_, self._answers[round_], asked)
                 if self._queue.is_ordered and len(self._answers[round_]) < len(asked):
-                    return  # it cannot close the round, and its handler would read all receipts to find that out
+                    # Skip the event. This receipt cannot close the round, and its handler would read all receipts to
+                    # find that out.
+                    return
         # The id depends only on the object, so that a redelivery after a crash is recognised.
         self._queue.post(ObjectCreated(bucket, key, f"{bucket}:{key}"), time.monotonic())
 
@@ -264,9 +267,10 @@ class LocalFederation:
                 self._client_jobs[job] = client
 
     def _repeat_masked_upload(self, client: str, round_: int) -> None:
-        """Upload what a client with a real ledger has released to the same study in another run's folder.
+        """Copy a client's masked update into this run, if the client has finished the round in a different run folder.
 
-        A client never uploads to a round that it has helped to unmask, so this run would wait for it in vain.
+        This concerns only clients with a real ledger, whose state outlives a run. A client never uploads to a round
+        that it has helped to unmask, so this run would wait for the update forever.
         """
         if all(named.id != client for named in self._run.named_state):
             return
@@ -278,7 +282,8 @@ class LocalFederation:
         is_answered = exists(self._store, upload) or exists(self._store, receipt)
         if is_answered or not exists(state, str(keys.Unmasked(name, round_))):
             return
-        if exists(self._store, str(keys.UnmaskRequest(name, client, round_))):  # it was absent in this very run
+        # The client unmasked in this same run, where it sent no update.
+        if exists(self._store, str(keys.UnmaskRequest(name, client, round_))):
             return
         bind_settings(state, client, self._settings)
         if not exists(state, release):

@@ -26,7 +26,7 @@ from fedbucket.local.workers import Worker
 from fedbucket.protocol.stores import ANY_SIZE
 from fedbucket.reports.runs.folder import FederationFolder
 
-Job = tuple[Future[JobResult], tuple[Any, ...]]  # the arguments are those of `Worker.answer`, the client first
+Job = tuple[Future[JobResult], tuple[Any, ...]]  # a future, and the arguments of `Worker.answer`: client and event
 
 
 def can_fork(federation: FederationFolder) -> bool:
@@ -42,7 +42,7 @@ def can_fork(federation: FederationFolder) -> bool:
 
 @contextmanager
 def forking() -> Iterator[None]:
-    """Defer Ctrl-C until all new forks are known. They never receive it: this process decides when they end."""
+    """Defer Ctrl-C until all new forks are recorded. Forks never receive Ctrl-C, because this process ends them."""
     with deferring_interrupts(), warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         yield  # Python warns of idle threads of NumPy and torch, which hold no lock
 

@@ -97,7 +97,11 @@ class LocalSites:
         return self._score(model, self._roster)
 
     def constant(self) -> ScoresBySet:
-        """Return the scores of the constant prediction: fitted per client, and on all clients for the test set."""
+        """Return the scores of the constant prediction.
+
+        For a client's held-out rows, the constant is fitted on that client's training rows. For the test set, it is
+        fitted on all clients' training rows.
+        """
         if not self.kind.holds_out_rows:
             return {}
         others = [self._site(client) for client in self._roster[1:]]
@@ -115,26 +119,34 @@ class LocalSites:
         return self._score(model, clients)
 
     def pooled_boosting(self) -> ScoresBySet:
-        """Return the scores of boosted trees of all clients' rows; empty unless these are tables."""
+        """Return the scores of boosted trees fitted on all clients' rows. They are empty unless the data are tables."""
         return score_pooled_boosting([self._site(client) for client in self._roster], self._test_source)
 
     def own_models(self, client: str, round_: int, seconds: float) -> tuple[OwnScores | None, ScoresBySet]:
-        """Return the scores of the client's own table models and of `personalized`, which share their fits."""
-        return score_own_models(self._site(client), self._test_source), self.personalized(client, round_, seconds)
+        """Score a client's local-only table models and its personalised model.
+
+        One job scores both, so that personalisation reuses the local-only fits in the same worker.
+        """
+        own_scores = score_own_models(self._site(client), self._test_source)
+        personalized_scores = self.personalized(client, round_, seconds)
+        return own_scores, personalized_scores
 
     def count_training_rows(self) -> int:
         """Return how many rows all clients' sums cover."""
         return sum(self._site(client).count_summed_rows() or 0 for client in self._roster)
 
     def personalized(self, client: str, round_: int, seconds: float) -> ScoresBySet:
-        """Return the scores of global model `round_` after `client` personalises it; empty where it cannot."""
+        """Return the scores of global model `round_` after `client` personalises it.
+
+        The result is empty if the model cannot be personalised.
+        """
         if not self.kind.can_personalize:
             return {}
         try:
             _, model = self._site(client).personalize(self._read_model(round_), seconds)
         except TooFewRows:
             return {}
-        except TaskError as error:  # the run's own results stand without it
+        except TaskError as error:  # personalisation is optional, so the run's other results remain valid
             log.warning("the model of %s was not personalised: %s", client, error)
             return {}
         return self._score(model, [client])
@@ -159,7 +171,7 @@ class LocalSites:
         return self._site(client).find_row_dependence()
 
     def model_notices(self, client: str) -> list[Notice]:
-        """Return warnings of what in the client's model trains badly under differential privacy."""
+        """Return warnings about parts of the client's model that train badly under differential privacy."""
         return self._site(client).list_model_notices()
 
     def gradient_norms(self, client: str, round_: int, most: int) -> list[float]:

@@ -33,7 +33,11 @@ def score_own_models(site: Site[Any], test: str | None) -> OwnScores | None:
 
 
 def score_pooled_boosting(sites: Sequence[Site[Any]], test: str | None) -> dict[str, Scores]:
-    """Return the scores of trees of all sites' rows. The site is an input, except for the test set, which has none."""
+    """Return the scores of boosted trees fitted on all sites' rows, by evaluation set.
+
+    The trees take the site as an input. The test set belongs to no site, so it gets a second model without that input.
+    The result is empty if there is no table or there are too few rows.
+    """
     from fedbucket.learners.stacking.own_models import fit_pooled_boosting
 
     table = sites[0].schema

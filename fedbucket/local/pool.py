@@ -150,7 +150,7 @@ def _can_create_socket() -> bool:
 def _starting_workers() -> Iterator[None]:
     """Defer Ctrl-C, and hide the main module from processes that are started meanwhile.
 
-    They would otherwise rerun a script that calls `fedbucket.run`.
+    A new process imports the main module, and would so rerun a script that calls `fedbucket.run`.
     """
     with deferring_interrupts():
         main = sys.modules["__main__"]

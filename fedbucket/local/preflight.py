@@ -46,7 +46,7 @@ def check_clients(pool: Executor, roster: Sequence[str]) -> int:
 
 
 def refuse_differing_copies(tasks: Mapping[str, Path]) -> None:
-    """Raise RunStopped if clients have the same main module, and different versions of another of the task's files."""
+    """Raise RunStopped if two clients have the same main module but different versions of a supporting file."""
     copies = {path: read_task_files(path) for path in set(tasks.values()) if is_task(path)}
     first_client_by_code: dict[bytes, str] = {}
     for client, path in tasks.items():
@@ -64,7 +64,7 @@ def refuse_differing_copies(tasks: Mapping[str, Path]) -> None:
 
 
 def _compare_models(models: Mapping[str, PreflightResult]) -> list[str]:
-    """Describe each client whose model differs from that of the first client, whose task builds global model 0."""
+    """Describe each client whose model differs from the first client's model, which becomes global model 0."""
     first, *others = models
     _, expected, expected_frozen = models[first]
     problems = []

@@ -19,7 +19,7 @@ _LOGGED_ROUNDS = 5  # without a terminal, this many rounds get a line
 
 
 def log_beside_the_line() -> None:
-    """Make this process's warnings erase the live line, instead of following it."""
+    """Log this process's warnings so that each one erases the live progress line, instead of being appended to it."""
     handler = logging.StreamHandler()
     prefix = _CLEAR if sys.stderr.isatty() else ""
     handler.setFormatter(logging.Formatter(f"{prefix}%(message)s"))
@@ -43,7 +43,7 @@ class Progress:
         self._metrics: Metrics = {}
         self._drawn_at = 0.0
         self._logged_stages: set[str] = set()
-        self._logged_part = 0
+        self._logged_part = 0  # the latest fifth of the run that has been logged
 
     def answered(self, round_: int, clients: Collection[str], asked: Sequence[str]) -> None:
         """Show which of the asked clients have answered, in the order of `asked`."""

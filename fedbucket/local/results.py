@@ -228,8 +228,8 @@ def _add_comparison(summary: RunSummary, comparison: Comparison, roster: Sequenc
 def _add_task(summary: RunSummary, federation: FederationFolder, run: RunFolder) -> None:
     """Add the task's digest, and the path from the run's folder at which `fedbucket.load` finds the task.
 
-    For a built-in task it is summary.json, because federation.toml may change and lacks what `--set` changed. A task
-    that was given as functions may have no file.
+    For a built-in task, the path names summary.json, which holds the settings that ran. federation.toml would not do,
+    because it may be edited and lacks the changes of `--set`. A task that was given as functions may have no file.
     """
     first_client = federation.clients[federation.settings.roster[0]]
     agreement = consent.require_agreement(first_client, federation.settings.name)

@@ -13,7 +13,10 @@ from fedbucket.tables.rows.columns import read_split
 
 
 def count_local_rows(federation: FederationFolder, run: RunFolder, round_: int) -> dict[str, Any]:
-    """Return `row_flow` and `tables`, counted in the clients' files; nothing unless all use the built-in table task."""
+    """Return the entries `row_flow` and `tables` of summary.json, counted in the clients' files.
+
+    The result is empty unless all clients use the built-in table task.
+    """
     settings = federation.settings
     counts = Counter[str]()
     tasks = {consent.require_agreement(client, settings.name).task for client in federation.clients.values()}

@@ -175,7 +175,8 @@ def _print_launch_notes(
     if learned:
         progress.note(learned)
     for notice in list_launch_notices(settings, with_terms=is_charged):
-        if notice.code == "unused-settings":  # also in a quiet or resumed run, because a change has had no effect
+        # Warn even in a quiet or resumed run, because a setting that the user changed has no effect.
+        if notice.code == "unused-settings":
             log.warning("%s", notice.line)
         elif not has_started:
             progress.note(notice.line)

@@ -45,7 +45,8 @@ class Simulator(Executor):
         assumed_seconds = _MIN_FORK_SECONDS
         if federation.settings.uses_sums and not self._learner.kind.needs_torch:
             assumed_seconds = _FIRST_SUM_SECONDS
-        # A masked round has a long batch and a short one, so a batch resembles the last but one.
+        # With secure aggregation, a long batch of training jobs alternates with a short batch of unmasking jobs. A
+        # batch's time is therefore predicted from the same batch of the previous round.
         batches_per_round = 1 if federation.settings.secure_aggregation is None else 2
         self._seconds_per_client = deque([assumed_seconds] * batches_per_round, maxlen=batches_per_round)
         self._forked_batches = 0

@@ -45,7 +45,9 @@ class Statistics(NamedTuple):
 
     Attributes:
         content: what `fedbucket statistics --json` prints.
-        folder: its run folder; None if it was read from a bucket.
+        recorded: the summary and rounds from which the page is rendered.
+        page: the path of statistics.html.
+        folder: the study's run folder, or None if the study was read from a bucket.
     """
 
     content: dict[str, Any]
@@ -101,7 +103,10 @@ def read_counts(parent: Store, settings: FederationSettings) -> Counted:
 
 
 def _agree_to_count(client: ClientSettings, federation: str, settings: FederationSettings) -> ClientSettings:
-    """Transfer a client's agreement on a federation to its statistics study. Locally, one person writes both."""
+    """Transfer a client's agreement on a federation to its statistics study.
+
+    This needs no new consent, because in a local run one person writes the settings of all parties.
+    """
     change = {"federation": settings.name, "task": "statistics", "settings_sha256": settings.sha256}
     agreements = [agreement for agreement in client.agreement if agreement.federation == federation]
     transferred = tuple(agreement.model_copy(update=change) for agreement in agreements)
@@ -152,7 +157,7 @@ def _plan_study(
     per_site: bool,
     only_counts: bool,
 ) -> Counting:
-    """Return the statistics study to run. One that has started in `home` with an earlier method keeps that method."""
+    """Return the statistics study to run. A study that started in `home` with an older method keeps that method."""
 
     def has_started(study: Counting) -> bool:
         return (home / study.settings.name).exists()

@@ -28,7 +28,8 @@ def measure_gradients(pool: Executor, settings: FederationSettings, last_round: 
     guarantee = settings.guarantee
     if guarantee is None or guarantee.unit != "example" or settings.uses_sums:
         return {}
-    if guarantee.mechanism != "dp-sgd" and settings.train.local_epochs > 1:  # several convex steps clip the inputs
+    # With several local steps, this mechanism clips the inputs instead of the gradients.
+    if guarantee.mechanism != "dp-sgd" and settings.train.local_epochs > 1:
         return {}
     clip_norm: float = getattr(guarantee, "clip_norm", math.inf)
     stride = math.ceil(len(settings.roster) / _MAX_CLIENTS)
@@ -38,7 +39,7 @@ def measure_gradients(pool: Executor, settings: FederationSettings, last_round: 
         jobs = [pool.submit("gradient_norms", client, round_, _EXAMPLES // len(clients)) for client in clients]
         try:
             norms = np.concatenate([value_of(job) for job in jobs])
-        except RunStopped as error:  # the run's own results stand without it
+        except RunStopped as error:  # the norms are optional, so the run's other results remain valid
             log.warning("gradient norms were not measured: %s", error)
             return {}
         norms = norms[np.isfinite(norms)]
@@ -53,9 +54,9 @@ def measure_gradients(pool: Executor, settings: FederationSettings, last_round: 
 
 
 def is_near_constant(summary: Mapping[str, Any]) -> bool:
-    """Return whether the federated model is clearly better than the constant prediction in none of its metrics.
+    """Return whether the federated model fails to clearly beat the constant prediction in every metric.
 
-    The test set decides or, without one, the clients' held-out rows. Without either, the answer is False.
+    The models are compared on the test set, or else on the clients' held-out rows. Without either, the result is False.
     """
     fields = parse_run_summary(summary)
     metric_sets = [fields.metrics]

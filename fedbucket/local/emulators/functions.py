@@ -26,14 +26,14 @@ _QUEUE = "objects"
 _TIMER_SECONDS = 5.0  # the time between two firings; a real cloud uses minutes, because each sweep costs money
 _POLL_SECONDS = "1"  # the polling interval of a client on its own hardware
 _ONE_THREAD = {"OMP_NUM_THREADS": "1"}  # as in a local run, so that torch adds its sums in the same order
-_PARENT_INSTANCES = 2  # in Google Cloud, so that instances race as they do there
+_PARENT_INSTANCES = 2  # two instances of the emulated Google function, so that they race as in the real cloud
 
 
 class Functions:
     """All functions of a federation, started and subscribed.
 
     Args:
-        environment: the variables that lead them to the storage emulators.
+        environment: the variables that point the functions to the storage emulators.
         folder: where the packages are unpacked.
         logs: a folder for their logs.
         timer: seconds between two firings of each timer.

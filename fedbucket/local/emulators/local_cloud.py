@@ -89,7 +89,7 @@ class LocalCloud:
             yield
 
     def follow(self, stops_on_failure: bool = False) -> None:
-        """Report every event until the federation ends; after its end, until the process is interrupted.
+        """Report every event until the federation ends. Called again after that, it reports until it is interrupted.
 
         Raises:
             RunStopped: a process has died or, with `stops_on_failure`, an error has halted the federation.
@@ -129,7 +129,8 @@ class LocalCloud:
                 results.write_rounds(federation, run, pool, self._started_at)
                 return write_results(federation, run, pool, Progress(None, 0), emulated)
 
-        content, lines = read_bucket(open_store(self.parent_bucket), federation.settings.name)  # the copy has no times
+        # Read the emulated bucket, because the local copy lacks the objects' creation times.
+        content, lines = read_bucket(open_store(self.parent_bucket), federation.settings.name)
         summary = parse_run_summary(content)
         assert summary.rounds is not None
         final = keys.Model(federation.settings.name, summary.rounds)

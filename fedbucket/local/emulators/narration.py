@@ -15,7 +15,7 @@ from fedbucket.protocol.stores import Store
 from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.wording import join_first_few
 
-_REJECTION = ": rejected, "  # in the parent's log; the receipt has a line of its own
+_REJECTION = ": rejected, "  # marks a rejected upload in the parent's log, which its receipt already reports
 
 
 class Narrator:

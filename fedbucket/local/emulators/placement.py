@@ -137,8 +137,8 @@ class Placement:
     def data_objects(self, client: str) -> Iterator[tuple[str, Path]]:
         """Yield (key, file) of the data for the client's bucket.
 
-        Nothing is yielded for data that the functions read in place: those with a name that cannot be a key, and those
-        of an encoder, whose rows may name other files.
+        Nothing is yielded if the functions must read the data from the local disk. That is so if a file name is not a
+        valid key, or if the study has an encoder, whose rows may refer to other files.
         """
         root = self.data_file(client)
         table = self.federation.settings.table

@@ -15,7 +15,7 @@ from fedbucket.protocol.stores import Store, open_store
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 from fedbucket.reports.runs.journal import Journal
 
-_BUFFER_BYTES = 8 * 2**20  # bytes
+_BUFFER_BYTES = 8 * 2**20
 
 
 def copy_buckets(placement: Placement, run: RunFolder) -> None:

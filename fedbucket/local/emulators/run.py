@@ -1,4 +1,4 @@
-"""`fedbucket run --emulators`: a federation across the emulated clouds, compared with the same in one process."""
+"""`fedbucket run --emulators`: run a federation across the emulated clouds, and compare it with a local run."""
 
 import time
 from collections.abc import Sequence
@@ -41,7 +41,7 @@ def run_emulated(
     chaos: int | None = None,
     show: TextIO | None = None,
 ) -> tuple[RunFolder, dict[str, Any]]:
-    """Run a federation across emulated clouds, and the same once more in this process, to compare.
+    """Run a federation across emulated clouds, and then again as a plain local run, to compare the models.
 
     Args:
         federation: the path of federation.toml.

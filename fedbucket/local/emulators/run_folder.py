@@ -40,12 +40,17 @@ class EmulatedRun(RunFolder):
         return self.path / "dead-letters.jsonl"
 
     def trial_holdout_key(self, client: str, settings: FederationSettings) -> None:
-        """Leave the hold-out key to the client's ledger. Any other key would score models on training rows."""
+        """Return None, so that the client's ledger supplies the hold-out key.
+
+        The emulated clients split their rows by that key. Any other key would score models on training rows.
+        """
 
 
 @contextmanager
 def claim_folder(run: EmulatedRun, keep_earlier: bool) -> Iterator[Path | None]:
-    """Lock the folder and clear it of an earlier emulated run; yield where that was moved, if it was kept.
+    """Lock the folder, and clear it of an earlier emulated run.
+
+    This yields the folder to which the earlier run was moved, or None if nothing was kept.
 
     Raises:
         RunStopped: the folder is in use, or holds files with a run's names that no emulated run has written.

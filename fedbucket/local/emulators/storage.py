@@ -23,8 +23,8 @@ def running_storage(
     """Run the emulators with all buckets, and point this process and its children at them.
 
     Args:
-        run: holds the clients' new ledgers, which are copied into their buckets, as are their data.
-        on_created: called from an emulator's thread with each new object, as is the router.
+        run: holds the clients' new ledgers. The ledgers and the clients' data are copied into the buckets.
+        on_created: called from an emulator's thread with each new object, after the router is notified.
     """
 
     def on_gcs_object(resource: Mapping[str, Any]) -> None:

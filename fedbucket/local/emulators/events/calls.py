@@ -12,7 +12,7 @@ from typing import Any, Literal
 from fedbucket.local.emulators.hosts.functions import Host
 
 Failed = Literal["raised", "lost", "nobody"]
-"""How a call failed: with an error status, without a response, or because no host listens on the port."""
+"""How a call failed: "raised" with an error status, "lost" without a response, or "nobody" listens on the port."""
 
 
 @dataclass(frozen=True)

@@ -4,8 +4,8 @@
         router.subscribe(PubSub("parent", host))
         router.timer(host, "/", period=2.0)
 
-Each notification is posted until the function has answered with a status below 300, or its subscription gives it up:
-that is a dead letter. Everything happens in threads of the calling process.
+Each notification is posted until the function answers with a status below 300. If its subscription gives up first, the
+notification becomes a dead letter. Everything happens in threads of the calling process.
 """
 
 import json
@@ -37,7 +37,7 @@ class DeliveryAttempt:
 
     Attributes:
         subscription: the subscription's name.
-        number: 1 for the first try of this copy.
+        number: the attempt's number, counted from 1 for each duplicate of a notification.
         started: seconds since the epoch.
         seconds: how long it took.
         status: the function's HTTP status; 0 without a response.

@@ -20,7 +20,7 @@ class Subscription(Protocol):
 
     @property
     def name(self) -> str:
-        """Its name in logs."""
+        """The subscription's name in logs."""
 
     @property
     def bucket(self) -> str:
@@ -43,15 +43,25 @@ class Subscription(Protocol):
         """Whether the host fetches messages, so that its downtime uses up no attempts."""
 
     def request(self, notification: Notification, copy: int, attempt: int) -> Request:
-        """Return the request for an attempt, counted from 1."""
+        """Return the request for a delivery.
+
+        Args:
+            copy: the index among the notification's injected duplicates.
+            attempt: the attempt's number, counted from 1.
+        """
 
     def wait(self, attempt: int, age: float, failed: Failed) -> float | None:
-        """Return the seconds until the next attempt, or None to give up; `age` is the notification's, in seconds."""
+        """Return the seconds until the next attempt, or None to give up.
+
+        Args:
+            age: the seconds since the notification was posted.
+            failed: how the last attempt failed.
+        """
 
 
 @dataclass(frozen=True)
 class PubSub:
-    """GCS to a Cloud Run function: notifications of the bucket, pushed by a subscription as `infra/` makes it.
+    """A Pub/Sub subscription that pushes a GCS bucket's notifications to a Cloud Run function, as in `infra/`.
 
     Attributes:
         first, longest: the first and the longest wait between deliveries, in seconds. Each wait is twice the last.
@@ -90,9 +100,11 @@ class PubSub:
 class StorageQueue:
     """Azure Blob to an Azure function: Event Grid puts each event into a storage queue; the host fetches from there.
 
-    The host's behaviour follows its host.json: `maxDequeueCount` (5) tries, `visibilityTimeout` (0) between them,
-    `batchSize` (16) + `newBatchThreshold` (half of it) calls at the same time. After the last try a message is in the
-    poison queue.
+    The host follows these settings of its host.json, with the defaults in parentheses:
+
+    - A message is tried `maxDequeueCount` (5) times, and then moves to the poison queue.
+    - `visibilityTimeout` (0) passes between two tries.
+    - `batchSize` (16) plus `newBatchThreshold` (half of `batchSize`) calls run at the same time.
 
     Attributes:
         queue: the queue's name, as the function's trigger has it.
@@ -126,13 +138,13 @@ class StorageQueue:
         return Request(f"/queue/{self.queue}", {"Content-Type": "application/json"}, message, self.timeout)
 
     def wait(self, attempt: int, age: float, failed: Failed) -> float | None:
-        if failed == "nobody":
+        if failed == "nobody":  # no host is listening
             return self.poll
         if attempt >= int(self._settings.get("maxDequeueCount", 5)):
             return None
         if failed == "lost":
             return self.lease
-        return _seconds(self._settings.get("visibilityTimeout", "0:0:0")) * SCALE
+        return _parse_duration(self._settings.get("visibilityTimeout", "0:0:0")) * SCALE
 
     @cached_property
     def _settings(self) -> dict[str, Any]:
@@ -141,6 +153,6 @@ class StorageQueue:
         return dict(settings.get("extensions", {}).get("queues", {}))
 
 
-def _seconds(text: str) -> float:
+def _parse_duration(text: str) -> float:
     hours, minutes, seconds = map(float, text.split(":"))
     return hours * 3600 + minutes * 60 + seconds

@@ -3,9 +3,9 @@
 Microsoft's azure-functions-runtime finds the functions in function_app.py, builds their arguments and calls them.
 On Azure, a host written in C# drives it over gRPC. This file replaces that host, and serves
 
-    POST /admin/functions/NAME      as the real one, calls the function of a timer: 202
-    POST /queue/QUEUE               calls the function of a queue with a message, as the queue service hands it out:
-                                    200, or 201 where the function has put the same message into its queue again
+    POST /admin/functions/NAME      calls a timer's function, as the real host does, and returns 202
+    POST /queue/QUEUE               calls a queue's function with a message in the queue service's format, and returns
+                                    200, or 201 if the function has put the same message into its queue again
 
 Both return 500 if the function raised. The real host fetches messages itself; here the router sets their number and
 timing. This file imports nothing of fedbucket, so it needs only the app's requirements and the runtime.

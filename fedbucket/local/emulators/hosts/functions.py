@@ -2,8 +2,9 @@
 
     with gcp_function(Path("gcp_function/client"), "on_object", {"CLIENT_ID": "hospital-a"}, Path("a.log")) as host: ...
 
-Google's is functions-framework on gunicorn, as in Cloud Run. Azure's is `azure_host.py` around Microsoft's runtime.
-Their output is appended to a log file. They end with the process that started them, even if that is killed.
+Google's host is functions-framework on gunicorn, as in Cloud Run. Azure's host is `azure_host.py` around Microsoft's
+runtime. A host's output is appended to a log file. A host ends with the process that started it, even if that process
+is killed.
 """
 
 import sys

@@ -5,7 +5,7 @@ import socket
 import subprocess
 import time
 
-_START_TIMEOUT = 60.0  # seconds until a process must answer: two busy cores take ten
+_START_TIMEOUT = 60.0  # seconds until a process must listen; on two busy cores, a start takes about 10 s
 # Stay below the ephemeral ports. An outgoing connection could otherwise take a port while its process is restarting.
 _LOWEST_PORT = 20_000
 _HIGHEST_PORT = 32_000

@@ -12,7 +12,7 @@ from threading import Thread
 
 
 def _end_with_input() -> None:
-    while os.read(0, 1024):  # sys.stdin has a lock that a fork would copy as taken
+    while os.read(0, 1024):  # not sys.stdin, whose lock a fork would inherit in the locked state
         pass
     os.killpg(os.getpid(), signal.SIGKILL)  # started as the leader of its group
 

@@ -57,7 +57,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
     rfile: BinaryIO
     wfile: BinaryIO
     lock: ClassVar = Lock()
-    served: ClassVar = Counter[str]()  # requests, and bytes of bodies in and of answers out: GET /emulator/served
+    served: ClassVar = Counter[str]()  # counts requests, bytes in and bytes out, for GET /emulator/served
     # A resumable upload is held to the conditions and the length with which it began.
     sessions: ClassVar[dict[str, tuple[Target, str | None]]] = {}
 
@@ -95,7 +95,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         self._guard(super().do_DELETE)
 
     def _guard(self, serve: Any, headers_only: bool = False) -> None:
-        """Read the whole request, answer it into memory under the lock, and send the answer without it."""
+        """Read the whole request, build the response in memory under the lock, and send it after releasing the lock."""
         length = int(self.headers.get("Content-Length") or 0)
         in_chunks = self.headers.get("Transfer-Encoding") == "chunked"
         body = read_chunked_body(self.rfile) if in_chunks else self.rfile.read(length)

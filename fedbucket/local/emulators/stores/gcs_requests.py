@@ -9,7 +9,7 @@ OBJECT = re.compile(r"(?:/storage/v1|/download/storage/v1)?/b/([^/]+)/o/(.+)")
 _MAX_NAME_BYTES = 1024
 _MAX_RESOURCE_BYTES = 2**16
 _UPLOAD = re.compile(r"/upload/storage/v1/b/([^/]+)/o")
-_MADE_OF_OTHERS = re.compile(  # the object that a copy or a composition writes
+_DESTINATION = re.compile(  # the object that a copy or a composition writes
     r"(?:/storage/v1)?/b/(?:[^/]+/o/[^/]+/(?:rewriteTo|copyTo)/b/)?([^/]+)/o/([^/]+)(?:/compose)?"
 )
 _COPIED = re.compile(r"(?:/storage/v1)?/b/([^/]+)/o/([^/]+)/(?:rewriteTo|copyTo)/.+")
@@ -19,8 +19,11 @@ _Tree = dict[str, "_Tree"]  # the requested subfields of each field; empty for a
 
 
 def target_of(path: str, query: dict[str, str], body: bytes) -> Target | None:
-    """Return the object that a request is about, with an empty name if it names none; None if it is about no object."""
-    match = _MADE_OF_OTHERS.fullmatch(path) or OBJECT.fullmatch(path)
+    """Return the object that a request addresses; None if it addresses something else, such as a bucket.
+
+    The object's name is empty if an upload does not state one.
+    """
+    match = _DESTINATION.fullmatch(path) or OBJECT.fullmatch(path)
     if match:
         return match[1], unquote(match[2]), query
     match = _UPLOAD.fullmatch(path)
@@ -76,7 +79,7 @@ def with_destination(path: str, body: bytes) -> bytes:
 
 
 def resolve_range(wanted: str, size: int) -> str | None:
-    """Return a `Range` header with both its ends; None if an object of `size` bytes has none of it."""
+    """Return a `Range` header with both ends explicit; None if the range lies outside an object of `size` bytes."""
     match = re.fullmatch(r"bytes=(\d*)-(\d*)", wanted)
     if match is None or not any(match.groups()):
         return wanted
@@ -103,7 +106,7 @@ def completes_upload(content_range: str, there: int, size: int) -> bool:
 def select_fields(resource: Any, fields: str) -> Any:
     """Return the parts of a resource that `fields` selects, for example `items(name,size),nextPageToken`."""
     tokens = re.findall(r"[^(),\s]+|[()]", fields)
-    return _pick(resource, _parse(tokens))
+    return _pick(resource, _parse_selection(tokens))
 
 
 def filter_response(answer: bytes, fields: str) -> bytes:
@@ -131,7 +134,7 @@ def read_chunked_body(file: BinaryIO) -> bytes | None:
     return None
 
 
-def _parse(tokens: list[str]) -> _Tree:
+def _parse_selection(tokens: list[str]) -> _Tree:
     """Consume the tokens of a field selection, up to the closing parenthesis of the current level."""
     tree: _Tree = {}
     last_field = tree
@@ -140,7 +143,7 @@ def _parse(tokens: list[str]) -> _Tree:
         if token == ")":
             break
         if token == "(":
-            last_field.update(_parse(tokens))
+            last_field.update(_parse_selection(tokens))
             continue
         last_field = tree
         for name in token.split("/"):

@@ -28,11 +28,11 @@ class Emulator(Process):
     """A cloud's storage on one port.
 
     Args:
-        tell: called with each JSON line that it prints, one per new object.
+        tell: called with each JSON line that the emulator prints, one line per new object.
         more: additional environment variables for the emulator's own process.
 
     Attributes:
-        environment: the variables by which the SDKs find it.
+        environment: the variables by which the SDKs find the emulator.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ def gcs_emulator(created: Created | None = None, folder: Path | None = None) -> 
 
     Args:
         created: gets the resource of each object that was created or overwritten.
-        folder: where objects are kept while it does not run; None keeps them in memory.
+        folder: where objects are stored, so that they survive a restart; None keeps them in memory.
     """
     port = free_port()
 
@@ -88,7 +88,7 @@ def azure_emulator(created: Created | None = None, folder: Path | None = None) -
 
     Args:
         created: gets the Event Grid event of each blob that was created or overwritten.
-        folder: where blobs are kept while it does not run; None keeps them in memory.
+        folder: where blobs are stored, so that they survive a restart; None keeps them in memory.
     """
     azurite = find_azurite()
     if azurite is None:
