@@ -128,10 +128,15 @@ class RegressionTableModel(TableModel):
     def at_site(self, client: str) -> TableModel:
         if client not in self.predictor.design.sites:
             client = make_id(str(client))
-        if client not in self.predictor.design.sites:
+        is_known = client in self.predictor.design.sites
+        if not is_known and self.predictor.site is None:
             return self
+
         notices = [notice for notice in self.notices if notice != _MEAN_SITE_NOTICE]
-        return replace(self, predictor=replace(self.predictor, site=client), notices=tuple(notices), warnings=())
+        if not is_known:
+            notices.append(_MEAN_SITE_NOTICE)
+        site = client if is_known else None
+        return replace(self, predictor=replace(self.predictor, site=site), notices=tuple(notices), warnings=())
 
     def decide(self, outputs: Floats) -> NDArray[Any]:
         """Return the predictions. A row gets the class "" if a logarithm of its inputs is undefined."""

@@ -11,6 +11,7 @@ import statsmodels.formula.api as smf
 from benchmarks.tables.regression import fit_sites, simulated_table
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.estimates import estimate
+from fedbucket.learners.regression.table_model import RegressionTableModel
 from fedbucket.learners.sums.wide_sums import narrow, widen
 from fedbucket.protocol.errors import TaskError
 from tests.support.learners.regression import TERMS, assert_equals_reference, pool, simulate_sites
@@ -174,6 +175,14 @@ def test_overdispersion_warns_unless_errors_are_robust(shape, robust, warns):
 def with_sites(family, sites):
     table = table_without_ranges(family, site_effects=[str(index) for index in range(len(sites))])
     return table, [Design(table).at_site(rows, str(index)) for index, rows in enumerate(sites)]
+
+
+def test_an_unknown_site_does_not_keep_the_previous_intercept():
+    table, sites = with_sites("binomial", simulate_sites("binomial"))
+    model = RegressionTableModel(fit(table, sites), "", is_fitted=True)
+    elsewhere = model.at_site("0").at_site("unknown")
+    assert elsewhere.predictor.site is None
+    assert [notice.code for notice in elsewhere.notices] == ["mean-intercept"]
 
 
 @pytest.mark.parametrize("family", FAMILIES)
