@@ -35,7 +35,7 @@ _NEAR_CONSTANT = Notice(
     "no-better-than-constant",
     "The model is not clearly better than the constant baseline, so it has learned little or nothing.",
 )
-_UNDER_NOISE = "Train fewer weights, or tune {section}.learning_rate and privacy.clip_norm on public data."
+_NOISE_REMEDY = "Train fewer weights, or tune {section}.learning_rate and privacy.clip_norm on public data."
 
 
 def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult:
@@ -46,7 +46,7 @@ def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult
     metrics = list_site_metrics(run)
     site_tables = [tabulate_sites(run, name) for name in metrics]
 
-    answer = _answer(run)
+    answer = _answer_from_leading_metric(run)
     if _leads_with_own_rows(run):
         leading = metrics[0]
         exhibits, details = _arrange_for_own_rows(run, leading, site_tables[0])
@@ -86,7 +86,7 @@ def _arrange_for_own_rows(run: RunFacts, name: str, by_site: Table) -> tuple[lis
     test_tables = list(list_test_tables(run))
     if has_boosting(run) or not curves:
         return [means, by_site, *test_tables, *curves], []
-    if run.results.keys() == {name}:  # the table of means has that row
+    if run.results.keys() == {name}:  # the test set's only metric is already in the table of means
         test_tables = [table for table in test_tables if table.name != "test-set"]
     split = describe_split(run)
     if split:  # a caveat about the sites must not be folded away with the means
@@ -99,13 +99,14 @@ def _warn_of_constant(summary: RunSummary) -> Notice:
         return _NEAR_CONSTANT
     has_adaptive_optimizer = "tau" in as_mapping(summary.settings.get("strategy"))
     section = "strategy" if has_adaptive_optimizer else "train"
-    return replace(_NEAR_CONSTANT, remedy=_UNDER_NOISE.format(section=section))
+    return replace(_NEAR_CONSTANT, remedy=_NOISE_REMEDY.format(section=section))
 
 
 def _leads_with_own_rows(run: RunFacts) -> bool:
-    """Return whether every site can be compared with its local-only model, on no fewer rows than a test set has.
+    """Return whether the answer should compare the models on the sites' own held-out rows, instead of the test set.
 
-    That tells a site whether joining pays. The choice does not depend on which comparison is more favourable.
+    That comparison shows each site whether joining pays. It leads if every site has it, and if the held-out rows
+    are at least as many as the test rows. The choice does not depend on which comparison is more favourable.
     """
     names = list_site_metrics(run)
     if not names or len(run.by_client) < max(2, len(run.clients)):
@@ -134,14 +135,17 @@ def _describe_local_baseline(name: str, values: Mapping[str, float]) -> str:
 
 
 def _count_ties(run: RunFacts, name: str) -> Iterator[str]:
-    """Yield at how many sites both models score the same, as an AUC does if they rank a few coarse inputs alike."""
+    """Yield a sentence on the sites where the federated and the local model tie.
+
+    AUCs tie if both models rank the rows alike, which is common with a few categorical inputs.
+    """
     ties = sum(gain.gain == 0 for gain in gains_of(run.by_client, name).values())
     if ties:
         yield f"At {count(ties, 'site')}, both scored the same."
 
 
 def _count_clear_gains(run: RunFacts, name: str) -> Iterator[str]:
-    """Yield at how many sites the interval of the gain excludes 0, if every site has one."""
+    """Yield a sentence that counts the significant gains and losses, provided that every site has an interval."""
     gains = gains_of(run.by_client, name).values()
     if all(gain.low is not None and gain.high is not None for gain in gains):
         won = sum((gain.low or 0.0) > 0 for gain in gains)
@@ -149,14 +153,14 @@ def _count_clear_gains(run: RunFacts, name: str) -> Iterator[str]:
         yield f"The gain was statistically significant at {won or 'none'} of the sites, and a loss at {lost or 'none'}."
 
 
-def _answer(run: RunFacts) -> Answer | None:
+def _answer_from_leading_metric(run: RunFacts) -> Answer | None:
     """Return the leading metric on the test set, or else on the sites' rows, or else as the sites shared it."""
     if run.results:
         name, result = next(iter(run.results.items()))
-        return _compare(f"On {describe_test_set(run)}", name, result.values, run)
+        return _compare_with_baselines(f"On {describe_test_set(run)}", name, result.values, run)
     names = list_site_metrics(run)
     if names:
-        return _compare(f"On average over {OWN_ROWS}", names[0], average_sites(run, names[0]), run)
+        return _compare_with_baselines(f"On average over {OWN_ROWS}", names[0], average_sites(run, names[0]), run)
     for round_ in reversed(run.rounds):
         if round_.shared_mean:
             name = metric_order(round_.shared_mean)[0]
@@ -165,7 +169,7 @@ def _answer(run: RunFacts) -> Answer | None:
     return None
 
 
-def _compare(where: str, name: str, values: Mapping[str, float], run: RunFacts) -> Answer:
+def _compare_with_baselines(where: str, name: str, values: Mapping[str, float], run: RunFacts) -> Answer:
     others = []
     if "alone" in values:
         others.append(_describe_local_baseline(name, values))
@@ -180,7 +184,7 @@ def _compare(where: str, name: str, values: Mapping[str, float], run: RunFacts) 
 
 
 def _count_gains(run: RunFacts) -> Iterator[str]:
-    """Yield how many sites do better with the federated model, and how many with their own."""
+    """Yield a sentence on how many sites do better with the federated model, and how many with their local model."""
     names = list_site_metrics(run)
     if not names:
         return

@@ -100,7 +100,7 @@ def _add_times(summary: RunSummary, federation: str, newest: int, objects: _Obje
         summary.date = format_utc_date(objects[keys.Settings(federation)].created)
         return
     summary.date = format_utc_date(newest_object.created)
-    if is_copy:  # copies have the time of the copying
+    if is_copy:  # a copy's creation time is when it was copied, which says nothing about the run's duration
         return
     seconds = newest_object.created - objects[keys.Model(federation, 0)].created
     if seconds >= 0:

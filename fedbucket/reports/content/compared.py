@@ -39,7 +39,12 @@ class ComparedRun:
 
 @dataclass(frozen=True)
 class Compared:
-    """The runs by name, and the values of the settings that differ, by path and run."""
+    """A comparison of several runs.
+
+    Attributes:
+        runs: each run by its name. The first is the baseline.
+        settings: the settings that differ between the runs, such as {"train.seed": {"run-a": 0, "run-b": 1}}.
+    """
 
     runs: Mapping[str, ComparedRun]
     settings: Mapping[str, Mapping[str, Any]]

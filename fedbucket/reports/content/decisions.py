@@ -18,7 +18,7 @@ def describe_standing(standing: Standing) -> str:
 
 
 def list_exceptions(decisions: Sequence[Standing], missing: Sequence[str] = ()) -> list[str]:
-    """Return one phrase for each way in which clients are not taking part; none if all are.
+    """Return a phrase for each group of clients that are not taking part, such as "approval expired: lyon".
 
     Args:
         missing: the clients without which the study was abandoned.

@@ -53,7 +53,12 @@ class UnmaskingFacts:
 class ReportedRound:
     """One line of `rounds.jsonl`.
 
-    `metrics` describe the model that the round produced, and `shared_metrics` the model that it started from.
+    Attributes:
+        cohort: the clients whose updates were averaged.
+        metrics: the test set's metrics of the model that the round produced.
+        shared_metrics: each client's own metrics of the model that the round started from.
+        shared_mean: the mean of `shared_metrics` over the clients.
+        norms: the norm of each client's update.
 
     Example:
         last_round = fedbucket.open("runs/demo").rounds[-1]
@@ -84,6 +89,7 @@ class RunFacts:
 
     Attributes:
         warning: which clients were never averaged, and why.
+        finished: the reason why the run ended, such as "rounds". It is None while the run continues.
         results: the results on the common test set, by metric. Accuracy comes first.
         constant: the name of the constant baseline: majority class or mean.
         task: the task's path, relative to the page's folder.
@@ -138,7 +144,7 @@ class RunFacts:
         return bool(self.results) or any(round_.metrics for round_ in self.rounds)
 
     def measured(self, each: ReportedRound) -> Mapping[str, float]:
-        """Return a round's metrics on the test set or, where there is none, as clients shared them."""
+        """Return the metrics of the round `each`: from the test set if the run has one, else the clients' mean."""
         if self.tested:
             return each.metrics
         return each.shared_mean

@@ -65,7 +65,12 @@ def privacy_of(settings: FederationSettings) -> dict[str, Any]:
 
 
 def count_transferred_bytes(model: int, updates: Sequence[int]) -> dict[str, int]:
-    """Return the bytes that a round transferred. Each client that uploaded an update also downloaded the model."""
+    """Return the bytes that a round transferred. Each client that uploaded an update also downloaded the model.
+
+    Args:
+        model: the size of the global model, in bytes.
+        updates: the size of each uploaded update, in bytes.
+    """
     return {"model_down": model * len(updates), "updates_up": sum(updates)}
 
 

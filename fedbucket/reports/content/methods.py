@@ -79,7 +79,10 @@ def _list_exclusions(settings: FederationSettings, counts: Mapping[str, Estimate
 
 
 def _list_contributors(run: RunFacts, row_flow: Mapping[str, Any]) -> list[str]:
-    """Return the sites, without those that the released figures show to have missed the fit or to have no rows."""
+    """Return the sites that contributed rows to the fit.
+
+    A site is left out if the released figures show that it had no rows, or that it missed every fitting round.
+    """
     fitting_rounds = as_mapping(row_flow.get("rounds")).get("fitting")
     idle = set(row_flow.get("empty_sites") or ())
     for site, missed_rounds in as_mapping(row_flow.get("missing_sites")).items():
@@ -90,7 +93,7 @@ def _list_contributors(run: RunFacts, row_flow: Mapping[str, Any]) -> list[str]:
 
 
 def describe_clipping(settings: FederationSettings | None, columns: list[str]) -> Iterator[str]:
-    """Yield the agreed range of each of these columns that has one."""
+    """Yield a sentence on the ranges to which these columns were clipped. Columns without a range are skipped."""
     if settings is None or settings.table is None:
         return
     names = Names(settings)

@@ -78,7 +78,7 @@ def describe_privacy(run: RunFacts) -> PrivacySection | None:
         unit=_describe_unit(privacy),
         spending=" ".join([_describe_spending(run, ledgers), *_list_caveats(run)]),
         ledgers=_merge_identical(ledgers),
-        outside=_list_outside(run),
+        outside=_list_uncovered_subjects(run),
     )
 
 
@@ -183,7 +183,7 @@ def _describe_spending(run: RunFacts, ledgers: list[SpentBudget]) -> str:
 
 
 def _list_caveats(run: RunFacts) -> list[str]:
-    """Return what the ledgers' totals leave out, with the clients that it concerns."""
+    """Return a sentence for each disclosure that the ledgers' totals omit. It names the clients concerned."""
     clients_by_caveat: dict[str, list[str]] = {}
     for client, totals in run.stated_privacy.by_client.items():
         for caveat in totals.caveats:
@@ -191,7 +191,7 @@ def _list_caveats(run: RunFacts) -> list[str]:
     return [f"At {join_first_few(clients)}, {caveat}." for caveat, clients in clients_by_caveat.items()]
 
 
-def _list_outside(run: RunFacts) -> list[tuple[str, str]]:
+def _list_uncovered_subjects(run: RunFacts) -> list[tuple[str, str]]:
     """Return the subjects that the guarantee does not cover, each with what happened in this run."""
     privacy = run.stated_privacy
     stated = privacy.outside
@@ -216,7 +216,7 @@ def _list_outside(run: RunFacts) -> list[tuple[str, str]]:
 
 
 def _describe_observed_exceptions(run: RunFacts) -> dict[str, str]:
-    """Return what the rounds' records show of each exception, by its subject."""
+    """Return how each disclosure that ε does not cover occurred in this run, keyed by the disclosure's subject."""
     counts = {incident: amount for amount, incident in count_incidents(run.rounds)}
     dropouts = [count(counts[incident], incident) for incident in ("absence", "skipped round") if counts[incident]]
     dropout_text = series(dropouts) if dropouts else "none"

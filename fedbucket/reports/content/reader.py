@@ -1,7 +1,7 @@
 """Turn a run's summary into the `StudyResult` that every output renders.
 
-A result has two parts. The findings are what the study's own rounds released. The comparison is what a local run
-measured beside them, on the rows themselves.
+A result has two parts. The findings are the figures that the study's own rounds released. The comparison exists only
+for a local run: it scores the model and its baselines directly on the rows, without noise.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -51,7 +51,7 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
     comparison = present_comparison(run, summary)
     has_two_answers = findings.answer and comparison.answer
     if run.finished and run.by_client and has_two_answers and parse_run_summary(summary).evaluation:
-        findings, comparison = _add_exact_figures(run, findings, comparison)
+        findings, comparison = _reconcile_answers(run, findings, comparison)
     privacy = _qualify_guarantee(state_privacy(run.privacy, settings), findings.notices)
     clipped = kind_of(settings).list_clipped_columns() if settings else []
 
@@ -155,10 +155,14 @@ def _qualify_guarantee(privacy: Privacy, notices: Sequence[Notice]) -> Privacy:
     )
 
 
-def _add_exact_figures(
+def _reconcile_answers(
     run: RunFacts, findings: StudyResult, comparison: StudyResult
 ) -> tuple[StudyResult, StudyResult]:
-    """Return both parts of a table model's local run. Its exact figures lead if the study has released none."""
+    """Return the findings and the comparison of a table model's local run, adjusted to be shown together.
+
+    In a private run, the comparison's answer is marked as not covered by ε. If the study released neither an AUC nor
+    an R², its own answer is set aside, so that the comparison's answer leads.
+    """
     if run.private and comparison.answer is not None:
         after = f"{comparison.answer.after.removesuffix('.')} (exact figures, not covered by ε)."
         comparison = replace(comparison, answer=comparison.answer._replace(after=after))

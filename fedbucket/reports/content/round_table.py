@@ -14,7 +14,15 @@ LONG_LIST = 12  # a list of more clients or ledgers is shortened or folded
 
 @dataclass(frozen=True)
 class RoundLine:
-    """A row of the table of rounds, as text."""
+    """A row of the table of rounds, as text.
+
+    Attributes:
+        averaged: how many of the clients were averaged, such as "9/10".
+        missing: pairs of a reason, such as "absent", and the clients that were missing for that reason.
+        change: the relative change of the global model.
+        norms: the range of the updates' norms.
+        moved: the bytes transferred.
+    """
 
     round: ReportedRound
     averaged: str

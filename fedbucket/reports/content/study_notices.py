@@ -1,4 +1,4 @@
-"""The notices that follow from a study's settings. Its author, its reviewers and its readers see the same ones."""
+"""The notices that follow from a study's settings. The proposal, the review and the report all show them."""
 
 from collections.abc import Iterator, Sequence
 
@@ -24,8 +24,8 @@ def list_study_notices(
     """Return the notices on a study's protection, and the forecasts about the quality of its answer.
 
     Args:
-        event_rate: the expected share of rows with the outcome, instead of the one that a forecast assumes.
-        total: what one member's ledger will charge; None for the cost at the study's own δ.
+        event_rate: the expected share of rows with the outcome. With None, the forecast assumes a rate.
+        total: the ε that one member's ledger will charge. With None, ε is computed at the study's own δ.
         weights: how many weights a task trains; None if that is unknown.
     """
     forecasts: Sequence[Notice]
@@ -37,9 +37,9 @@ def list_study_notices(
 
 
 def add_study_notices(settings: FederationSettings, found: Sequence[Notice]) -> tuple[Notice, ...]:
-    """Return a result's notices (`found`), and those on the study's protection that the result lacks.
+    """Return a result's notices (`found`), followed by any missing notices on the study's protection.
 
-    Forecasts are not added, because the result replaces them.
+    Forecasts of the answer's quality are not added, because the actual answer is now known.
     """
     stated_codes = {notice.code for notice in found} | FOLDED_IN_RESULTS.keys()
     missing = [notice for notice in _list_protection_notices(settings) if notice.code not in stated_codes]
@@ -98,7 +98,10 @@ def _list_weaknesses(settings: FederationSettings, total: TotalEpsilon) -> Itera
 
 
 def _warn_of_fallback(settings: FederationSettings, unmasked: float) -> Notice:
-    """Return the warning of a large ε if secure aggregation fails. The privacy line beside it has the unit and δ."""
+    """Return the warning that ε is large if secure aggregation fails.
+
+    The warning omits the unit and δ, because it is always shown beside the privacy statement, which has them.
+    """
     remedy = "A smaller privacy.epsilon lowers it"
     if _can_tolerate_more_collusion(settings):
         remedy = "A smaller privacy.epsilon or a larger secure_aggregation.colluding lowers it"

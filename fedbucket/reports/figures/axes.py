@@ -100,7 +100,7 @@ class FittedAxis:
 
 
 def fit_axis(axis: Axis, values: Iterable[float | None]) -> FittedAxis:
-    """Return an axis with its own limits, or else with ends that show all finite values and its reference."""
+    """Fit an axis to its data. Without fixed `limits`, it covers all finite values and its reference line."""
     candidates = axis.limits or (*values, axis.reference)
     finite = [clamp(value) for value in candidates if value is not None and math.isfinite(value)]
     if axis.scale == "log":
@@ -148,7 +148,10 @@ def _abbreviate(value: float) -> str:
 
 
 def _ratio_ticks(low: float, high: float) -> list[float]:
-    """Return the narrowest set of ratios that covers the axis, or linear ticks if it has too few on the axis."""
+    """Return the ticks of a logarithmic axis, from the narrowest set in `_RATIO_TICKS` that covers it.
+
+    Linear ticks are used instead if no set fits, or if fewer than three of the set's ticks lie on the axis.
+    """
     for candidates in _RATIO_TICKS:
         inside = [value for value in candidates if low <= value <= high]
         # The axis may extend beyond the outer ticks by half.

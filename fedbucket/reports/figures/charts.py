@@ -37,7 +37,8 @@ _LABEL_GAP = 16  # px between the labels at the curves' ends
 def choose_axis(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
     """Return an axis with round ends that covers all `needed` values.
 
-    A `welcome` value is covered only if it is near them, since an outlying first round would flatten the rest.
+    A value in `welcome` is covered only if it lies near the needed values, since an outlying first round would
+    flatten the rest of the curve.
     """
     finite = [clamp(value) for value in needed if isfinite(value)]
     low = min(finite, default=0.0)
@@ -65,7 +66,7 @@ def _is_one_value(low: float, high: float) -> bool:
     return high - low <= max(10 * SMALLEST, 1e-4 * max(abs(low), abs(high)))
 
 
-def _drop_unscored(scored: Scores) -> Scores:
+def _blank_nonfinite(scored: Scores) -> Scores:
     """Return the scores with None for those that are not finite."""
     cleaned = []
     for round_, value in scored:
@@ -75,7 +76,7 @@ def _drop_unscored(scored: Scores) -> Scores:
 
 
 def _split_in_half(scored: Scores) -> tuple[list[float], list[float]]:
-    """Return the values of the earlier and of the later rounds. An axis must show the later ones."""
+    """Return the values of the first and of the second half of the rounds. Only the second half must fit the axis."""
     values = [value for _, value in scored if value is not None]
     middle = len(values) // 2
     return values[:middle], values[middle:]
@@ -90,7 +91,7 @@ def curve_chart(result: MetricComparison, scored: Scores, void: Sequence[int], c
     Args:
         constant: the name of the constant baseline.
     """
-    scored = _drop_unscored(scored)
+    scored = _blank_nonfinite(scored)
     early, late = _split_in_half(scored)
     baselines = {model: result.values[model] for model in _choose_baselines(result) if model in result.values}
     y_scale = choose_axis(needed=[*late, *baselines.values()], welcome=[*early, *result.values.values()])
@@ -104,7 +105,7 @@ def curve_chart(result: MetricComparison, scored: Scores, void: Sequence[int], c
     for model, value in result.values.items():
         if model in (*baselines, "constant") and y_scale.low <= value <= y_scale.high:
             y = y_scale.down(value, height)
-            parts.append(tag("line", x1="0%", x2="100%", y1=y, y2=y, class_=f"reference {_style(model)}"))
+            parts.append(tag("line", x1="0%", x2="100%", y1=y, y2=y, class_=f"reference {_css_class(model)}"))
     curve = _draw_curve(result.metric, scored, x_scale, y_scale, height)
     parts.append(tag("svg", *curve, class_="clip", height=height))
     parts += _draw_intervals(result, y_scale, height)
@@ -121,13 +122,13 @@ def _choose_baselines(result: MetricComparison) -> tuple[str, str]:
     return "pooled", local
 
 
-def _style(model: str) -> str:
+def _css_class(model: str) -> str:
     return "alone" if model == BEST_ALONE else model
 
 
 def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
     """Draw a metric of several runs by round. Each curve has its own colour, and its name at its end."""
-    runs = {run: _drop_unscored(scored) for run, scored in runs.items()}
+    runs = {run: _blank_nonfinite(scored) for run, scored in runs.items()}
     all_early = []
     all_late = []
     final = {}
@@ -203,7 +204,15 @@ def _draw_intervals(result: MetricComparison, y_scale: Scale, height: int) -> li
             bottom = min(height, max(0, y_scale.down(min(ends), height)))
             move = f"translate({6 + 6 * place} 0)"
             bars.append(
-                tag("line", x1="100%", x2="100%", y1=top, y2=bottom, transform=move, class_=f"interval {_style(model)}")
+                tag(
+                    "line",
+                    x1="100%",
+                    x2="100%",
+                    y1=top,
+                    y2=bottom,
+                    transform=move,
+                    class_=f"interval {_css_class(model)}",
+                )
             )
     return bars
 
@@ -214,6 +223,6 @@ def _draw_end_labels(name: str, ends: Mapping[str, float], y_scale: Scale, heigh
     labels = []
     for (model, value), y in zip(ends.items(), label_heights, strict=True):
         figure = tag("tspan", metric(name, value), class_="strong")
-        style = f"label {_style(model)}"
+        style = f"label {_css_class(model)}"
         labels.append(text(figure, f" {model_label(model)}", x="100%", dx=20, y=round(y + 4, 1), class_=style))
     return labels

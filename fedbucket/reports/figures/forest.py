@@ -32,7 +32,7 @@ class ForestPlot:
         """Return the axis's labels, for the head of the plot's column."""
         is_narrow = len(self.table.head) > 4
         ticks = self.axis.list_ticks(3 if is_narrow else 5)
-        # A phone hides every other label, but not that of the reference line.
+        # On a phone, every other label is hidden. Count from the reference line, so that its label stays.
         values = [value for value, _ in ticks]
         reference = self.axis.axis.reference
         reference_index = values.index(reference) if reference in values else 0
@@ -43,7 +43,7 @@ class ForestPlot:
         return tag("svg", *labels, aria_hidden="true")
 
     def draw_cell(self, row: Row) -> Markup:
-        """Return a row's mark. Its numbers stand in the table, so a screen reader skips it."""
+        """Draw a row's point and interval. Screen readers skip the drawing, because the table has its numbers."""
         parts = []
         if self.axis.axis.reference is not None:
             x = self.axis.across(self.axis.axis.reference)

@@ -67,7 +67,7 @@ def room_around(value: float) -> float:
 
 
 def crowding_class(index: int, labels: int) -> str:
-    """Return the CSS class, after a space, that hides every other one of many labels on a phone."""
+    """Return " crowded" for every second label of an axis with many labels. That CSS class hides them on a phone."""
     if labels > 4 and index % 2 == 1:
         return " crowded"
     return ""

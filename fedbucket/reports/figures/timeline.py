@@ -75,7 +75,10 @@ def timeline_chart(each: ReportedRound, clients: Sequence[str]) -> Chart:
 
 
 def _group_into_rows(spans: Sequence[Span], clients: Sequence[str]) -> dict[tuple[bool, str], list[Span]]:
-    """Group the spans by (whether the row is the parent's, its name): first the clients, then the parent's steps."""
+    """Group the spans into the chart's rows: first one per client, then one per step of the parent.
+
+    A row's key is (is_parent, name), so that a client may have the same name as a step.
+    """
     rows: dict[tuple[bool, str], list[Span]] = {(False, client): [] for client in clients}
     rows |= {(True, step): [] for step in PARENT_STEPS}
     for span in spans:

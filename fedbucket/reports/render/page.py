@@ -30,7 +30,7 @@ def render(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]], paus
     """Return the page as HTML, from a run's parsed summary.json and the lines of its rounds.jsonl.
 
     Args:
-        pause: seconds after which the page asks its server for news; None for a static page.
+        pause: the seconds after which the page refreshes itself; None for a static page.
     """
     return fill("report.html", **describe_page(Recorded(summary, rounds, {}), pause))
 
@@ -59,7 +59,7 @@ def describe_page(recorded: Recorded, pause: int | None = None) -> dict[str, Any
 
 
 def keep_whole(text: str) -> Markup:
-    """Return escaped text in which no line breaks within an interval, ε = 4 or δ = 1e-5."""
+    """Return `text` as escaped HTML that cannot wrap inside an interval, or inside a term such as "ε = 4"."""
     return Markup(_UNBROKEN.sub(r'<span class="whole">\g<0></span>', str(escape(text))))
 
 

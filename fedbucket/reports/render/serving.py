@@ -19,8 +19,8 @@ def page_server(look: Callable[[], Recorded], pause: int) -> ThreadingHTTPServer
     """Return a server on a free port of the loopback interface, for `serve_forever`.
 
     Args:
-        look: returns what the run has recorded by now.
-        pause: seconds after which the page asks again, until the run has finished.
+        look: a function that reads the run's current records.
+        pause: the seconds between refreshes of the page, until the run has finished.
     """
 
     class Handler(BaseHTTPRequestHandler):

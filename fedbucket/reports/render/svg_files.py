@@ -27,7 +27,7 @@ _INK = "#1b1f24"
 _SOFT = "#565d66"
 _SERIES_COLOURS = ("#0b57a4", "#ab4a0a", "#1b7340", "#7b3fa0", "#4a5058", "#a02c5a")
 _DASHES = ("none", "7 4", "2 4", "11 4 2 4", "4 4", "14 5")
-# The attributes of each class of report.css. COLOUR and DASHES stand for those of the enclosing series.
+# The SVG attributes for each class of report.css. The placeholders COLOUR and DASHES are filled in per series.
 _STYLES = {
     "grid": "stroke:#e2dfd8",
     "zero": f"stroke:{_SOFT}",
@@ -55,7 +55,7 @@ _BASELINE_LINES = {
 
 
 def list_files(result: StudyResult, with_details: bool = True) -> Iterator[tuple[str, str, str]]:
-    """Yield the name, the caption and the content of each figure's file, and last those of the flow diagram."""
+    """Yield the file name, caption and SVG text of each figure. The flow diagram comes last."""
     exhibits = list(result.exhibits)
     if with_details:
         exhibits += result.details

@@ -38,7 +38,7 @@ def wrap_line(text: str, indent: str = "") -> list[str]:
 
 
 def list_warnings(result: StudyResult) -> list[str]:
-    """Return one line for each notice, and those of its snippet."""
+    """Return one line for each notice, followed by the lines of the notice's snippet."""
     lines = []
     for notice in result.notices:
         lines += [notice.line, *notice.snippet_lines]
@@ -46,7 +46,7 @@ def list_warnings(result: StudyResult) -> list[str]:
 
 
 def mark_notices(notices: Sequence[Notice]) -> list[str]:
-    """Return what an overview puts beside an answer: the number of its warnings, and each note."""
+    """Return short remarks for an answer in a list of studies: the number of warnings, then each note in full."""
     warnings = len(list_warning_texts(notices))
     marks = []
     if warnings:
@@ -73,7 +73,7 @@ def describe_result(result: StudyResult, with_details: bool = False) -> list[str
 def describe_table(table: Table) -> list[str]:
     """Return a whole table, after an empty line. Columns beyond the width follow in further blocks.
 
-    The estimates of a forest plot stay beside their rows' other figures.
+    A forest plot's table is never split, so that each estimate stays on one line with its other figures.
     """
     rows = [list(table.head)]
     for table_row in table.rows:

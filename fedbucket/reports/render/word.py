@@ -24,8 +24,8 @@ from fedbucket.reports.render.text import plain_text
 _A4_SHORT_SIDE = Cm(21.0)
 _A4_LONG_SIDE = Cm(29.7)
 _MARGIN = Cm(2.2)
-_AROUND_FIGURE = Cm(3.5)  # for its caption and notes
-_CHARACTER = Cm(0.22)  # the width of a bold character in a cell, generously
+_CAPTION_HEIGHT = Cm(3.5)  # the height reserved for a figure's caption and notes
+_CHARACTER_WIDTH = Cm(0.22)  # the width of a bold character in a cell, generously
 _MAX_PORTRAIT_COLUMNS = 5
 _MAX_UNBROKEN_ROWS = 25  # a table up to this length stays on one page with its notes
 _MAX_VALUE_COLUMNS = 7  # a wider table is continued in another
@@ -100,7 +100,7 @@ def _add_figures(document: WordDocument, result: StudyResult) -> None:
 
     (section,) = document.sections
     max_width = (section.page_width or 0) - 2 * _MARGIN
-    max_height = (section.page_height or 0) - 2 * _MARGIN - _AROUND_FIGURE
+    max_height = (section.page_height or 0) - 2 * _MARGIN - _CAPTION_HEIGHT
     notes = {f"{exhibit.name}.svg": exhibit.notes for exhibit in result.exhibits if isinstance(exhibit, Figure)}
     for number, (name, caption, svg) in enumerate(list_files(result, with_details=False), start=1):
         document.add_paragraph(plain_text(f"Figure {number}. {caption}"), "Caption")
@@ -152,13 +152,17 @@ def _add_blank_row(grid: Grid, filled: int, is_bold: bool, is_indented: bool, ke
 
 
 def _share_width(columns: Sequence[str], available: int) -> list[int]:
-    """Return each column's width, given its text: room for its longest word, and a share of the rest by its lines."""
+    """Divide the `available` width among the columns, each given as the text of its cells, one per line.
+
+    Each column first gets room for its longest word. The spare width then goes to the columns in proportion to how
+    far their longest line exceeds that word.
+    """
     minimums = []
     shares = []
     for text in columns:
         longest_word = max(map(len, text.split()), default=0)
         longest_line = max(map(len, text.split("\n")))
-        minimums.append((min(longest_word, _MAX_WORD_LENGTH) + 2) * _CHARACTER)
+        minimums.append((min(longest_word, _MAX_WORD_LENGTH) + 2) * _CHARACTER_WIDTH)
         excess = min(longest_line, _MAX_LINE_LENGTH) - longest_word
         shares.append(max(excess, 0) + 1)
 

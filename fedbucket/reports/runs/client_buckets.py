@@ -32,10 +32,10 @@ def open_studies(client: ClientSettings, membership: Membership) -> PrunableStor
 
 
 def list_own_studies(client: ClientSettings, with_newer: bool = False) -> list[str]:
-    """Return the studies that have the client on their roster, of all its consortiums.
+    """Return the studies, from all the client's consortiums, that have the client on their roster.
 
     Args:
-        with_newer: whether to include those that need a later version, whose settings cannot be read.
+        with_newer: also include studies whose settings only a later version of fedbucket can read.
     """
     studies = []
     for membership in client.consortium:
@@ -63,7 +63,7 @@ def select_federation(names: Sequence[str], wanted: str | None, source: str, how
     """Return the one name that matches `wanted`, which may be a study's short name; raises SettingsError.
 
     Args:
-        how: how the user selects one, for the error message.
+        how: a phrase for the error message that tells the user how to select a study.
     """
     matches = [name for name in names if name == wanted]
     if not matches:
@@ -112,7 +112,10 @@ def open_federation(client: ClientSettings, name: str, source: str) -> PrunableS
 
 
 def read_client_for(path: Path, federation: str | None) -> ClientSettings:
-    """Return a client's settings with the table that answers a study; with the default one for anything else."""
+    """Read a client.toml, and select the table that the client uses for the study `federation`.
+
+    The default table stays selected if no study is named, or if the private state has no copy of its settings.
+    """
     client = read_client(path)
     if federation is None or not client.tables or client.state is None:
         return client

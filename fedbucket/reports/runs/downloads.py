@@ -9,11 +9,14 @@ from fedbucket.protocol.settings import ClientSettings
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.tables.blocks.scratch import Lease, delete_abandoned, scratch_root
 
-_leases: defaultdict[Path, dict[Path, Lease]] = defaultdict(dict)  # of this process, by run and scratch root
+_leases: defaultdict[Path, dict[Path, Lease]] = defaultdict(dict)  # this process's leases, by run and scratch root
 
 
 def lease_downloads(run: RunFolder, client: ClientSettings | None = None) -> Path:
-    """Return the folder for a client's table or, without one, for the test set. It lasts until `release_downloads`."""
+    """Return the download folder for a client's table, or for the test set if `client` is None.
+
+    The folder exists until `release_downloads` is called.
+    """
     root = scratch_root(choose_download_scratch(client) if client else None)
     leases = _leases[run.path]
     if root not in leases:

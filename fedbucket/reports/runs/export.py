@@ -94,7 +94,7 @@ def to_tensorboard(recorded: Recorded, folder: Path) -> None:
     from tensorboard.plugins.hparams.summary_v2 import hparams_pb
     from tensorboard.summary.writer.record_writer import RecordWriter
 
-    started = _read_day(recorded)
+    started = _start_of_day(recorded)
     parameters = _list_hyperparameters(recorded)
     events = [Event(wall_time=started, file_version="brain.Event:2")]
     events.append(Event(wall_time=started, summary=hparams_pb(parameters, recorded.run.name, started)))
@@ -127,8 +127,8 @@ def _list_hyperparameters(recorded: Recorded) -> dict[str, float | str]:
     return parameters
 
 
-def _read_day(recorded: Recorded) -> float:
-    """Return the run's day in seconds since 1970."""
+def _start_of_day(recorded: Recorded) -> float:
+    """Return the start of the run's day in UTC, in seconds since 1970."""
     midnight = datetime.fromisoformat(str(recorded.fields.date))
     return midnight.replace(tzinfo=UTC).timestamp()
 
@@ -140,7 +140,7 @@ def to_mlflow(recorded: Recorded, folder: Path, server: str | None) -> str:
 
     Args:
         folder: the folder with the files that become the run's artefacts.
-        server: MLflow's tracking URI; None for the one that MLflow is set to.
+        server: MLflow's tracking URI. With None, MLflow's own configuration decides.
 
     Raises:
         RunStopped: MLflow does not answer, or refuses.
@@ -186,14 +186,14 @@ def _open_run(client: Any, recorded: Recorded) -> Any:
         if matches:
             return matches[0]
     tags = {"fedbucket.settings_sha256": settings_digest, _ROUNDS_TAG: "0"}
-    return client.create_run(experiment_id, start_time=round(1000 * _read_day(recorded)), run_name=name, tags=tags)
+    return client.create_run(experiment_id, start_time=round(1000 * _start_of_day(recorded)), run_name=name, tags=tags)
 
 
 def _log_rounds(client: Any, run: Any, recorded: Recorded) -> int:
     """Log the parameters, the new rounds' metrics and the ledgers. Return the end time, in milliseconds since 1970."""
     from mlflow.entities import Metric, Param, RunTag
 
-    started = _read_day(recorded)
+    started = _start_of_day(recorded)
     first_new_round = int(run.data.tags[_ROUNDS_TAG])
     end = round(1000 * started)
     metrics = []

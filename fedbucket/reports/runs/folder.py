@@ -48,10 +48,11 @@ class LocalSettings(Document):
         test: a common test set that no client holds. It is passed to the task's data(source, "test").
         split: a description of how the examples were partitioned, for the report.
         baselines: also train a local-only model per client and a pooled model, to convergence and without noise.
-        keep_bytes: the disk space for a run's updates. Beyond it, those of the earliest rounds are removed.
+        keep_bytes: the disk space for a run's updates. When it is exceeded, the oldest updates are removed.
         baseline_train: the baselines' training settings; None uses the federation's.
         file: the format of `test`, as in a client.toml.
-        rows_without_site, sites_per_person: what `new` found when it divided a table. Results warn of them.
+        rows_without_site: how many rows `fedbucket new` left out for lack of a site. Results warn of them.
+        sites_per_person: the most sites at which `fedbucket new` found one person. Results warn if it exceeds 1.
     """
 
     test: str | None = None
@@ -94,8 +95,8 @@ class RunFolder:
     """The paths and stores of a run.
 
     Attributes:
-        home: the folder of another run, whose private state and privacy ledgers this one shares; None for its own.
-        named_state: the clients whose own `state`, with their real ledger, the run uses instead.
+        home: the folder of another run whose private state and ledgers this run shares. Usually None.
+        named_state: the clients for which the run uses the `state` in their client.toml, and so their real ledger.
         is_lasting: whether its buckets persist after the run.
     """
 
@@ -171,7 +172,10 @@ class RunFolder:
         return (self.home or self.path) / "private"
 
     def trial_holdout_key(self, client: str, settings: FederationSettings) -> bytes | None:
-        """Return the hold-out key of a run on scratch ledgers; None if the client's real ledger decides."""
+        """Return the public hold-out key that a run on scratch ledgers uses.
+
+        Return None for a run on real ledgers, where each client uses its own secret key.
+        """
         if self.named_state:
             return None
         return public_holdout_key(client, settings.train.seed)
@@ -234,7 +238,10 @@ def _read_clients(folder: Path, roster: Sequence[str]) -> dict[Path, ClientSetti
 
 
 def _require_consent(folder: Path, settings: FederationSettings, clients: Mapping[str, ClientSettings]) -> None:
-    """Raise ConsentRefused before a run starts. A later refusal would leave an initial model that cannot be changed."""
+    """Raise ConsentRefused unless every client agrees to the settings.
+
+    This is checked before the run starts, because the initial model cannot be changed once it is published.
+    """
     refusals = []
     for client in settings.roster:
         try:
@@ -246,7 +253,10 @@ def _require_consent(folder: Path, settings: FederationSettings, clients: Mappin
 
 
 def _pin_settings(client: ClientSettings, settings: FederationSettings) -> ClientSettings:
-    """Pin the current settings in an agreement that pins none: in a local run, one person writes both files."""
+    """Fill in `settings_sha256` where the client's agreement omits it.
+
+    That is safe in a local run, because one person writes both federation.toml and client.toml.
+    """
     agreements = []
     for agreement in client.agreement:
         if agreement.federation == settings.name and not agreement.settings_sha256:

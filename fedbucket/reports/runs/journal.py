@@ -34,21 +34,21 @@ class Journal:
     began: float
     offset: float = 0.0
     _spans: dict[int, list[Span]] = field(default_factory=dict)
-    _pending: dict[int, Metrics] = field(default_factory=dict)
-    _next: int = 0
+    _pending_metrics: dict[int, Metrics] = field(default_factory=dict)
+    _next_round: int = 0
 
     def __post_init__(self) -> None:
         completed = newest_model(self.store, self.settings.name) or 0
         lines = read_rounds(self.path)[:completed]  # after a power failure, the log may be ahead of the bucket
         with replacing(self.path) as draft:
             draft.write_text("".join(json.dumps(line) + "\n" for line in lines))  # drops a truncated last line
-        self._next = len(lines)
+        self._next_round = len(lines)
         self.offset = max((end for _, _, _, end in list_spans(lines)), default=0.0)
 
     @property
     def next_round(self) -> int:
         """The first round without a line."""
-        return self._next
+        return self._next_round
 
     def span(self, round_: int, step: str, client: str | None, started: float, ended: float) -> None:
         """Record that a step of a round ran from `started` to `ended`, in seconds since 1970."""
@@ -57,17 +57,17 @@ class Journal:
         self._spans.setdefault(round_, []).append(span)
 
     def close(self, round_: int, metrics: Metrics) -> None:
-        """Write the round's line as soon as all earlier lines are written.
+        """Record that a round has closed. Its line is written as soon as all earlier rounds have their lines.
 
         Args:
             metrics: the test set's metrics of the model that the round produced; empty without a test set.
         """
-        self._pending[round_] = metrics
+        self._pending_metrics[round_] = metrics
         with self.path.open("a") as file:
-            while self._next in self._pending:
-                line = self._build_line(self._next, self._pending.pop(self._next))
+            while self._next_round in self._pending_metrics:
+                line = self._build_line(self._next_round, self._pending_metrics.pop(self._next_round))
                 file.write(json.dumps(line) + "\n")
-                self._next += 1
+                self._next_round += 1
 
     def _build_line(self, round_: int, metrics: Metrics) -> dict[str, Any]:
         summary = read_summary(self.store, self.settings.name, round_)

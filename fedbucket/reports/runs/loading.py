@@ -18,9 +18,13 @@ Source = str | Path | Mapping[str, Callable[..., Any]]
 
 
 def load_model(weights: bytes, source: str, task: Source | Table) -> Any:
-    """Return the table model in a file that has its own schema, and otherwise the task's model with its weights."""
+    """Return the model in a weight file.
+
+    A table model that was fitted from sums is loaded from the file alone. Any other model is built by `task`.
+    """
     file = read_model_file(weights, source)
-    if file is not None and file.table.uses_sums:  # other table models have a schema once they are personalised
+    # A schema is not enough to tell: a personalised neural table model has one too, and still needs its task.
+    if file is not None and file.table.uses_sums:
         return kind_named(file.table.model).load(file, source)
     code, table = _resolve_task(task)
     kind = kind_of_task(code)

@@ -42,7 +42,7 @@ def lock_run(run: RunFolder) -> Iterator[None]:
 
 
 def is_interrupted(run: RunFolder) -> bool:
-    """Return whether a process has run in the folder, and none does now."""
+    """Return whether the run was started, but no process holds its lock now."""
     try:
         with (run.path / _LOCK_FILE).open() as file:
             flock(file, LOCK_SH | LOCK_NB)  # held until the file is closed; shared, so that others can check too

@@ -24,14 +24,14 @@ def run_path(run: str, holding: Sequence[str] = ("buckets", "summary.json")) -> 
     """Return the folder of a run, given its path or its name under runs/; raises SettingsError.
 
     Args:
-        holding: the folder must contain one of these. A simulated run has no buckets.
+        holding: the files or subfolders that mark a run's folder. One is enough: a simulated run has no buckets.
     """
     candidates = (Path(run), Path("runs") / run)
     for path in candidates:
         if any((path / part).exists() for part in holding):
             return path.resolve()
         if (path / "environment.sh").is_file() and not (path / "buckets").exists():
-            remedy = f"while it runs, source {path / 'environment.sh'}, and give the bucket's URL or a site's file"
+            remedy = f"while it runs, source {path / 'environment.sh'}, and give the bucket's URL or a client.toml"
             raise SettingsError(run, [f"`fedbucket emulate` saves this run only when it ends: {remedy}"])
 
     # `fedbucket statistics` keeps each of its studies in a subfolder of the federation's run.
@@ -95,7 +95,7 @@ def parent_bucket(run: str, federation: str | None) -> tuple[PrunableStore, str]
         raise SettingsError(run, [f"holds the studies {', '.join(matches)}: name one with --study"])
     if not matches:
         available = ", ".join(folders) or "none. `fedbucket start` publishes one"
-        raise SettingsError(run, [f"expected {federation or 'a federation'} in its shared bucket, found {available}"])
+        raise SettingsError(run, [f"expected {federation or 'a study'} in its shared bucket, found {available}"])
     return store, matches[0]
 
 
@@ -189,7 +189,10 @@ def require_newest_model(store: Store, federation: str) -> int:
 
 
 def find_fitted_model(source: str) -> FittedModel:
-    """Return the model of a run, or the one in a file. The clients of a file are known if it is a run's final model."""
+    """Return the model of a run or of a model file, with the clients that trained it.
+
+    For a file, the clients are known only if it is the final model in a run's folder.
+    """
     path = Path(source)
     if not path.is_file():
         return FittedModel(model_file(source), _list_clients(source))

@@ -1,6 +1,7 @@
-"""The part of a local run's records that its study has released. The rest was measured on the rows, without noise.
+"""Reduce a local run's records to the figures that its study released under differential privacy.
 
-The fields to keep are listed, so that a new measurement stays out unless someone decides otherwise.
+All other figures were measured directly on the rows, without noise. This module lists the fields to keep instead of
+the fields to drop, so that a newly added measurement is dropped by default.
 """
 
 from collections.abc import Collection, Mapping, Sequence

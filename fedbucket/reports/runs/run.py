@@ -34,7 +34,7 @@ class Run:
         place: its folder, its name under runs/, the URL of a parent bucket, or a client.toml.
         federation: the federation's name, if the bucket holds several.
         tasks: the task functions that it was run with, if any.
-        reword: adapts the text of its notices.
+        reword: a function that rewrites the text of each notice.
 
     Attributes:
         place: the argument `place`, unchanged.
@@ -144,7 +144,7 @@ class Run:
             return Rows(self._read_receipts())
 
     def weights(self, round: int | None = None) -> dict[str, NDArray[Any]]:  # noqa: A002 - the standard term
-        """Return a global model's arrays by name; those of model 0 are the initial ones.
+        """Return a global model's arrays by name. Model 0 holds the initial weights.
 
         Args:
             round: the number of the model; None for the newest.

@@ -34,7 +34,7 @@ def list_site_notices(
 
 
 def remove_exact_count(notice: Notice) -> Notice:
-    """Return a notice without the number of rows that lack a site, which no study has released."""
+    """Remove the number of rows without a site from a notice. That count is exact, so ε does not cover it."""
     if notice.sentence.startswith(_WITHOUT_SITE):
         return replace(notice, sentence=f"{_WITHOUT_SITE}: some rows.")
     return notice
@@ -44,7 +44,8 @@ def warn_of_similar_names(names: Iterable[str]) -> Iterator[Notice]:
     """Yield a notice for each set of sites whose names differ only in accents or punctuation."""
     by_id: dict[str, list[str]] = {}
     for name in names:
-        if all(make_id(letter) for letter in name if letter.isalpha()):  # an id drops the letters of other scripts
+        # `make_id` drops non-Latin letters, so different names in other scripts would all look alike.
+        if all(make_id(letter) for letter in name if letter.isalpha()):
             by_id.setdefault(make_id(name), []).append(repr(name))
     for similar in by_id.values():
         if len(similar) > 1:
@@ -53,9 +54,10 @@ def warn_of_similar_names(names: Iterable[str]) -> Iterator[Notice]:
 
 
 def combine_epsilon(epsilon: float, delta: float, sites: int, is_masked: bool) -> float:
-    """Return the ε of a person who is at several sites, under Gaussian noise that gives `epsilon` at one.
+    """Return the ε of a person who occurs at several sites, if Gaussian noise gives `epsilon` at a single site.
 
-    Separate uploads compose, so μ grows with √sites. A masked total has one noise for all, so μ grows with sites.
+    Without secure aggregation, the sites' uploads compose, so the Gaussian DP parameter μ grows with √sites. With
+    it, the person's contributions add up in one sum with one noise, so μ grows linearly with the number of sites.
     """
     growth = sites if is_masked else math.sqrt(sites)
     return gaussian_epsilon(gaussian_mu(epsilon, delta) * growth, delta)

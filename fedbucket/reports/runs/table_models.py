@@ -99,7 +99,12 @@ def _open_file(path: Path) -> WeightFile:
 
 
 def read_file_model(path: Path, described: Path | None = None) -> TableModel:
-    """Return the model in a file. One without a schema takes it from `described`, or from settings beside it."""
+    """Return the table model in a file.
+
+    Args:
+        described: the summary.json, federation.json or federation.toml with the schema, if the model file has none.
+            By default, these files are looked for beside the model.
+    """
     data = path.read_bytes()
     try:
         has_schema = read_model_file(data, str(path)) is not None

@@ -19,7 +19,11 @@ from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.journal import is_measurable, read_rounds
 from fedbucket.reports.runs.lock import is_interrupted
 
-_RELEASED = {"uploaded", "accepted", "rejected"}  # the states of a client that has been charged for the open round
+_CHARGED_STATES = {
+    "uploaded",
+    "accepted",
+    "rejected",
+}  # the states of a client that has been charged for the open round
 
 
 @dataclass(frozen=True)
@@ -79,13 +83,13 @@ class Watch:
         self._federation = federation
         self._run = run
         self._settings = read_settings(store, federation)
-        self._shared: dict[int, Metrics] = {}
+        self._shared_metrics: dict[int, Metrics] = {}
 
     def poll(self) -> View:
         """Return the current view; raises NotFound if the federation has not been started."""
         current = status_of(self._store, self._federation, self._run)
         stopped = self._run is not None and not current.finished and is_interrupted(self._run)
-        metrics = {} if current.limited else self._read_metrics(current.round)
+        metrics = {} if current.limited else self._read_metrics(current.round)  # a client may not read rounds/
         return View(current, metrics, self._describe_privacy(current), self._estimate_seconds_left(current), stopped)
 
     def _read_metrics(self, newest: int) -> Mapping[int, Metrics]:
@@ -93,26 +97,27 @@ class Watch:
         test_metrics = {line["round"]: _restore_nan(line["metrics"]) for line in lines}
         if any(test_metrics.values()):
             return test_metrics
-        for round_ in range(len(self._shared), newest):
+        for round_ in range(len(self._shared_metrics), newest):
             summary = read_summary(self._store, self._federation, round_)
-            self._shared[round_] = summary.metrics if summary else {}
-        return self._shared
+            self._shared_metrics[round_] = summary.metrics if summary else {}
+        return self._shared_metrics
 
     def _describe_privacy(self, current: Status) -> str | None:
         guarantee = self._settings.guarantee
         if guarantee is None:
             return None
-        released = current.round
-        if any(answer.state in _RELEASED for answer in current.answers):
-            released += 1
-        if released:
-            spent = guarantee.epsilon_after(spent_share(self._settings, range(released)))
+        charged_rounds = current.round
+        if any(answer.state in _CHARGED_STATES for answer in current.answers):
+            charged_rounds += 1
+        if charged_rounds:
+            spent = guarantee.epsilon_after(spent_share(self._settings, range(charged_rounds)))
         else:
             spent = 0.0
         amount = "a part" if spent is None else f"ε = {spent:.3g}"
         return f"{amount} of the agreed {privacy_statement(self._settings).guarantee}"
 
     def _estimate_seconds_left(self, current: Status) -> float | None:
+        """Extrapolate from the models' creation times. A member's copies of the models lack the original times."""
         if current.finished or current.copied or not current.round:
             return None
         first = self._store.stat(str(keys.Model(self._federation, 0)))

@@ -82,7 +82,7 @@ def require_undecided(member: Member, study: str) -> None:
 
 
 def require_approvable(review: Review) -> None:
-    """Raise ConsentRefused if no answer to a question could make the study approvable."""
+    """Raise ConsentRefused if the study cannot be approved, whatever the approver confirms."""
     if review.refusals:
         raise ConsentRefused("\n  ".join([f"{review.settings.name} cannot be approved:", *review.refusals]))
     if review.needs_budget:
@@ -95,7 +95,7 @@ def require_approvable(review: Review) -> None:
 def approve(
     member: Member, review: Review, confirmed: Collection[Topic], fingerprint: str | None, approver: str, lifetime: int
 ) -> Review:
-    """Record an approval for `lifetime` seconds, and return the review with it. `relay_decision` then sends it.
+    """Record an approval for `lifetime` seconds, and return the updated review. `relay_decision` sends the approval.
 
     Args:
         confirmed: the topics of `list_questions` to which the approver has said yes.
@@ -107,13 +107,13 @@ def approve(
     require_approvable(review)
     _require_answers(review, confirmed)
     check_fingerprint(review, fingerprint)
-    name = _recheck(member, review)
+    name = _require_still_undecided(member, review)
     approval = approve_study(member, review, approver, lifetime)
     return replace(review, approval=approval, decision=read_own_decision(member, name))
 
 
 def require_confirmable(member: Member, review: Review) -> None:
-    """Raise ConsentRefused unless the study's approval can be moved to the table that now answers the study."""
+    """Raise ConsentRefused unless the approval can be moved to the table that the member now uses for the study."""
     name = review.settings.name
     approval = review.approval
     payment = review.payment
@@ -152,8 +152,8 @@ def _require_answers(review: Review, confirmed: Collection[Topic]) -> None:
 
 
 def decline(member: Member, review: Review, code: DeclineCode, approver: str, lifetime: int) -> Review:
-    """Record a refusal, and return the review with it."""
-    name = _recheck(member, review)
+    """Record a refusal, and return the updated review."""
+    name = _require_still_undecided(member, review)
     refusal = decline_study(member, review.settings, code, approver, lifetime)
     return replace(review, approval=refusal, decision=read_own_decision(member, name))
 
@@ -205,7 +205,7 @@ def is_known_to_be_over(member: Member, study: str) -> bool:
         return False
 
 
-def _recheck(member: Member, review: Review) -> str:
+def _require_still_undecided(member: Member, review: Review) -> str:
     """Check again that the study takes decisions, since a review can take hours, and return its name."""
     name = review.settings.name
     refresh_study(member, name)

@@ -48,8 +48,8 @@ class LocalChecks:
 
     Attributes:
         task_problem: why the deployment cannot run the study's task; None if it can.
-        data: "unreadable" if this person cannot read them, "unchecked" if there is no schema to check them against.
-        details: what else was found in the data. It has no noise, so it is not for the sheet.
+        data: "unreadable" if the reviewer cannot read the data, and "unchecked" if the study has no schema.
+        details: further findings about the data. They are exact, so they are left off the approval sheet.
         preflight: the outcome of trying the task on the data; None if the study trains no task.
         notices: the problems and the warnings, the problems first.
         weights: how many weights a round trains, for the forecast of its noise; None if it is unknown here.
@@ -74,7 +74,7 @@ class LocalChecks:
 
 
 def run_local_checks(member: Member, folder: Path, settings: FederationSettings) -> LocalChecks:
-    """Run every check that precedes an approval; `folder` is that of the client.toml."""
+    """Run every check that precedes an approval. `folder` is the folder that contains the client.toml."""
     if settings.is_external:  # fedbucket sees neither the code nor the data
         return LocalChecks(None, "unchecked", weights=_count_proposed_weights(member, settings))
     task_path = _find_local_task(member, folder, settings)
@@ -90,7 +90,7 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
         if checks.data in {"fits", "unchecked"}:
             notices += _warn_of_repeats(client, folder, settings, cache)
         if checks.data == "fits" and is_deployed(member, settings.name):
-            notices += _warn_of_functions(client_source(folder, client, cache), settings)
+            notices += _warn_of_function_memory(client_source(folder, client, cache), settings)
 
     details = list(checks.details)
     if preflight:
@@ -173,13 +173,13 @@ def _check_data(
     """Check that the data can be read and fit the schema."""
     access = check_data(client, folder)
     if access.came == "empty":
-        return _refuse("unfit", f"{client.data} is empty")
+        return _report_data_problem("unfit", f"{client.data} is empty")
     if access.sound is False:
-        return _refuse("unreadable", access.came)
+        return _report_data_problem("unreadable", access.came)
     if settings.table is None:
         return LocalChecks(None, "unchecked")
     if access.sound is None:
-        return _refuse("unreadable", f"{client.data}: no such file or bucket")
+        return _report_data_problem("unreadable", f"{client.data}: no such file or bucket")
 
     try:
         key = preview_holdout_key(settings, client)
@@ -193,9 +193,9 @@ def _check_data(
         findings = check_table(fitness, client, settings, site, size)
         _require_declared_person(client, settings.table, source)
     except (StoreError, OSError) as error:
-        return _refuse("unreadable", str(error))
+        return _report_data_problem("unreadable", str(error))
     except FedbucketError as error:
-        return _refuse("unfit", str(error))
+        return _report_data_problem("unfit", str(error))
 
     details = [*describe_counts(findings, client.data), NOT_NOISED]
     if task_path is None and not settings.uses_sums:
@@ -214,7 +214,7 @@ def _list_table_notices(findings: TableFindings) -> list[Notice]:
     return notices + findings.notices
 
 
-def _refuse(verdict: DataVerdict, reason: str) -> LocalChecks:
+def _report_data_problem(verdict: DataVerdict, reason: str) -> LocalChecks:
     if verdict == "unfit":
         return LocalChecks(None, verdict, notices=[Notice("data-unfit", _UNFIT, reason)])
     notice = Notice("data-unchecked", "The local data were not checked: they cannot be read from here.", reason)
@@ -230,8 +230,8 @@ def _list_task_notices(preflight: Preflight) -> Sequence[Notice]:
     return [Notice("data-unchecked", "The task was not tried on the local data.", capitalize_first(reason))]
 
 
-def _warn_of_functions(source: str, settings: FederationSettings) -> list[Notice]:
-    """Warn if a table is too large for a function. It is no refusal, because the member may have deployed a job."""
+def _warn_of_function_memory(source: str, settings: FederationSettings) -> list[Notice]:
+    """Warn if a table is too large for a cloud function. This only warns, because the member may use a job instead."""
     table = settings.table
     if table is None or not needs_streaming(source, table):
         return []
@@ -239,7 +239,7 @@ def _warn_of_functions(source: str, settings: FederationSettings) -> list[Notice
     if count_rows(source) <= row_limit:
         return []
     detail = f"A function holds at most {row_limit:,} rows of this study's columns."
-    remedy = "Unless your site already runs as a job, deploy one with `fedbucket join --job IMAGE`."
+    remedy = "Unless your site already trains in a job, deploy one with `fedbucket join --job IMAGE`."
     return [Notice("in-memory", "The table is too large for a cloud function.", detail, remedy)]
 
 
