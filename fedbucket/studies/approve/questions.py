@@ -74,7 +74,7 @@ def ask_to_withdraw(member: Member, study: str) -> str:
 
 def check_fingerprint(review: Review, given: str | None) -> None:
     """Raise ConsentRefused if the fingerprint differs from the member list's, or is needed and missing."""
-    assert review.members is not None, "a missing list is a refusal"
+    assert review.members is not None, "a study without a member list has been refused before this"
     if given is None:
         if review.needs_fingerprint:
             raise ConsentRefused(f"nothing was recorded. {ASK_FOR_FINGERPRINT}, and pass it with --fingerprint")

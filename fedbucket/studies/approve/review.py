@@ -44,8 +44,8 @@ class Payment:
     """The ledger that would pay for a study.
 
     Attributes:
-        is_other: whether it is a separate ledger, for another unit than that of the budget in client.toml.
-        is_new: whether the approval would open it.
+        is_other: whether it is a separate ledger, because the study's privacy unit differs from client.toml's budget.
+        is_new: whether the ledger does not exist yet, so that the approval would create it.
     """
 
     dataset: str
@@ -68,8 +68,8 @@ class Review:
         refusals: the reasons why the study cannot be approved, whatever the flags.
         decision: the member's decision so far, such as "undecided" or "approved" (see `read_own_decision`).
         without_dp: the studies that have used the member's data without differential privacy.
-        is_deployed: whether functions or a job answer the rounds. They may not delete from private state.
-        table: which of the member's tables answers.
+        is_deployed: whether cloud functions or a job run the rounds. They lack permission to delete private state.
+        table: the member's table for this study, and how it has changed since the approval.
         total: the ε of the study's own charges, at the δ of the budget; None without differential privacy.
     """
 
@@ -104,7 +104,7 @@ class Review:
 
     @property
     def affordable_rounds(self) -> int | None:
-        """How many rounds the budget pays for, if that is fewer than all."""
+        """How many rounds the budget pays for. It is None if the budget pays for all, or if no ledger pays."""
         if self.payment is None or self.payment.cost.affordable_rounds == self.settings.total_rounds:
             return None
         return self.payment.cost.affordable_rounds
@@ -113,7 +113,7 @@ class Review:
 def review_study(
     member: Member, settings: FederationSettings, checks: LocalChecks | None, other_epsilon: float | None = None
 ) -> Review:
-    """Return the review of a study whose copies are in private state.
+    """Return the review of a study whose settings and member list have been copied to private state.
 
     Args:
         other_epsilon: a budget to grant for the study's unit, if that is not the unit of client.toml.
@@ -149,7 +149,7 @@ def review_study(
         without_dp=tuple(list_studies_without_dp(member)),
         is_deployed=is_deployed(member, settings.name),
         table=table,
-        total=_compute_total(member, settings, payment),
+        total=_compute_study_epsilon(member, settings, payment),
     )
 
 
@@ -190,7 +190,7 @@ def approve_study(member: Member, review: Review, approver: str, lifetime: int) 
 
 def confirm_reviewed_table(member: Member, review: Review, approver: str) -> None:
     """Move the study's approval to the reviewed table; raises ConsentRefused or BudgetExceeded."""
-    assert review.table.current is not None, "a missing table is a refusal"
+    assert review.table.current is not None, "a study without a table has been refused before this"
     _open_new_ledger(member, review.payment)
     record_table_change(member, review.settings, review.table.current, approver)
 
@@ -225,7 +225,9 @@ def build_refusal(
     )
 
 
-def _compute_total(member: Member, settings: FederationSettings, payment: Payment | None) -> TotalEpsilon | None:
+def _compute_study_epsilon(
+    member: Member, settings: FederationSettings, payment: Payment | None
+) -> TotalEpsilon | None:
     budget = payment.budget if payment else member.client.settings.budget
     if settings.guarantee is None or budget is None or settings.entry(member.id) is None:
         return state_total_epsilon(settings)
@@ -235,6 +237,10 @@ def _compute_total(member: Member, settings: FederationSettings, payment: Paymen
 def _plan_payment(
     member: Member, settings: FederationSettings, grants: dict[str, Budget], other_epsilon: float | None
 ) -> Payment | None:
+    """Return the ledger that would pay for a study, with the study's cost.
+
+    Return None if the study has no differential privacy, or if no budget exists for its privacy unit.
+    """
     client = select_table(member.client.settings, settings)
     guarantee = settings.guarantee
     is_other = guarantee is not None and not is_same_unit(client.budget, guarantee)
@@ -249,7 +255,7 @@ def _plan_payment(
 
     dataset = dataset_for(client, guarantee)
     budget = grants.get(dataset)
-    if other_epsilon is not None:  # δ is the client's own choice where it has made one
+    if other_epsilon is not None:  # take δ from an existing budget of the client, and else from the study
         delta = (budget or client.budget or guarantee).delta
         budget = Budget(unit=guarantee.unit, adjacency=guarantee.adjacency, epsilon=other_epsilon, delta=delta)
     if budget is None:

@@ -23,7 +23,7 @@ _NOT_IN_FUNCTIONS = Notice(
 
 
 def list_review_notices(review: Review) -> tuple[Notice, ...]:
-    """Return the notices of the study's settings, of this member's position, and of its data."""
+    """Return all notices of a review: on the settings, the member's table and budget, recent changes, and the data."""
     weights = review.checks.weights if review.checks else None
     notices = list(list_study_notices(review.settings, total=review.total, weights=weights))
     notices += warn_of_custom_code(review.settings)
@@ -106,7 +106,10 @@ def _list_changes(review: Review) -> Iterator[Notice]:
 
 
 def _list_charged_weakenings(review: Review) -> list[str]:
-    """Return how the study protects less than the last approved one, with each ε as the ledger charges it."""
+    """List the ways in which the study protects less than the member's last approved study.
+
+    Both ε values are compared as the ledger charges them, at the budget's δ, and not as the settings state them.
+    """
     previous = review.previous
     if previous is None:
         return []
@@ -115,8 +118,8 @@ def _list_charged_weakenings(review: Review) -> list[str]:
         return weakenings
 
     before = compute_total_epsilon(review.client, previous, review.total.delta)
-    earlier = _as_charged(previous, before)
-    later = _as_charged(review.settings, review.total)
+    earlier = _with_charged_epsilon(previous, before)
+    later = _with_charged_epsilon(review.settings, review.total)
     weakenings = list_weakenings(earlier, later)
     if earlier.guarantee and later.guarantee and earlier.guarantee.in_words == later.guarantee.in_words:
         unit_and_delta = f" ({later.guarantee.in_words})"  # the review's line on the cost already states these
@@ -124,6 +127,6 @@ def _list_charged_weakenings(review: Review) -> list[str]:
     return weakenings
 
 
-def _as_charged(settings: FederationSettings, total: TotalEpsilon) -> FederationSettings:
+def _with_charged_epsilon(settings: FederationSettings, total: TotalEpsilon) -> FederationSettings:
     privacy = settings.privacy.model_copy(update={"epsilon": round_epsilon(total.epsilon), "delta": total.delta})
     return settings.model_copy(update={"privacy": privacy})

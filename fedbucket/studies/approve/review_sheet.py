@@ -14,7 +14,8 @@ from fedbucket.studies.approve.review_notices import list_review_notices, warn_o
 from fedbucket.studies.approve.review_text import describe_decision, format_time, list_sections
 from fedbucket.studies.approve.study_text import describe_coordinator, describe_study
 
-_FONT_SIZES = {2700: 9.5, 3700: 8.5}  # number of characters: the largest size, in points, that fits A4 or Letter
+# By the length of the text in characters: the largest font size, in points, at which it fits one A4 or Letter page.
+_FONT_SIZES = {2700: 9.5, 3700: 8.5}
 _SMALLEST_FONT_SIZE = 7.5
 _ANNEX = ("Columns", "Settings", "Labels")
 _DRAFT = Notice(

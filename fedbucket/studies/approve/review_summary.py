@@ -1,7 +1,8 @@
 """The first screen of a review, which a person reads in a minute. `review_text` has everything else.
 
-Only the purpose and the organisation's name are the coordinator's words. All other lines come from the settings, with
-the columns' own names: a label, a unit or a noun could describe another study than the one that runs.
+Only the purpose and the organisation's name are free text from the coordinator. All other lines are derived from the
+settings, and use the columns' real names. The coordinator's labels and units are not shown, because they could make
+the study look different from the one that actually runs.
 """
 
 from collections.abc import Iterator, Sequence
@@ -32,7 +33,7 @@ _NAME_WORDS = 6
 _NAMED_COLUMNS = 30
 _WITHOUT_DP = ("no-privacy", "reconstruction")
 _SITE_EFFECTS = ("site-effects", "noised-site-effects")
-_LETTERS_PER_WORD = 12  # bounds a text that has no spaces
+_LETTERS_PER_WORD = 12  # turns a limit on words into one on characters, so that text without spaces is cut too
 
 
 class SummaryLine(NamedTuple):
@@ -74,12 +75,12 @@ class ReviewSummary:
 
     @property
     def warnings(self) -> tuple[Notice, ...]:
-        """The other notices."""
+        """All notices except `danger`."""
         return tuple(notice for notice in self.notices if notice != self.danger)
 
 
 def summarize_study(settings: FederationSettings, notices: Sequence[Notice] | None = None) -> ReviewSummary:
-    """Return the part that is the same for every member. `notices` default to those of the settings."""
+    """Return the part of the summary that all members share. By default, `notices` are derived from the settings."""
     if notices is None:
         notices = list_study_notices(settings)
     study = settings.study

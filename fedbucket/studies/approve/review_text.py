@@ -19,7 +19,7 @@ from fedbucket.studies.propose.changes import describe_changes, find_changes
 from fedbucket.studies.propose.protection import list_weakenings
 from fedbucket.wording import capitalize_first, join_first_few
 
-_DATA = {
+_DATA_VERDICTS = {
     "fits": "The local data fit the study's schema.",
     "unfit": "The local data do not fit the study.",
     "unreadable": "The local data were not checked: they cannot be read from here.",
@@ -33,7 +33,7 @@ _SHEET_VALUE = 40  # the most characters of a changed value on the sheet
 
 
 def list_sections(review: Review, brief: bool = False) -> dict[str, list[str]]:
-    """Return the paragraphs under each heading. They hold the parent's text, unescaped.
+    """Return the paragraphs under each heading. They quote text from the parent, which the caller must escape.
 
     Args:
         brief: shorten long lists to fit one page, and leave out what was found in the data.
@@ -58,8 +58,8 @@ def _describe_data(review: Review, brief: bool) -> list[str]:
     if checks is None or review.table.current is None:
         return []
     if brief:
-        return [_DATA[checks.data]]
-    lines = [_DATA[checks.data], *checks.details]
+        return [_DATA_VERDICTS[checks.data]]
+    lines = [_DATA_VERDICTS[checks.data], *checks.details]
     if checks.data == "unfit":
         lines.append(_OFFER_ANOTHER.format(name=review.table.label or "NAME"))
         if review.table.label is None:

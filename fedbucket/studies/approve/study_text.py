@@ -12,8 +12,8 @@ from fedbucket.protocol.settings import FederationSettings, Guarantee
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
 from fedbucket.wording import join_first_few
 
-SHEET_NAMES = 30  # names that fit one page
-_LARGEST_FACTOR = 20  # the ε beyond which e^ε says nothing to a reader
+SHEET_NAMES = 30  # the most names in one list that still let the sheet fit one page
+_MAX_EXPLAINED_EPSILON = 20  # beyond this, the factor e^ε is too large to mean anything to a reader
 _UNITS = {"example": "one row", "person": "one person's rows", "client": "one organisation's data"}
 _ONLY_FOR_TASKS = ("train", "strategy", "stop", "metrics")
 
@@ -35,7 +35,7 @@ def describe_study(settings: FederationSettings, brief: bool) -> dict[str, list[
 
 
 def describe_coordinator(organisation: str | None) -> str:
-    """Return who coordinates, in the parent's own words."""
+    """Return a sentence that quotes the name which the coordinating organisation gave for itself."""
     if organisation is None:
         return "The coordinating organisation has not given its name: ask for it."
     return f"Coordinating organisation: “{organisation}”."
@@ -118,7 +118,7 @@ def _explain_epsilon(guarantee: Guarantee, has_both_totals: bool) -> str:
         change = f"adding or removing {unit}"
     else:
         change = f"replacing {unit}"
-    if epsilon > _LARGEST_FACTOR:
+    if epsilon > _MAX_EXPLAINED_EPSILON:
         return f"This ε is so large that {change} can make an outcome of the study almost certain."
     factor = math.ceil(10 * math.exp(epsilon)) / 10
     return (

@@ -83,9 +83,10 @@ def _run_round(
 
 
 def _choose_honest_clients(settings: FederationSettings, client: str) -> set[str]:
-    """Return `client` and the others whose noise is in the least noisy sum.
+    """Return the clients that add noise in the audit: `client`, and as few others as the guarantee allows.
 
-    Their number is the claimed one, but at most a quorum less the colluding clients, so that a false claim is caught.
+    The guarantee claims a minimum number of honest clients in every sum. That number is capped here at the quorum
+    minus the colluding clients, so that the audit fails if the claim counts more clients than a sum must contain.
     """
     others = [name for name in settings.roster if name != client]
     honest_in_quorum = settings.round.quorum - secure_aggregation(settings).colluding

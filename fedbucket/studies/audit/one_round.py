@@ -54,9 +54,9 @@ log = logging.getLogger(__name__)
 
 _CANARY_DIMENSION = 64  # weights in the canary game; the guarantee does not depend on their number
 _ROWS = 128  # rows that a probe is trained on
-_GENERAL_ROWS = 32  # the same on the general path, which takes longer per row
+_GENERAL_ROWS = 32  # rows for a probe on the general gradient path, which takes longer per row
 _PROBES = 24  # hostile models that are tried before the training game
-_TRAININGS = 100  # the fewest runs per data set: fewer could refute little at a confidence of 99.99%
+_MIN_TRAININGS = 100  # the fewest runs per data set: fewer could refute little at a confidence of 99.99%
 _OVERSIZE_FACTOR = 10.0  # a canary that must be clipped is this many times too long
 
 
@@ -100,7 +100,7 @@ def audit_round(
 
     training_bound = None
     general_bound = None
-    trainings = max(_TRAININGS, trials // 10)
+    trainings = max(_MIN_TRAININGS, trials // 10)
     if _trains_networks(mechanism):
         with one_thread():
             seed = int(uniforms(1)[0] * 2.0**53)  # a uniform float64 has 53 random bits
@@ -151,7 +151,10 @@ def _canary_length(mechanism: Mechanism, norm: float) -> float:
 
 
 def _trains_networks(mechanism: Mechanism) -> bool:
-    """Return whether the training games apply. Several steps with noise only at the end need a convex model."""
+    """Return whether the training games, which train neural networks, apply to this mechanism.
+
+    They do not if noise is added only after several local steps, because that guarantee needs a convex model.
+    """
     one_step = mechanism.settings.train.local_epochs == 1 or mechanism.canary_norm is None
     return mechanism.privacy.unit == "example" and one_step
 

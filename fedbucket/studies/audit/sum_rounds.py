@@ -1,8 +1,8 @@
 """The audit of a table model that is fitted from bounded sums, in one round of each kind.
 
 Canaries test the noise: every element of a sum is at the bound in one data set and zero in its neighbour. Elements
-have independent noise, so each is one trial. With secure aggregation the score is the total of as many clients' shares
-as any readable total contains, each rounded as a masked update is.
+have independent noise, so each is one trial. With secure aggregation, the attacker sees a total with the noise shares
+of the fewest honest clients that the guarantee allows. Each share is rounded to fixed point, like a masked update.
 
 Synthetic neighbouring data test the bound itself, under the global models of a hostile parent.
 """
@@ -51,7 +51,7 @@ def audit_plan(
     """Audit the first round of each kind and size, and the last round.
 
     Args:
-        trials: the number of trials with a canary, and of those without.
+        trials: the number of trials with a canary. As many are run without one.
         confidence: the probability that all lower bounds hold together.
 
     Raises:

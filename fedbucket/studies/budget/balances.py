@@ -127,7 +127,7 @@ class Balance:
 
     @property
     def title(self) -> str:
-        """The ledger's name, with its tables unless that is only the default one."""
+        """The ledger's name, followed by its tables unless it covers only the default table."""
         if set(self.tables) <= {DEFAULT_TABLE}:
             return repr(self.dataset)
         noun = "table" if len(self.tables) == 1 else "tables"
@@ -152,7 +152,7 @@ class Balance:
         return text
 
     def describe_remainder(self) -> str:
-        """Describe the remaining budget. It exceeds a plain difference, since ε composes to less than its sum."""
+        """Describe the remaining budget. It is more than budget minus spent, since ε values compose sublinearly."""
         if self.largest_next is None or self.committed_share is None:
             return f"ε can still grow by {max(0.0, self.budget.epsilon - self.committed):.3g}"
         if not self.largest_next:
@@ -185,7 +185,7 @@ def read_balance(state: Store, dataset: str, budget: Budget, without_dp: Sequenc
         committed=committed,
         reserved_rounds=dict(Counter(charge.federation for charge in reserved)),
         charged_rounds=dict(Counter(charge.federation for charge in charges)),
-        largest_next=_largest_next(all_events, committed, budget),
+        largest_next=_largest_next_epsilon(all_events, committed, budget),
         without_dp=tuple(without_dp),
         true_bound=find_true_bound(state, chain, budget.delta),
         spent_share=None if committed_share is None else share_of_events(events, budget),
@@ -222,10 +222,12 @@ def list_ledger_tables(client: ClientSettings, dataset: str, budget: Budget) -> 
 
 
 def list_studies_without_dp(member: Member, tables: Sequence[str] = ()) -> list[str]:
-    """Return the studies that used a member's data without differential privacy, by its records and its approvals.
+    """Return the studies that used a member's data without differential privacy.
+
+    These are the studies noted beside its ledgers, and the approved studies without privacy that have started.
 
     Args:
-        tables: if given, only these tables and the other tables of their ledgers count.
+        tables: if given, count only the studies on these tables, or on tables that share a ledger with them.
     """
     client = member.client.settings
     ledgers = {client.with_table(name).dataset for name in tables or client.list_tables()}
@@ -302,7 +304,11 @@ def _find_newest_study(member: Member, dataset: str) -> FederationSettings | Non
 
 
 def list_grants(member: Member) -> dict[str, Budget]:
-    """Return the budget of each ledger: those of client.toml first, then the newest that approvers granted per unit."""
+    """Return the budget of each ledger, by the ledger's name.
+
+    The budgets in client.toml come first. They are followed by the budgets that approvers granted for other privacy
+    units with `--other-budget`. If a ledger has several grants, the newest counts.
+    """
     client = member.client.settings
     tables = [client.with_table(name) for name in client.list_tables()]
     budgets = {table.dataset: table.budget for table in tables if table.budget}
@@ -317,7 +323,7 @@ def list_grants(member: Member) -> dict[str, Budget]:
     return budgets
 
 
-def _largest_next(events: list[PrivacyEvent], committed: float, budget: Budget) -> float | None:
+def _largest_next_epsilon(events: list[PrivacyEvent], committed: float, budget: Budget) -> float | None:
     """Return the largest ε of one more Gaussian study, rounded down to two decimals; None after other mechanisms.
 
     Gaussian mechanisms compose by adding μ² (Dong, Roth and Su, 2019).

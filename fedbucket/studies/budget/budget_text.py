@@ -10,7 +10,7 @@ from fedbucket.protocol.settings.tables.model_entry import MODEL_EPSILON
 from fedbucket.protocol.settings.tables.models import STATISTICS_EPSILON, VALIDATION_EPSILON
 from fedbucket.wording import format_compact
 
-_TYPICAL = {"model": MODEL_EPSILON, "validation": VALIDATION_EPSILON, "baseline table": STATISTICS_EPSILON}
+_TYPICAL_EPSILONS = {"model": MODEL_EPSILON, "validation": VALIDATION_EPSILON, "baseline table": STATISTICS_EPSILON}
 _TYPICAL_DELTA = 1e-5
 _UNITS = {"example": "row", "person": "person", "client": "site"}
 
@@ -21,7 +21,9 @@ def format_left(committed_share: float) -> str:
 
 
 def format_epsilon(epsilon: float | str, terms: Budget | Guarantee) -> str:
-    """Return an ε with its unit and δ. The unit is never a study's own noun, which its coordinator chooses.
+    """Return an ε with its unit and δ.
+
+    The unit is always "row", "person" or "site". `table.noun` is not used, because the coordinator chooses it freely.
 
     Example:
         format_epsilon(2.0, guarantee) == "ε = 2 per person, δ = 1e-5"
@@ -43,7 +45,7 @@ def describe_typical_studies(budget: Budget, committed_share: float = 0.0) -> st
     """Return how many studies of each kind a budget, or what is left of it, pays for at their default ε."""
     share_left = max(0.0, 1 - committed_share)
     amounts = []
-    for kind, epsilon in _TYPICAL.items():
+    for kind, epsilon in _TYPICAL_EPSILONS.items():
         share = share_of_epsilon(epsilon, _TYPICAL_DELTA, budget)
         number = math.floor(share_left / share) if share else 0
         if number:

@@ -17,10 +17,13 @@ from fedbucket.protocol.settings import FederationSettings
 
 
 def find_uncharged(member: Member, must_reach: str | None = None) -> list[Uncharged]:
-    """Return the studies whose charges are missing. For a relayed member, these are what its function has found.
+    """Return the studies whose charges are missing from the member's ledgers.
+
+    The ledgers are compared with each consortium's bucket. For a relayed member, its cloud function does that, and
+    the function's stored findings are returned.
 
     Args:
-        must_reach: the consortium whose bucket must be reachable; None for all of them, and "" for none.
+        must_reach: the consortium for which an unreachable bucket is an error. None means all, and "" means none.
     """
     for membership in member.client.settings.consortium:
         try:
@@ -83,7 +86,7 @@ def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
 
 
 def _find_paying_ledger(member: Member, settings: FederationSettings) -> str:
-    """Return the ledger recorded at the approval. If the backup lacks that record, return the current table's."""
+    """Return the ledger that was recorded at approval. If that record is lost too, use the current table's ledger."""
     bound = find_bound_table(member, settings.name)
     if bound:
         return bound.ledger

@@ -1,4 +1,4 @@
-"""Try a task on a client's data, for `check` and `approve`. Real rows decide the result, so it stays at the client."""
+"""Try a task on a client's data, for `check` and `approve`. The result depends on private data, and is never sent."""
 
 import sys
 import time
@@ -30,7 +30,7 @@ class Preflight:
     Attributes:
         messages: the notes of a task that passed, or the reason for another outcome.
         round_seconds, total_seconds: the estimated computing time of one round and of all; None if it is unknown.
-        notices: what a person must know before deciding. The messages have their texts.
+        notices: what a person must know before deciding. Each notice's text is also in `messages`.
     """
 
     outcome: Outcome
@@ -77,7 +77,7 @@ def run_preflight(
         folder: the folder of the client.toml.
         task: the task's file or folder; None for a model that is fitted from sums.
         cache: a folder for data that are downloaded from a bucket.
-        is_table_judged: whether the caller has already decided that the table fits, so that the site need not.
+        is_table_judged: whether the caller has already checked that the table fits. That check is then skipped.
     """
     if task is None or task == BUILT_IN["statistics"]:
         return None
@@ -125,7 +125,7 @@ def _check_and_time(site: Site[Any]) -> Preflight:
 
 
 def _to_notices(site: Site[Any], notes: list[str]) -> tuple[Notice, ...]:
-    """Return a notice for each note: the model's own warning with that text, or else a remark."""
+    """Turn each note into a notice. If the model has a warning with the same text, use it to keep its code."""
     if not notes:
         return ()
     model_warnings = {notice.sentence: notice for notice in site.list_model_notices()}

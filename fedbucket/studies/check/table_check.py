@@ -19,7 +19,7 @@ from fedbucket.wording import count, join_first_few, percent, series
 
 _SIZE_TOLERANCE = 0.1  # the share by which a declared size may differ from the true size
 _ROUNDING_STEP = 10  # `join` rounds a declared size up to at least a multiple of this
-_SHOWN_STRAYS = 3  # examples of invalid cells per column
+_INVALID_CELLS_SHOWN = 3  # examples of invalid cells per column
 
 
 def check_table(
@@ -33,7 +33,7 @@ def check_table(
 
     Args:
         site: used to try the task's encoding of rows, and to count the rows of an exact sum. None skips both.
-        size: the warning of `judge_size`.
+        size: the warning from `judge_size` about a table that is large for the memory, if there is one.
     """
     checked = fitness.checked
     table = settings.table
@@ -101,7 +101,7 @@ def _declares_whole_table(declared: int, checked: Checked, settings: FederationS
 
 
 def _declares_persons(entry: ClientEntry | None, checked: Checked, settings: FederationSettings) -> bool:
-    """Return whether an exact study has the count of persons that a member declared when it joined."""
+    """Return whether, in an exact study, the declared size matches the number of persons instead of rows."""
     if entry is None or checked.trained_persons is None or not settings.sends_exact_sums:
         return False
     return entry.fits(*divide_as_declared(settings, checked.trained_persons, 0))
@@ -229,7 +229,7 @@ def _describe_rows(findings: TableFindings) -> Iterator[str]:
     if not findings.as_declared and findings.usable_rows != 0:
         advice = "any new declaration is public: round it, and count before the inclusion criteria"
         yield f"{findings.declared} rows are declared, but there are {checked.trained} to train on: {advice}"
-    if not findings.summed_persons:  # otherwise the study names the persons
+    if not findings.summed_persons:  # with a person column, there is no need to guess which rows belong together
         yield from _describe_repeated_rows(findings)
 
 
@@ -244,7 +244,7 @@ def _describe_invalid_cells(checked: Checked) -> Iterator[str]:
         line = f"{name}: {series(shares)}"
         strays = list(checked.strays.get(name, ()))
         if strays:
-            examples = ", ".join(repr(cell) for cell in strays[:_SHOWN_STRAYS])
+            examples = ", ".join(repr(cell) for cell in strays[:_INVALID_CELLS_SHOWN])
             line += f" (such as {examples})"
         yield line
 

@@ -16,7 +16,8 @@ from fedbucket.tables.checks.fitness import Fitness
 from fedbucket.tables.detect.file_section import format_declaration
 from fedbucket.wording import capitalize_first, join_first_few
 
-# A table has outgrown its card at this multiple of the card's size, which counts only the training rows (four fifths).
+# A table counts as outgrown at this multiple of the size on the member's card. Even an unchanged table has 1.25 times
+# that size, because the card counts only the training rows, which are four fifths.
 _OUTGROWN_FACTOR = 1.5
 
 
@@ -25,9 +26,9 @@ class TableFindings:
     """The findings on a client's table. They have no noise, so they must stay with the client.
 
     Attributes:
-        checked: the counts. A held-out row that the evaluation cannot use counts with those to train on.
+        checked: the table's counts. A held-out row that the evaluation cannot use is counted as a training row.
         usable_rows: how many rows enter a sum; None if they were not counted.
-        cells: for an exact study, the cell of all summed rows, followed by the other cells, the smallest first.
+        cells: the groups of rows that an exact study sums over. All rows come first, then the groups by rising size.
         declared, as_declared: the client's declared size, and whether it suits the table.
         row_dependence: how the task lets one row affect others.
     """
@@ -86,7 +87,11 @@ class TableFindings:
 
     @property
     def fits(self) -> bool:
-        """Whether the client can answer the study. Under privacy, the lack of rows never decides a verdict."""
+        """Whether the client can take part in the study with this table.
+
+        In a private study, a table fits even if no row is left to train on. Otherwise the parent could choose
+        criteria that select one person, and learn from a refusal that this person is absent.
+        """
         settings = self.settings
         fitness = self.fitness
         counts = self.fitness.checked

@@ -16,7 +16,7 @@ from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE, TEST_SE
 
 DEFAULT_SITES = 3
 MAX_SITES = len(ascii_lowercase)
-_SIZES = (200, 150, 100)  # the sites' relative sizes, repeated if there are more than three sites
+_RELATIVE_SIZES = (200, 150, 100)  # the sites' relative sizes, repeated if there are more than three sites
 _MIN_ROWS = 40
 _SMALLEST_EPSILON = 1e-3  # noise cannot be calibrated for a smaller ε
 _EXAMPLES_COMMENT = "          # declared: the weight in the average; at least the rows to train on"
@@ -36,8 +36,8 @@ def new_federation(
 
     Args:
         template: an entry of `TEMPLATES`; None for a small PyTorch model of tables.
-        epsilon: for one example, with δ = 1e-5; None for no differential privacy. From three sites on, it comes with
-            secure aggregation.
+        epsilon: the privacy loss for one example, at δ = 1e-5; None for no differential privacy. A private study with
+            at least three sites also gets secure aggregation.
         mechanism: "ornstein-uhlenbeck" or "dp-sgd"; None for the template's default.
         sites: how many clients share the synthetic examples.
         sampling_probability: the share of the examples in each private step; None for the default.
@@ -81,8 +81,8 @@ def new_federation(
 
 def _share_rows(sites: int, scale: int) -> dict[str, int]:
     """Return each site's number of examples. Their total hardly depends on the number of sites."""
-    weights = list(islice(cycle(_SIZES), sites))
-    total_rows = scale * sum(_SIZES)
+    weights = list(islice(cycle(_RELATIVE_SIZES), sites))
+    total_rows = scale * sum(_RELATIVE_SIZES)
     sizes = {}
     for letter, weight in zip(ascii_lowercase[:sites], weights, strict=True):
         sizes[f"hospital-{letter}"] = max(_MIN_ROWS, total_rows * weight // sum(weights))

@@ -9,7 +9,7 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.settings import FederationSettings, check_identifier, validate
 from fedbucket.studies.create import fill
 
-_QUORUM = 2
+_DEFAULT_QUORUM = 2
 
 
 def deployed_federation(path: Path, cards: Path) -> Path:
@@ -29,7 +29,7 @@ def deployed_federation(path: Path, cards: Path) -> Path:
     if not inboxes:
         raise SettingsError(str(cards), ["expected the sites' cards, each under the site's id: hospital-a.json"])
     clients = "\n".join(_format_entry(client, inbox) for client, inbox in inboxes.items())
-    text = fill("federation.toml", name=path.name, quorum=str(min(_QUORUM, len(inboxes))), clients=clients)
+    text = fill("federation.toml", name=path.name, quorum=str(min(_DEFAULT_QUORUM, len(inboxes))), clients=clients)
     validate(FederationSettings, tomllib.loads(text), str(cards))
     path.mkdir(parents=True)
     (path / "federation.toml").write_text(text, encoding="utf-8")

@@ -74,8 +74,8 @@ class ExternalRequest:
         weights: a safetensors or .npz file with the initial weights, or the content of a safetensors file.
         examples: each client's declared number of examples.
         epsilon: the privacy loss for one `unit`, at δ = 1e-5; None for no differential privacy.
-        masked: whether to use secure aggregation; None uses it with an ε, from three clients on.
-        unit: "client" for finished weights, or "example" for private steps.
+        masked: whether to use secure aggregation. With None, it is used in a private study of at least three clients.
+        unit: "client" if the scripts submit trained weights, or "example" if they take private gradient steps.
         sampling_probability: with unit "example", the share of the examples in each round; None proposes one.
         quorum: how many clients a round needs; None for all under secure aggregation, and otherwise a majority.
         share_metrics: whether scripts send their metrics, without noise.
@@ -107,7 +107,7 @@ def write_external_federation(path: Path, request: ExternalRequest) -> Federatio
         check_identifier(name)
     if path.exists():
         raise SettingsError(str(path), ["already exists; expected a new folder"])
-    is_masked = _choose_masks(request)
+    is_masked = _uses_secure_aggregation(request)
     initial, request = _read_initial_weights(request)
 
     (path / "clients").mkdir(parents=True)
@@ -129,7 +129,7 @@ def write_external_federation(path: Path, request: ExternalRequest) -> Federatio
     return settings
 
 
-def _choose_masks(request: ExternalRequest) -> bool:
+def _uses_secure_aggregation(request: ExternalRequest) -> bool:
     """Return whether to use secure aggregation; raises SettingsError if it is requested for too few clients."""
     can_mask = len(request.examples) >= MIN_MASKED_CLIENTS
     if request.masked is None:
@@ -154,7 +154,7 @@ def _read_initial_weights(request: ExternalRequest) -> tuple[bytes, ExternalRequ
 
 
 def draft_settings(name: str, request: ExternalRequest) -> FederationSettings:
-    """Return a request's settings without masks and sampling, which do not shape its initial model."""
+    """Return just enough settings to build the initial model. Secure aggregation and sampling are left out."""
     text = _format_federation(name, replace(request, sampling_probability=1.0), {})
     return validate(FederationSettings, tomllib.loads(text), "federation.toml")
 

@@ -51,8 +51,8 @@ def _passes_client_fn(node: ast.AST) -> bool:
 def infer_train_config(client: ast.Module, server: ast.Module, run_config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings that the server would send besides the run config.
 
-    A value comes from the server's source, where it is a constant or an entry of the run config. A key that the server
-    does not show gets the entry with the same meaning, as "lr" gets "learning-rate".
+    Values are read from the server's source, if they are constants or entries of the run config there. For a key that
+    only the client mentions, the run config is searched for a synonym: "lr" gets the value of "learning-rate".
     """
     sent_entries = dict(_list_sent_entries(server))
     normalized_config = {_normalize_key(name): value for name, value in run_config.items()}

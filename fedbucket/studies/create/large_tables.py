@@ -14,7 +14,10 @@ from fedbucket.wording import join_first_few, series
 
 
 def note_sampling(proposal: SchemaProposal, sites: Sites, checked: Mapping[str, Checked]) -> SchemaProposal:
-    """Return the proposal with a note on what rests on a sample, and the exact number of rows without a target."""
+    """Return the proposal with a notice that lists the choices which were made from a sample of the rows.
+
+    If the number of rows without a target came from the sample, it is replaced by the exact count.
+    """
     table = proposal.table
     sampled = [name for name in sites.names if sites.is_sampled(name)]
     if proposal.unknown and table.target in sampled:

@@ -43,7 +43,7 @@ def format_masks(is_optional: bool, fallback_quorum: int | None) -> str:
 
 
 def limit_unmasked_epsilon(settings: FederationSettings) -> float:
-    """Return a `max_epsilon_if_masks_fail` that admits a private federation."""
+    """Return a `max_epsilon_if_masks_fail` for a client.toml that is large enough to accept these settings."""
     assert settings.guarantee is not None, "only a private federation has an ε"
     usual_limit = IF_MASKS_FAIL * settings.guarantee.epsilon
     needed_limit = math.ceil(epsilon_if_masks_fail(settings) or 0)

@@ -38,7 +38,11 @@ def add_sampling(text: str, share: float | None) -> str:
 
 
 def propose_share(settings: FederationSettings) -> float:
-    """Return the smallest usual share that suits a full-batch study, or 1 if none does."""
+    """Return the sampling probability to propose for a full-batch study, or 1 for no sampling.
+
+    It is the smallest of `_SHARES` that gives enough passes over the data, and does not raise the ε that holds if
+    secure aggregation fails by more than `_LARGEST_RISE`.
+    """
     examples = sum(entry.examples for entry in settings.client)
     if examples < MIN_SAMPLED or find_spec("dp_accounting") is None:
         return 1.0

@@ -14,11 +14,16 @@ _SETTING_COMMENTS = {
     "outcome_required": "  # the target was guessed, so counts and baseline tables keep rows without it",
     "pairs": '          # pairwise interactions: true, false, or "auto" if the rows and the noise allow them',
     "site_effects": "     # an intercept per site, which shows each site's size and outcome rate",
-    "link": '            # effects are factors; with "identity" they add up',
+    "link": '            # effects multiply; with "identity" they add up',
     "never_negative": "   # no prediction is below 0",
     "event_first": "      # predictions list the event, which is the target's last level, first",
 }
 _LEARNED_COMMENT = """\
+# These columns' ranges or levels were read from real data. Replace them with public values and remove the columns from
+# `learned`, or estimate them privately with `fedbucket statistics`.
+"""
+# The same comment in files that earlier releases wrote. It is removed with the setting too.
+_EARLIER_LEARNED_COMMENT = """\
 # Of these columns the range or the levels come from somebody's data. Agree on public ones, and take the names out; or
 # let `fedbucket statistics` put ranges and levels with noise in their place.
 """
@@ -59,7 +64,7 @@ def _format_settings(table: Table) -> Iterator[str]:
 
 
 def _format_section(path: str, content: Mapping[str, Any]) -> list[str]:
-    """Return the lines of a model's own section, followed by those of its subsections."""
+    """Return the TOML lines of a section such as `[table.baseline]`, followed by its subsections."""
     lines = ["", f"[{path}]"]
     lines += [
         f"{_format_key(name)} = {_format_value(value)}"
@@ -73,9 +78,9 @@ def _format_section(path: str, content: Mapping[str, Any]) -> list[str]:
 
 
 def replace_learned_columns(text: str, table: Table) -> str:
-    """Return a federation.toml in which the learned columns are replaced by those of `table`."""
+    """Return the federation.toml in `text`, with each column that it lists in `learned` redefined as in `table`."""
     if not table.learned:
-        text = text.replace(_LEARNED_COMMENT, "")
+        text = text.replace(_LEARNED_COMMENT, "").replace(_EARLIER_LEARNED_COMMENT, "")
     document = tomlkit.parse(text)
     table_section: Any = document["table"]
     for name in table_section["learned"]:

@@ -24,7 +24,7 @@ class PrivateSettings(NamedTuple):
 
     Attributes:
         rounds, learning_rate, sampling_probability: the settings for DP-SGD, which uses plain SGD.
-        scale: how many times as many examples the clients get: a model trained from scratch needs more under noise.
+        scale: a factor on the number of synthetic examples. Under noise, a model trained from scratch needs more.
         mechanism: the template's default mechanism.
         server_rate: FedAdam's learning rate, where a round is one full-batch step.
     """

@@ -42,7 +42,7 @@ from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.width import refuse_wide_table
 from fedbucket.wording import count
 
-_QUORUM = 2
+_DEFAULT_QUORUM = 2
 _LEARNING_RATES = {"classification": 4.0, "regression": 0.75}  # these do not overshoot on rows of norm at most 1
 _LOCAL_FILES = ("clients/", "local.toml")  # needed only for a run on this machine
 
@@ -101,14 +101,14 @@ def federation_from(
     epsilon: float | None = DEFAULT_EPSILON,
     encoder: ModelRequest | None = None,
 ) -> tuple[list[Path], SchemaProposal]:
-    """Write a federation folder at `path`, and return its files and the proposal. The federation gets its name.
+    """Write a federation folder at `path`, and return its files and the proposal. The folder names the federation.
 
     The data are not copied. Only the proposed schema and each client's declared number of rows come from them.
 
     Args:
         files: files, folders of shards, or URLs of objects or prefixes in buckets.
         model: the value of `table.model`. None takes the default.
-        person: the column that identifies a person; None looks for one, and "" takes none.
+        person: the column that identifies a person. With None it is detected, and with "" no such column is used.
         regression: asks for a generalised linear model, a survival model or a validation.
         include: inclusion criteria, such as `age >= 18`.
         epsilon: the privacy loss for one row or person at δ = 1e-5; None for no differential privacy.
@@ -140,10 +140,11 @@ def draft_trial(
     epsilon: float | None = None,
     masked: bool | None = None,
 ) -> Trial:
-    """Return the folder that `federation_from` would write. A private study's `epsilon` defaults to its kind's.
+    """Return the folder that `federation_from` would write, without writing it.
 
     Args:
-        masked: whether it has secure aggregation; None proposes that where it can hide anything.
+        epsilon: the ε of a private study. With None, the default for the kind of model is used.
+        masked: whether to use secure aggregation. With None, it is used wherever it is possible.
     """
     check_identifier(path.name)
     _require_new(path)
@@ -217,12 +218,12 @@ def _draft_federation(
     unit = choose_unit(protects_persons, model)
     examples = {name: declared_examples(file, checked[name], proposal.table, unit) for name, file in clients.items()}
     table = request.adapt_to_roster(proposal.table, examples, scope.is_private)
-    proposal = _doubt_copies(replace(proposal, table=table), checked)
+    proposal = _flag_duplicate_inputs(replace(proposal, table=table), checked)
 
     protection = format_privacy(epsilon, unit)
     private_keys: dict[str, str] = {}
     public_keys: dict[str, str] = {}
-    if _choose_masks(masked, len(clients), table):
+    if _uses_secure_aggregation(masked, len(clients), table):
         private_keys, public_keys = generate_keys(list(clients))
         if kind_named(model).keeps_full_quorum:
             fallback_quorum = None
@@ -243,7 +244,7 @@ def _draft_federation(
     return proposal, federation, private_keys
 
 
-def _doubt_copies(proposal: SchemaProposal, checked: Mapping[str, Checked]) -> SchemaProposal:
+def _flag_duplicate_inputs(proposal: SchemaProposal, checked: Mapping[str, Checked]) -> SchemaProposal:
     doubtful = dict(proposal.doubtful)
     for name, doubt in _describe_copies(checked, proposal.table).items():
         if name in doubtful:
@@ -256,7 +257,11 @@ def _doubt_copies(proposal: SchemaProposal, checked: Mapping[str, Checked]) -> S
 def _declare_file(
     proposal: SchemaProposal, client: str, source: Source, checked: Checked
 ) -> tuple[SchemaProposal, str]:
-    """Return the proposal with a doubt about each column that a client loses, and that client's `[file]` section."""
+    """Return the updated proposal, and the `[file]` section for one client's client.toml.
+
+    If the schema discards a class or most values of a column at this client, the section accepts that loss, and the
+    proposal flags the column as doubtful.
+    """
     table = proposal.table
     # A loss in a column of risks is never accepted by default: percentages below 1 would be read as probabilities.
     lost_columns = [name for name, _ in list_losses(checked, table) if name != table.risk_column]
@@ -279,7 +284,7 @@ def _format_local(table: Table, rows_without_site: int, sites_per_person: int) -
     return "\n".join(lines + body)
 
 
-def _choose_masks(masked: bool | None, clients: int, table: Table) -> bool:
+def _uses_secure_aggregation(masked: bool | None, clients: int, table: Table) -> bool:
     is_possible = can_mask(clients, table.per_site)
     if masked and not is_possible:
         raise RequestError("masked", "secure aggregation needs at least three sites, and excludes results per site")
@@ -289,7 +294,7 @@ def _choose_masks(masked: bool | None, clients: int, table: Table) -> bool:
 def _choose_quorum(table: Table, clients: int) -> int:
     """Return the quorum without secure aggregation."""
     if table.holds_out_rows:
-        return min(_QUORUM, clients)
+        return min(_DEFAULT_QUORUM, clients)
     return clients
 
 
@@ -340,7 +345,7 @@ def _check_site(client: str, source: Source, table: Table) -> Checked:
 
 
 def _describe_copies(checked: Mapping[str, Checked], table: Table) -> dict[str, str]:
-    """Return a doubt about an encoder's column if its texts or images repeat, within a site or between sites."""
+    """Return a warning, keyed by the encoder's column, if texts or images repeat within a site or between sites."""
     within = sum(site.copies for site in checked.values())
     sites_per_content = Counter(content for site in checked.values() for content in site.contents)
     between = sites_per_content.total() - len(sites_per_content)

@@ -21,7 +21,7 @@ from fedbucket.tables.schema.width import refuse_wide_headers
 from fedbucket.wording import make_id
 
 DATA_FOLDER = "data"
-_DEALING_SEED = 0  # the same table always gives the same sites
+_SPLIT_SEED = 0  # the same table always gives the same sites
 _FILE_SUFFIXES = re.compile(r"(\.\w+)?(\.(gz|bz2|xz|zip))?$")  # such as .csv or .csv.gz
 
 
@@ -113,7 +113,7 @@ def find_sites(data: SiteData, person: str | None, uses_all_columns: bool = Fals
     """Return the sites of a list of files, of named tables, or of one table.
 
     Args:
-        person: the column that identifies a person; None looks for one, and "" takes none.
+        person: the column that identifies a person. With None it is detected, and with "" no such column is used.
         uses_all_columns: whether a proposal will consider all columns, in which case a very wide table is refused.
     """
     if isinstance(data, OneTable):
@@ -125,7 +125,9 @@ def find_sites(data: SiteData, person: str | None, uses_all_columns: bool = Fals
 
 @contextmanager
 def open_tables(tables: Mapping[str, TableSource], uses_all_columns: bool = False) -> Iterator[Sites]:
-    """Yield the tables as local files. Temporary copies are deleted afterwards, so errors name the site instead.
+    """Yield the tables as local files, and delete any temporary copies afterwards.
+
+    In error messages, the path of a temporary copy is replaced by the site's name.
 
     Args:
         uses_all_columns: whether a proposal will consider all columns, in which case a very wide table is refused.
@@ -168,7 +170,7 @@ def _divide(data: OneTable, person: str | None, uses_all_columns: bool) -> Trial
         if data.sites is None:
             division = divide_by_column(whole, str(data.site))
         else:
-            shuffle = np.random.default_rng(_DEALING_SEED).permutation
+            shuffle = np.random.default_rng(_SPLIT_SEED).permutation
             division = deal_at_random(whole, data.sites, person, shuffle)
     parts = {name: HeldTable(rows, division.suffix, division.declared) for name, rows in division.contents.items()}
     return _name_sites(parts, division.rows_without_site)
@@ -177,7 +179,7 @@ def _divide(data: OneTable, person: str | None, uses_all_columns: bool) -> Trial
 def _name_sites(tables: Mapping[str, TableSource], rows_without_site: int = 0) -> TrialSites:
     _refuse_repeats([table for table in tables.values() if not isinstance(table, HeldTable)])
     suggested_ids = [make_id(name) for name in tables]
-    # No site gets an id that several names suggest, as "A+" and "A-" do: `at_site` would take one site for another.
+    # "A+" and "A-" both suggest the id "a". Neither gets it, because `at_site` would then confuse the two sites.
     unambiguous_ids = [client if suggested_ids.count(client) == 1 else "" for client in suggested_ids]
     unique_ids = _make_unique(unambiguous_ids, reserved=suggested_ids)
     ids = dict(zip(tables, unique_ids, strict=True))

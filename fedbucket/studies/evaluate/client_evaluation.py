@@ -71,7 +71,7 @@ def evaluate_global_model(
     if federated is None or local_only is None:
         raise TaskError(
             f"{client.data}: expected training rows and held-out rows, which the evaluation needs. A task returns them "
-            "for the split 'validation'; for a table, run `fedbucket check` on this site"
+            "for the split 'validation'; for a table, run `fedbucket check` on your client.toml"
         )
     local_models = site.find_own_models()
     return ClientEvaluation(

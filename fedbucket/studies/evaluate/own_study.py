@@ -29,7 +29,8 @@ def open_study(path: Path, study: str) -> tuple[Store, ClientSettings]:
     if has_custom_task and not is_approved:
         raise ConsentRefused(f"{member.id} has not approved {study}, so its task is not run")
     task = find_task(Installed(tasks=dict(member.list_tasks()), has_torch=True), settings)
-    budget = None  # nothing is charged, so the study's own ε can stand in for another unit's budget
+    # The consent check needs a budget in the study's unit. Nothing is charged here, so the study's own ε will do.
+    budget = None
     guarantee = settings.guarantee
     if guarantee is not None:
         budget = Budget(

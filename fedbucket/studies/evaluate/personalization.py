@@ -33,8 +33,8 @@ class Personalization:
         file: the model as a safetensors file.
         scores: the held-out scores of "federated", "personalized" and, for a table, "best_alone". It is empty if the
             site has no held-out rows.
-        refitted: the model in `file`, if that was fitted again with the held-out rows.
-        sampled_share: the share of the site's rows that it was fitted on, which is below 1 for a large table.
+        refitted: the model after a second fit that includes the held-out rows, if any. `file` then holds this model.
+        sampled_share: the share of the site's rows that the model was fitted on. It is below 1 for a large table.
     """
 
     model: Personalized

@@ -70,7 +70,7 @@ class Draft:
 
     @property
     def own(self) -> ClientSettings:
-        """The settings with the draft's table selected."""
+        """The settings of the table that the command works on: `data`, `person` and `budget` are that table's."""
         return self.settings.with_table(self.table)
 
     def with_table_values(self, values: Mapping[str, Any]) -> "Draft":
@@ -94,7 +94,9 @@ class Draft:
 
 
 def draft_client(path: Path, client: str | None, data: str | None) -> Draft:
-    """Return the client.toml at `path`, or a new one, with this id and these data; None keeps the file's.
+    """Return a draft of the client.toml at `path`, or of a new one, with the id `client` and these data.
+
+    An argument that is None keeps the file's value.
 
     Args:
         data: a path relative to the working directory, a bucket URL, or any text that a task understands.
@@ -156,10 +158,12 @@ def add_budget(
 
 
 def add_stores(draft: Draft, given: Mapping[str, str | None]) -> Draft:
-    """Return the draft with all its private buckets. Those that it lacks default to folders in private/ID beside it.
+    """Return the draft with `state`, `approvals` and `masking_keys` set.
+
+    A missing setting defaults to a folder in private/ID beside the client.toml.
 
     Args:
-        given: a URL or a path by the setting's name. It must not contradict the draft.
+        given: the user's URL or path for each setting. It must not contradict a value that the draft has.
     """
     settings = draft.settings
     urls = {}
@@ -261,7 +265,7 @@ def check_data(draft: Draft, table: Table, is_private: bool = False) -> tuple[Dr
 
     Args:
         is_private: whether the study has differential privacy. The parent can see a refusal, so the check then uses
-            `judge_table`, whose verdict cannot be aimed at one person.
+            `judge_table`, whose verdict cannot be made to reveal whether one person is present.
     """
     settings = draft.own
     if in_bucket(settings.data):
@@ -283,8 +287,8 @@ def check_data(draft: Draft, table: Table, is_private: bool = False) -> tuple[Dr
 def estimate_examples(checked: Checked, table: Table, per_person: bool) -> int:
     """Return about how many rows or persons a private study trains on, for the card.
 
-    The exact number would show the parent whom its levels, its criteria or the hold-out rule select. This one counts
-    the rows with any value in the target, or all rows if few have one.
+    The exact number depends on the parent's levels and criteria and on the hold-out rule, so it would reveal whom they
+    select. The estimate instead counts the rows with any value in the target, or all rows if few have a value.
     """
     count = checked.rows - checked.columns[table.target].missing
     if per_person:
@@ -297,6 +301,7 @@ def estimate_examples(checked: Checked, table: Table, per_person: bool) -> int:
     if table.uses_sums:
         return trained
     # A client with more training rows than it declared must stop, so add five standard deviations of the random split.
+    # With a fifth held out, one standard deviation is √(0.2 · 0.8 · count) = 0.4 · √count.
     margin = math.ceil(2 * math.sqrt(count))
     return min(count, trained + margin)
 
@@ -336,7 +341,7 @@ def has_ledger(state: Store, dataset: str) -> bool:
 
 
 def create_folders(settings: ClientSettings) -> None:
-    """Create those of the client's private buckets that are local folders, readable only by the user."""
+    """Create the client's private buckets, if they are local folders, and make them readable only by the user."""
     for name in _STORES:
         url = getattr(settings, name)
         if not url.startswith("file://"):
@@ -354,7 +359,7 @@ def sign_card(
     random_bytes: Callable[[int], bytes],
     cloud: dict[str, Any] | None = None,
 ) -> Card:
-    """Return the client's card, signed with its key in private state, which is created unless it exists."""
+    """Return the client's signed card. The signing key is kept in private state, and is created on first use."""
     from fedbucket.client.consortium.private_keys import create_signing_key  # both need the extra "secure"
     from fedbucket.protocol.consortium.signatures import verifying_key
 

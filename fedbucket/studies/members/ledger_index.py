@@ -57,7 +57,8 @@ class LedgerIndex:
 def data_marks(folder: Path, data: str) -> list[str]:
     """Return the digests by which a data set is recognised.
 
-    The digest of its location still matches after the data have grown. That of a file's bytes matches a copy.
+    There are up to two. The digest of the location recognises a table that has grown since. The digest of a file's
+    content recognises a copy at another location.
 
     Args:
         data: the client's setting, which is relative to `folder` if it is a path.

@@ -18,9 +18,9 @@ _NEVER = "never"
 def list_unable_to_decline(store: Store, settings: FederationSettings, liveness: Liveness) -> list[str]:
     """Return the members that are too old for a study, and probably run 0.2.0, which could not even decline it.
 
-    They have sent no heartbeat although they have functions, or have answered a round before. Any other member without
-    a heartbeat has probably not started its client yet. Members that the study leaves out count too, since 0.2.0 reads
-    every study of its consortium.
+    Version 0.2.0 sends no heartbeats. A member without a heartbeat probably runs it if the member has cloud functions
+    or has answered a round before. Otherwise it has probably just not started its client. Members that the study
+    leaves out count too, since 0.2.0 reads every study of its consortium.
     """
     if not is_older(FIRST_VERSION, liveness.required_version):
         return []
@@ -34,7 +34,7 @@ def list_unable_to_decline(store: Store, settings: FederationSettings, liveness:
 def list_side_effect_warnings(store: Store, settings: FederationSettings, liveness: Liveness) -> list[Notice]:
     """Return a warning if one study may stop a member from deciding on others.
 
-    Version 0.2.0 can approve nothing once its consortium has a study that it cannot read, whoever takes part in that.
+    Version 0.2.0 can approve nothing once its consortium has a study that it cannot read, even a study without it.
     """
     if is_older(FIRST_VERSION, liveness.required_version):
         unknown = [member.id for member in list_unseen_left_out(store, settings)]

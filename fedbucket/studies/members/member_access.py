@@ -1,4 +1,4 @@
-"""Open a consortium's member for a person's commands. A person may have fewer permissions than its functions."""
+"""Open a consortium's member for commands that a person runs, who may have fewer permissions than its functions."""
 
 import logging
 import time
@@ -25,7 +25,7 @@ from fedbucket.protocol.stores.memory import MemoryStore
 
 
 def open_member(path: Path) -> Member:
-    """Return the member of a client.toml, without its key store: do not relay or train with it."""
+    """Return the member of a client.toml. Its store of masking keys is an empty stand-in, so never train with it."""
     client = _open_client(path)
     if not client.settings.consortium:
         raise SettingsError(
@@ -48,7 +48,10 @@ def open_member(path: Path) -> Member:
 
 
 def study_store(member: Member, study: str) -> Store:
-    """Return the bucket in which a person reads a study, or all studies of a consortium."""
+    """Return the bucket from which to read a study: the parent bucket, or a relayed member's private state.
+
+    `study` may also be the name of a consortium.
+    """
     if member.membership(study).relayed:
         return member.state
     return member.open_parent(study)
@@ -119,9 +122,12 @@ def erase_ended_studies(member: Member) -> None:
 
 
 def relay_decision(path: Path, member: Member, study: str) -> str | None:
-    """Send a stored decision or withdrawal to the parent. Return None if it was sent, and otherwise who will send it.
+    """Send a stored decision or withdrawal to the parent.
 
-    If the member has deployed functions, they send it, because only they may use the member's key store.
+    If the member has deployed functions, sending is left to them, because only they may use the member's key store.
+
+    Returns:
+        None if the decision was sent. Otherwise a clause for the user that says who will send it, and when.
     """
     from fedbucket.client.consortium import relay  # needs the extra "secure"
 

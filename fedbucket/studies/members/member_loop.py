@@ -47,7 +47,7 @@ class MemberLoop:
         self._is_closed: dict[str, bool] = {}
         self._decided: set[str] = set()
         self._sent_offers: dict[str, list[Offer]] = {}
-        self._is_clean = False
+        self._can_skip_clean_up = False
         self._has_leftovers = True
         self._has_progressed = True
         self.statuses: dict[str, int] = {}
@@ -56,7 +56,7 @@ class MemberLoop:
         """Do the pending work of every study, and return the worst exit status of this poll."""
         self.send_heartbeats()
         statuses = []
-        if not self._is_clean:
+        if not self._can_skip_clean_up:
             statuses.append(self._run_step("clean-up", self._clean_up))
         for membership in self._member.client.settings.consortium:
             name = membership.name
@@ -65,15 +65,15 @@ class MemberLoop:
 
         # Once all studies are closed, no key or reservation can appear, so later polls skip the clean-up.
         all_closed = all(self._is_closed.values())
-        self._is_clean = status == AS_INTENDED and all_closed and not self._has_leftovers
+        self._can_skip_clean_up = status == AS_INTENDED and all_closed and not self._has_leftovers
         return status
 
     def send_heartbeats(self) -> None:
-        """Show every parent that the member runs. Every poll starts with this."""
+        """Send a heartbeat to the parent of each consortium. Every poll starts with this."""
         relay.send_heartbeats(self._member)
 
     def take_progress(self) -> bool:
-        """Return whether a study was proposed, decided on here, answered or ended since the last call."""
+        """Return whether any study was proposed, decided, answered or ended since the last call, and reset the flag."""
         has_progressed = self._has_progressed
         self._has_progressed = False
         for participation in self._running.values():
@@ -96,7 +96,7 @@ class MemberLoop:
         self._has_progressed = True
 
     def status_of(self, federation: str) -> int | None:
-        """Return the exit status of a study that has ended, also in an earlier process; None while it has not."""
+        """Return a study's exit status, even if it ended before this process started. Return None while it runs."""
         if federation not in self.statuses and exists(self._member.state, str(keys.Closed(federation))):
             with suppress(StoreUnavailable):
                 finished = find(self._member.state, str(keys.Closed(federation)), Finished)

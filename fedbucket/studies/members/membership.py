@@ -15,7 +15,7 @@ def draft_consortium(store: Store, name: str, random_bytes: Callable[[int], byte
     """Return a consortium's newest member list, or an unpublished empty one with a new id.
 
     Raises:
-        SettingsError: the name is invalid, or that of a stand-alone federation.
+        SettingsError: the name is invalid, or a stand-alone federation already has it.
     """
     check_identifier(name)
     if exists(store, str(keys.Settings(name))):
@@ -31,7 +31,7 @@ def create_consortium(store: Store, members: Members) -> None:
 
 
 def name_coordinator(members: Members, organisation: str | None) -> Members:
-    """Return the member list with the parent's organisation; None keeps the list's. Raises SettingsError."""
+    """Return the member list with `organisation` as its coordinator, or unchanged for None; raises SettingsError."""
     if organisation is None:
         return members
     content = members.model_dump(mode="json") | {"coordinator": organisation}

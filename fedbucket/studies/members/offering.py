@@ -54,7 +54,7 @@ class TableOffer:
         label: the name by which studies ask for the table.
         dataset: the name of the table's privacy ledger.
         budget: the ε that a new ledger may spend.
-        is_disjoint: whether a person has confirmed that none of its persons is in another table.
+        is_disjoint: whether the user has confirmed that nobody in this table is also in another table.
     """
 
     consortium: str
@@ -124,7 +124,7 @@ def retract_offer(member: Member, draft: Draft, consortium: str, label: str) -> 
 
 
 def choose_consortium(client: ClientSettings, wanted: str | None, source: str) -> str:
-    """Return the consortium `wanted`, or the client's only one; raises SettingsError if there is no such one."""
+    """Return the consortium `wanted`, which may be None if the client has joined only one; raises SettingsError."""
     joined = [membership.name for membership in client.consortium]
     if wanted is None and len(joined) == 1:
         return joined[0]
@@ -134,7 +134,7 @@ def choose_consortium(client: ClientSettings, wanted: str | None, source: str) -
 
 
 def add_table_budget(draft: Draft, epsilon: float | None) -> Draft:
-    """Return the draft in which a table's own ledger has a budget, with the unit and δ of the member's."""
+    """Give a table's separate ledger the budget `epsilon`. Its unit and δ are copied from the member's main budget."""
     table = draft.own
     member_budget = draft.settings.budget
     if table.budget is not None and epsilon in (None, table.budget.epsilon):
@@ -176,7 +176,11 @@ def measure_table(draft: Draft) -> tuple[Draft, Size]:
 
 
 def describe_undeclared_person(member: Member, own: ClientSettings) -> str | None:
-    """Return a warning if the ledger would refuse studies by the person column of `own`'s selected table."""
+    """Return a warning if a table's ledger would refuse studies that use the table's person column.
+
+    Args:
+        own: the client's settings, with that table selected.
+    """
     if own.person is None or own.budget is None:
         return None
     charges = list(Ledger(member.state, own.dataset).chain().charges.values())
@@ -208,7 +212,11 @@ def _count_persons(source: Source, person: str) -> int:
 
 
 def _check_ledger(member: Member, draft: Draft, is_disjoint: bool) -> None:
-    """Raise LedgerError if a disjoint table would share a ledger, or if any other table would get a new one."""
+    """Raise LedgerError unless the choice of ledger agrees with `is_disjoint`.
+
+    A table that shares no persons with the other tables must have a ledger to itself. Any other table must use an
+    existing ledger.
+    """
     dataset = draft.own.dataset
     if is_disjoint:
         ledger_tables = [name for name, table in draft.settings.list_tables().items() if table.dataset == dataset]

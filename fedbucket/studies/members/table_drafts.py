@@ -22,7 +22,8 @@ def choose_table(draft: Draft, consortium: str, label: str | None, data: str | N
 
     Args:
         label: the name by which studies ask for the table; None for the studies that name no table.
-        data, dataset: the options --data and --dataset; None keeps the value of the label's current table.
+        data, dataset: the options --data and --dataset. None keeps the value of the label's current table. An empty
+            `data` is stored as it is, for a site whose own script reads the data.
 
     Raises:
         SettingsError: the label has no table yet, and `data` is None.
@@ -30,9 +31,11 @@ def choose_table(draft: Draft, consortium: str, label: str | None, data: str | N
     """
     settings = draft.settings
     tables = settings.list_tables()
-    current = _find_current(settings, consortium, label)
-    if data is not None:
-        source = locate_data(draft, data) if data else ""
+    current = _find_current_table(settings, consortium, label)
+    if data == "":
+        source = ""
+    elif data is not None:
+        source = locate_data(draft, data)
     else:
         if not current and label in tables:
             current = label
@@ -69,7 +72,7 @@ def choose_table(draft: Draft, consortium: str, label: str | None, data: str | N
 
 
 def assign_table(draft: Draft, consortium: str, label: str | None) -> Draft:
-    """Return the draft whose table answers a consortium's studies with this label, or those without one."""
+    """Map `label` to the draft's table in a consortium. Without a label, make that table the consortium's default."""
     document = tomlkit.parse(draft.text)
     membership = find_membership_section(document, consortium)
     if label is not None:
@@ -84,14 +87,18 @@ def assign_table(draft: Draft, consortium: str, label: str | None) -> Draft:
 
 
 def unassign_table(draft: Draft, consortium: str, label: str) -> Draft:
-    """Return the draft in which no table answers to a label. The table itself stays."""
+    """Remove `label` from a consortium's offered tables. The table's own settings stay."""
     document = tomlkit.parse(draft.text)
     find_membership_section(document, consortium).get("tables", {}).pop(label, None)
     return replace(draft, text=tomlkit.dumps(document))
 
 
 def ask_about_persons(before: ClientSettings | None, draft: Draft) -> str | None:
-    """Return the question whether a new person column matches those of its ledger's other tables; None if none do."""
+    """Return a prompt to confirm that the tables on one ledger identify persons in the same way.
+
+    Return None if the draft's table has no person column, if its column and ledger are the same as in `before`, or
+    if no other table on that ledger has a person column.
+    """
     selected = draft.own
     if selected.person is None:
         return None
@@ -108,12 +115,12 @@ def ask_about_persons(before: ClientSettings | None, draft: Draft) -> str | None
         return None
     return (
         f"The tables share the ledger {selected.dataset!r}. Does {selected.person!r} identify the same persons as "
-        f"{' and '.join(others)}, each by one value?"
+        f"{' and '.join(others)}, with exactly one ID per person?"
     )
 
 
-def _find_current(settings: ClientSettings, consortium: str, label: str | None) -> str | None:
-    """Return the name of the table that answers a label now; None if the label is not offered."""
+def _find_current_table(settings: ClientSettings, consortium: str, label: str | None) -> str | None:
+    """Return the name of the table that `label` currently maps to; None if the label is not offered."""
     membership = settings.membership_of(consortium)
     if membership is None:
         return DEFAULT_TABLE if label is None else None
@@ -139,13 +146,15 @@ def _is_used_elsewhere(settings: ClientSettings, name: str, use: tuple[str, str 
     ledger = settings.with_table(name).dataset
     if dataset in (None, ledger):
         return False
+    # Moving the table that declares a ledger's budget would take that budget from the ledger's other tables.
     ledgers = [table.dataset for table in settings.list_tables().values()]
+    is_ledger_shared = ledgers.count(ledger) > 1
     holds_budget = name == DEFAULT_TABLE or settings.tables[name].budget is not None
-    return holds_budget and ledgers.count(ledger) > 1
+    return holds_budget and is_ledger_shared
 
 
 def _list_uses(settings: ClientSettings, name: str) -> list[tuple[str, str | None]]:
-    """Return each consortium and label that a table answers. The label of a default table is None."""
+    """Return each (consortium, label) that maps to the table `name`. The label is None where it is the default."""
     uses: list[tuple[str, str | None]] = []
     for membership in settings.consortium:
         if (membership.default_table or DEFAULT_TABLE) == name:

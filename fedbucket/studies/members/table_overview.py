@@ -24,7 +24,7 @@ class MemberTable:
     Attributes:
         name: the table's name in client.toml; "default" for the top-level setting `data`.
         person: its declared person column.
-        default_in: the consortiums in which it answers the studies that name no table.
+        default_in: the consortiums in which it is used for studies that name no table.
         offers: under which labels, and with which declared sizes, it is offered.
     """
 
@@ -36,14 +36,14 @@ class MemberTable:
     offers: tuple[Offer, ...]
 
     def describe_use(self) -> str:
-        """Return which studies the table answers."""
+        """Describe in which consortiums the table is the default or is offered."""
         uses = [f"the default in {consortium}" for consortium in self.default_in]
         uses += [f"{offer.in_words} in {offer.consortium}" for offer in self.offers]
         return "; ".join(uses) or "not offered"
 
 
 def list_member_tables(member: Member) -> list[MemberTable]:
-    """Return a member's tables, the default one first. Only its own buckets are read, and no table."""
+    """Return a member's tables, the default one first. This reads neither the data nor a parent bucket."""
     client = member.client.settings
     offers_by_table = defaultdict(list)
     consortiums_by_default_table = defaultdict(list)
@@ -66,9 +66,10 @@ def list_member_tables(member: Member) -> list[MemberTable]:
 
 
 def list_stopped_studies(member: Member, changed: ClientSettings | None = None) -> list[str]:
-    """Return a sentence for each approved study whose table has another source, ledger or person column.
+    """Return a sentence for each approved study whose table has changed since the approval.
 
-    No table is read.
+    The client sends nothing for such a study. The table's source, ledger and person column are compared, but the
+    data are not read.
 
     Args:
         changed: settings that are about to replace the member's.

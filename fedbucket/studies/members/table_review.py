@@ -1,4 +1,4 @@
-"""The table that would answer a study, as a person reviews it, and whether it has changed since its approval."""
+"""Review which of a member's tables a study would use, and whether that table has changed since the approval."""
 
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field, replace
@@ -20,12 +20,12 @@ class TableReview:
 
     Attributes:
         label: the name by which the study asks for a table; None if it names none.
-        current: the member's table that answers now; None if it offers none under that label.
-        person: the person column that the member has declared for it.
+        current: the table that the study would use now; None if the member offers no table under that label.
+        person: the person column that the member has declared for that table.
         approved: the table for which the approval holds; None without an approval.
-        changes: how `current` differs from it, while the approval is in force. The client then sends nothing.
+        changes: how `current` differs from `approved`, while the approval is in force. The client then sends nothing.
         can_confirm: whether a person may still confirm a change: the approval is in force, and nothing was released.
-        renamed: by a column's name in the study, the other name that client.toml declares for it in the table.
+        renamed: maps a column's name in the study to its name in the member's file, where the two differ.
         other_person: the approved study's person column, if the member has since declared another. The client then
             sends nothing, and no confirmation changes that.
     """
@@ -44,7 +44,7 @@ def review_table(member: Member, settings: FederationSettings, *, with_query: bo
     """Return a study's table at a member.
 
     Args:
-        with_query: whether to read from the table which query made it. An unreadable table is no error.
+        with_query: also read the digest of the query that extracted the table. It is skipped for an unreadable table.
     """
     label = settings.study.table if settings.study else None
     name = find_table_name(member.client.settings, settings)

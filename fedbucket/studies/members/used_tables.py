@@ -1,4 +1,4 @@
-"""Refuse to move a table that has had a release to another ledger, which would forget what it has spent."""
+"""Refuse to move a table to another ledger once a study has used it. The new ledger would lack the earlier charges."""
 
 import filecmp
 from collections.abc import Iterator

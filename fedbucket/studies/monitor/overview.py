@@ -64,7 +64,7 @@ class StudyOverview:
         decision: in a member's overview, its decision on the study.
         rejected: in a client's overview, the code with which its update was rejected, by round from 0.
         table: the name by which a study asks for an offered table.
-        own_table: in a member's overview, its own name of the table that answers; None if it offers none.
+        own_table: in a member's overview, the local name of the table that the study uses; None if none is offered.
         table_warning: in a member's overview, how the table has changed since its approval, and what to do.
         terms_warning: the number of warnings about the settings, in words; None once the study has results.
     """
@@ -86,7 +86,7 @@ class StudyOverview:
 
 @dataclass(frozen=True)
 class StudyDetails:
-    """A federation's entry in an overview, with its sources. A source is None if it could not be read.
+    """A federation's entry in an overview, with the records behind it. A record is None if it could not be read.
 
     Attributes:
         findings: the results of a finished study.
@@ -175,7 +175,7 @@ def read_study(store: Store, name: str) -> StudyOverview:
 
 
 def read_details(store: Store, name: str, client: str | None) -> StudyDetails:
-    """Return a federation's entry with its sources, and with the rejected updates of `client` if one is given."""
+    """Return a federation's entry and the records behind it. With a `client`, include its rejected updates."""
     settings = None
     proposed_at = None
     try:
@@ -230,7 +230,7 @@ def _read_agreed_federation(
 def list_member_studies(
     member: Member, balances: Sequence[Balance], read: ReadDetails = read_details
 ) -> list[StudyDetails]:
-    """Return the studies that have a member on their roster, with its own part in each."""
+    """Return the studies that have a member on their roster, each with the member's decision, charges and table."""
     studies = []
     for membership in member.client.settings.consortium:
         try:
@@ -241,14 +241,14 @@ def list_member_studies(
             continue
         for name in names:
             details = read(store, name, member.id)
-            if _concerns(details, member.id):
+            if _may_include_client(details, member.id):
                 study = _add_own_part(member, store, details, balances)
                 studies.append(replace(details, study=study))
     return studies
 
 
 def read_own_part(path: Path, store: Store, name: str) -> OwnPart:
-    """Return the decision and the rejected updates in the federation `name` of the client whose settings are `path`."""
+    """Return one client's decision and rejected updates in the federation `name`. `path` is its client.toml."""
     client = read_client(path).id
     decision = None
     if consortium_of(name):
@@ -266,14 +266,14 @@ def describe_own_part(place: str, store: Store, name: str) -> list[str]:
 
 
 def describe_rejections(codes: Mapping[int, str]) -> list[str]:
-    """Return one sentence per rejection code. Rounds count from 1, as progress does."""
+    """Return one sentence per rejection code. The sentences number rounds from 1, like the progress display."""
     rounds: dict[str, list[int]] = {}
     for round_, code in codes.items():
         rounds.setdefault(code, []).append(round_ + 1)
     return [f"your update was rejected in round {ranges(numbers)}: {code}" for code, numbers in rounds.items()]
 
 
-def _concerns(details: StudyDetails, client: str) -> bool:
+def _may_include_client(details: StudyDetails, client: str) -> bool:
     if details.upgrade is not None:
         return details.upgrade.concerns(client)
     return details.settings is None or details.settings.entry(client) is not None
@@ -298,13 +298,13 @@ def _add_own_part(member: Member, store: Store, details: StudyDetails, balances:
         if is_open and approval is not None and approval.rounds:
             budget_warning = f"only {approval.rounds} rounds are reserved"
         table = review_table(member, details.settings, with_query=is_open)
-        answering = table.approved or table.current
+        used_table = table.approved or table.current
         return replace(
             study,
             decision=read_own_decision(member, name),
             charged_rounds=sum(balance.charged_rounds.get(name, 0) for balance in balances),
             budget_warning=budget_warning,
-            own_table=answering.name if answering else None,
+            own_table=used_table.name if used_table else None,
             table_warning=describe_changes(table, name) if is_open else None,
         )
     except FedbucketError as error:

@@ -91,7 +91,11 @@ def _compose_by_unit(costs: Sequence[_Cost]) -> tuple[SpendingBound, ...]:
 
 
 def _compose(costs: Sequence[_Cost]) -> SpendingBound:
-    """Compose the studies' costs by μ². DP-SGD has no μ, so only its largest complete study counts."""
+    """Return a lower bound on the total ε of studies that protect the same unit.
+
+    Gaussian mechanisms compose by adding μ². DP-SGD has no μ, so its studies are not composed: the bound is only
+    raised to the largest ε of any DP-SGD study that has completed at the same δ.
+    """
     terms = max((guarantee for guarantee, _ in costs), key=lambda guarantee: guarantee.delta)
     mu_squared = 0.0
     other_epsilons = [0.0]

@@ -133,7 +133,7 @@ def _format_by_state(answers: Sequence[inspection.AnswerStatus]) -> Iterable[str
 
 
 def name_state(state: str) -> str:
-    """Return an answer's state for people, to whom "withdrawn" means that a member has left the study."""
+    """Return an answer's state for display. "withdrawn" becomes "skipped", since users read it as leaving the study."""
     return "skipped" if state == "withdrawn" else state
 
 

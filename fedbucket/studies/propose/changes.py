@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from fedbucket.protocol.settings import FederationSettings, Table, flatten_settings
 from fedbucket.protocol.settings.tables.models import REPORTS
 
-_NAMES = {
+_SETTING_NAMES = {
     "rounds": "The number of fitting rounds",
     "privacy.epsilon": "The privacy loss ε",
     "privacy.delta": "The privacy parameter δ",
@@ -34,7 +34,12 @@ _MODEL_PARTS = {"pairs": "pairwise interactions", "site_effects": "an effect per
 
 
 class SettingChange(NamedTuple):
-    """One difference: a sentence, and the setting with both values if it is a single one."""
+    """One difference between two studies.
+
+    Attributes:
+        sentence: the difference in plain words.
+        setting: the path and both values, such as "rounds: 5 → 10". It is None if a whole part has changed.
+    """
 
     sentence: str
     setting: str | None = None
@@ -90,7 +95,7 @@ def describe_changes(
     for path, (old, new) in find_changes(earlier, later).items():
         if path in parts or path.startswith(part_prefixes):
             continue
-        sentence = f"{_name_setting(path)} {_describe_step(old, new, longest)}"
+        sentence = f"{_name_setting(path)} {_describe_value_change(old, new, longest)}"
         changes.append(SettingChange(sentence, setting=f"{path}: {_as_json(old)} → {_as_json(new)}"))
     return changes
 
@@ -159,8 +164,8 @@ def _describe_columns(earlier: Table | None, later: Table | None) -> Iterator[tu
 
 def _name_setting(path: str) -> str:
     """Return a setting as the subject of a sentence."""
-    if path in _NAMES:
-        return _NAMES[path]
+    if path in _SETTING_NAMES:
+        return _SETTING_NAMES[path]
     section, _, setting = path.rpartition(".")
     words = setting.replace("_", " ")
     if path.startswith("client."):
@@ -175,7 +180,7 @@ def _name_setting(path: str) -> str:
     return f"The {section_words} setting “{words}”"
 
 
-def _describe_step(old: Any, new: Any, longest: int | None) -> str:
+def _describe_value_change(old: Any, new: Any, longest: int | None) -> str:
     def show(value: Any) -> str:
         text = _as_json(value).removesuffix(".0")
         if longest and len(text) > longest:

@@ -25,7 +25,7 @@ from fedbucket.studies.propose.study_plan import StudyPlan, StudyRequest, plan_n
 
 @dataclass(frozen=True)
 class Derivation:
-    """A planned study beside the one that it is derived from. Nothing is published."""
+    """A planned study, together with the earlier study that it is derived from. Nothing is published."""
 
     earlier: FederationSettings
     plan: StudyPlan
@@ -79,7 +79,7 @@ def read_final_model(store: Store, members: Members, study: str) -> FittedModel:
 
 
 def derive_study(store: Store, members: Members, study: str, request: StudyRequest) -> Derivation:
-    """Return the study that follows `study`; raises SettingsError."""
+    """Plan a new study from the earlier study named `study` and the requested changes; raises SettingsError."""
     earlier = read_study(store, members, study)
     digest = earlier.study.members_sha256 if earlier.study else None
     earlier_members = read_members(store, members.consortium, digest) or members
@@ -89,7 +89,7 @@ def derive_study(store: Store, members: Members, study: str, request: StudyReque
 
 
 def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettings) -> Iterator[str]:
-    """Yield why more clients raise the ε that holds if secure aggregation fails, and how to keep the earlier one."""
+    """Explain why a larger roster has raised the ε that holds if secure aggregation fails, and how to avoid that."""
     before = epsilon_if_masks_fail(earlier)
     after = epsilon_if_masks_fail(derived)
     guarantee = derived.guarantee

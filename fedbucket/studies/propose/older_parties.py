@@ -18,7 +18,7 @@ from fedbucket.wording import series
 
 
 class OptionalFeature(NamedTuple):
-    """A default of new studies without which a study still answers its question.
+    """A feature that new studies have by default, but that can be left out without changing their question.
 
     Attributes:
         name: its description, which completes the sentence "The study leaves out …".
@@ -85,7 +85,7 @@ def suit_older_parties(
             with suppress(SettingsError):  # another setting may need one of these features
                 reduced = _leave_out(settings, features)
                 if not is_older(oldest, required_version(reduced)):
-                    return reduced, [_describe(features, outdated, liveness.required_version)]
+                    return reduced, [_warn_of_dropped_features(features, outdated, liveness.required_version)]
     return settings, []
 
 
@@ -107,7 +107,7 @@ def _delete(content: dict[str, Any], path: str) -> None:
     content.pop(name, None)
 
 
-def _describe(features: Sequence[OptionalFeature], outdated: dict[str, str], needed: str) -> Notice:
+def _warn_of_dropped_features(features: Sequence[OptionalFeature], outdated: dict[str, str], needed: str) -> Notice:
     parties = series([f"{name} ({version})" for name, version in outdated.items()])
     names = series([feature.name for feature in features])
     return Notice(

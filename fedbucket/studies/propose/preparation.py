@@ -36,13 +36,14 @@ from fedbucket.studies.propose.study_plan import StudyRequest, plan_first_study
 from fedbucket.tables.schema.proposal import SchemaProposal
 from fedbucket.wording import join_first_few
 
-_TINY_SITE = 20  # a site with fewer rows gets a warning
-_CONFIRMED_CODES = {"old-party", "silent-party", "task-requirements"}  # a party may be unable to run the study
+_TINY_SITE_ROWS = 20  # a site with fewer rows gets a warning
+# These notices mean that a party may be unable to run the study, so its author must confirm them.
+_CODES_TO_CONFIRM = {"old-party", "silent-party", "task-requirements"}
 
 
 @dataclass(frozen=True)
 class FromFiles:
-    """A trial in a new folder, on tables of this machine. `epsilon` defaults to that of the kind of study."""
+    """A trial in a new folder, on tables of this machine. Without `epsilon`, the kind of study chooses it."""
 
     folder: Path
     files: SiteData
@@ -62,7 +63,7 @@ class FromDraft:
 
     Attributes:
         file: where the draft was read, if from a file.
-        earlier: the study that the draft was taken from, with whose protection the new one is compared.
+        earlier: the study that the draft was copied from, if any. The new study's protection is compared with it.
     """
 
     store: Store
@@ -74,7 +75,7 @@ class FromDraft:
 
 @dataclass(frozen=True)
 class FromStudy:
-    """A consortium's study like the earlier one of this name."""
+    """A consortium's study that is derived from the earlier study named `study`."""
 
     store: Store
     members: Members
@@ -109,7 +110,7 @@ class PreparedStudy:
     @property
     def needs_confirmation(self) -> bool:
         """Whether to ask before publishing: the study reveals a schema, or a party may be unable to run it."""
-        if any(notice.code in _CONFIRMED_CODES for notice in self.notices):
+        if any(notice.code in _CODES_TO_CONFIRM for notice in self.notices):
             return True
         return bool(proposing.list_facts_to_confirm(self.settings))
 
@@ -144,7 +145,7 @@ def prepare_study(basis: FromFiles | FromSettings | FromDraft | FromStudy, reque
         settings = read_federation(basis.file)
         prepared = _assess(settings, request.event_rate).with_notices(_warn_of_held_keys(settings, basis.file))
         return _add_model(prepared, request, basis.file)
-    return _add_parties(_prepare_for_members(basis, request), basis.store)
+    return _add_liveness(_prepare_for_members(basis, request), basis.store)
 
 
 def _assess(settings: FederationSettings, event_rate: float | None) -> PreparedStudy:
@@ -184,11 +185,13 @@ def _list_site_notices(trial: Trial) -> Iterator[Notice]:
     if len(trial.rows) == 1:
         remedy = "If it holds several, name their column with --site-column. To deal it out at random, use --sites."
         yield Notice("one-site", "One table is one site.", remedy=remedy)
-    tiny = [f"{client} ({rows})" for client, rows in trial.rows.items() if rows < _TINY_SITE]
+    tiny = [f"{client} ({rows})" for client, rows in trial.rows.items() if rows < _TINY_SITE_ROWS]
     if tiny and trial.sites.ids:
         remedy = "Check the spelling of their names, and consider merging them or leaving them out."
         yield Notice(
-            "tiny-sites", f"Some sites have fewer than {_TINY_SITE} rows: {join_first_few(tiny, 10)}.", remedy=remedy
+            "tiny-sites",
+            f"Some sites have fewer than {_TINY_SITE_ROWS} rows: {join_first_few(tiny, 10)}.",
+            remedy=remedy,
         )
 
 
@@ -256,7 +259,7 @@ def _add_model(prepared: PreparedStudy, request: StudyRequest, file: Path | None
     settings = prepared.settings
     init = _find_init(settings, request, file)
     if request.task is not None and settings.is_external:
-        raise RequestError("task", 'with trainer = "external", the clients run their own code: leave it out')
+        raise RequestError("task", 'with trainer = "external", the sites run their own code: leave it out')
     if request.task is None and kind_of(settings).has_model and not settings.is_external:
         if init is None:
             raise RequestError(
@@ -272,7 +275,12 @@ def _add_model(prepared: PreparedStudy, request: StudyRequest, file: Path | None
 def _add_study_model(
     prepared: PreparedStudy, request: StudyRequest, store: Store, base: FederationSettings | None, file: Path | None
 ) -> PreparedStudy:
-    """Return a consortium's study with its initial model. That of `base` is reused where nothing has changed it."""
+    """Return a consortium's study with its initial model.
+
+    Args:
+        base: the study that it is derived from, if any. Its initial model is reused if that still suits the settings.
+        file: the draft's federation.toml, beside which initial weights are looked for.
+    """
     settings = prepared.settings
     init_file = kind_of(prepared.settings).init_file
     assert settings.study is not None, "the plan has the section"
@@ -297,7 +305,7 @@ def _with_model(prepared: PreparedStudy, model: bytes) -> PreparedStudy:
     return replace(prepared, model=model).with_notices(starting.check_noise(prepared.settings, model))
 
 
-def _add_parties(prepared: PreparedStudy, store: Store) -> PreparedStudy:
+def _add_liveness(prepared: PreparedStudy, store: Store) -> PreparedStudy:
     settings = prepared.settings
     liveness = read_liveness(store, settings, starting.find_required_version(settings, prepared.model))
     prepared = replace(prepared, liveness=liveness, unable=tuple(list_unable_to_decline(store, settings, liveness)))

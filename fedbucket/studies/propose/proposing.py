@@ -13,7 +13,10 @@ from fedbucket.studies.propose.disclosure import list_public_facts
 
 
 def list_facts_to_confirm(settings: FederationSettings) -> list[str]:
-    """Return the facts that every party will see and no ε covers; none for settings that `publish` refuses."""
+    """Return the facts about the data that every party will see, and that ε does not cover.
+
+    The list is empty if the schema has learned columns, because `publish` refuses such settings anyway.
+    """
     if starting.describe_learned_columns(settings):
         return []
     return list(list_public_facts(settings))
@@ -25,8 +28,8 @@ def default_model(
     """Return a study's initial model; None if only its custom task can compute it.
 
     Args:
-        base: the study that it is derived from. Its model is reused where nothing that shapes it has changed.
-        pinned: for a validation, the model to validate, if not that of `base`.
+        base: the study that this one is derived from. Its initial model is reused if the schema and seed are equal.
+        pinned: for a validation, the content of the model file to validate. With None, it is taken from `base`.
     """
     assert settings.study is not None, "only a study has a default"
     if base is not None and kind_of(settings).init_file:

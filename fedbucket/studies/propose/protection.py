@@ -1,4 +1,4 @@
-"""How the protection of a study compares with that of the study from which it is derived."""
+"""Find the ways in which a derived study protects data less than the earlier study."""
 
 from collections.abc import Iterator
 
@@ -9,15 +9,15 @@ from fedbucket.protocol.settings.tables.model_entry import MODEL_EPSILON
 from fedbucket.protocol.settings.tables.models import REGRESSIONS
 
 _UNITS = ("example", "person", "client")  # from the weakest protection to the strongest
-_ROUNDING_TOLERANCE = (
-    1e-6  # a relative tolerance, since the ε if secure aggregation fails comes from a numerical inversion
-)
+# A relative tolerance, since the ε that holds if secure aggregation fails comes from a numerical inversion.
+_ROUNDING_TOLERANCE = 1e-6
 
 
 def list_weakenings(earlier: FederationSettings, derived: FederationSettings) -> list[str]:
     """Return one line for each way in which `derived` protects a client's data less than `earlier`.
 
-    A larger ε does not count if it is the default of a costlier kind of study, such as a model that follows a count.
+    A larger ε does not count if the kind of study has changed, and ε is within the new kind's default. For example, a
+    model needs a larger ε than the cohort count that preceded it.
     """
     comparable = _align_epsilon(earlier, derived)
     lines = [*_weaker_masks(earlier, derived), *_weaker_fallback(earlier, comparable, derived)]
@@ -37,7 +37,7 @@ def list_weakenings(earlier: FederationSettings, derived: FederationSettings) ->
 
 
 def _align_epsilon(earlier: FederationSettings, derived: FederationSettings) -> FederationSettings:
-    """Return `earlier`, with its ε raised to that of `derived` if a costlier kind of study explains the rise."""
+    """Return `earlier`, with its ε raised to the derived study's if a costlier kind of study explains the rise."""
     before = earlier.guarantee
     after = derived.guarantee
     if before is None or after is None or _default_epsilon(derived) <= _default_epsilon(earlier):

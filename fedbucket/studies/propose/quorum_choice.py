@@ -4,9 +4,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from fedbucket.learners.kinds import request_named
-from fedbucket.learners.proposals.defaults import (
-    MIN_MASKED_CLIENTS,
-)
+from fedbucket.learners.proposals.defaults import MIN_MASKED_CLIENTS
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.masking.numbers import count_honest_clients
 from fedbucket.protocol.settings import FederationSettings, validate
@@ -145,8 +143,9 @@ def _with_quorum(content: Mapping[str, Any], source: str, quorum: Any, *, masked
 def _find_closest_quorum(content: Mapping[str, Any], source: str, earlier: FederationSettings) -> int:
     """Return the quorum for a masked roster that keeps the protection of the earlier study best.
 
-    With h honest clients in any readable sum, each adds 1/h of the noise. So if they share it, a larger h
-    raises the ε that remains if secure aggregation fails. Otherwise a smaller h hides an update among fewer others.
+    The quorum determines h, the fewest honest clients in any sum that the parent can read. If the clients share the
+    noise, each adds 1/h of its variance, so a larger h raises the ε that holds if secure aggregation fails. If they
+    do not, a smaller h is weaker, because it hides each update among fewer others.
     """
     clients = _count_asked_clients(content)
     candidates = []

@@ -36,7 +36,7 @@ def first_model(task: Path | None, settings: FederationSettings, given: Path | N
         given: a weight file to start from instead. It is checked against the task's model if there is a task.
 
     Raises:
-        TaskError: the task fails, or its model is not that of the given weights.
+        TaskError: the task fails, or the given weights do not match its model.
         InvalidTensorFile: the given file is unusable.
         SettingsError: torch is not installed here, or this model cannot start from given weights.
     """
@@ -75,7 +75,7 @@ def describe_noise_level(settings: FederationSettings, model: bytes) -> str | No
 
 
 def check_noise(settings: FederationSettings, model: bytes) -> list[Notice]:
-    """Return why the noise will spoil a task's model of this size; raises as `describe_noise_level` does."""
+    """Return warnings if the noise is too large for a task's model. Raises the errors of `describe_noise_level`."""
     describe_noise_level(settings, model)
     if settings.uses_sums:
         return []
@@ -83,7 +83,10 @@ def check_noise(settings: FederationSettings, model: bytes) -> list[Notice]:
 
 
 def count_initial_weights(store: Store, settings: FederationSettings) -> int | None:
-    """Return how many weights a proposed private task trains; None for another study, or if `store` lacks its model."""
+    """Return the number of weights in a proposed study's initial model, for the forecast of its noise.
+
+    Return None if the study is not private, if it is fitted from sums, or if `store` lacks the model.
+    """
     if settings.guarantee is None or settings.uses_sums:
         return None
     try:
@@ -94,7 +97,7 @@ def count_initial_weights(store: Store, settings: FederationSettings) -> int | N
 
 
 def describe_absences(settings: FederationSettings) -> str:
-    """Return how many clients a round can do without, and what happens beyond that."""
+    """Describe how many clients may be absent from a round, and what happens if more are."""
     quorum = settings.round.quorum
     asked = settings.asked
     absent = f"{asked - quorum} of {asked} sites may be absent from a round (quorum {quorum})"
@@ -153,7 +156,7 @@ def describe_learned_columns(settings: FederationSettings) -> str | None:
 
 
 def describe_differences(store: Store, settings: FederationSettings) -> str:
-    """Return what differs between the federation of that name in `store` and the one with these settings."""
+    """Describe how `settings` differ from the federation of the same name that `store` already holds."""
     changes = differences(settings, read_settings(store, settings.name))
     if changes:
         return "different settings: " + "; ".join(changes)

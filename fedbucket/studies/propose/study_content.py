@@ -32,7 +32,7 @@ from fedbucket.tables.formats.normalising import match_name
 from fedbucket.tables.rows.inclusion import parse_criteria
 
 # The settings that --set must not change, and what each follows from.
-_DERIVED = {
+_DERIVED_SETTINGS = {
     "name": "--name",
     "study.members_sha256": "`fedbucket admit`",
     "study.task_sha256": "--task",
@@ -98,7 +98,11 @@ def find_sum_model(content: Mapping[str, Any]) -> str | None:
 
 
 def _declare_offered_sizes(content: dict[str, Any], table: str, offers: Sequence[Offer], request: StudyRequest) -> None:
-    """Give each client the size of its offer, unless one is set; raises SettingsError for those without either."""
+    """Set each client's `examples` to the size in its offer of `table`, unless the request sets that size.
+
+    Raises:
+        SettingsError: a client has neither an offer nor a size in the request.
+    """
     offered = select_offers(offers, table)
     privacy = content.get("privacy")
     counts_persons = isinstance(privacy, dict) and privacy.get("unit") == "person"
@@ -217,7 +221,7 @@ def _list_unused_settings(model: str | None, holdout: object) -> set[str]:
         unused.update(ADDITIONS)
 
     # Only descriptive studies read `outcome_required`, and 0.2.0 refuses it. A study with a secret hold-out needs 0.3.0
-    # anyway, so it keeps the setting for the counts that are derived from it.
+    # anyway, so it keeps the setting, which a descriptive study derived from it can then inherit.
     keeps_outcome_required = model is not None and (MODELS[model].is_descriptive or holdout == "secret")
     if not keeps_outcome_required:
         unused.add("outcome_required")
@@ -250,5 +254,5 @@ def _list_invalid_changes(changes: Mapping[str, Any], roster: Collection[str]) -
                 pass
             case ["client", *_]:
                 yield f"{path}: expected client.ID.examples or client.ID.validation_examples, of {', '.join(roster)}"
-            case _ if path in _DERIVED:
-                yield f"{path}: cannot be set: it follows from {_DERIVED[path]}"
+            case _ if path in _DERIVED_SETTINGS:
+                yield f"{path}: cannot be set: it follows from {_DERIVED_SETTINGS[path]}"

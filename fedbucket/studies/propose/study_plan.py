@@ -63,7 +63,7 @@ def plan_next_study(
     request: StudyRequest,
     offers: Sequence[Offer] = (),
 ) -> StudyPlan:
-    """Return a study like an earlier one, with the members admitted since and their grown tables.
+    """Plan a study like `earlier`, adding the members admitted since and raising the sizes of tables that have grown.
 
     Members that the earlier study left out stay out. Check the result with `list_weakenings`.
     """

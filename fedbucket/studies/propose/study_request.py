@@ -19,10 +19,10 @@ class StudyRequest:
         changes: settings by path, such as {"privacy.epsilon": 2, "client.lyon.examples": 900}.
         without, including: members to leave out, and members to bring back that the earlier study left out.
         masked: whether to use secure aggregation; None uses it where possible, or as the earlier study did.
-        task_sha256: the digest of a custom task; None keeps that of the draft or the earlier study.
+        task_sha256: the digest of a custom task. None keeps the task of the draft or the earlier study.
         analysis: another kind of study to propose on the same columns. `changes` override what it proposes.
         scope: the outcome, criteria and labels of that analysis. Whether it is private follows from the settings.
-        table: the name of the offered table; "" for none, and None keeps that of the draft or the earlier study.
+        table: the name of the offered table, or "" for each member's default table. None keeps the earlier choice.
         event_rate: the expected share of rows with the outcome. Only the forecast reads it.
         task, init: the task that computes or checks the initial weights, and a file of such weights.
     """
@@ -58,7 +58,7 @@ class StudyRequest:
 
 @dataclass(frozen=True)
 class StudyPlan:
-    """A study's settings, and notes on what was chosen for the parent."""
+    """A study's settings, with notes for the coordinator on the choices that were made automatically."""
 
     settings: FederationSettings
     notes: tuple[str, ...] = ()

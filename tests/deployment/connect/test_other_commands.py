@@ -22,7 +22,7 @@ def test_audit_runs_whatever_tensors_the_study_names(tmp_path):
 @pytest.mark.lengthy
 def test_audit_of_sampled_rounds_says_what_it_did_not_test(tmp_path, monkeypatch):
     monkeypatch.setattr("fedbucket.studies.audit.one_round._PROBES", 1)
-    monkeypatch.setattr("fedbucket.studies.audit.one_round._TRAININGS", 10)
+    monkeypatch.setattr("fedbucket.studies.audit.one_round._MIN_TRAININGS", 10)
     create(tmp_path, "--epsilon", 4, "--protect", "example", "--sampling-probability", 0.25)
     output = must("privacy", "audit", tmp_path / "loop/federation.toml", "--trials", 100)
     assert "sharing it among the sites was not tested" in output

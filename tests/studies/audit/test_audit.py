@@ -29,7 +29,7 @@ def run_audit(settings: FederationSettings) -> Audited:
 @pytest.fixture(autouse=True)
 def few_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit_module, "_PROBES", 12)
-    monkeypatch.setattr(audit_module, "_TRAININGS", 40)
+    monkeypatch.setattr(audit_module, "_MIN_TRAININGS", 40)
 
 
 @pytest.mark.lengthy
