@@ -10,7 +10,9 @@ from fedbucket.ui.cli.study.emulators import run_on_emulators
 
 @click.command()
 @click.argument("federation", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--parent", type=click.Choice(["gcp", "azure"]), default="gcp", show_default=True, help="Its cloud.")
+@click.option(
+    "--parent", type=click.Choice(["gcp", "azure"]), default="gcp", show_default=True, help="The coordinator's cloud."
+)
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="The run's folder  [default: runs/NAME]")
 @click.option("--init", type=click.Path(exists=True, dir_okay=False, path_type=Path), help="Weights to start from.")
 @click.option("--chaos", type=int, metavar="SEED", help="Deliver events twice, late, out of order.")
@@ -20,7 +22,7 @@ def main(
 ) -> None:
     """Run FEDERATION, a federation.toml, across emulated clouds.
 
-    The parent is in one of two clouds, the clients are in both, and the last one is on hardware of its own.
+    The coordinator is in one of two clouds. The sites are in both, except the last, which uses its own hardware.
     """
     run_on_emulators(federation, parent, out, init, chaos, as_json)
 

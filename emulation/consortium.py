@@ -1,7 +1,8 @@
 """`python -m emulation.consortium`: three studies on two tables, on functions that are started once.
 
-The parent and one hospital are in Google Cloud, and two hospitals are in Azure. People use the documented commands. For
-those in Azure, Cloud Storage is a local server that refuses and counts every request. The data are synthetic.
+The parent and one hospital are in Google Cloud, and two hospitals are in Azure. Each party runs the documented
+commands. Commands in Azure must not need Google credentials, so for them, Cloud Storage is replaced by a local server
+that refuses and counts every request. The data are synthetic.
 """
 
 import io
@@ -125,7 +126,11 @@ class Outcome:
 
 @dataclass(frozen=True)
 class _People:
-    """Runs each party's commands in its own folder; `no_google` replaces the access to Cloud Storage in Azure."""
+    """Runs each party's commands in its own folder.
+
+    Attributes:
+        no_google: the environment variables that point parties in Azure to a Cloud Storage that refuses everything.
+    """
 
     root: Path
     no_google: Mapping[str, str]
@@ -268,7 +273,7 @@ def _approve(people: _People, study: str, fingerprint: str) -> None:
 
 
 def _wait_for_ending(root: Path, study: str) -> Finished:
-    """Return the ending of a study that the members' functions copy."""
+    """Wait until every member's functions have recorded the end of a study, and return how it ended."""
     name = keys.study_name("cardio", study)
     for client in MEMBERS:
         _wait_for(bucket_of(client, "state"), str(keys.Closed(name)), root)

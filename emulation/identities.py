@@ -46,7 +46,8 @@ class Issuer:
     def claims(self, token: str) -> dict[str, Any]:
         """Return a token's claims; raises jwt.InvalidTokenError unless this issuer has signed it.
 
-        Callers check the audience and the expiry, with the clock that tests move and in the real services' order.
+        The audience and the expiry are left to the callers. They check them in the same order as the real services,
+        and against `time.time`, which tests can advance.
         """
         return jwt.decode(
             token, self.key, ["HS256"], options={"verify_exp": False, "verify_iat": False, "verify_aud": False}
@@ -210,7 +211,7 @@ def door(
     query: str = "",
     refuse: Callable[[str, Asked], Answer | None] = lambda subject, request: None,
 ) -> Site:
-    """Return a site that forwards a request to `upstream` if it has a valid token from the issuer `trusted`.
+    """Return a handler that forwards a request to `upstream` if it has a valid token from the issuer `trusted`.
 
     Args:
         base: the path to put before each request's path.

@@ -54,6 +54,7 @@ class Answer:
 
 
 Site = Callable[[Asked], Answer]
+"""The handler of one host name: a web site, not a site of a study."""
 
 
 def _unknown_host(_: Asked) -> Answer:

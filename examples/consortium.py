@@ -212,11 +212,11 @@ def run_second_study(parties: Parties, bucket: str, grant: Grant | None) -> None
 
 
 def perform(root: Path, bucket: str, administrator: Mapping[str, str], grant: Grant | None = None) -> Parties:
-    """Run all studies and `predict`, and return the counts.
+    """Run all studies and `predict`, and return the `Parties`, which have counted their commands.
 
     Args:
         bucket: the URL of the parent bucket.
-        administrator: the variables with which the parent reaches it until it has its own policy.
+        administrator: the environment variables with which the parent reaches that bucket until it has its own key.
     """
     write_admissions(root / "parent/pilot.csv", 0)
     for seed, hospital in enumerate((*HOSPITALS, NEWCOMER), start=1):

@@ -26,7 +26,7 @@ RUNS = {
 
 
 def main() -> None:
-    """Run all five and print their results. The exit status is 1 if a model differs that should not."""
+    """Run all five and print their results. Exit with 1 if a noiseless run differs from the run in one process."""
     summaries = {out: _run(out, options) for out, options in RUNS.items()}
     for out, summary in summaries.items():
         print(f"{out}: {_describe_summary(summary)}")

@@ -147,6 +147,6 @@ def _client_toml(name: str, client: str, privacy: Privacy) -> str:
         f'\n[budget]\nunit = "{privacy.unit}"\nadjacency = "{privacy.adjacency}"\n'
         f"epsilon = {privacy.epsilon}\ndelta = {privacy.delta}\n"
     )
-    # Ten clients share their noise, so one client's share alone leaves less than ten times the ε.
+    # The clients share their noise, so ε is larger if secure aggregation fails. Ten times ε admits these examples.
     limits = f"max_epsilon = {privacy.epsilon}\nmax_epsilon_if_masks_fail = {10 * privacy.epsilon}\n"
     return head + budget + agreement + limits

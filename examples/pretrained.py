@@ -45,7 +45,7 @@ def write_images(folder: Path, images: NDArray[np.uint8], labels: NDArray[np.int
 @click.command()
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), default=Path("runs/pretrained"))
 @click.option("--data", type=click.Path(path_type=Path), default=DATA, help="The folder of Fashion-MNIST's files.")
-@click.option("--images", "count", default=5000, show_default=True, help="Of all sites. A fifth is held out.")
+@click.option("--images", "count", default=5000, show_default=True, help="Images at all sites. A fifth is held out.")
 def main(out: Path, data: Path, count: int) -> None:
     """Propose a study, run it and classify test images that no site has."""
     if out.exists():

@@ -16,7 +16,7 @@ def even(labels: Sized, clients: int, random: np.random.Generator) -> list[Indic
 def by_class(
     labels: NDArray[np.integer], clients: int, random: np.random.Generator, classes_each: int
 ) -> list[Indices]:
-    """Give each client `classes_each` of the classes, each class to equally many clients, its examples shared evenly.
+    """Give each client `classes_each` of the classes, and divide each class's examples evenly among its clients.
 
     `clients` × `classes_each` must be a multiple of the number of classes.
     """
@@ -60,7 +60,7 @@ def case_mix(
     """Divide examples of the classes 0 and 1 among clients with approximately the given sizes and case mixes.
 
     Args:
-        shares: for each client, its share of all examples and the share of class 1 among its own.
+        shares: for each client, its share of all examples, and the share of its own examples that have class 1.
     """
     demand = np.array([[size * (1 - positive), size * positive] for size, positive in shares])
     parts: list[list[Indices]] = [[] for _ in shares]

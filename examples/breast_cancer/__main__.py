@@ -23,7 +23,7 @@ SPLIT = "five hospitals of different size (34 % to 8 % of the patients) and case
 
 
 def dealt(seed: int) -> tuple[dict[str, Data], Data]:
-    """Return each hospital's examples, and those of the test set."""
+    """Return each hospital's training examples, and the test set."""
     random = np.random.default_rng(seed)
     measurements, benign = load_breast_cancer(return_X_y=True)
     rest, reference = hold_out(Data(measurements, 1 - benign), REFERENCE_SHARE, random)

@@ -17,7 +17,7 @@ INK_SPREAD = 8
 
 
 def dealt(seed: int) -> tuple[dict[str, Data], Data]:
-    """Return each client's examples, and those of the test set."""
+    """Return each client's training examples, and the test set."""
     random = np.random.default_rng(seed)
     digits = load_digits()
     images = ((digits.images[:, None] - MEAN_INK) / INK_SPREAD).astype(np.float32)

@@ -31,7 +31,7 @@ def deal(split: str, labels: Labels, random: np.random.Generator, clients: int, 
 def dealt(
     seed: int, split: str = "by-class", clients: int = CLIENTS, classes_each: int = 5
 ) -> tuple[dict[str, Data], Data]:
-    """Return each client's examples, and those of the test set."""
+    """Return each client's training examples, and the test set."""
     random = np.random.default_rng(seed)
     pixels, labels = load_digits(return_X_y=True)
     centred = pixels - MEAN_INK
@@ -46,7 +46,9 @@ def dealt(
 @click.option("--seed", default=0, show_default=True, help="Fixes the split, the initial weights and the batch order.")
 @privacy_options(epsilon=4.0)
 @click.option("--masked", is_flag=True, help="With secure aggregation: the sites share the noise.")
-@click.option("--emulators", type=click.Choice(["gcp", "azure"]), help="Across emulated clouds: the coordinator's.")
+@click.option(
+    "--emulators", type=click.Choice(["gcp", "azure"]), help="Run in emulated clouds, with the coordinator here."
+)
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/digits"), show_default=True)
 def main(split: str, seed: int, epsilon: float | None, masked: bool, emulators: str | None, out: Path) -> None:
     """Train one model of handwritten digits over ten sites, none of which shows its data."""

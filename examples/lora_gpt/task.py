@@ -30,7 +30,7 @@ def data(source: str, split: str) -> list[dict[str, Any]] | None:
 
 
 def example(prompt: str, answer: str) -> dict[str, Any]:
-    """Return the tokens of both, with labels for the answer only."""
+    """Return the tokens of the prompt and the answer. The label -100 keeps the prompt out of the loss."""
     prompt_tokens = tokenizer(prompt)["input_ids"]
     answer_tokens = tokenizer(answer)["input_ids"]
     return {"input_ids": prompt_tokens + answer_tokens, "labels": [-100] * len(prompt_tokens) + answer_tokens}

@@ -48,7 +48,7 @@ STRATEGIES: dict[str, dict[str, Any]] = {
 
 
 def dealt(seed: int) -> tuple[dict[str, Data], Data]:
-    """Return each client's examples, and those of the test set."""
+    """Return each client's training examples, and the test set."""
     return digits(seed, "even")
 
 
