@@ -82,7 +82,7 @@ SUMMARIES: Mapping[str, Mapping[str, str]] = {
 ROLES: Mapping[str, Mapping[str, str]] = {
     role: {name: name.replace(" ", "_") for name in summaries} for role, summaries in SUMMARIES.items()
 }
-"""The commands under each heading of `--help`, each with the module of this package that defines it as `command`."""
+"""The commands under each heading of `--help`, each mapped to the name of the module that defines it."""
 
 COMMANDS: Mapping[str, str] = {name: module for commands in ROLES.values() for name, module in commands.items()}
 
@@ -93,9 +93,10 @@ GROUPS: Mapping[str, str] = {
     "privacy": "Manage privacy ledgers, calibrate noise and audit a mechanism.",
 }
 _COMMAND_FOLDERS = ("study", "output", "consortium", "client", "privacy", "operate")
-# A script under torchrun may still call the short commands, such as `client fetch`, from one of its ranks.
+# These commands refuse to start under torchrun, where every rank would repeat them. Others, such as `client fetch`,
+# stay allowed, because a training script may call them from one of its ranks.
 _NOT_FOR_RANKS = ("run", "emulate", "statistics", "parent run", "client run", "client personalize")
-_EXIT_LIKE_CTRL_C = ("run", "emulate", "extract", "console")  # after SIGTERM and SIGHUP too
+_EXIT_LIKE_CTRL_C = ("run", "emulate", "extract", "console")  # these treat SIGTERM and SIGHUP as Ctrl-C
 _MIN_SIMILARITY = 0.65  # between a mistyped command and a suggestion, as difflib measures it
 _WINDOWS_UNSUPPORTED = "fedbucket runs on Linux and macOS, not on Windows: use the Windows Subsystem for Linux (WSL)"
 
@@ -178,7 +179,7 @@ def load_command(name: str) -> click.Command:
 
 
 def find_nearest_commands(before: str, typed: str) -> list[str]:
-    """Return the commands whose last word is closest to a mistyped one, preferring those of the group `before`."""
+    """Return the commands whose last word is closest to `typed`. A command in the group `before` is preferred."""
     last_words = {name: name.rpartition(" ")[2] for name in [*COMMANDS, *GROUPS]}
     closest = get_close_matches(typed.lower(), set(last_words.values()), n=1, cutoff=_MIN_SIMILARITY)
     if not closest:
@@ -211,7 +212,7 @@ def main(context: click.Context) -> None:
     exits_like_ctrl_c = context.invoked_subcommand in _EXIT_LIKE_CTRL_C
     context.with_resource(unwinding_on_signals(exits_like_ctrl_c))
     _delete_abandoned_copies()
-    context.call_on_close(_delete_abandoned_copies)  # those of this command's own child processes
+    context.call_on_close(_delete_abandoned_copies)  # this command's child processes may leave scratch files too
 
 
 def _delete_abandoned_copies() -> None:

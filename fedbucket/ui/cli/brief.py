@@ -11,7 +11,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.visible import escape_invisible
 
 WIDTH = 100  # columns
-_MAX_LINES = 3  # of the headline and of each field
+_MAX_LINES = 3  # the headline and each field are cut off after this many lines
 
 
 def echo_lines(lines: Iterable[str]) -> None:

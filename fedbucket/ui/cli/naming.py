@@ -41,7 +41,7 @@ STUDY = study_option("The study, if there are several.")
 
 
 class NamingCommand(click.Command):
-    """A command whose first argument may be given as `--parent URL`, or whose last one as `--study NAME`."""
+    """A command that accepts `--parent URL` for its first positional argument, and `--study NAME` for its last."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         metavars = " ".join(param.metavar or "" for param in self.params if isinstance(param, click.Argument))
@@ -58,7 +58,10 @@ class NamingCommand(click.Command):
 
 
 def _take_option(words: list[str], option: str, unless: tuple[str, ...] = ()) -> str | None:
-    """Remove an option with its value from the words, and return the value; None if it is not there."""
+    """Remove an option and its value from `words`, and return the value.
+
+    Return None if the option is absent. An occurrence whose value is in `unless` is left in place.
+    """
     for index, word in enumerate(words):
         if word == "--":
             break

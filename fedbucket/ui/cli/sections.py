@@ -10,8 +10,8 @@ class SectionedCommand(click.Command):
     """A command that takes its options from sections.
 
     Attributes:
-        sections: the options under each heading. One may stand in several, each time with another help text.
-        examples: command lines, by what they do.
+        sections: the options under each heading. An option may appear under several, with different help texts.
+        examples: example command lines, keyed by a description of what each does.
     """
 
     def __init__(

@@ -22,7 +22,7 @@ def handle_signal(number: int, handler: Callable[[int, FrameType | None], object
 
 @contextmanager
 def unwinding_on_signals(exits_like_ctrl_c: bool) -> Iterator[None]:
-    """Raise KeyboardInterrupt on SIGTERM and SIGHUP too, so that every copy of rows is deleted on the way out.
+    """Raise KeyboardInterrupt on SIGTERM and SIGHUP too, so that temporary copies of private data get deleted.
 
     Args:
         exits_like_ctrl_c: keep the command's own exit status, instead of 143 or 129.
@@ -34,7 +34,7 @@ def unwinding_on_signals(exits_like_ctrl_c: bool) -> Iterator[None]:
     received: list[int] = []
 
     def interrupt(number: int, _frame: FrameType | None) -> None:
-        if os.getpid() != process:  # a fork must not unwind its parent's blocks
+        if os.getpid() != process:  # a forked child must not run the clean-up of the process that forked it
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
         elif not _is_unwinding():  # a closing terminal sends SIGHUP twice
@@ -55,7 +55,7 @@ def unwinding_on_signals(exits_like_ctrl_c: bool) -> Iterator[None]:
 
 
 def ignore_further_signals() -> None:
-    """Keep a second signal from spoiling the exit status, or the last deletions, of a command that is ending."""
+    """Ignore further signals while a command exits, so that they cannot interrupt its clean-up or change its status."""
     for number in _ENDING_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
         atexit.register(signal.signal, number, signal.SIG_IGN)  # `unwinding_on_signals` restores the handlers

@@ -41,7 +41,7 @@ class Driver(NamedTuple):
     Attributes:
         inputs: the label and the value of each of its columns.
         figures: its effect as text, once or for each class.
-        bar: its first effect over the largest of all terms, from −1 to 1.
+        bar: the length of its bar, from −1 to 1: its effect on the first output, divided by the largest such effect.
     """
 
     inputs: tuple[tuple[str, str], ...]
@@ -54,7 +54,8 @@ class CaseResult:
     """The content of one case's page.
 
     Attributes:
-        risks: one for two classes or a horizon, one per class for more, and none for a value or a hazard ratio.
+        risks: one entry for a binary outcome or a survival horizon, and one per class for more classes. It is empty
+            for a predicted value or a hazard ratio.
         explanation: None unless the model is additive.
     """
 
@@ -67,7 +68,12 @@ class CaseResult:
 def present_case(
     model: TableModel, names: Names, case: Mapping[str, str], outputs: list[float], explanation: Explanation | None
 ) -> CaseResult:
-    """Return the result for a row of `TableModel.score_block`, whose typed cells are in `case`."""
+    """Return the content of a case's page.
+
+    Args:
+        case: the cells as the user typed them, by column.
+        outputs: the model's outputs for that case, as in a row of `TableModel.score_block`.
+    """
     if any(map(math.isnan, outputs)):
         answer = Answer("This case has ", "no prediction", ": a value must be above 0.")
         return CaseResult(answer, risks=(), explanation=None, drivers=())

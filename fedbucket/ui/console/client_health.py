@@ -15,7 +15,7 @@ from fedbucket.studies.monitor.overview import StudyDetails
 from fedbucket.ui.console.pages import ConsoleUser
 from fedbucket.wording import SPACE, duration, series
 
-_RECENT_POLL = 3600  # seconds; a stopped client that has polled more recently may be one that cron starts
+_RECENT_POLL = 3600  # seconds; a client that is not running but has polled within this time may be started by cron
 
 
 @dataclass(frozen=True)
@@ -38,17 +38,18 @@ def open_health(party: ConsoleUser) -> HealthFolder:
 
 
 def describe_client(party: ConsoleUser, member: Member | None, studies: Sequence[StudyDetails]) -> ClientState:
-    """Return the state of the client on this machine. That of a remote client is inferred from private state."""
+    """Return the state of the member's client. If it runs elsewhere, its failures are inferred from private state."""
     folder = open_health(party)
     health = folder.read()
     is_running = folder.is_running()
     if member is not None and not is_running:
         memberships = member.client.settings.consortium
         if any(is_deployed(member, membership.name) for membership in memberships):
-            return _describe_remote_client(SummaryLine("Our site runs in the cloud."), member, studies)
+            return _describe_remote_client(SummaryLine("fedbucket runs in our cloud."), member, studies)
     if health is None:
         advice = " Unless it runs elsewhere, start `fedbucket client run`."
-        return _describe_remote_client(SummaryLine("Our site has not run here.", advice, tone="warn"), member, studies)
+        headline = SummaryLine("fedbucket has not run here.", advice, tone="warn")
+        return _describe_remote_client(headline, member, studies)
 
     now = time.time()
     is_requested = folder.is_retry_requested()
@@ -70,17 +71,18 @@ def _describe_process(health: Health, is_running: bool, now: float) -> SummaryLi
     else:
         poll = f" Last poll {_format_span(now - health.polled_at)} ago."
     if is_running and health.problems:
-        return SummaryLine("Our site is running, but has failed.", poll, tone="warn")
+        return SummaryLine("fedbucket is running at our site, but has failed.", poll, tone="warn")
     if is_running:
-        return SummaryLine("Our site is running.", poll, tone="good")
+        return SummaryLine("fedbucket is running at our site.", poll, tone="good")
     is_recent = health.polled_at is not None and now - health.polled_at < _RECENT_POLL
     schedule = "Unless it runs on a schedule, start" if is_recent else "Start"
-    return SummaryLine("Our site is not running.", f"{poll} {schedule} `fedbucket client run`.", tone="warn")
+    advice = f"{poll} {schedule} `fedbucket client run`."
+    return SummaryLine("fedbucket is not running at our site.", advice, tone="warn")
 
 
 def _describe_attempt(problem: Problem, health: Health, now: float, is_running: bool, is_requested: bool) -> str:
     if not is_running:
-        return "Next attempt: when the site starts."
+        return "Next attempt: when `fedbucket client run` starts."
     if is_requested:
         return "Next attempt: requested. Reload this page for the outcome."
     if problem.retry_at is None:

@@ -106,7 +106,7 @@ def _choose_next_step(url: str, members: Members, parent: Presence, studies: Seq
     has_never_run = parent.last_seen is None and not studies
     if is_overdue or parent.is_silent or has_never_run:
         reason = "No study advances without it. If it is deployed as cloud functions, check those."
-        return NextStep("run the coordinator", reason, f"fedbucket parent run --parent {url}")
+        return NextStep("run the aggregator", reason, f"fedbucket parent run --parent {url}")
 
     for status in sorted(statuses, key=lambda status: status.waiting):  # running studies before proposed ones
         blocking = status.blocking

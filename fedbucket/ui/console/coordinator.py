@@ -22,7 +22,12 @@ from fedbucket.ui.console.surveys import survey_bucket
 
 pages = Blueprint("coordinator", __name__)
 
-_FIELDS = {"new_name": "name", "purpose": "study.purpose", "privacy.epsilon": "privacy.epsilon", "rounds": "rounds"}
+_SETTING_BY_FIELD = {
+    "new_name": "name",
+    "purpose": "study.purpose",
+    "privacy.epsilon": "privacy.epsilon",
+    "rounds": "rounds",
+}
 
 
 @pages.get("/")
@@ -100,11 +105,11 @@ def _read_request(members: Members) -> StudyRequest:
 
 
 def _refuse_overridden_fields(changes: dict[str, Any]) -> None:
-    """Raise RequestError if a setting, or a table of settings, gives a field another value than the typed one."""
-    values = flatten_settings(
-        {path: value for path, value in changes.items() if path != "client"}
-    )  # a roster may be malformed
-    for field, path in _FIELDS.items():
+    """Raise RequestError if a line under "other settings" contradicts one of the form's own fields."""
+    # The roster is not validated yet, and flattening a malformed one could fail.
+    without_roster = {path: value for path, value in changes.items() if path != "client"}
+    values = flatten_settings(without_roster)
+    for field, path in _SETTING_BY_FIELD.items():
         text = read_field(field)
         if not text or path not in values:
             continue

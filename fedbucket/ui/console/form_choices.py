@@ -50,7 +50,10 @@ _SIGNS = {"at_least": ">=", "above": ">", "at_most": "<=", "below": "<"}
 
 
 def find_drafted_kind(source: DraftSource) -> str | None:
-    """Return the kind whose fields hold all of an uploaded draft's analysis; None for any other source."""
+    """Return the key in `KINDS` whose fields can express an uploaded draft's analysis.
+
+    Return `AS_DRAFTED` if no kind's fields can, and None if the source is not an uploaded study.
+    """
     schema = source.schema
     if not source.is_whole_study:
         return None
@@ -58,8 +61,8 @@ def find_drafted_kind(source: DraftSource) -> str | None:
         inputs = schema.regression.inputs
         group = schema.survival.group if schema.survival else None
         has_column_twice = inputs is not None and len(inputs) > len(schema.features)
-        has_group_apart = bool(inputs) and group is not None and group not in schema.features
-        if has_column_twice or has_group_apart or schema.family not in (None, "binomial"):
+        groups_by_non_input = bool(inputs) and group is not None and group not in schema.features
+        if has_column_twice or groups_by_non_input or schema.family not in (None, "binomial"):
             return AS_DRAFTED
     kinds = {kind.model: name for name, kind in KINDS.items() if name != "validation"}
     kinds["trees"] = "prediction"
@@ -67,7 +70,7 @@ def find_drafted_kind(source: DraftSource) -> str | None:
 
 
 def list_kinds(source: DraftSource) -> dict[str, StudyKindChoice]:
-    """Return the kinds of study that the form offers on a source, by their values."""
+    """Return the kinds of study that the form offers for a source, keyed by the value of the field `kind`."""
     if find_drafted_kind(source) != AS_DRAFTED:
         return KINDS
     return {

@@ -32,8 +32,8 @@ class Guard:
         origin: where the site's own proxy serves the console, such as https://console.example.org.
 
     Attributes:
-        prefix: the random path of all pages. Browsers send a cookie to every port of a host, so only its path keeps
-            it from another user's server on this machine.
+        prefix: a random path under which all pages are served. Browsers send a cookie to every port of a host, so
+            only this path keeps the cookie from reaching another user's server on the same machine.
     """
 
     def __init__(self, make_token: Callable[[int], str], origin: str | None = None) -> None:
@@ -46,7 +46,7 @@ class Guard:
         self._single_use: list[str] = []
 
     def issue_single_use_secret(self) -> str:
-        """Return a secret for a browser's command line, which other users of the machine can read."""
+        """Return a secret that works once. A browser is opened with it, since other users can read command lines."""
         secret = self._make_token(32)
         self._single_use.append(secret)
         return secret
@@ -77,7 +77,7 @@ class Guard:
         return None
 
     def _list_origins(self) -> list[str]:
-        """Return the origins that may post under the request's Host; none for a foreign name (DNS rebinding)."""
+        """Return the origins allowed for the request's Host. An unknown host gets none, which stops DNS rebinding."""
         host = request.headers.get("Host", "").lower()
         if self.origin and host == urlsplit(self.origin).netloc:
             return [self.origin]

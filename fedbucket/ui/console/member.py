@@ -64,7 +64,7 @@ def retry() -> Response:
     """Ask the client on this machine to try again at once."""
     folder = open_health(current_party())
     if not folder.is_running():
-        raise ConsentRefused("Our site is not running on this machine: start `fedbucket client run`.")
+        raise ConsentRefused("No retry is possible until you start `fedbucket client run` on this machine.")
     folder.request_retry()
     return redirect(url_for("member.overview"), 303)
 
@@ -91,7 +91,7 @@ def sheet(name: str) -> str:
 
 @pages.post("/studies/<name>/fingerprint")
 def fingerprint(name: str) -> str:
-    """Show the member list's fingerprint for reading aloud. It is a POST because it pins the copy of the study."""
+    """Show the member list's fingerprint for reading aloud. It is a POST, as it copies the study to private state."""
     member, settings = _open_study(name)
     members = review_study(member, settings, None).members
     if members is None:
@@ -135,7 +135,11 @@ def confirm_table(name: str) -> str | tuple[str, int]:
 
 
 def _read_confirmed(study_review: Review) -> list[questions.Topic]:
-    """Return the ticked topics. A box confirms its question's text, so that "5 of 10 rounds" does not confirm 3."""
+    """Return the topics whose boxes were ticked.
+
+    A box posts its question's full text. If the question has changed since, for example from "5 of 10 rounds" to
+    "3 of 10 rounds", it counts as unanswered.
+    """
     ticked = request.form.getlist("confirmed")
     return [question.topic for question in questions.list_questions(study_review) if question.text in ticked]
 

@@ -241,7 +241,7 @@ def _name_table(label: str) -> str:
 
 
 def _render_other_table(consortium: _Consortium) -> str | None:
-    """Return the form on the columns of the chosen table; None if no study has used that."""
+    """Return the form again, with the columns of the newly chosen table. Return None if no study has used the table."""
     label = read_field("table")
     studies = [
         settings
@@ -267,7 +267,7 @@ def _read_other_settings() -> dict[str, Any]:
 
 
 def _keep_sizes(source: DraftSource, members: Members, included: list[str]) -> dict[str, int]:
-    """Return the sizes that the earlier study declared for the same tables, where they exceed those on the cards."""
+    """Return settings that keep each member's size from the earlier study, where it exceeds the size on its card."""
     if source.earlier is None or source.table_label or read_field("table"):
         return {}
     sizes = {}

@@ -23,7 +23,7 @@ UPLOAD_MEGABYTES = 20
 UPLOAD_LIMIT = UPLOAD_MEGABYTES * 10**6
 REQUEST_LIMIT = UPLOAD_LIMIT + 2**16  # with the form's other fields
 
-# The commands' messages name flags. These are the controls that stand for them.
+# Messages are written for the command line. Each pattern that names a flag is replaced by the console's control.
 _CONTROLS = {
     r"use --decline (\w+)": r"decline with the reason “\1”",
     r"run `fedbucket withdraw`": "choose Withdraw on its page",
@@ -80,7 +80,7 @@ def current_party() -> ConsoleUser:
 
 
 def check_study_name() -> None:
-    """Refuse an address whose study is no valid name, before it becomes part of a key."""
+    """Answer 404 if the study's name in the URL is invalid, before that name becomes part of an object's key."""
     name = (request.view_args or {}).get("name")
     if name is not None:
         require_study_name(name)
@@ -94,7 +94,7 @@ def require_study_name(name: str) -> str:
 
 
 def render(template: str, /, **values: Any) -> str:
-    """Return a page, with others' text escaped and its invisible characters shown."""
+    """Render a page. Inserted text is escaped, and invisible characters are made visible."""
     return escape_invisible(render_template(template, **values))
 
 

@@ -12,9 +12,7 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import Store
 from fedbucket.studies.approve.review_summary import summarize_study
 from fedbucket.studies.approve.study_text import describe_study
-from fedbucket.studies.members.liveness_text import (
-    ask_to_propose,
-)
+from fedbucket.studies.members.liveness_text import ask_to_propose
 from fedbucket.studies.monitor.overview import StudyDetails
 from fedbucket.studies.monitor.spending import TableSpending, sum_spending
 from fedbucket.studies.propose import proposing
@@ -47,7 +45,7 @@ _LABELS = {
 
 
 def describe_mistake(error: Exception) -> str:
-    """Return an error of the proposal code in the form's words."""
+    """Return the message of an error from preparing a study, with field names replaced by the form's labels."""
     if isinstance(error, RequestError):
         message = f"{_label(error.field)}: {error.problem}"
         related_labels = [_label(field) for field in error.related if field != error.field]
@@ -100,7 +98,7 @@ def render_preview(
     """Return the study as its members will see it, with its forecasts; raises if it could not be published.
 
     Args:
-        addresses: where to post the `fields` to publish the study, and to edit it.
+        addresses: two URLs to which the page can post `fields`. The first publishes the study, the second edits it.
     """
     settings = prepared.settings
     consortium = consortium_of(settings.name) or ""

@@ -20,8 +20,8 @@ class Memory:
     """The cache that one overview leaves for the next.
 
     Attributes:
-        ended: the ended studies, by bucket, name and the proposal's version. The version tells a study from a later
-            one of the same name, in a bucket that was emptied.
+        ended: the ended studies, by bucket, name and the proposal's object version. The version distinguishes two
+            studies of the same name, if the bucket was emptied between them.
     """
 
     contents: Contents = field(default_factory=dict)
@@ -89,7 +89,11 @@ class Reading:
 
 
 def _list_uploads(member: Member) -> None:
-    """List a member's uploads before its private state, so that the ledger's listing has the charge of each."""
+    """List a member's uploads now, before its private state is listed.
+
+    A round is charged before it is uploaded, so every upload in this listing has its charge in the later one. In the
+    other order, a round that is answered in between would look uncharged.
+    """
     for membership in member.client.settings.consortium:
         if not membership.relayed:
             with suppress(FedbucketError, OSError):  # the list of studies reports it

@@ -126,7 +126,7 @@ def _wants_own_model() -> bool:
 
 
 def _open_own_model(name: str, store: Store) -> TableModel:
-    """Return the member's personalised model, with a warning if the study has a newer model than it is based on."""
+    """Return the member's personalised model, with a warning unless it is based on the study's final model."""
     file = locate_own_model(name)
     if not file.is_file():
         raise NotFound(f"There is no personalised model of {name} yet. Choose Personalise on the study's page.")
@@ -173,7 +173,7 @@ def _open_upload(path: Path, model: TableModel) -> tuple[Source, list[str]]:
 
 
 def _read_case(model: TableModel) -> dict[str, str]:
-    """Return the typed cells by column. Fields and levels go by position, because a page escapes their names."""
+    """Return the typed cells by column. The form uses positions for columns and levels, as escaping alters names."""
     case = {}
     for index, (name, column) in enumerate(model.table.features.items()):
         cell = read_field(f"input{index}")
@@ -219,7 +219,10 @@ def _read_names(name: str) -> Names:
 
 
 def _find_known_ranges(model: TableModel) -> dict[str, tuple[float, float]]:
-    """Return the ranges to show beside the inputs. A regression learns none: its limits only detect a wrong unit."""
+    """Return the ranges to show beside the inputs.
+
+    For a regression, only agreed ranges are shown. Its other limits serve only to detect a wrong unit.
+    """
     ranges = {name: ends for name, ends in model.ranges.items() if all(map(math.isfinite, ends))}
     if not model.table.is_regression:
         return ranges

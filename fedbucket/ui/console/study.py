@@ -53,7 +53,7 @@ def explain_no_scoring(settings: FederationSettings) -> str | None:
 
 @pages.get("/studies/<name>")
 def show(name: str) -> str | tuple[str, int]:
-    """Show the report of a study that has results, and otherwise where it stands."""
+    """Show a study's report if it has results, and otherwise its progress."""
     return _show(name, prefers_report=True)
 
 
@@ -98,7 +98,7 @@ def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
 
 
 def render_newer_study(name: str, error: UpgradeNeeded) -> str:
-    """Return a member's page of a study that needs a later version. It can still be declined, or left."""
+    """Return the page of a study that needs a later version. The member can still decline it or withdraw from it."""
     member = open_member(current_party().client_file)
     decision = read_own_decision(member, name)
     is_open = decision == "undecided" and error.concerns(member.id) and is_waiting(study_store(member, name), name)

@@ -1,6 +1,7 @@
 """The form of a new study, read as the same `StudyRequest` that `fedbucket start` makes from its options.
 
-Columns and levels go by position, because a page escapes their names. Every mistake is a `RequestError`.
+The form refers to columns and levels by position, because escaping them for a page can alter their names. Every
+mistake in the form raises `RequestError`.
 """
 
 import math
@@ -60,12 +61,12 @@ class StudyForm:
 
     @property
     def model(self) -> str:
-        """The usual `table.model` of its kind."""
+        """The default `table.model` of the chosen kind of study."""
         return list_kinds(self.source)[self.kind].model
 
     @property
     def is_drafted_kind(self) -> bool:
-        """Whether it asks for the kind of an uploaded draft, whose further settings then stay."""
+        """Whether the chosen kind matches an uploaded draft. The draft's settings without a field are then kept."""
         return self.kind == find_drafted_kind(self.source)
 
     @property
@@ -103,7 +104,10 @@ class StudyForm:
         return propose_privacy(epsilon, choose_unit(has_persons, self.model))
 
     def read_scope(self) -> Scope:
-        """Return the outcome and the criteria. A validated model keeps its own criteria on the other columns."""
+        """Return the outcome and the inclusion criteria.
+
+        A validation also keeps the validated model's criteria, except on columns for which the form has its own.
+        """
         criteria = self._read_criteria()
         if self.validated is not None:
             for name, criterion in self.validated.include.items():
@@ -156,6 +160,7 @@ class StudyForm:
             return settings  # the draft's rounds were chosen for another method
         settings["rounds"] = draft.get("rounds")
 
+        # Keep version 2 of an exact regression's method, as drafted, unless the form asks for a newer feature.
         is_exact_regression = schema.is_regression and is_exact
         needs_newer_method = self._read("site_effects") == AUTO or self.is_per_site
         if is_exact_regression and not needs_newer_method and section.get("version", 2) == 2:
@@ -163,7 +168,7 @@ class StudyForm:
         return settings
 
     def narrow_draft(self) -> dict[str, Any]:
-        """Return the source's draft with only the chosen columns, and without another kind's own settings."""
+        """Return the source's draft with only the chosen columns, and without the settings of its earlier analysis."""
         schema = self.source.schema
         draft = deepcopy(self.source.draft)
         table = draft["table"]
@@ -176,7 +181,7 @@ class StudyForm:
         for name in ("include", "baseline", "per_site", *ADDITIONS, *schema.sections):
             table.pop(name, None)
         if self.is_drafted_kind and self.kind == "baseline" and schema.baseline is not None:
-            table["baseline"] = {}  # it asks for means, also without groups
+            table["baseline"] = {}  # an empty section asks for means without groups
         if schema.sections:
             table["model"] = DEFAULT_MODEL
         if self.validated is not None:
@@ -208,7 +213,10 @@ class StudyForm:
         build_table(table, {"label": "labels", "unit": "units", "reference": "reference_levels"})
 
     def _list_kept_columns(self) -> list[str] | None:
-        """Return the columns that stay, for the kinds that use every column; None for the others."""
+        """Return the columns to keep for a baseline table or a prediction, which use every column in their schema.
+
+        Return None for the other kinds, which name the columns that they use.
+        """
         criteria_columns = list(self._read_criteria())
         if self.kind == "baseline":
             columns = [*self._read_columns("described"), *criteria_columns]
@@ -228,7 +236,7 @@ class StudyForm:
         return [outcome, *inputs]
 
     def _find_target(self, candidates: list[str]) -> str:
-        """Return a column that can stand in as the target of a baseline table, which needs none."""
+        """Return a column to name as `target`. Every schema needs a target, although a baseline table has none."""
         columns = self.source.schema.columns
         for name in candidates:
             if columns[name].kind == "numeric" or _count_levels(columns[name]) > 1:
@@ -287,7 +295,7 @@ class StudyForm:
         }
 
     def _name_term(self, position: str, terms: list[str]) -> str:
-        """Return the input that a column gives: itself, or else its logarithm."""
+        """Return the regression term of the column at `position`, such as "age" or "log(age)"."""
         name = self._name_column("interactions", position)
         if not _is_input(name, terms):
             raise RequestError("interactions", f"tick {name!r} among the inputs too", related=["inputs"])

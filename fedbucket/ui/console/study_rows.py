@@ -14,7 +14,7 @@ from fedbucket.studies.approve.review_summary import SummaryLine, name_kind, sho
 from fedbucket.studies.monitor.overview import StudyDetails
 from fedbucket.wording import capitalize_first, count, full_stop, join_first_few
 
-HELD_UP_AFTER = 600  # seconds for which a round has waited: a function's timer has fired by then
+HELD_UP_AFTER = 600  # seconds of waiting after which a round counts as held up; a function's timer has fired by then
 _TITLE_WORDS = 24
 
 
@@ -24,8 +24,8 @@ class StudyRow:
 
     Attributes:
         title: its purpose, or else its name.
-        answer: the result of a finished study, or the progress of another.
-        deadline: until when this member can decide; None unless it is asked to.
+        answer: the result of a finished study, or the progress of an unfinished one.
+        deadline: when this member's time to decide ends, in seconds since 1970; None if no decision is pending.
     """
 
     details: StudyDetails
@@ -39,7 +39,7 @@ class StudyRow:
 
     @property
     def has_warning(self) -> bool:
-        """Whether the first note counts its warnings."""
+        """Whether the study has warnings. The first of `notes` then gives their number."""
         findings = self.details.findings
         return bool(self.details.study.terms_warning or (findings and findings.warnings))
 

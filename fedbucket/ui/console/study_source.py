@@ -40,11 +40,11 @@ class DraftSource:
 
     @property
     def is_whole_study(self) -> bool:
-        """Whether it is an uploaded federation.toml, whose analysis the form keeps. An invitation has no name."""
+        """Whether the source is an uploaded federation.toml. Unlike an uploaded invitation, that has a `name`."""
         return self.earlier is None and "name" in self.draft
 
     def is_about(self, label: str) -> bool:
-        """Return whether these are the columns of the table with this label. A draft that names none suits any."""
+        """Return whether the source describes the table `label`. An uploaded draft that names no table suits any."""
         return label == self.table_label or (self.is_whole_study and not self.table_label)
 
     @property
@@ -54,7 +54,7 @@ class DraftSource:
 
     @property
     def carried(self) -> dict[str, str]:
-        """The hidden fields from which `read_carried` or `from_study` returns it again."""
+        """The hidden form fields from which the next request rebuilds this source."""
         if self.earlier:
             return {"source": self.earlier.name}
         return {"draft": json.dumps(self.draft, default=str)}
@@ -67,12 +67,12 @@ def list_schemas(studies: Sequence[StudyDetails]) -> list[FederationSettings]:
 
 
 def choose_widest(studies: Sequence[FederationSettings]) -> FederationSettings:
-    """Return the first study with the most columns: a regression or a validation keeps only those that it needs."""
+    """Return the study with the most columns, since a regression or a validation drops those that it does not use."""
     return max(studies, key=lambda settings: len(settings.table.columns) if settings.table else 0)
 
 
 def from_study(earlier: FederationSettings) -> DraftSource:
-    """Return an earlier study as a draft, without what was chosen for its own kind and roster."""
+    """Return an earlier study as a draft, without its roster and the settings that must be chosen again."""
     if earlier.table is None or earlier.study is None:
         raise RequestError("source", _NO_COLUMNS)
     draft = json.loads(earlier.to_bytes())
@@ -81,7 +81,7 @@ def from_study(earlier: FederationSettings) -> DraftSource:
     draft["table"].pop("holdout", None)  # a new study does not inherit an outdated rule
     draft["study"] = earlier.study.model_dump(include={"table", "wait"})
     if earlier.secure_aggregation is None or earlier.secure_aggregation.colluding <= 1:
-        draft.pop("secure_aggregation", None)  # it is then on where possible
+        draft.pop("secure_aggregation", None)  # without the section, secure aggregation is used wherever possible
     return DraftSource(draft, earlier)
 
 
@@ -118,5 +118,5 @@ def _read_invited(path: Path, members: Members) -> dict[str, Any]:
 
 
 def _read_draft(path: Path) -> dict[str, Any]:
-    read_federation(path)  # names every mistake with its line
+    read_federation(path)  # called only to validate the file; its errors give line numbers
     return read_toml(path)

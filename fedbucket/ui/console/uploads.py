@@ -1,4 +1,4 @@
-"""Temporary files for a visitor's rows, which vanish with the process however it ends."""
+"""Temporary files for uploaded rows. They are deleted when the process ends, even if it is killed."""
 
 import os
 from collections.abc import Iterator
@@ -11,8 +11,8 @@ from tempfile import TemporaryFile
 def open_scratch_file(folder: Path, name: str) -> Iterator[Path]:
     """Yield the path of an empty file in a temporary folder.
 
-    Readers need a path with a suffix, so it is a link to an open file that has no name on disk. A killed process leaves
-    at most the dangling link. On a system without /proc it is an ordinary file, which goes with its folder.
+    The table readers need a path with a suffix, so the path is a symbolic link to an open file that has no name on
+    disk. A killed process leaves at most the dangling link. On a system without /proc, the path is an ordinary file.
     """
     path = folder / name
     with TemporaryFile(dir=folder) as file:

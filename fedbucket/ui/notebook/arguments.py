@@ -1,4 +1,4 @@
-"""Read the arguments of `fedbucket.new` as a request, and word messages with their names instead of flags."""
+"""Turn the arguments of `fedbucket.new` into a request, and rewrite messages to name arguments instead of flags."""
 
 import math
 import re
@@ -87,7 +87,7 @@ def _name_argument(option: Option) -> str:
 
 
 def choose_request_class(model: str | None, given: Mapping[str, Any]) -> type[ModelRequest]:
-    """Return the kind that `model` names, or else that the other arguments select."""
+    """Return the request class for `model`. Without a `model`, the arguments in `given` select it."""
     if model is not None and model not in MODELS:
         raise RequestError("model", f"expected one of {', '.join(MODELS)}, got {model!r}")
     candidates = []
@@ -104,9 +104,9 @@ def choose_request_class(model: str | None, given: Mapping[str, Any]) -> type[Mo
 def build_request(request_class: type[ModelRequest], model: str | None, given: Mapping[str, Any]) -> ModelRequest:
     """Return the request; raises TypeError for an unknown argument, and RequestError for one that does not fit."""
     options = list_options(request_class)
-    foreign_names = sorted(given.keys() - options.keys())
-    if foreign_names:
-        _refuse_foreign(foreign_names[0])
+    inapplicable_names = sorted(given.keys() - options.keys())
+    if inapplicable_names:
+        _refuse_inapplicable(inapplicable_names[0])
     selectors = [name for name, option in options.items() if model and option.selects == model]
     if selectors and not any(name in given for name in selectors):
         raise RequestError(selectors[0], f"is missing for model={model!r}", related=selectors[1:])
@@ -163,13 +163,13 @@ def _check_bounds(name: str, option: Option, value: float) -> None:
 
 
 def refuse_unsupported(function: str, name: str) -> None:
-    """Raise TypeError with the nearest option, if an argument's name asks for a formula, weights or a spline."""
+    """Raise TypeError, with an alternative, if the argument `name` asks for an unsupported feature such as weights."""
     for word, problem in _UNSUPPORTED.items():
         if word in name:
             raise TypeError(f"{function}() has no argument {name!r}, because {reword_flags(problem)}")
 
 
-def _refuse_foreign(name: str) -> None:
+def _refuse_inapplicable(name: str) -> None:
     refuse_unsupported("new", name)
     models = [repr(model) for model in MODELS if name in list_options(request_named(model))]
     if models:
@@ -220,7 +220,7 @@ def _replace_flag(match: re.Match[str]) -> str:
 
 @contextmanager
 def naming_arguments(options: Mapping[str, Option]) -> Iterator[None]:
-    """Make the block's errors name arguments, instead of flags and of the fields behind these options."""
+    """Rewrite the block's errors so that they name Python arguments, instead of flags or a request's fields."""
     names = _ARGUMENT_BY_FIELD | {option.field: name for name, option in options.items()}
     try:
         yield

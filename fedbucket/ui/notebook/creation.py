@@ -84,11 +84,11 @@ def new(
     Args:
         data: one table with `site` or `sites`, or a dict with one per site. A table is a data frame of pandas, Polars
             or Arrow, or a path.
-        site, sites: the column that names each row's site, or else how many sites to deal the rows out to.
+        site, sites: the column that names each row's site, or else the number of sites to split the rows into.
         target: the outcome, as "died" or with its event, as "status=dead".
         model: "additive" (the default) or "trees" to predict, "glm" for coefficients, "statistics" for a baseline
             table, or "counts". `time` and `event` ask for a survival analysis, and `validate` for a validation.
-        task: whether a prediction's target holds classes or numbers, where its values would suggest the other.
+        task: whether a prediction's target holds classes or numbers. By default, that is inferred from its values.
         inputs: the columns to use; all suitable ones by default. A named column keeps all its frequent codes.
         person: the column that identifies a person; detected by default, and "" for none.
         include: inclusion criteria, such as "age >= 18".

@@ -67,7 +67,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         return tags
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave a private fit's exact figures out of pickles and copies, which people pass on as the model."""
+        """Leave a private fit's exact figures out of pickles and copies, because users share those as the model."""
         state = dict(super().__getstate__())
         if state.get("result_") is not None:
             state["result_"] = remove_exact_figures(state["result_"], self.model_.results.keys())
@@ -75,7 +75,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
 
     @property
     def feature_importances_(self) -> NDArray[np.float64]:
-        """Each column's share of the importances of an additive model or of trees; 0 for one that is left out."""
+        """Each input's importance in an additive model or in trees, scaled to sum to 1. An unused column gets 0."""
         check_is_fitted(self)
         importances = self.model_.importances
         if hasattr(self, "n_features_in_"):
@@ -111,7 +111,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             personalized.model_ = self.model_.personalize(frame, client, person=person)
         except TaskError as error:
             raise UnusableInput(str(error)) from error
-        personalized.result_ = None  # it describes the private model
+        personalized.result_ = None  # the result describes the federated model, not this one
         return personalized
 
     def _encode_target(self, y: NDArray[Any]) -> NDArray[Any]:
@@ -162,7 +162,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             frame = pa.table(X).to_pandas()
         else:
             frame = pd.DataFrame(check_array(X, dtype=None, ensure_all_finite="allow-nan")).infer_objects()
-        if not reset and not hasattr(self, "n_features_in_"):  # a wrapped model finds its columns by name
+        if not reset and not hasattr(self, "n_features_in_"):  # an estimator from `from_model` finds columns by name
             return frame
         validate_data(self, frame, reset=reset, skip_check_array=True)
         return frame.set_axis(self._list_input_names(), axis="columns")
@@ -176,7 +176,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         """Return the probabilities of the model's classes, or its values as one column."""
         check_is_fitted(self)
         frame = self._read_inputs(X, reset=False)
-        # One check covers all rows, because a single site may be unlike the others.
+        # Check the ranges over all rows together. One unusual site alone could otherwise look like a wrong unit.
         check = InputCheck(self.model_.table, self.model_.ranges)
         outputs = np.empty((len(frame), len(self.model_.classes) or 1))
         for model, rows in self._choose_models(sites, len(frame)):
@@ -221,7 +221,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             warn_of([Notice("mean-intercept", sentence, remedy="Check the spelling, or validate it there first.")])
 
     def _find_client(self, site: str) -> str:
-        """Return a site's id in the model, or else its name."""
+        """Return the id under which the model knows a site. An unknown site's name is returned unchanged."""
         key = level_key(site)
         ids: dict[str, str] = {level_key(name): client for name, client in self.sites_.items()}
         if key in ids:
@@ -405,7 +405,11 @@ def _add_column(frame: pd.DataFrame, role: str, values: Any) -> str:
 
 
 def _name_classes(classes: NDArray[Any]) -> list[str]:
-    """Return a level for each label: its text, unless a table would read some as missing or as synonyms."""
+    """Return the category name under which each class label is written to the study's table.
+
+    Normally that is the label's text. If the table reader would take some labels as missing, or merge them as it does
+    "yes" and "true", the names are "class 0", "class 1" and so on.
+    """
     texts = [str(label) for label in classes]
     keys = {level_key(text) for text in texts} - {""}
     is_plain = len(keys) == len(texts) and all(re.fullmatch(r"[\w -]+", text) for text in texts)

@@ -32,7 +32,7 @@ _LIBRARIES = ("fedbucket", "sklearn", "joblib")
 
 
 class StudyWarning(UserWarning):
-    """A notice on a study's protection, or on the truth of its answer. `args[0]` is the `Notice`.
+    """A warning about a study's protection, or about the reliability of its answer. `args[0]` is the `Notice`.
 
     Example:
         warnings.simplefilter("error", fedbucket.StudyWarning)
@@ -40,14 +40,17 @@ class StudyWarning(UserWarning):
 
 
 def warn_of(notices: Iterable[Notice]) -> None:
-    """Issue each notice that is more than a note, at the line that called the package."""
+    """Issue a `StudyWarning` for each notice that is more severe than a note."""
     for notice in notices:
         if notice.severity != "note":
             warn_caller(StudyWarning(notice))
 
 
 def warn_caller(warning: Warning) -> None:
-    """Warn at the user's own line. Python shows a text once per line, so a line of ours would hide later ones."""
+    """Issue a warning that points at the user's own code.
+
+    Python shows the same text only once per source line. If it pointed into a library, later calls would be silent.
+    """
     frame = inspect.currentframe()
     level = 1
     while frame is not None:
@@ -83,7 +86,7 @@ class Study:
         self.unused = dict(prepared.trial.proposal.ignored)
 
     def _adapt(self, notice: Notice) -> Notice:
-        """Return a notice without flags, and without the files that stand for a data frame."""
+        """Reword a notice for Python: flags become arguments, and a data frame's file name becomes its site's name."""
         notice = notice.reworded(reword_flags)
         files = self._trial.sites.held_rows
         if not files:
@@ -177,7 +180,7 @@ class Study:
 
 
 class DelayedStream(io.StringIO):
-    """Passes text on to `out`, except in its first seconds."""
+    """A stream that discards text for its first few seconds and then forwards it to `out`, so short runs are quiet."""
 
     def __init__(self, out: TextIO, clock: Callable[[], float]) -> None:
         super().__init__()

@@ -55,14 +55,16 @@ def test_missing_table_is_shown_locally_and_soon_retried(folders, alder, coordin
 
     run_client(folders, monkeypatch, between_polls)
     for page in (pages["overview"], pages["study"]):
-        assert re.search(r"running, but has failed\. Last poll \d+ s ago.*rows\.csv.*Next attempt in 9 min", page)
+        assert re.search(
+            r"running at our site, but has failed\. Last poll \d+ s ago.*rows\.csv.*Next attempt in 9 min", page
+        )
     assert "rows.csv" not in pages["coordinator"]
     assert not any(b"rows.csv" in content for content in list_files(folders.root / "parent").values())
     assert has_answered(folders)
     assert sum(pauses[3:-1]) <= 3
-    assert "Our site is running. Last poll" in pages["afterwards"]
+    assert "fedbucket is running at our site. Last poll" in pages["afterwards"]
     assert "retrying" not in caplog.text  # such a line at every poll would bury the error
-    assert "Our site is not running" in text(alder.overview())
+    assert "fedbucket is not running at our site" in text(alder.overview())
 
 
 def test_a_table_that_is_still_being_written_is_not_read(folders, rows, monkeypatch):
@@ -110,7 +112,7 @@ def test_console_shows_a_failed_cloud_function(folders):
     with pytest.raises(ExceptionGroup):
         folders.step(3)
     page = text(Visitor(folders.file("birch")).overview())
-    assert re.search(r"runs in the cloud\. grove.first: it has failed in round 1", page)
+    assert re.search(r"runs in our cloud\. grove.first: it has failed in round 1", page)
 
 
 def test_one_error_of_several_studies_is_shown_once(folders, alder):

@@ -70,7 +70,7 @@ def test_an_empty_console_says_what_to_do_next(tmp_path):
     bucket.create(str(keys.Members("grove", 0)), Members(consortium="grove", id=ID, members=()).to_bytes())
     assert "Next: admit the members" in text(Visitor(bucket.url).overview())
     folders = MemberFolders(tmp_path)
-    assert "Next: run the coordinator" in text(Visitor(folders.bucket.url).overview())
+    assert "Next: run the aggregator" in text(Visitor(folders.bucket.url).overview())
     assert "Next: wait for a first study" in text(Visitor(folders.file("alder")).overview())
 
 
@@ -91,4 +91,4 @@ def test_stand_alone_client_sees_federations_and_budget(tmp_path):
     agreement = f'[[agreement]]\nfederation = "orchard"\ntask = "table"\nparent = "{folders.bucket.url}"\n'
     folders.file("alder").write_text(settings + agreement)
     page = text(Visitor(folders.file("alder")).overview())
-    assert re.search(r"Our site has not run here.* orchard Not started .* 100 % left", page)
+    assert re.search(r"fedbucket has not run here.* orchard Not started .* 100 % left", page)

@@ -29,7 +29,7 @@ from fedbucket.wording import label, metric
 
 @click.command(name="evaluate")
 @click.argument("client", type=FILE)
-@study_option(help="A study  [default: all agreed, and all finished studies]")
+@study_option(help="A study  [default: all in your agreements, and your consortiums' finished ones]")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def command(client: Path, federation: str | None, as_json: bool) -> None:
     """Evaluate the global model on your held-out rows.

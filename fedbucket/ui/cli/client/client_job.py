@@ -94,7 +94,7 @@ def _answer_rounds(is_shutting_down: Callable[[], bool], ranks: Ranks | None = N
 
 @contextmanager
 def _open_downloads() -> Iterator[Path]:
-    """Yield a folder for data from buckets, on the disk that has the blocks."""
+    """Yield a temporary folder for downloaded data. It is on the scratch disk, which also holds large tables."""
     try:
         configured = client_from_environment(os.environ).scratch
     except SettingsError:  # the first poll reports it, in the format of the logs

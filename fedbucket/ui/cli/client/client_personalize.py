@@ -40,7 +40,7 @@ from fedbucket.ui.cli.output.results import table
 from fedbucket.ui.cli.terminal import FILE, plain_errors
 
 
-class _Federation(NamedTuple):
+class _ModelToAdapt(NamedTuple):
     client: ClientSettings
     settings: FederationSettings
     model: bytes
@@ -69,7 +69,7 @@ def command(client: Path, federation: str | None, run: str | None, out: Path | N
     The result is not covered by differential privacy: protect it like the data.
     """
     with plain_errors(after="no model was written"), show_reading(sys.stderr), ExitStack() as stack:
-        client_settings, settings, model, holdout_key = _open(client, federation, run)
+        client_settings, settings, model, holdout_key = _open_model(client, federation, run)
         cache = stack.enter_context(private_scratch(client_settings.scratch))
         folder = client.resolve().parent
         out = out or locate_model(folder, settings.name, client_settings.id)
@@ -84,7 +84,7 @@ def command(client: Path, federation: str | None, run: str | None, out: Path | N
         click.echo(_describe(settings.name, personalized, out))
 
 
-def _open(path: Path, federation: str | None, run: str | None) -> _Federation:
+def _open_model(path: Path, federation: str | None, run: str | None) -> _ModelToAdapt:
     client = read_client(path)
     if run is not None:
         return _open_run(client, run, federation)
@@ -93,18 +93,18 @@ def _open(path: Path, federation: str | None, run: str | None) -> _Federation:
         return _open_run(client, name, name)
     store, client = open_agreed_study(path, name)
     settings, model = read_newest_model(client, store, name)
-    return _Federation(client, settings, model)
+    return _ModelToAdapt(client, settings, model)
 
 
-def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Federation:
+def _open_run(client: ClientSettings, run: str, federation: str | None) -> _ModelToAdapt:
     folder = RunFolder(run_path(run))
     if (folder.path / "buckets").is_dir():
         store, name = parent_bucket(str(folder.path), federation)
         settings, model = read_newest_model(client, store, name)
         has_scratch_ledger = any(folder.state(client.id).list(keys.LEDGERS))
         if not has_scratch_ledger:  # the run has charged the real ledgers, or none
-            return _Federation(client, settings, model)
-        return _Federation(client, settings, model, folder.trial_holdout_key(client.id, settings))
+            return _ModelToAdapt(client, settings, model)
+        return _ModelToAdapt(client, settings, model, folder.trial_holdout_key(client.id, settings))
 
     summary = read_recorded_run(str(folder.path)).fields  # a simulated run has only its results
     settings = summary.parse_settings(str(folder.summary))
@@ -112,7 +112,7 @@ def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Fede
         raise SettingsError(run, [f"expected a run of {federation}, got one of {settings.name}"])
     has_averaged_updates = set(summary.never_averaged) != set(settings.roster)
     require_usable(client, settings, has_averaged_updates)
-    return _Federation(client, settings, folder.model.read_bytes(), folder.trial_holdout_key(client.id, settings))
+    return _ModelToAdapt(client, settings, folder.model.read_bytes(), folder.trial_holdout_key(client.id, settings))
 
 
 def _to_json(federation: str, personalized: Personalization, out: Path) -> dict[str, Any]:

@@ -78,7 +78,7 @@ def command(
     1 on failure, 4 if the last round was skipped or not averaged, and 75 if SIGTERM paused training at a checkpoint.
     """
     if console and once:
-        raise click.UsageError("expected --once or --console: the console ends with the site")
+        raise click.UsageError("expected --once or --console: the console stops when this command exits")
     if (console_port or console_origin) and not console:
         raise click.UsageError("--console-port and --console-origin need --console")
     logging.basicConfig(format="%(asctime)s %(message)s")
@@ -119,7 +119,7 @@ def _participate(client: Path, data: Path, once: bool, every: int | None, out: P
 
 
 def _run(watched: WatchedFile, data: Path, once: bool, every: int | None, out: Path, until: str | None) -> int | None:
-    """Return the exit status; None if the settings have changed."""
+    """Take part under the current settings, and return the exit status. Return None as soon as the settings change."""
     client = watched.path
     settings = read_client(client)
     folder = client.resolve().parent

@@ -38,8 +38,8 @@ from fedbucket.ui.cli.naming import STUDY_ARGUMENT, NamingCommand
 from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
 
 _UNBROKEN = "\N{NO-BREAK SPACE}=\N{NO-BREAK SPACE}"  # keeps "ε = 4" on one line
-_WIDTH = 100  # columns of the review
-_MARGIN = 10  # columns of its headings
+_WIDTH = 100  # the review's width, in terminal columns
+_MARGIN = 10  # the width of the column of headings
 _MIN_WIDTH = 40
 
 
@@ -197,7 +197,7 @@ def _print_json(review: Review, sheet: Path | None, *, is_sent: bool | None) -> 
 def _decide(
     member: Member, review: Review, decline: DeclineCode | None, answers: _Answers, approver: str, lifetime: int
 ) -> Review:
-    """Ask what the flags leave open, record the decision, and return the review with it."""
+    """Ask the questions that no flag has answered, record the decision, and return the updated review."""
     last_question = questions.ask_to_decide(review.settings.name, is_approval=decline is None)
     if decline is not None:
         confirm(last_question, "--yes", answers.yes, answers.can_ask)
@@ -235,7 +235,7 @@ def _decline_newer(
     approver: str,
     lifetime: int,
 ) -> None:
-    """Record the only decision that is possible on a study whose settings this version cannot read."""
+    """Decline a study whose settings this version cannot read. Without a `code`, raise an error that suggests it."""
     if code is None:
         refuse = f"fedbucket approve CLIENT --study {study} --decline declined"
         raise FedbucketError(f"{error}.\nTo decline without upgrading, run: {refuse}") from error
@@ -307,7 +307,10 @@ def _save_sheet(
 
 
 def _print_review(review: Review, sheet: Path | None, is_full: bool) -> None:
-    """Print the summary, and then everything, or where to find it. Data that do not fit get their details at once."""
+    """Print the summary, followed by the full review or by a hint on how to get it.
+
+    If the data do not fit, the reasons are printed in either case.
+    """
     summary = summarize_review(review)
     if summary.danger is not None:
         _print_wrapped(str(summary.danger), "WARNING: ")

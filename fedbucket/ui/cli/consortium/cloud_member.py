@@ -86,7 +86,10 @@ def read_deployment(root: Root, record: Record, client: Path) -> tuple[Draft, di
 
 
 def refuse_other_client(root: Root, client: Path) -> None:
-    """Raise SettingsError if `client` holds settings that no root has deployed: they may name another ledger."""
+    """Raise SettingsError if the file `client` exists without a Terraform root.
+
+    A new deployment would get a new privacy ledger, and so forget the charges in the ledger that this file names.
+    """
     if client.exists() and root.read_record("client") is None:
         problem = (
             "exists, and --cloud would create new private state without its privacy ledger. For data that were never "

@@ -85,7 +85,7 @@ class CloudOptions:
         )
 
     def choose_record(self, root: Root, side: Side, consortium: str) -> Record | None:
-        """Return the record of the root that the command works on; None if it is not about a cloud deployment."""
+        """Return the record of the Terraform root to work on. Return None if no root exists and none was asked for."""
         existing = root.read_record(side)
         if existing is None and (self.finish or self.cloud is None):
             if self != CloudOptions():
@@ -108,7 +108,7 @@ class CloudOptions:
         """Apply the root if that was asked for, or else print how to; return whether the command can finish.
 
         Args:
-            finishing: the command line that finishes, without --finish.
+            finishing: the command that the user repeats, with --finish added, after applying the root by hand.
         """
         if self.apply or self.auto_approve:
             root.apply(auto_approve=self.auto_approve)

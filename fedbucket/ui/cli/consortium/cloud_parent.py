@@ -60,7 +60,7 @@ def export_cards(cards: Mapping[str, dict[str, Any]], out: Path) -> None:
 
 
 def write_replies(root: Root, members: Members, parent: str) -> None:
-    """Write a reply for each member in the other cloud: an invitation that names its way into the parent bucket."""
+    """Write a reply for each member in the other cloud. It is an invitation with that member's access details."""
     cards, settings = root.read_outputs("cards", "settings")
     if cards.keys() != {path.stem for path in root.folder.glob("cards/*.json")}:
         raise root.not_applied()

@@ -166,7 +166,7 @@ def command(
             raise click.UsageError("Terraform creates the buckets: leave out --state, --approvals and --masking-keys")
         cloud_member.refuse_other_client(root, client)
         if client.exists():
-            draft_from(client)  # refuses another id or budget
+            draft_from(client)  # called only to refuse a changed id or budget
         if not deployment.finish:
             draft = add_membership(draft_from(root.folder / "client.toml"), relayed=True)
             confirm_same_persons(draft, same_persons)

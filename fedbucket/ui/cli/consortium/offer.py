@@ -80,10 +80,10 @@ def command(
     name and a declared size, which ε does not cover. It can then propose studies with `start --table NAME`, and each
     still needs your approval. Run the command again to declare another size. Without options, it lists your tables.
     """
-    is_described = any([data, person, same_persons, examples, persons, new_ledger, budget, dataset])
-    if label is None and (is_described or retract):
+    has_table_options = any([data, person, same_persons, examples, persons, new_ledger, budget, dataset])
+    if label is None and (has_table_options or retract):
         raise click.UsageError("--table is missing: the name by which studies ask for the table")
-    if retract and is_described:
+    if retract and has_table_options:
         raise click.UsageError("--retract takes only --table, --consortium and --yes")
     with plain_errors("secure", after="`fedbucket offer CLIENT` lists what is offered"), show_reading(sys.stderr):
         member = open_member(client)
@@ -160,7 +160,7 @@ def _retract(member: Member, draft: Draft, consortium: str, label: str, yes: boo
 
 
 def _finish(client: Path, draft: Draft, consortium: str, has_root: bool) -> None:
-    """Send the offer unless functions do, and print what remains to be done."""
+    """Send the offer, unless the member's cloud functions will send it, and print what remains to be done."""
     member = open_member(client)
     notices = [Notice("table-changed", text) for text in list_stopped_studies(member, draft.settings)]
     echo_lines(format_notices(notices))

@@ -48,9 +48,9 @@ class _Overview:
 def command(source: str, as_json: bool) -> None:
     """List studies with their state and result.
 
-    CLIENT is a client.toml, and URL a shared bucket. For a site, it adds its own decisions, its rejected updates, the
-    privacy budget spent, reserved and left, how many more studies like the newest it allows, and any running study that
-    it cannot finish. Exits with 1 if a study cannot be read.
+    CLIENT is a client.toml, and URL a shared bucket. With CLIENT, also lists your decisions and rejected updates, the
+    privacy budget spent, reserved and left, how many more studies like the newest the budget allows, and any running
+    study that it cannot pay for. Exits with 1 if a study cannot be read.
     """
     is_bucket = "://" in source
     if not is_bucket and not Path(source).is_file():

@@ -47,7 +47,7 @@ def command(source: str, port: int, no_browser: bool, origin: str | None, until_
             if until_eof:
                 sys.stdin.read()
                 return
-            click.echo("Keep this link to yourself. Ctrl-C stops the console, and no study.")
+            click.echo("Keep this link to yourself. Ctrl-C stops the console, but no study.")
             if not no_browser:
                 webbrowser.open(console.issue_single_use_link())
             Event().wait()
@@ -55,9 +55,9 @@ def command(source: str, port: int, no_browser: bool, origin: str | None, until_
 
 @contextmanager
 def run_beside(client: Path, port: int, origin: str | None) -> Iterator[None]:
-    """Serve a member's console from a child process, which ends with this one even if that is killed.
+    """Serve a member's console from a child process. The child exits when this process ends, even if it is killed.
 
-    In a thread, a review's preflight would share PyTorch's global state with the round that is being trained.
+    A thread would not do: a review's preflight would share PyTorch's global state with the round being trained.
     """
     options = ["--port", str(port), "--until-eof"]
     if origin:

@@ -64,8 +64,8 @@ def command(
 ) -> None:
     """Estimate the cloud cost of a round and of an idle month.
 
-    RUN is a run's folder or its name under runs/. The figures are for its average round. A bucket does not record
-    compute time, so its estimate leaves that out.
+    RUN is a run's folder or its name under runs/. The figures are for its average round. With --parent, the cost of
+    computing is left out, because a bucket does not record compute time.
     """
     if job_every is not None and job is None:
         raise click.UsageError("--job-every needs --job cpu or --job gpu")

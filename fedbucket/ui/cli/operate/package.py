@@ -55,8 +55,8 @@ def command(
     """Build the cloud functions as deployable zips.
 
     Writes CLOUD-parent.zip and, with --task, --tables or --encoders, CLOUD-client.zip. Agreements name a packaged task
-    by its file or folder name. Its own modules are included. A site with only NumPy tasks gets no PyTorch. Builds are
-    reproducible. An Azure site needs --libraries, because Azure's remote build is limited to one minute.
+    by its file or folder name. The task's own modules are included, and PyTorch is left out if all tasks use NumPy.
+    Builds are reproducible. An Azure site needs --libraries, because Azure's remote build is limited to one minute.
     """
     if tables and (tasks or requirements or encoders):
         raise click.UsageError(
@@ -111,5 +111,5 @@ def _report_azure_client(client: Path, tasks: tuple[Path, ...], libraries: Path 
     else:
         echo_notice(Notice("cloud-setup", excess))
     if not (libraries / "pyarrow").is_dir():
-        problem = f"{libraries} lacks pyarrow, so this site cannot read Parquet."
+        problem = f"{libraries} lacks pyarrow, so this site's functions cannot read Parquet."
         echo_notice(Notice("cloud-setup", problem, remedy="Run deploy/azure-libraries.sh again."))

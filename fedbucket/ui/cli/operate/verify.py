@@ -53,7 +53,8 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
             content = {"federation": name, "bad": bad_count, "pruned": pruned_count, "rounds": rounds}
             click.echo(json.dumps(content, indent=2))
         else:
-            round_count = len({verdict.round for verdict in verdicts})  # the last also has a verdict on the run's end
+            # The last round can have several verdicts, because the run's ending is checked too.
+            round_count = len({verdict.round for verdict in verdicts})
             pruned_note = f", {pruned_count} pruned" if pruned_count else ""
             click.echo(f"{round_count} rounds, {bad_count} bad{pruned_note}")
         if bad_count:
@@ -61,7 +62,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
 
 
 def _verify_model_file(run: str, store: Store, federation: str) -> Iterator[inspection.Verdict]:
-    """Yield a verdict if a finished run's model.safetensors, which people load, is not its last model."""
+    """Yield a "bad" verdict if a finished run's model.safetensors differs from the final model in its bucket."""
     finished = find(store, str(keys.Finished(federation)), Finished)
     if is_bucket(run) or finished is None:
         return

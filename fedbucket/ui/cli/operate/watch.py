@@ -25,6 +25,7 @@ from fedbucket.wording import duration, label, metric
 _CLEAR_SCREEN = "\x1b[H\x1b[J"
 _BARS = "▁▂▃▄▅▆▇█"
 _CURVE_ROUNDS = 40  # rounds that a curve has room for
+_POLLS_PER_REFRESH = 5  # the web page refreshes this many times less often than the terminal
 
 
 @click.command(name="watch", cls=NamingCommand)
@@ -68,7 +69,7 @@ def _serve(run: str, federation: str | None, pause: int) -> NoReturn:
     """Serve the page until Ctrl-C."""
     from fedbucket.reports.render.serving import page_server  # imports Jinja
 
-    with page_server(lambda: read_recorded_run(run, federation), 5 * pause) as server:
+    with page_server(lambda: read_recorded_run(run, federation), _POLLS_PER_REFRESH * pause) as server:
         click.echo(f"open http://127.0.0.1:{server.server_port}/ (Ctrl-C stops the server)")
         with suppress(KeyboardInterrupt):
             server.serve_forever()

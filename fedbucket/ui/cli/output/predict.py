@@ -27,8 +27,8 @@ from fedbucket.ui.cli.brief import echo_notice
 from fedbucket.ui.cli.naming import STUDY, NamingCommand
 from fedbucket.ui.cli.terminal import FILE, TABLE, plain_errors
 
-_OVERRIDE = "--allow-out-of-range"
-_DECLARE = ", declare its `factor`, `missing` codes or `date_format` in the [file] section of --client"
+_ALLOW_OUT_OF_RANGE = "--allow-out-of-range"
+_DECLARATION_ADVICE = ", declare its `factor`, `missing` codes or `date_format` in the [file] section of --client"
 
 
 @click.command(name="predict", cls=NamingCommand)
@@ -38,7 +38,9 @@ _DECLARE = ", declare its `factor`, `missing` codes or `date_format` in the [fil
 @click.option(
     "--keep", multiple=True, metavar="COLUMN", help="Copy a column, such as an id, to the output. Repeatable."
 )
-@click.option(_OVERRIDE, is_flag=True, help="Score the table even if most of a column is out of range or unreadable.")
+@click.option(
+    _ALLOW_OUT_OF_RANGE, is_flag=True, help="Score the table even if most of a column is out of range or unreadable."
+)
 @STUDY
 @click.option("--settings", type=FILE, help="The federation.toml of a logistic, linear or mlp model file.")
 @click.option("--client", type=FILE, help="The client.toml of TABLE's site, for its effect and its [file] section.")
@@ -103,8 +105,8 @@ def command(
                 if not allow_out_of_range:
                     remedy = "Convert the column"
                     if table_model.table.version > 1:
-                        remedy += _DECLARE
-                    check.refuse_mismatch(str(table), _OVERRIDE, remedy)
+                        remedy += _DECLARATION_ADVICE
+                    check.refuse_mismatch(str(table), _ALLOW_OUT_OF_RANGE, remedy)
         except FedbucketError as error:
             raise FedbucketError(escape_invisible(str(error))) from error
         if out is None:
@@ -172,7 +174,7 @@ def _report(model: TableModel, check: InputCheck, out: Path | None) -> None:
     if out:
         headline += f" into {out}"
     else:
-        privacy = privacy.replace(", ", "; ")  # printed beside CSV rows, it must not look like one
+        privacy = privacy.replace(", ", "; ")  # with commas, the line could be mistaken for a row of the CSV output
     lines = [headline, f"privacy: {privacy}"]
     lines += [notice.line for notice in model.notices]
     lines += [Notice("unfamiliar-inputs", note).line for note in check.list_notes()]

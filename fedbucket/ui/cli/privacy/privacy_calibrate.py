@@ -77,7 +77,7 @@ def command(
     """
     with plain_errors():
         if sampling_probability is not None:
-            _refuse_other_mechanisms_options(unit)
+            _check_dp_sgd_options(unit)
             if examples is None:
                 raise click.UsageError("DP-SGD: --examples missing: the noise is divided by the expected batch")
             steps = rounds * count_steps(local_epochs or 1, sampling_probability)
@@ -131,7 +131,7 @@ def _compute_sensitivity(unit: str, clip_norm: float, examples: int | None, lear
     return one_step_sensitivity(learning_rate, clip_norm, examples, "add-or-remove")
 
 
-def _refuse_other_mechanisms_options(unit: str) -> None:
+def _check_dp_sgd_options(unit: str) -> None:
     context = click.get_current_context()
     names = ["theta", "time", "quorum", "colluding"]
     if unit == "client":

@@ -97,7 +97,7 @@ def _echo_without_budget(client: ClientSettings, without_dp: list[str], as_json:
         click.echo(json.dumps(content, indent=2))
         return
     click.echo(f"data set {client.dataset!r} of {client.id} has no [budget], and so no privacy ledger")
-    click.echo(f"  {describe_without_dp(without_dp) or 'no federation has used it'}")
+    click.echo(f"  {describe_without_dp(without_dp) or 'no study has used it'}")
 
 
 def _find_settings(path: Path, client: ClientSettings, name_or_file: str | None) -> FederationSettings | None:
@@ -110,7 +110,7 @@ def _find_settings(path: Path, client: ClientSettings, name_or_file: str | None)
 
 
 def _summarize_member_ledgers(member: Member, planned: FederationSettings | None) -> list[dict[str, Any]]:
-    """Return a summary of each ledger. That of the planned study's table comes first, and has the forecast."""
+    """Return a summary of each ledger. The ledger that would pay for `planned` comes first, and has the forecast."""
     client = member.client.settings
     grants = list_grants(member)
     paying_ledger = None

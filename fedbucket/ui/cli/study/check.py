@@ -149,11 +149,11 @@ def _check_table(
         client = read_client(path).with_table(client.table_name)
 
     task = find_task_file(folder, client, settings)
-    is_tried = fitness.checked.trained and not fitness.problems  # an unfit table is reported without the task
-    if is_tried and task is not None and task_needs_torch(task):
+    can_try_task = fitness.checked.trained and not fitness.problems  # an unfit table is reported without the task
+    if can_try_task and task is not None and task_needs_torch(task):
         require_extra("client")
     site = None
-    if is_tried or task is None:
+    if can_try_task or task is None:
         site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=key), task)
     findings = check_table(fitness, client, settings, site, size)
     preflight = None

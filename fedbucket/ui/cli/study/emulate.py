@@ -41,7 +41,7 @@ def command(
     """Run a study in a local cloud, and print each event.
 
     FEDERATION is a federation.toml, with the sites' settings in clients/ beside it. A storage emulator's events trigger
-    the same functions that you would deploy. For a task or a table, the sites are functions too. With trainer =
+    the same functions that you would deploy. For a task or a table, each site trains in a function too. With trainer =
     "external", it waits for your scripts. Everything listens on 127.0.0.1 and needs no credentials, so other users of
     this machine can reach the buckets.
 
@@ -85,7 +85,7 @@ def command(
 def _describe_start(local: "LocalCloud", run: EmulatedRun) -> Iterator[str]:
     settings = local.federation.settings
     yield f"  Bucket   {local.parent_bucket}"
-    if settings.is_external:  # other runs state it with their results
+    if settings.is_external:  # other runs print their guarantee with their results
         yield f"  Privacy  {describe_privacy(settings)}"
     yield f"  Logs     {_format_path(run.logs)}"
     yield f"To reach the bucket from another terminal, run `. {_format_path(run.environment_file)}`, or:"

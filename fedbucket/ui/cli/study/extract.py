@@ -22,12 +22,12 @@ from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
 if TYPE_CHECKING:
     from fedbucket.tables.sql.database import Database
 
-_URL = "FEDBUCKET_DATABASE_URL"
-_PASSWORD = "FEDBUCKET_DATABASE_PASSWORD"
+_URL_VARIABLE = "FEDBUCKET_DATABASE_URL"
+_PASSWORD_VARIABLE = "FEDBUCKET_DATABASE_PASSWORD"
 _SUFFIX = ".parquet"
 _REDRAW_EVERY = 0.2  # seconds between two reports of progress on a terminal
 _LOG_EVERY = 10  # seconds between two reports of progress in a log
-_CLEAR = "\r\x1b[K"
+_CLEAR_LINE = "\r\x1b[K"
 
 
 @click.command(name="extract")
@@ -94,12 +94,14 @@ def _choose_target(sql: Path, out: str | None) -> str:
 def _ask_for_database() -> "Database":
     from fedbucket.tables.sql.database import Database
 
-    url = os.environ.get(_URL)
-    password = os.environ.get(_PASSWORD)
+    url = os.environ.get(_URL_VARIABLE)
+    password = os.environ.get(_PASSWORD_VARIABLE)
     if url:
         return Database.from_url(url, password)
     if not is_interactive():
-        raise FedbucketError(f"no database was given: set {_URL} to its SQLAlchemy URL, and {_PASSWORD} if it has one")
+        raise FedbucketError(
+            f"no database was given: set {_URL_VARIABLE} to its SQLAlchemy URL, and {_PASSWORD_VARIABLE} if it has one"
+        )
     url = click.prompt("Database URL (not shown)", hide_input=True)
     if not password and Database.from_url(url).lacks_password:
         password = click.prompt("Password (empty for none)", hide_input=True, default="", show_default=False)
@@ -115,7 +117,7 @@ def _show_progress() -> Iterator[Callable[[int], None]]:
 
     def show(text: str) -> None:
         if is_terminal:
-            click.echo(_CLEAR + text, err=True, nl=False, color=True)
+            click.echo(_CLEAR_LINE + text, err=True, nl=False, color=True)
         else:
             click.echo(text, err=True)
 

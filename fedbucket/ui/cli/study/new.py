@@ -27,7 +27,7 @@ from fedbucket.ui.cli.study.new_weights import WEIGHT_OPTIONS, check_weight_opti
 from fedbucket.ui.cli.study.request_options import NAMED_MODELS, REQUEST_CLASSES, RequestOptions
 from fedbucket.ui.cli.terminal import TABLE, plain_errors
 
-_FLAGS = {  # by the field of a request that each flag sets
+_FLAGS = {  # maps each field of a request to the flag that sets it, for error messages
     "model": "--model",
     "target": "--target",
     "person": "--person",

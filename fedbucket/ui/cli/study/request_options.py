@@ -1,4 +1,4 @@
-"""Offer the options that the kinds of model declare, and read them back as one kind's request."""
+"""Turn the options that each kind of model declares into click options, and their values into a `ModelRequest`."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -17,7 +17,7 @@ from fedbucket.protocol.visible import escape_invisible
 REQUEST_CLASSES = list_request_classes()
 _SELECTED_MODELS = {option.selects for kind in REQUEST_CLASSES for option in (*kind.options, *kind.study_options)}
 NAMED_MODELS = [model for model in MODELS if model not in _SELECTED_MODELS]
-"""The values of `--model`: those that no option selects."""
+"""The choices of `--model`. A model that has an option of its own, such as `--validate`, is not among them."""
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class Choice:
 
     @property
     def earlier_study(self) -> tuple[str, str] | None:
-        """The study that an option derives the new one from, and the model that this option selects."""
+        """For an option that names an earlier study, such as `--validate STUDY`: that study, and the new model."""
         for option, value in self.given.items():
             if option.names_study:
                 return value, str(option.selects)
@@ -103,40 +103,42 @@ class RequestOptions:
         return sections
 
     def choose(self, values: Mapping[str, Any], model: str | None = None) -> Choice:
-        """Return the kind that the parsed values ask for; raises UsageError for an option that it does not have."""
+        """Return the kind of study that the parsed options ask for; raises UsageError if one does not apply to it."""
         all_options = [option for options in self._options.values() for option in options]
         flags = list(dict.fromkeys(option.name for option in all_options if _is_given(option, values)))
         kind = self._find_class(flags, model)
-        given_values = {option: values[_parameter(option)] for option in self._options[kind] if option.name in flags}
+        given_values = {
+            option: values[_parameter_name(option)] for option in self._options[kind] if option.name in flags
+        }
 
         selectors = [option.name for option in given_values if option.selects]
         if model is not None and selectors:
             raise click.UsageError(f"expected either --model or {selectors[0]}: each chooses a kind of study")
-        foreign_flags = self._list_foreign(kind, flags)
-        if foreign_flags and selectors:
-            raise click.UsageError(f"{foreign_flags[0]} does not apply with {selectors[0]}")
-        if foreign_flags:
-            alternatives = _join_alternatives(list(self._list_selectors(foreign_flags[0])))
-            raise click.UsageError(f"{foreign_flags[0]} needs {alternatives}")
+        inapplicable_flags = self._list_inapplicable(kind, flags)
+        if inapplicable_flags and selectors:
+            raise click.UsageError(f"{inapplicable_flags[0]} does not apply with {selectors[0]}")
+        if inapplicable_flags:
+            alternatives = _join_alternatives(list(self._list_selectors(inapplicable_flags[0])))
+            raise click.UsageError(f"{inapplicable_flags[0]} needs {alternatives}")
         return Choice(kind, model, self._options[kind], given_values, self._flags)
 
     def _find_class(self, flags: Sequence[str], model: str | None) -> type[ModelRequest]:
-        """Return the class that the flags select. Of several, it is the one that has most of the other flags too."""
+        """Return the request class that the flags select. If they select several, take the one that accepts most."""
         candidates = []
         for request_class, options in self._options.items():
             if any(option.selects and option.name in flags for option in options):
                 candidates.append(request_class)
         if not candidates:
             return request_named(model)
-        return min(candidates, key=lambda candidate: len(self._list_foreign(candidate, flags)))
+        return min(candidates, key=lambda candidate: len(self._list_inapplicable(candidate, flags)))
 
-    def _list_foreign(self, request_class: type[ModelRequest], flags: Sequence[str]) -> list[str]:
+    def _list_inapplicable(self, request_class: type[ModelRequest], flags: Sequence[str]) -> list[str]:
         """Return the flags that are not options of this kind of study."""
         accepted_flags = {option.name for option in self._options[request_class]}
         return [flag for flag in flags if flag not in accepted_flags]
 
     def _list_selectors(self, flag: str) -> Iterator[str]:
-        """Yield the ways to ask for the models that have this flag."""
+        """Yield each option, such as `--model glm`, that selects a kind of study to which `flag` applies."""
         for request_class, options in self._options.items():
             if any(option.name == flag for option in options):
                 yield from (f"--model {model}" for model in NAMED_MODELS if request_named(model) is request_class)
@@ -149,19 +151,19 @@ def _join_alternatives(flags: Sequence[str]) -> str:
     return f"{', '.join(flags[:-1])} or {flags[-1]}"
 
 
-def _parameter(option: Option) -> str:
+def _parameter_name(option: Option) -> str:
     return option.name.removeprefix("--").replace("-", "_")
 
 
 def _is_given(option: Option, values: Mapping[str, Any]) -> bool:
-    value = values[_parameter(option)]
+    value = values[_parameter_name(option)]
     if option.type is bool and option.flag == option.name:  # a flag without a --no-… form
         return bool(value)
     return value not in (None, (), option.default)
 
 
 def _make_option(option: Option) -> click.Option:
-    names = [option.flag, _parameter(option)]
+    names = [option.flag, _parameter_name(option)]
     if option.type is bool:
         return click.Option(names, is_flag=True, default=None, help=option.help)
     return click.Option(

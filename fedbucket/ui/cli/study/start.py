@@ -17,9 +17,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import read_toml
 from fedbucket.protocol.stores import open_store
 from fedbucket.protocol.task_files import read_task_files
-from fedbucket.studies.members.liveness_text import (
-    ask_to_propose,
-)
+from fedbucket.studies.members.liveness_text import ask_to_propose
 from fedbucket.studies.members.membership import find_consortium
 from fedbucket.studies.propose import proposing
 from fedbucket.studies.propose.derivation import read_final_model
@@ -202,7 +200,7 @@ def _show_choices(prepared: PreparedStudy) -> None:
 
 
 def _publish(parent: str, prepared: PreparedStudy, yes: bool, verbose: bool) -> None:
-    """Show what becomes public, and publish it. A person who is asked first sees the summary before the question."""
+    """Show what becomes public, ask for confirmation if needed, and publish the study."""
     settings = prepared.settings
     model = prepared.model
     old_members = list(prepared.unable)

@@ -27,7 +27,7 @@ from fedbucket.ui.cli.brief import (
 )
 from fedbucket.wording import count, join_first_few
 
-_LAST_SEEN = 87  # characters, which fill one line; warnings and `status` name the rest
+_LAST_SEEN_WIDTH = 87  # characters: the field "Last seen" is cut to one line, and `status` shows it in full
 
 
 def format_disclosures(settings: FederationSettings, facts: Sequence[str]) -> Iterator[str]:
@@ -61,7 +61,7 @@ def describe_duration(settings: FederationSettings) -> str:
 def _explain_duration(settings: FederationSettings) -> str:
     return (
         f"The duration counts from the first round, and assumes {count(_count_steps(settings), 'step')} of "
-        f"{LONGEST_PAUSE} s and the jobs' default schedule. A site under cron, or a job before fedbucket 0.4.0, "
+        f"{LONGEST_PAUSE} s and the jobs' default schedule. A site that uses cron, or a job before fedbucket 0.4.0, "
         "waits for its schedule at every step."
     )
 
@@ -92,7 +92,7 @@ def format_proposal(verb: str, prepared: PreparedStudy) -> Iterator[str]:
         table = f", each with its table {settings.study.table!r}"
     fields = {role: f"{join_first_few(settings.roster)}{table}; {_describe_quorum(settings)}"}
     if liveness is not None:
-        fields["Last seen"] = textwrap.shorten(describe_last_seen(liveness), _LAST_SEEN, placeholder=" …")
+        fields["Last seen"] = textwrap.shorten(describe_last_seen(liveness), _LAST_SEEN_WIDTH, placeholder=" …")
     fields["Duration"] = describe_duration(settings)
     fields["Privacy"] = describe_privacy(settings)
     if prepared.precision:
