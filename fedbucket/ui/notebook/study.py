@@ -27,7 +27,9 @@ from fedbucket.studies.propose.trial_text import list_fields, list_left_out
 from fedbucket.ui.notebook.arguments import naming_arguments, reword_flags
 
 _SILENT_SECONDS = 3  # a shorter run shows no progress
-_DECLARATION = re.compile(r"declare (a `factor`|`levels`|`missing[^`]*`) in \[file\.[^\]]*\]( of the client of \S+)?")
+_DECLARATION = re.compile(
+    r"declare (a `factor`|`levels`|`missing[^`]*`) in \[file\.[^\]]*\]( of the client\.toml of \S+)?"
+)
 _LIBRARIES = ("fedbucket", "sklearn", "joblib")
 
 
