@@ -22,7 +22,7 @@ from fedbucket.protocol.errors import (
     DifferentContent,
     InvalidTensorFile,
     NotFound,
-    SumTooLong,
+    SumNormExceeded,
     VersionMismatch,
 )
 from fedbucket.protocol.public import BASE, BEFORE, BUFFERS, DISPUTED, FINAL, final_reason, open_model
@@ -117,7 +117,7 @@ def commit(store: Store, settings: FederationSettings, cohort: Cohort, workers: 
             raise DifferentContent(
                 f"{key} in {store.url} already exists and differs from the result computed from its updates"
             ) from None
-    except SumTooLong as error:  # detected at the end of the single pass, whose output is discarded
+    except SumNormExceeded as error:  # detected at the end of the single pass, whose output is discarded
         log.warning("%s: round %d is void: %s", settings.name, cohort.round, error)
         commit(store, settings, cohort, workers, too_long=True)
     except VersionMismatch as error:
@@ -145,7 +145,7 @@ def compute(
     planned = plan(store, settings, cohort, workers, by_digest=by_digest)
     try:
         return planned, *planned.digests(workers)
-    except SumTooLong:
+    except SumNormExceeded:
         planned = plan(store, settings, cohort, workers, by_digest=by_digest, too_long=True)
         return planned, *planned.digests(workers)
 
@@ -200,7 +200,7 @@ def plan(
         return _plan_from_sums(inputs, cohort, previous_summary, outcome, too_long=too_long)
     try:
         return _plan_from_weights(inputs, cohort, previous_summary, outcome, too_long=too_long)
-    except SumTooLong:
+    except SumNormExceeded:
         return plan(store, settings, cohort, workers, by_digest=by_digest, too_long=True)
 
 
@@ -211,7 +211,7 @@ def _plan_from_sums(
     settings = inputs.settings
     try:
         total = add_sums(inputs, cohort.round)
-    except SumTooLong as error:
+    except SumNormExceeded as error:
         log.warning("%s: round %d is void: %s", settings.name, cohort.round, error)
         total = None
         too_long = True

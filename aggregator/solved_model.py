@@ -18,7 +18,7 @@ from fedbucket.aggregator.strategies.decision import Inputs
 from fedbucket.aggregator.strategies.stripes import Out, discard
 from fedbucket.protocol.absences import ABSENCES, Absences, purpose_of
 from fedbucket.protocol.documents import sha256
-from fedbucket.protocol.errors import SumTooLong
+from fedbucket.protocol.errors import SumNormExceeded
 from fedbucket.protocol.kinds import find_kind
 from fedbucket.protocol.masking.numbers import client_noise_sd, largest_total, sum_fixed_point
 from fedbucket.protocol.model_file import PRIVACY, SUM_DIGEST, TABLE, model_file
@@ -90,7 +90,7 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
         norm = math.sqrt(float(np.square(values[planned.declared_part]).sum()))
         limit = largest_total(settings, planned, declared_rows)
         if norm > limit:
-            raise SumTooLong(f"the total has an L2 norm of {norm:.6g}, expected at most {limit:.6g}")
+            raise SumNormExceeded(f"the total has an L2 norm of {norm:.6g}, expected at most {limit:.6g}")
 
     noise_sd = noise_sd_per_client * math.sqrt(len(inputs.members))
     coverage = sum(declared_rows) / sum(entry.examples for entry in settings.client)

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from fedbucket.aggregator.strategies.stripes import Rule, Values, Workspace
 from fedbucket.protocol.weights.file import Piece, WeightFile
 
-GATHERED = 2**21  # values in memory at a time, over all updates: 8 MiB of float32
+MAX_GATHERED_VALUES = 2**21  # values in memory at a time, over all updates: 8 MiB of float32
 _BLOCK = 2**17  # values sorted at a time: 512 KiB of float32, which fit the L2 cache
 
 Matrix = NDArray[np.floating[Any]]  # one row per update or, once sorted, per rank
@@ -33,7 +33,7 @@ def trimmed_mean_of(members: Sequence[WeightFile], byzantine: int) -> Rule:
 
 def stripe_elements(members: int) -> int:
     """Return the elements per update in a stripe, chosen so that memory does not grow with the number of updates."""
-    return max(1, GATHERED // members)
+    return max(1, MAX_GATHERED_VALUES // members)
 
 
 def gather(members: Sequence[WeightFile], pieces: Sequence[Piece]) -> Matrix:

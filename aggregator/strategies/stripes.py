@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from fedbucket.protocol.errors import SumTooLong
+from fedbucket.protocol.errors import SumNormExceeded
 from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import Piece, WeightFile, read_all, stripes
 
@@ -140,7 +140,7 @@ def write_data(model: WeightFile, rule: Rule | None, out: Out, workers: int = 1,
         old_square += stripe.old_square
         shift_square += stripe.shift_square
     if rule is not None and sqrt(shift_square) > rule.reach:
-        raise SumTooLong(
+        raise SumNormExceeded(
             f"the mean update leads {sqrt(shift_square):.3g} away from its model, honest sites {rule.reach:.3g}"
         )
     return Change(sqrt(moved_square), sqrt(old_square))

@@ -25,7 +25,7 @@ import click
 from benchmarks.printing import publish
 from fedbucket.aggregator.next_model import commit
 from fedbucket.aggregator.strategies.mean import STRIPE_ELEMENTS
-from fedbucket.aggregator.strategies.robust import GATHERED
+from fedbucket.aggregator.strategies.robust import MAX_GATHERED_VALUES
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.records import Cohort, StoredUpdate
@@ -112,8 +112,8 @@ def peak_mib() -> float:
 def computed_mib(strategy: str, clients: int, workers: int) -> float:
     """Return the memory that docs/specification/architecture.md predicts for float32 stripes, without the imports."""
     stripe = 8 * STRIPE_ELEMENTS / MIB
-    gathered = 4 * GATHERED / MIB
-    per_update = GATHERED / clients / MIB  # elements of each update that are gathered, in units of 2²⁰
+    gathered = 4 * MAX_GATHERED_VALUES / MIB
+    per_update = MAX_GATHERED_VALUES / clients / MIB  # elements of each update that are gathered, in units of 2²⁰
     mean = workers * (2.5 * stripe + 1)
     match strategy:
         case "fedavg":

@@ -153,14 +153,14 @@ def work(system: str, network: str, seconds: float) -> dict[str, float]:
 def _measure_overheads(model: nn.Module, step_seconds: float) -> dict[str, float]:
     from fedbucket.client.privacy.lattice import release_tensors
     from fedbucket.client.privacy.noise import system_normals
-    from fedbucket.learners.neural.per_example.slots import enough_slots
+    from fedbucket.learners.neural.per_example.slots import count_slots
 
     sums = {name: parameter.detach().double().numpy() for name, parameter in model.named_parameters()}
     start = time.process_time()
     release_tensors(sums, 1.0, system_normals)
     noise_seconds = time.process_time() - start
     return {
-        "slot_overhead": enough_slots(EXAMPLES, BATCH / EXAMPLES) / BATCH - 1,
+        "slot_overhead": count_slots(EXAMPLES, BATCH / EXAMPLES) / BATCH - 1,
         "noise_share": noise_seconds / step_seconds,
     }
 

@@ -213,7 +213,7 @@ class CohortUnreadable(FedbucketError):
     """An object that a frozen cohort needs is missing or changed. The round never continues without it."""
 
 
-class SumTooLong(FedbucketError):
+class SumNormExceeded(FedbucketError):
     """The norm of a masked sum exceeds what honest clients can produce. Its round is void."""
 
 

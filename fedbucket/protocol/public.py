@@ -102,7 +102,7 @@ def read_disputed_clients(model: WeightFile) -> list[str]:
     return clients.split(",") if clients else []
 
 
-def name_buffers(settings: FederationSettings, names: Iterable[str]) -> dict[str, str]:
+def make_buffer_metadata(settings: FederationSettings, names: Iterable[str]) -> dict[str, str]:
     """Return the metadata for model 0 that lists the buffers `names`, which the server optimizer only averages.
 
     The result is empty if there are no buffers or no server optimizer.

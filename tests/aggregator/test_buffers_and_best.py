@@ -6,7 +6,7 @@ import pytest
 from fedbucket.aggregator import inspection, rounds
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import find
-from fedbucket.protocol.public import name_buffers
+from fedbucket.protocol.public import make_buffer_metadata
 from fedbucket.protocol.records import Best
 from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, model_file
@@ -18,7 +18,7 @@ OPTIMIZERS = [{"name": "fedavgm"}, {"name": "fedadam", "learning_rate": 0.1}]
 
 def run(strategy, buffers=()):
     federation = Federation(federation_settings(strategy=strategy))
-    first = model_file(federation.settings, 0, FIRST, **name_buffers(federation.settings, buffers))
+    first = model_file(federation.settings, 0, FIRST, **make_buffer_metadata(federation.settings, buffers))
     rounds.start(federation.parent_bucket, federation.settings, first)
     return federation.run()
 
@@ -40,7 +40,9 @@ def test_restart_keeps_a_first_model_without_buffers():
     before = federation.models
     settings = federation.settings
     rounds.start(
-        federation.parent_bucket, settings, model_file(settings, 0, FIRST, **name_buffers(settings, ["layer.bias"]))
+        federation.parent_bucket,
+        settings,
+        model_file(settings, 0, FIRST, **make_buffer_metadata(settings, ["layer.bias"])),
     )
     assert federation.models == before
 

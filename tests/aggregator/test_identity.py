@@ -153,7 +153,7 @@ def patch_block_sizes(random: Random) -> ExitStack:
     for module in (stripes, mean):
         stack.enter_context(mock.patch.object(module, "BLOCK", block))
     stack.enter_context(mock.patch.object(mean, "STRIPE_ELEMENTS", random.choice([1, 5, 64, 2**20])))
-    stack.enter_context(mock.patch.object(robust, "GATHERED", random.choice([1, 9, 300, 2**21])))
+    stack.enter_context(mock.patch.object(robust, "MAX_GATHERED_VALUES", random.choice([1, 9, 300, 2**21])))
     stack.enter_context(mock.patch.object(robust, "_BLOCK", random.choice([1, 9, 300, 2**16])))
     stack.enter_context(mock.patch.object(multi_krum, "_BLOCK", random.choice([1, 9, 2**16])))
     return stack

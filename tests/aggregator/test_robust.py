@@ -78,7 +78,7 @@ def reference_trimmed_mean(members: Sequence[Arrays], byzantine: int) -> NDArray
 def test_robust_rules_match_numpy_for_any_partition(
     monkeypatch: pytest.MonkeyPatch, count: int, gathered: int, block: int, workers: int
 ):
-    monkeypatch.setattr(robust_module, "GATHERED", gathered)
+    monkeypatch.setattr(robust_module, "MAX_GATHERED_VALUES", gathered)
     monkeypatch.setattr(robust_module, "_BLOCK", block)
     members = random_members(count)
     model = {"w": np.ones(5_003, np.float32)}
@@ -207,7 +207,7 @@ def test_krum_breaks_ties_in_order():
 def test_inner_products_are_exact_for_any_partition(
     monkeypatch: pytest.MonkeyPatch, gathered: int, block: int, workers: int
 ):
-    monkeypatch.setattr(robust_module, "GATHERED", gathered)
+    monkeypatch.setattr(robust_module, "MAX_GATHERED_VALUES", gathered)
     monkeypatch.setattr(krum_module, "_BLOCK", block)
     members = updates_near(3.0, 11, seed=2, size=333)
     model = {"w": np.zeros(333, np.float32)}

@@ -21,7 +21,7 @@ from fedbucket.protocol.privacy.statement import privacy_statement
 from fedbucket.protocol.settings import Agreement, ClientSettings
 from fedbucket.protocol.sums import SUM
 from fedbucket.protocol.weights import layout
-from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.studies.check.table_check import check_table
 from fedbucket.studies.members.joining import Draft
 from fedbucket.studies.propose.start import describe_noise_level, first_table_model
@@ -55,7 +55,7 @@ def test_one_row_cannot_prevent_an_answer(model, data, extra, seed):
     learner = kind_of(study).learner
     generator = np.random.default_rng(seed)
     with np.errstate(all="ignore"):
-        states = list(honest_states(learner, made_up_rows(study.table, 30, generator)))
+        states = list(honest_states(learner, generate_rows(study.table, 30, generator)))
     with TemporaryDirectory() as folder:
         paths = [write_rows(Path(folder, f"{n}.csv"), rows) for n, rows in enumerate([ORDINARY, [*ORDINARY, extra]])]
         assert fits(study, paths[0]) == fits(study, paths[1])
@@ -89,7 +89,7 @@ def test_unsafe_column_settings_are_refused(column):
 
 def test_a_row_that_cannot_be_computed_counts_as_zero(monkeypatch):
     learner = learner_for(StudyParameters(table_of({"age": NUMERIC}), 2, 100, 1.0))
-    rows = made_up_rows(learner.study.table, 21, np.random.default_rng(0))
+    rows = generate_rows(learner.study.table, 21, np.random.default_rng(0))
     sum_rows = learner.sum_rows
     others = rows.take(np.arange(21) != 13)
     state = learner.initial_state()

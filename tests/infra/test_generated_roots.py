@@ -222,7 +222,7 @@ def test_oversized_azure_package_needs_a_job(parties, tmp_path, monkeypatch):
     for name in ("torch", "transformers", "PIL"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "library.so").write_bytes(bytes(4 * 10**6))
-    monkeypatch.setattr("fedbucket.deployment.cloud.packaging.ROOM", 10 * 10**6)
+    monkeypatch.setattr("fedbucket.deployment.cloud.packaging.MAX_UNPACKED_BYTES", 10 * 10**6)
     options = f"{AZURE} --libraries {tmp_path} --encoders"
     printed = join(parties, "genoa", f"{options} --auto-approve", 1, "large")
     assert "room for 10 MB" in printed

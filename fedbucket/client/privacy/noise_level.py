@@ -118,7 +118,7 @@ def list_noise_warnings(settings: FederationSettings, dimension: int) -> list[No
     return []
 
 
-def judge_noise(settings: FederationSettings, dimension: int) -> list[Notice]:
+def list_trained_noise_warnings(settings: FederationSettings, dimension: int) -> list[Notice]:
     """Return the warnings of `list_noise_warnings`, worded for a model that has been trained."""
     level = estimate_noise_level(settings, dimension)
     if level is not None and not _can_learn(settings, level):

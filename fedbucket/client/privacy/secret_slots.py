@@ -19,15 +19,15 @@ from fedbucket.client.privacy.accounting import OVERFLOW
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.protocol.privacy.checks import count, require_probability
 
-HOLE = -1  # marks a slot that is padding
+PADDING_SLOT = -1  # marks a slot that is padding
 # Vectorised kernels process this many rows together. A remainder could take another code path, with other rounding.
 LANES = 16
 
 Slots = NDArray[np.int64]
-"""The index of the row in each slot, or `HOLE` for padding; shape (slots,)."""
+"""The index of the row in each slot, or `PADDING_SLOT` for padding; shape (slots,)."""
 
 
-def enough_slots(declared_examples: int, sampling_probability: float = 1.0) -> int:
+def count_slots(declared_examples: int, sampling_probability: float = 1.0) -> int:
     """Return the number of slots for a sample of the declared examples. It is public, and a multiple of `LANES`.
 
     A sample has more rows than slots with a probability of at most `accounting.OVERFLOW`, and never without sampling.
@@ -61,7 +61,7 @@ def random_slots(rows: int, slots: int, uniforms: NoiseSource) -> Slots:
     sort_keys = uniforms(2 * slots).reshape(2, slots)
     permutation = np.lexsort(sort_keys)
     num_assigned = rows if rows <= slots else 0
-    return np.where(permutation < num_assigned, permutation, HOLE)
+    return np.where(permutation < num_assigned, permutation, PADDING_SLOT)
 
 
 def draw_round_slots(rows: int, declared_examples: int, share: float, uniforms: NoiseSource) -> Slots:
@@ -70,13 +70,13 @@ def draw_round_slots(rows: int, declared_examples: int, share: float, uniforms: 
     The number of slots and of draws depends only on the declared examples. The slots hold the rows' own numbers, so a
     checkpoint of the slots also fixes the sample.
     """
-    capacity = enough_slots(declared_examples, share)
+    capacity = count_slots(declared_examples, share)
     if share == 1:
         return random_slots(rows, capacity, uniforms)
     is_sampled = uniforms(declared_examples)[:rows] < share
     sample = np.flatnonzero(is_sampled)
     slots = random_slots(len(sample), capacity, uniforms)
-    is_filled = slots != HOLE
+    is_filled = slots != PADDING_SLOT
     slots[is_filled] = sample[slots[is_filled]]
     return slots
 

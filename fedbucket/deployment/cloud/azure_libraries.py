@@ -10,8 +10,8 @@ from pathlib import Path, PurePath
 
 from fedbucket.protocol.errors import SettingsError
 
-PLACE = ".python_packages/lib/site-packages/"  # where Azure looks for bundled libraries
-ROOM = 800 * 10**6  # bytes of temporary storage that Azure lists for an instance of Flex Consumption
+LIBRARY_FOLDER = ".python_packages/lib/site-packages/"  # where Azure looks for bundled libraries
+MAX_UNPACKED_BYTES = 800 * 10**6  # bytes of temporary storage that Azure lists for an instance of Flex Consumption
 
 # Only these large libraries lose their test and header folders. Others may import them (django.test, tables.tests).
 _TRIMMED_LIBRARIES = {"mpmath", "networkx", "numpy", "pandas", "pyarrow", "scipy", "sklearn", "sympy", "torch"}
@@ -21,7 +21,7 @@ _UNUSED_SUFFIXES = {".a", ".cmake", ".cuh", ".h", ".hpp", ".pyc"}  # not .pyi: l
 _NEEDED_PROGRAM = "torch_shm_manager"  # importing torch needs this program; the others in torch/bin are tests
 # Arrow's RPC and S3 clients, and copies of a library under names that only a linker uses.
 _UNUSED_ARROW = re.compile(r"pyarrow/(.*flight.*|libarrow_s3\..*|_s3fs\..*|libarrow_python\w*\.so(\.\d+\.\d+\.\d+)?)")
-_STRIPPED_FILES = re.compile(re.escape(PLACE) + r"(torch/lib|pyarrow)/[^/]+\.so[.\d]*")
+_STRIPPED_FILES = re.compile(re.escape(LIBRARY_FOLDER) + r"(torch/lib|pyarrow)/[^/]+\.so[.\d]*")
 _ELF64_MAGIC = b"\x7fELF\x02\x01"  # the first bytes of a 64-bit little-endian ELF file
 
 
@@ -44,7 +44,7 @@ def list_library_files(folder: Path, *, needs_torch: bool = True, is_idle: bool 
         if is_idle and name.parts[0] in _TRAINING_LIBRARIES:
             continue
         if path.is_file() and _is_needed(name):
-            yield PLACE + name.as_posix(), path
+            yield LIBRARY_FOLDER + name.as_posix(), path
 
 
 def strip_symbols(name: str, content: bytes) -> bytes:

@@ -17,7 +17,7 @@ from fedbucket.protocol.stores import Store, exists, open_store
 from fedbucket.protocol.stores.cloud import CloudStore
 from fedbucket.protocol.stores.urls import scheme_of
 
-Wakes = Sequence[tuple[Store, str]]
+TriggerLocations = Sequence[tuple[Store, str]]
 """The buckets and prefixes in which a new object triggers the functions."""
 
 _POLL_SECONDS = 0.5
@@ -65,7 +65,7 @@ class Visit:
     """
 
     home: Store
-    wakes: Wakes
+    wakes: TriggerLocations
     package: str
     wait: float
     probe: str = field(default_factory=lambda: secrets.token_hex(6))
@@ -111,14 +111,14 @@ def diagnose(path: Path | None, *, here: bool, wait: int, announce: Callable[[st
     return findings
 
 
-def _open_parent(content: dict[str, Any], path: Path) -> tuple[ProbeResponder, Callable[[], Wakes]]:
+def _open_parent(content: dict[str, Any], path: Path) -> tuple[ProbeResponder, Callable[[], TriggerLocations]]:
     from fedbucket.aggregator.doctor_probe import make_responder
     from fedbucket.deployment.runtime.parent_side import deployed
 
     settings = validate(ParentSettings, content, str(path), path.read_text(encoding="utf-8"))
     parent = deployed(settings)
 
-    def list_triggers() -> Wakes:
+    def list_triggers() -> TriggerLocations:
         folders = list(parent.store.folders())
         if folders:
             return [(parent.store, keys.models(folders[0]))]
@@ -129,7 +129,7 @@ def _open_parent(content: dict[str, Any], path: Path) -> tuple[ProbeResponder, C
     return make_responder(parent, time.time, {}), list_triggers
 
 
-def _open_client(content: dict[str, Any], path: Path) -> tuple[ProbeResponder, Callable[[], Wakes]]:
+def _open_client(content: dict[str, Any], path: Path) -> tuple[ProbeResponder, Callable[[], TriggerLocations]]:
     from fedbucket.client.doctor_probe import make_responder
     from fedbucket.deployment.runtime.client_side import deployed
 

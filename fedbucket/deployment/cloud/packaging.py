@@ -5,7 +5,12 @@ from importlib.util import find_spec
 from pathlib import Path
 from zipfile import ZIP_DEFLATED, ZIP_STORED, ZipFile, ZipInfo
 
-from fedbucket.deployment.cloud.azure_libraries import PLACE, ROOM, list_library_files, strip_symbols
+from fedbucket.deployment.cloud.azure_libraries import (
+    LIBRARY_FOLDER,
+    MAX_UNPACKED_BYTES,
+    list_library_files,
+    strip_symbols,
+)
 from fedbucket.deployment.cloud.requirements import (
     PIN_FILES,
     Variant,
@@ -121,14 +126,14 @@ def measure_unpacked(path: Path) -> tuple[int, bool]:
     with ZipFile(path) as zip_:
         files = zip_.infolist()
     size = sum(file.file_size for file in files)
-    has_libraries = any(file.filename.startswith(PLACE) for file in files)
+    has_libraries = any(file.filename.startswith(LIBRARY_FOLDER) for file in files)
     return size, has_libraries
 
 
 def describe_excess(path: Path) -> str | None:
     """Return why a client's package does not fit into an instance of Azure's functions; None if it fits."""
     size, _ = measure_unpacked(path)
-    if size <= ROOM:
+    if size <= MAX_UNPACKED_BYTES:
         return None
     with ZipFile(path) as zip_:
         has_cuda = any("libtorch_cuda" in name for name in zip_.namelist())
@@ -138,8 +143,8 @@ def describe_excess(path: Path) -> str | None:
         remedy = "Train"
     return (
         f"{path.name} has {size / 1e6:.0f} MB when it is unpacked, and Azure's functions have room for "
-        f"{ROOM / 1e6:.0f} MB. {remedy} in a container job instead (`fedbucket join --job IMAGE`), or on a machine of "
-        "your own"
+        f"{MAX_UNPACKED_BYTES / 1e6:.0f} MB. {remedy} in a container job instead (`fedbucket join --job IMAGE`), or on "
+        f"a machine of your own"
     )
 
 
@@ -207,5 +212,5 @@ def _write_zip(path: Path, files: list[_Entry], extra_requirements: bytes) -> No
             if name == REQUIREMENTS:
                 content += extra_requirements
             # Only bundled libraries are compressed, because zlib's output differs between machines.
-            compression = ZIP_DEFLATED if name.startswith(PLACE) else ZIP_STORED
+            compression = ZIP_DEFLATED if name.startswith(LIBRARY_FOLDER) else ZIP_STORED
             zip_.writestr(info, content, compression)

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.privacy.noise import NoiseSource
-from fedbucket.client.privacy.secret_slots import HOLE, Slots, draw_round_slots, rounding_margin
+from fedbucket.client.privacy.secret_slots import PADDING_SLOT, Slots, draw_round_slots, rounding_margin
 from fedbucket.client.update import Learned
 from fedbucket.deployment.connect.gradient_function import GradientFunction, Gradients
 from fedbucket.deployment.connect.gradient_probe import probing
@@ -98,7 +98,7 @@ def sum_clipped(
     """Return the flat sum of the clipped gradients of the examples in `slots`. A non-finite gradient counts as 0."""
     batch_size = function.batch_size
     padding = -len(slots) % batch_size  # up to a whole number of batches
-    slots = np.pad(slots, (0, padding), constant_values=HOLE)
+    slots = np.pad(slots, (0, padding), constant_values=PADDING_SLOT)
     dimension = sum(weights[name].size for name in function.trained)
     max_norm = clip_norm * (1 - rounding_margin(len(slots), dimension))
     total = np.zeros(dimension)
@@ -108,7 +108,7 @@ def sum_clipped(
         gradients = function(weights, _fill_batch(columns, rows), seeds)
         with np.errstate(all="ignore"):
             norms = np.sqrt(np.einsum("ij,ij->i", gradients, gradients))
-        is_example = rows != HOLE
+        is_example = rows != PADDING_SLOT
         is_counted = is_example & np.isfinite(norms)
         non_finite += int(np.count_nonzero(is_example & ~is_counted))
         gradients[~is_counted] = 0
@@ -125,7 +125,7 @@ def sum_clipped(
 
 def _fill_batch(columns: Arrays, rows: Slots) -> Arrays:
     """Return a batch with each example in its slot, and zeros as padding."""
-    is_example = rows != HOLE
+    is_example = rows != PADDING_SLOT
     batch = {}
     for name, column in columns.items():
         batch[name] = np.zeros((len(rows), *column.shape[1:]), column.dtype)

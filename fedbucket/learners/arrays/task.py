@@ -26,7 +26,7 @@ from fedbucket.learners.tasks.child_processes import ImportedTask, record_import
 from fedbucket.learners.tasks.code import blame_task, derive_seed, read_task
 from fedbucket.learners.tasks.tensor_roles import list_untrained
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
-from fedbucket.protocol.public import name_buffers
+from fedbucket.protocol.public import make_buffer_metadata
 from fedbucket.protocol.records import Metrics
 from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.protocol.weights import layout
@@ -196,7 +196,7 @@ def dump_initial_model(task: ArrayTask, settings: FederationSettings, given: Wei
         non_finite = list_non_finite(weights)
         if non_finite:
             raise TaskError(f"{problem}: {non_finite} are too large for their dtype")
-    buffers = name_buffers(settings, list_untrained(settings, weights))
+    buffers = make_buffer_metadata(settings, list_untrained(settings, weights))
     return layout.dump(weights, {"federation": settings.name, "round": "0"} | buffers)
 
 

@@ -28,7 +28,7 @@ from fedbucket.learners.results.intervals import (
     estimate_from_bounds,
     estimate_from_sd,
     estimate_ratio,
-    guard_selection,
+    find_selection_factor,
 )
 from fedbucket.tables.rows.encoding import Floats
 
@@ -134,7 +134,7 @@ def _estimate_auc(counts: Floats, total: RiskCounts) -> tuple[float, float, floa
     rarer_rows = float(sizes.min())
     variance += (0.5 / rarer_rows) ** 2
     rows_sd = max(total.noise_sd * math.sqrt(counts.shape[1]), 1e-9)
-    variance *= guard_selection(rarer_rows / rows_sd) ** 2
+    variance *= find_selection_factor(rarer_rows / rows_sd) ** 2
 
     tied_pairs = np.clip(positives * negatives, 0, 1)
     row_shares = np.clip((positives + negatives) / 2, 0, 1)

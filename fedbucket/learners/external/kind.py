@@ -12,7 +12,7 @@ from fedbucket.learners.tasks.kind import TaskKind
 from fedbucket.learners.tasks.tensor_roles import list_trained, list_untrained, map_tied_names
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.public import name_buffers
+from fedbucket.protocol.public import make_buffer_metadata
 from fedbucket.protocol.settings.external import INITIAL_WEIGHTS
 from fedbucket.protocol.weights import layout
 
@@ -39,7 +39,7 @@ class ExternalKind(TaskKind):
             if not np.array_equal(weights[name], weights[first_name]):
                 raise TaskError(f"{init}: train.tied joins {first_name!r} and {name!r}, but their values differ")
         untrained = list_untrained(self.settings, weights)
-        metadata = {"federation": self.settings.name, "round": "0"} | name_buffers(self.settings, untrained)
+        metadata = {"federation": self.settings.name, "round": "0"} | make_buffer_metadata(self.settings, untrained)
         if self.settings.protects_examples:
             if not list_trained(self.settings, weights):
                 raise TaskError(f"{init}: train.untrained leaves no weight to train")

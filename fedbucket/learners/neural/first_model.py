@@ -33,7 +33,7 @@ from fedbucket.learners.tasks.normalisation import count_treatments, describe_tr
 from fedbucket.learners.tasks.tensor_roles import list_declared_untrained
 from fedbucket.protocol.errors import InvalidTensorFile
 from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.public import BASE, name_buffers
+from fedbucket.protocol.public import BASE, make_buffer_metadata
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
 
@@ -85,7 +85,7 @@ def initial_model(
     parameter_names = {name for name, _ in module.named_parameters(remove_duplicate=False)}
     buffers = list_floating(module).keys() - parameter_names - omitted_names
     buffers |= list_declared_untrained(settings, weights)
-    return layout.dump(weights, metadata | name_buffers(settings, buffers))
+    return layout.dump(weights, metadata | make_buffer_metadata(settings, buffers))
 
 
 def first_model_of(task: Task, settings: FederationSettings, given: Path | None = None) -> bytes:

@@ -12,8 +12,8 @@ from fedbucket.learners.proposals.options import FindModel, Option
 from fedbucket.learners.proposals.prediction_notices import (
     explain_target,
     warn_of_inputs,
+    warn_of_negative_amounts,
     warn_of_outliers,
-    warn_of_refunds,
 )
 from fedbucket.learners.proposals.request import ModelRequest, Scope
 from fedbucket.learners.proposals.schema import build_table, find_column, retarget
@@ -143,7 +143,7 @@ class PredictionRequest(ModelRequest):
         by_site = count_numbers(sites, target)
         may_choose = not self.link and not self.exposure_column and content["model"] == DEFAULT_MODEL
         if may_choose and is_amount_with_refunds(by_site):
-            return [warn_of_refunds(target)]
+            return [warn_of_negative_amounts(target)]
         minima = [min(values) for values in by_site if values]
         if not minima or min(minima) < 0:
             return []

@@ -34,7 +34,7 @@ def explain_target(proposal: SchemaProposal, scope: Scope) -> Iterator[Notice]:
         yield Notice("proposed-target", f"The event is {event!r}, the rarer class of {target!r}.", remedy=remedy)
 
 
-def warn_of_refunds(target: str) -> Notice:
+def warn_of_negative_amounts(target: str) -> Notice:
     """Return the warning that the log link is not used because the target has a few negative values."""
     return Notice(
         "doubtful-column",

@@ -10,7 +10,7 @@ from fedbucket.learners.results.intervals import (
     Z,
     estimate_from_bounds,
     estimate_from_sd,
-    guard_selection,
+    find_selection_factor,
 )
 
 FEW_EVENTS = 100  # a smaller count without noise gets Poisson's exact limits
@@ -46,7 +46,7 @@ def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
     noise_sd = math.hypot(counted.error, others.error)
     if rows < 0.5 or rows <= MIN_CLARITY * noise_sd:
         return None
-    guard = guard_selection(rows / noise_sd) if noise_sd else 1.0
+    guard = find_selection_factor(rows / noise_sd) if noise_sd else 1.0
     hits_variance = (guard * counted.error) ** 2
     rows_variance = (guard * noise_sd) ** 2
     hits = min(max(counted.value, 0.0), rows)

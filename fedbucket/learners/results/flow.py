@@ -150,7 +150,7 @@ def _undo_clipping(count: Estimate) -> float:
     return min(high - Z * count.error, 0.0)
 
 
-def measure_loss(settings: FederationSettings, counts: Mapping[str, Estimate]) -> Estimate | None:
+def measure_left_out_share(settings: FederationSettings, counts: Mapping[str, Estimate]) -> Estimate | None:
     """Return the share of the included rows that was left out; None unless it clearly exceeds the noise."""
     possible = [count for fate, count in counts.items() if fate in AFTER_INCLUSION and can_occur(settings, fate, count)]
     lost = [count for count in possible if count.value > _SIGNIFICANT_SDS * count.error]
@@ -161,10 +161,10 @@ def measure_loss(settings: FederationSettings, counts: Mapping[str, Estimate]) -
     return estimate_from_sd(total.value / included, total.error / included)
 
 
-def warn_of_loss(settings: FederationSettings, summary: Mapping[str, Any]) -> Iterator[Notice]:
+def warn_of_left_out_rows(settings: FederationSettings, summary: Mapping[str, Any]) -> Iterator[Notice]:
     """Yield a notice if the released counts show that many of the included rows were left out."""
     counts = read_counts(summary) or {}
-    share = measure_loss(settings, counts)
+    share = measure_left_out_share(settings, counts)
     if share is None or share.ends[0] <= MANY:
         return
     main_fate = max(counts.keys() & AFTER_INCLUSION.keys(), key=lambda name: (counts[name].value, name))

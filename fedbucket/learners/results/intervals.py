@@ -64,7 +64,7 @@ def estimate_from_bounds(value: float, low: float, high: float) -> Estimate:
     return Estimate(value=value, error=max(value - low, high - value) / Z, low=low, high=high)
 
 
-def guard_selection(clarity: float) -> float:
+def find_selection_factor(clarity: float) -> float:
     """Return the factor that widens an interval whose divisor is `clarity` standard deviations from 0.
 
     This corrects a selection effect. A ratio whose true divisor is barely significant is reported mainly when noise has
@@ -108,7 +108,7 @@ def estimate_ratio(
     covariance = float(np.sum(centred * below * variances))
 
     # Solve leading·s² + 2·covariance·s − variance = 0.
-    leading = (divisor / (Z * guard_selection(clarity))) ** 2 - divisor_variance
+    leading = (divisor / (Z * find_selection_factor(clarity))) ** 2 - divisor_variance
     reach = math.sqrt(covariance**2 + leading * variance)
     return estimate_from_bounds(value, value - (covariance + reach) / leading, value - (covariance - reach) / leading)
 

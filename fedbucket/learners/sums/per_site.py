@@ -13,7 +13,7 @@ from fedbucket.protocol.sums import State, SumRound, Total
 from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.encoding import Floats
 
-SHARED = "pinned."  # starts the names of tensors that never change, and so are not copied for each site
+SHARED_PREFIX = "pinned."  # starts the names of tensors that never change, and so are not copied for each site
 
 _ANSWERED = "sites.answered"  # shape (sites,): 1 for a site in the last round
 
@@ -135,7 +135,7 @@ def list_sites(state: State) -> list[str]:
 
 
 def _prefix_with_site(site: str, state: State) -> dict[str, Floats]:
-    return {f"sites.{site}.{name}": tensor for name, tensor in state.items() if not name.startswith(SHARED)}
+    return {f"sites.{site}.{name}": tensor for name, tensor in state.items() if not name.startswith(SHARED_PREFIX)}
 
 
 def _read_common(state: State) -> State:

@@ -16,7 +16,7 @@ from fedbucket.learners.tasks.tensor_roles import list_untrained
 from fedbucket.protocol.errors import InvalidTensorFile, NotFound, TaskError
 from fedbucket.protocol.model_file import TableModelFile
 from fedbucket.protocol.notices import Notice
-from fedbucket.protocol.public import name_buffers, open_model
+from fedbucket.protocol.public import make_buffer_metadata, open_model
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.sums import State, SumRound, Total
@@ -52,7 +52,7 @@ class TaskKind(ModelKind):
         if "arr_0" in weights:
             raise InvalidTensorFile(f"{init}: has numbers in place of names: pass --task, which supplies the names")
         metadata = {"federation": self.settings.name, "round": "0"} | read_base(init.read_bytes())
-        metadata |= name_buffers(self.settings, list_untrained(self.settings, weights))
+        metadata |= make_buffer_metadata(self.settings, list_untrained(self.settings, weights))
         return layout.dump(weights, metadata)
 
     def describe(self) -> Description:
@@ -87,10 +87,12 @@ class TaskKind(ModelKind):
         return results
 
     def _read_noise_results(self, store: Store, round_: int) -> dict[str, Any]:
-        from fedbucket.client.privacy.noise_level import judge_noise  # the parent function's package has no client code
+        from fedbucket.client.privacy.noise_level import (
+            list_trained_noise_warnings,
+        )  # the parent function's package has no client code
 
         tensors = open_model(store, self.settings.name, round_).layout.floating
-        notices = judge_noise(self.settings, sum(tensor.count for tensor in tensors))
+        notices = list_trained_noise_warnings(self.settings, sum(tensor.count for tensor in tensors))
         return store_notices(notices) if notices else {}
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:

@@ -21,7 +21,7 @@ Figure = Estimate | str
 
 FEW_SURVIVORS = "most rows have the event, and noise hides the others"
 UNDERESTIMATED = "more events occur than the model expects, which is too few to divide by"
-BY_RESULT = (CLIPPED, FEW_SURVIVORS, UNDERESTIMATED)
+RESULT_DEPENDENT_REASONS = (CLIPPED, FEW_SURVIVORS, UNDERESTIMATED)
 """Reasons for withholding that depend on a site's own result. Pooling only the other sites would be biased."""
 _SIGNIFICANT_SDS = 3.0  # standard deviations of noise
 

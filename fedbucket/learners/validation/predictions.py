@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from fedbucket.learners.kinds import kind_named
 from fedbucket.learners.prediction.table_model import TableModel
-from fedbucket.learners.sums.per_site import SHARED
+from fedbucket.learners.sums.per_site import SHARED_PREFIX
 from fedbucket.learners.sums.ranges import within_agreed_range
 from fedbucket.learners.sums.softmax import exp_nonpositive
 from fedbucket.protocol.documents import sha256
@@ -25,7 +25,7 @@ from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-PINNED_MODEL_KEY = f"{SHARED}model"  # the state key of the model file, packed six bytes per float64
+PINNED_MODEL_KEY = f"{SHARED_PREFIX}model"  # the state key of the model file, packed six bytes per float64
 NO_BASELINE_HAZARD = (
     "this Cox model has no baseline hazard, and one from a site's own rows cannot be used under differential privacy: "
     "turn that off, or give the model as a score with `baseline_survival`"

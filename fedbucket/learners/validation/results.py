@@ -7,7 +7,7 @@ from typing import Any
 from fedbucket.learners.results.intervals import Estimate, estimate_from_bounds
 from fedbucket.learners.results.pooling import Pooled, Scale, pool
 from fedbucket.learners.results.stored_tables import Cell, ResultTable
-from fedbucket.learners.validation.outcomes import BY_RESULT, Figure, Findings, PredictionGroup
+from fedbucket.learners.validation.outcomes import RESULT_DEPENDENT_REASONS, Figure, Findings, PredictionGroup
 from fedbucket.protocol.notices import Notice
 from fedbucket.wording import series
 
@@ -147,7 +147,7 @@ class ValidationResults:
 
     def _describe_summary(self, name: str, summary: Pooled | None) -> str:
         missing = self._list_missing(name)
-        missing_by_result = [site for site, reason in missing.items() if reason in BY_RESULT]
+        missing_by_result = [site for site, reason in missing.items() if reason in RESULT_DEPENDENT_REASONS]
         if missing_by_result:
             return f"There is no summary: it would lack {series(missing_by_result)} because of the result there."
         if summary is None:
@@ -177,9 +177,9 @@ class ValidationResults:
     def summarise(self, name: str) -> Pooled | None:
         """Return a figure's random-effects summary over the sites.
 
-        Returns None if fewer than two sites have the figure, or if a site lacks it for a reason in `BY_RESULT`.
+        Returns None if fewer than two sites have the figure, or if a site lacks it for a reason in `RESULT_DEPENDENT_REASONS`.
         """
-        if any(reason in BY_RESULT for reason in self._list_missing(name).values()):
+        if any(reason in RESULT_DEPENDENT_REASONS for reason in self._list_missing(name).values()):
             return None
         figures = (findings.poolable.get(name, findings.figures[name]) for findings in self.sites.values() if findings)
         pooled = pool([figure for figure in figures if isinstance(figure, Estimate)], _POOLING_SCALES[name])

@@ -15,7 +15,7 @@ from fedbucket.learners.results.intervals import (
     estimate_from_bounds,
     estimate_from_sd,
     estimate_ratio,
-    guard_selection,
+    find_selection_factor,
 )
 from fedbucket.learners.validation.outcomes import (
     FEW_SURVIVORS,
@@ -179,7 +179,7 @@ class SurvivalSums(OutcomeSums):
                 cumulative[-1:],
             ]
             slopes = survival * np.concatenate(log_slopes)
-            guard = guard_selection(float(survivors.min()) / noise_sd)
+            guard = find_selection_factor(float(survivors.min()) / noise_sd)
             noise_error = guard * noise_sd * float(np.linalg.norm(slopes))
             # The order of the events and censorings within an interval is unknown.
             ordering_error = survival * float(np.abs(greenwood_terms * censored).sum()) / 4

@@ -129,7 +129,8 @@ class LogFollower:
             is_ours = str(record.get("logger")).startswith("fedbucket")
             if not is_ours or severity not in {"WARNING", "ERROR"} or _REJECTION in message:
                 continue
-            line = f"{str(severity).lower()} from {party}: {message}"
+            sender = "the coordinator" if party == "parent" else party
+            line = f"{str(severity).lower()} from {sender}: {message}"
             if line not in self._reported_lines:
                 self._reported_lines.add(line)
                 yield severity == "ERROR", line

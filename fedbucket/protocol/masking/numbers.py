@@ -16,7 +16,7 @@ import numpy as np
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.privacy.noise import noise_sd
 from fedbucket.protocol.settings import FederationSettings
-from fedbucket.protocol.settings.secure_aggregation import SecureAggregation, honest_noises
+from fedbucket.protocol.settings.secure_aggregation import SecureAggregation, min_honest_clients
 from fedbucket.protocol.sums import SumRound, longest_sum, sum_noise_sd
 from fedbucket.protocol.weights.file import WeightFile
 from fedbucket.protocol.weights.layout import Tensor
@@ -199,7 +199,7 @@ def count_honest_clients(settings: FederationSettings) -> int:
     clients = len(settings.client)
     quorum = settings.round.quorum
     secure = secure_aggregation(settings)
-    return honest_noises(clients, quorum, secure.colluding, threshold(settings))
+    return min_honest_clients(clients, quorum, secure.colluding, threshold(settings))
 
 
 def threshold(settings: FederationSettings) -> int:

@@ -13,7 +13,7 @@ from fedbucket.protocol.privacy.checks import count, one_of, require_positive
 # (p − y)(x, 1)ᵀ with ‖p − y‖ ≤ √2, its Hessian at most ½‖(x, 1)‖².
 SOFTMAX_LIPSCHITZ = 2.0
 SOFTMAX_SMOOTHNESS = 1.0
-ROUNDED = 2.0**-10  # relative allowance for floating-point error in the sensitivity of several steps
+ROUNDING_ALLOWANCE = 2.0**-10  # relative allowance for floating-point error in the sensitivity of several steps
 _MAX_EXAMPLES = 2**20  # with more, the rounding error of a float64 sum could exceed that allowance
 
 Adjacency = Literal["add-or-remove", "replace-one"]
@@ -95,4 +95,4 @@ def softmax_sensitivity(learning_rate: float, steps: int, declared_examples: int
     exact = output_perturbation_sensitivity(
         learning_rate, SOFTMAX_LIPSCHITZ, SOFTMAX_SMOOTHNESS, steps, declared_examples, adjacency
     )
-    return exact * (1 + ROUNDED)
+    return exact * (1 + ROUNDING_ALLOWANCE)

@@ -264,7 +264,7 @@ class FederationSettings(Message):
         return sha256(self._published)
 
 
-def with_unused_training(content: Mapping[str, Any]) -> Mapping[str, Any]:
+def with_default_learning_rate(content: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the content of a federation.toml, with a default learning rate for sum models and scripts.
 
     Sum models and scripts that submit finished weights ignore the rate. A script's private steps use it.

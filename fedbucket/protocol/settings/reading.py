@@ -16,7 +16,7 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.keys import FEDERATION
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings.client import ClientSettings
-from fedbucket.protocol.settings.federation import FederationSettings, with_unused_training
+from fedbucket.protocol.settings.federation import FederationSettings, with_default_learning_rate
 from fedbucket.protocol.settings.hints import add_hints
 from fedbucket.protocol.settings.optional_masks import (
     are_masks_optional,
@@ -132,7 +132,7 @@ def validate(kind: type[_Settings], content: Mapping[str, Any], source: str, tex
         return _validate_document(kind, content, source, text)
 
     content = without_markers(content, source)
-    content = with_unused_training(content)
+    content = with_default_learning_rate(content)
     content = resolve_site_effects(content)
     content = _with_calibration(content, source, text)
     settings = _validate_document(FederationSettings, content, source, text)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedbucket.protocol.privacy.sampled_loss import calibrate_sampled, choose_coarse_interval, pld_epsilon
 from fedbucket.protocol.settings.privacy import OrnsteinUhlenbeckPrivacy
-from fedbucket.protocol.settings.secure_aggregation import honest_noises
+from fedbucket.protocol.settings.secure_aggregation import min_honest_clients
 
 if TYPE_CHECKING:
     from fedbucket.protocol.settings.federation import FederationSettings
@@ -135,7 +135,7 @@ def _compute_unmasked_epsilon(settings: "FederationSettings", share: float, mult
     assert masks is not None, "only masked rounds share their noise"
     clients = len(settings.client)
     quorum = settings.round.quorum
-    shared_by = honest_noises(clients, quorum, masks.colluding, masks.best_threshold(clients, quorum))
+    shared_by = min_honest_clients(clients, quorum, masks.colluding, masks.best_threshold(clients, quorum))
     steps = ((share, multiplier / math.sqrt(shared_by), settings.rounds),)
     return pld_epsilon(0.0, steps, delta, choose_coarse_interval(0.0, steps))
 

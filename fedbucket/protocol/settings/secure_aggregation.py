@@ -34,7 +34,7 @@ class SecureAggregation(Document):
         f = self.colluding
         lower = min(quorum, clients - 2 * f)
         allows_one_cohort = 2 * lower > clients + f
-        adds_no_noise = honest_noises(clients, quorum, f, lower) == honest_noises(clients, quorum, f, quorum)
+        adds_no_noise = min_honest_clients(clients, quorum, f, lower) == min_honest_clients(clients, quorum, f, quorum)
         if allows_one_cohort and adds_no_noise:
             return lower
         return quorum
@@ -43,7 +43,7 @@ class SecureAggregation(Document):
         """Yield the conflicts with this number of clients and this quorum."""
         f = self.colluding
         t = self.best_threshold(clients, quorum)
-        noises = honest_noises(clients, quorum, f, t)
+        noises = min_honest_clients(clients, quorum, f, t)
         if t > quorum:
             yield f"secure_aggregation.threshold: expected at most {quorum}, the quorum, got {t}"
         elif 2 * t <= clients + f:
@@ -59,7 +59,7 @@ class SecureAggregation(Document):
             )
 
 
-def honest_noises(clients: int, quorum: int, colluding: int, threshold: int) -> int:
+def min_honest_clients(clients: int, quorum: int, colluding: int, threshold: int) -> int:
     """Return h, the fewest honest clients whose updates are in any sum that a parent can ever read.
 
     There are K `clients`, of which f are `colluding`; q is the `quorum`, and t the `threshold`.

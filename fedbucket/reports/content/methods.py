@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fedbucket.learners.results.flow import can_occur, measure_loss, read_counts
+from fedbucket.learners.results.flow import can_occur, measure_left_out_share, read_counts
 from fedbucket.learners.results.intervals import Estimate
 from fedbucket.learners.results.lenient import as_mapping
 from fedbucket.learners.results.names import Names
@@ -52,7 +52,7 @@ def describe_population(
     exclusions = _list_exclusions(settings, counts)
     if exclusions:
         yield f"We excluded rows {', and rows '.join(exclusions)}."
-    share = measure_loss(settings, counts or {})
+    share = measure_left_out_share(settings, counts or {})
     if share is not None:
         qualifier = "about " if share.error else ""
         yield f"That left out {qualifier}{format_percent(share.value)} of the included {names.nouns}."

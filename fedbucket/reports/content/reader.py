@@ -10,7 +10,7 @@ from typing import Any
 
 from fedbucket.learners.kinds import kind_of
 from fedbucket.learners.results.exhibits import Exhibit, LinePlot, Table
-from fedbucket.learners.results.flow import CHANGED_ROWS, Flow, build_flow, read_counts, warn_of_loss
+from fedbucket.learners.results.flow import CHANGED_ROWS, Flow, build_flow, read_counts, warn_of_left_out_rows
 from fedbucket.learners.results.lenient import as_names
 from fedbucket.learners.results.names import Names
 from fedbucket.learners.results.privacy import Privacy, read_privacy
@@ -26,7 +26,7 @@ from fedbucket.reports.content.baselines import present_comparison
 from fedbucket.reports.content.ending import ending
 from fedbucket.reports.content.facts import RunFacts, read
 from fedbucket.reports.content.lines import privacy_of
-from fedbucket.reports.content.round_findings import is_incomplete, rounds_reading
+from fedbucket.reports.content.round_findings import describe_participation, is_incomplete
 from fedbucket.reports.content.run_summary import parse_run_summary
 from fedbucket.reports.content.study_notices import add_study_notices
 from fedbucket.wording import capitalize_first, count, join_first_few
@@ -123,7 +123,12 @@ def _read_own_findings(settings: FederationSettings, fields: Mapping[str, Any], 
     flow = None
     if row_flow:
         flow = build_flow(settings, read_counts(fields), flow_notes, result.last_stage, row_flow.get("columns"))
-    notices = [*read_notices(fields), *_list_flow_notices(row_flow), *warn_of_loss(settings, fields), *result.notices]
+    notices = [
+        *read_notices(fields),
+        *_list_flow_notices(row_flow),
+        *warn_of_left_out_rows(settings, fields),
+        *result.notices,
+    ]
     result = replace(
         result,
         notices=without_repeats(notices),
@@ -199,7 +204,7 @@ def _list_run_warnings(run: RunFacts, has_flow: bool) -> Iterator[Notice]:
     if run.warning:
         yield Notice("abnormal-ending", run.warning)
     if run.rounds and run.trained and not has_flow and is_incomplete(run):
-        yield Notice("missing-sites", rounds_reading(run))
+        yield Notice("missing-sites", describe_participation(run))
     if run.not_taking_part:
         yield Notice("missing-sites", f"{capitalize_first('; '.join(run.not_taking_part))}.")
     if run.private and run.shares_metrics_openly:

@@ -9,7 +9,7 @@ from fedbucket.reports.content.facts import ReportedRound, RunFacts
 from fedbucket.wording import all_of, count, duration, join_first_few, ranges, series, size
 
 
-def rounds_reading(run: RunFacts) -> str:
+def describe_participation(run: RunFacts) -> str:
     """Return how many rounds had every client, and what was missing from the others."""
     clients = len(run.clients)
     complete_rounds = sum(1 for round_ in run.rounds if clients and len(round_.cohort) == clients)

@@ -37,7 +37,7 @@ def _measure_duration(round_: ReportedRound) -> float:
     return end - start
 
 
-def find_slowest_clients(each: ReportedRound) -> str:
+def describe_slowest_clients(each: ReportedRound) -> str:
     """Return the three slowest clients of a round, with their durations."""
     seconds: dict[str, float] = {}
     for span in each.spans:

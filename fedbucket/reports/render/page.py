@@ -18,7 +18,7 @@ from fedbucket.reports.content.recorded import Recorded
 from fedbucket.reports.content.round_table import LONG_LIST, format_round, list_facts
 from fedbucket.reports.figures.forest import ForestPlot
 from fedbucket.reports.figures.plots import draw_figure
-from fedbucket.reports.figures.timeline import find_slowest_clients, find_typical_round, timeline_chart
+from fedbucket.reports.figures.timeline import describe_slowest_clients, find_typical_round, timeline_chart
 from fedbucket.reports.render.downloads import has_word, list_downloads
 from fedbucket.reports.render.html import fill
 
@@ -74,7 +74,7 @@ def _describe_protocol(run: RunFacts, summary: Mapping[str, Any]) -> dict[str, A
         "masks": masked_rounds,
         "masked": masked_rounds.masked_rounds(run),
         "timeline": timeline_chart(median_round, run.clients) if median_round else None,
-        "slowest": find_slowest_clients(median_round) if median_round else "",
+        "slowest": describe_slowest_clients(median_round) if median_round else "",
         "metric_names": metrics,
         "lines": [format_round(round_, run, metrics) for round_ in run.rounds],
         "facts": list_facts(summary),

@@ -17,7 +17,7 @@ _RECENT_DAY = 738_000.0  # the ordinal of a date in 2021
 _EXPONENTS = [-300, -12, -2, 1, 2, 4, 8, 17, 150, 300]  # a hostile tensor is scaled by 10 to one of these powers
 
 
-def made_up_rows(table: Table, count: int, generator: np.random.Generator, extreme: float = 0.0) -> Columns:
+def generate_rows(table: Table, count: int, generator: np.random.Generator, extreme: float = 0.0) -> Columns:
     """Return random rows of a schema.
 
     Args:

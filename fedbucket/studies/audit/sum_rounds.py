@@ -23,7 +23,7 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.masking.numbers import sum_fixed_point
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.sums import SUM
-from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.studies.audit.result import Audited
 from fedbucket.tables.rows.columns import Columns, Split, join_columns, person_weights
 from fedbucket.tables.rows.encoding import Floats
@@ -63,7 +63,7 @@ def audit_plan(
     seed = int(uniforms(1)[0] * 2.0**53)  # a uniform float64 has 53 random bits
     generator = np.random.default_rng(seed)
     rounds = _choose_rounds(learner)
-    rows = made_up_rows(learner.study.table, _ROWS, generator)
+    rows = generate_rows(learner.study.table, _ROWS, generator)
     confidence_per_bound = 1 - (1 - confidence) / 2 / len(rounds)  # Bonferroni, for two bounds per round
 
     audits = []
@@ -146,7 +146,7 @@ def _find_furthest_sums(
     candidates = []
     for state in [honest, *hostile_states]:
         unit_rows = int(generator.choice([1, 5, 100])) if per_person else 1
-        unit = made_up_rows(learner.study.table, unit_rows, generator, extreme=0.2)
+        unit = generate_rows(learner.study.table, unit_rows, generator, extreme=0.2)
         weights = person_weights(np.zeros(unit_rows, np.int64))  # all its rows belong to one person
         more_rows = join_columns([Columns(unit.values, weights), rows])
         without_unit = learner.row_sum(round_, state, Split(rows, rows))

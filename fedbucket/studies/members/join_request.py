@@ -14,7 +14,7 @@ from fedbucket.studies.members.joining import Draft
 from fedbucket.studies.members.ledger_index import LedgerIndex
 from fedbucket.studies.members.member_access import open_member
 from fedbucket.studies.members.table_overview import list_stopped_studies
-from fedbucket.studies.members.used_tables import refuse_forgetting
+from fedbucket.studies.members.used_tables import refuse_ledger_change
 from fedbucket.tables.checks.checking import Checked
 from fedbucket.tables.checks.fitness import Fitness
 from fedbucket.tables.detect.file_section import place_headings
@@ -43,7 +43,7 @@ def draft_member(path: Path, invitation: Invitation, request: JoinRequest, index
     draft = table_drafts.choose_table(draft, invitation.consortium, None, request.data, request.dataset)
     has_joined = bool(before.consortium) and before.state is not None
     if has_joined and before.list_tables() != draft.settings.list_tables():
-        refuse_forgetting(open_member(path), draft, index)
+        refuse_ledger_change(open_member(path), draft, index)
     draft = draft.with_table_values({"person": request.person})
     draft = joining.add_budget(draft, invitation, request.budget, request.delta, request.unit)
     options = {"min_rows": request.min_rows, "encoder": request.encoder}

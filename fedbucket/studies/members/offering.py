@@ -18,7 +18,7 @@ from fedbucket.protocol.stores.urls import in_bucket
 from fedbucket.studies.members import joining, table_drafts
 from fedbucket.studies.members.joining import Draft
 from fedbucket.studies.members.ledger_index import LedgerIndex, data_marks
-from fedbucket.studies.members.used_tables import refuse_forgetting
+from fedbucket.studies.members.used_tables import refuse_ledger_change
 from fedbucket.tables.detect.file_section import update_declaration
 from fedbucket.tables.detect.layout import detect_header, survey_rows
 from fedbucket.tables.formats.normalising import name_key
@@ -72,7 +72,7 @@ def draft_offer(member: Member, draft: Draft, offer: TableOffer, index: LedgerIn
     if dataset is None and offer.is_disjoint:
         dataset = offer.label
     draft = table_drafts.choose_table(draft, offer.consortium, offer.label, offer.data, dataset)
-    refuse_forgetting(member, draft, index)
+    refuse_ledger_change(member, draft, index)
     draft = draft.with_table_values({"person": offer.person})
     draft = add_table_budget(draft, offer.budget)
     draft = table_drafts.assign_table(draft, offer.consortium, offer.label)

@@ -25,7 +25,7 @@ class _Use(NamedTuple):
     ledger: str
 
 
-def refuse_forgetting(member: Member, draft: Draft, index: LedgerIndex) -> None:
+def refuse_ledger_change(member: Member, draft: Draft, index: LedgerIndex) -> None:
     """Raise LedgerError if the draft puts a used table, or a copy of it, under a ledger that lacks its studies."""
     table = draft.own
     before = member.client.settings.list_tables().get(draft.table)

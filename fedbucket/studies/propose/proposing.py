@@ -33,7 +33,7 @@ def default_model(
     """
     assert settings.study is not None, "only a study has a default"
     if base is not None and kind_of(settings).init_file:
-        return starting.first_model_carrying(store, base, settings, pinned)
+        return starting.first_model_with_inherited_file(store, base, settings, pinned)
     if pinned is not None:
         return starting.first_model_with(settings, pinned)
     if base is not None and _has_same_model(base, settings) and not settings.uses_sums:

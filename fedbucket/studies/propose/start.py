@@ -117,7 +117,7 @@ def initial_model_from(store: Store, earlier: str, settings: FederationSettings)
     return layout.dump(layout.load(model), metadata)
 
 
-def first_model_carrying(
+def first_model_with_inherited_file(
     store: Store, earlier: FederationSettings, settings: FederationSettings, carried: bytes | None
 ) -> bytes:
     """Return global model 0 of a study whose model 0 embeds a file, such as the model that a validation scores.

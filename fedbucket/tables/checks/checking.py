@@ -14,7 +14,7 @@ from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.tables.blocks.streaming import needs_streaming
 from fedbucket.tables.blocks.tally import Tally
 from fedbucket.tables.checks.row_groups import RowGroups
-from fedbucket.tables.formats.cells import cell_to_level, is_absent, names_somebody
+from fedbucket.tables.formats.cells import cell_to_level, is_absent, is_identifier_name
 from fedbucket.tables.formats.raw import RawColumn, Skipped
 from fedbucket.tables.formats.reading import Block, read_column_names
 from fedbucket.tables.formats.sources import RawBlock, declaration_of, locate_columns, read_names
@@ -231,7 +231,7 @@ def _match_header(path: str | Path, table: Table) -> tuple[tuple[str, ...], tupl
 
 
 def _may_identify(table: Table, name: str) -> bool:
-    return name == table.person or names_somebody(name) or names_person(name)
+    return name == table.person or is_identifier_name(name) or names_person(name)
 
 
 def _count_rows(table: Table, block: Block) -> Mapping[str, int]:

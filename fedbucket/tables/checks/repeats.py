@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from fedbucket.tables.blocks.size import is_large
 from fedbucket.tables.blocks.tally import Tally, hash_texts
 from fedbucket.tables.formats import limits
-from fedbucket.tables.formats.cells import is_absent, names_somebody
+from fedbucket.tables.formats.cells import is_absent, is_identifier_name
 from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.raw import RawColumn
 from fedbucket.tables.formats.sources import RawBlock, Source, declaration_of, locate_columns, read_names, read_raw
@@ -157,7 +157,7 @@ def _drop_units(pairs: Tally, source: Source) -> Tally:
 
 
 def _has_identifier_name(column: str) -> bool:
-    return names_person(column) or names_somebody(column) or _RELATIVES.fullmatch(column) is not None
+    return names_person(column) or is_identifier_name(column) or _RELATIVES.fullmatch(column) is not None
 
 
 def _read_candidates(

@@ -14,7 +14,7 @@ _INTEGER_AS_FLOAT = re.compile(r"(-?\d+)\.0+")
 _IDENTIFIER_NAME = re.compile(r"(?i:(^|.*[\W_])(id|uuid|guid|nr|number|key|name|email|phone)|.*nummer)|.*[a-z]I[dD]")
 
 
-def names_somebody(column: str) -> bool:
+def is_identifier_name(column: str) -> bool:
     """Return whether a column's name suggests an identifier: id, patient_id, patientId, phone."""
     return _IDENTIFIER_NAME.fullmatch(column) is not None
 

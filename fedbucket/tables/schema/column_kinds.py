@@ -8,7 +8,7 @@ from typing import Any
 
 from fedbucket.protocol.errors import RequestError
 from fedbucket.tables.blocks.tally import find_quantiles
-from fedbucket.tables.formats.cells import cell_to_day, cell_to_number, names_somebody
+from fedbucket.tables.formats.cells import cell_to_day, cell_to_number, is_identifier_name
 from fedbucket.tables.formats.reading import default_column_name
 from fedbucket.tables.schema.persons import (
     are_measurements,
@@ -103,7 +103,7 @@ def propose_input(
     if distinct < 2:
         return "has one value only" if distinct else "is empty"
     is_measured = are_measurements(counts.words) or is_measurement(name, counts, files)
-    is_named = (names_somebody(name) and not is_measured) or name == default_column_name(1)
+    is_named = (is_identifier_name(name) and not is_measured) or name == default_column_name(1)
     if distinct > counts.present / 10 and distinct > MIN_EVIDENCE and is_named:
         return "is an identifier, by its name"
     if not is_measured and holds_identifiers(name, list(counts.words)):

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from fedbucket.protocol.errors import RequestError
 from fedbucket.tables.blocks.tally import Tally, hash_texts
-from fedbucket.tables.formats.cells import is_absent, names_somebody
+from fedbucket.tables.formats.cells import is_absent, is_identifier_name
 from fedbucket.tables.formats.normalising import parse_number
 from fedbucket.tables.formats.sources import read_raw
 from fedbucket.tables.rows.parsing import ParsedCells, parse_identifiers
@@ -67,7 +67,7 @@ def holds_identifiers(column: str, values: Sequence[str]) -> bool:
         return False
     if names_person(column):
         return len(values) >= _MIN_PERSONS
-    is_named = names_somebody(column) and not column.lower().endswith(("number", "nummer", "key"))
+    is_named = is_identifier_name(column) and not column.lower().endswith(("number", "nummer", "key"))
     return len(values) >= _MIN_CODES and (is_named or _are_codes(values))
 
 
@@ -162,7 +162,7 @@ def describe_repeated_identifiers(sites: Sites, names: Sequence[str]) -> dict[st
     """Return a warning for each of these columns that is named like an identifier, and repeats within a file."""
     warnings = {}
     for name in names:
-        if not names_somebody(name):
+        if not is_identifier_name(name):
             continue
         persons = count_persons(sites.sources, name)
         if persons.most_rows > 1 and persons.count >= _MIN_CODES:

@@ -94,7 +94,7 @@ def describe_outcome(model: TableModel, names: Names) -> str:
     return names.condition(model.table.target, level)
 
 
-def describe_trust(model: TableModel, names: Names, result: CaseResult | None) -> dict[str, list[str]]:
+def describe_accuracy(model: TableModel, names: Names, result: CaseResult | None) -> dict[str, list[str]]:
     """Return the paragraphs on the model's held-out evaluation, by heading."""
     evaluation = model.evaluation
     if not isinstance(evaluation, Evaluation) or evaluation.withheld:

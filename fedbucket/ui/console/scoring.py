@@ -37,7 +37,7 @@ from fedbucket.reports.runs.table_models import find_table_model, read_file_mode
 from fedbucket.tables.formats.sources import Source
 from fedbucket.tables.rows.columns import parse_block
 from fedbucket.tables.rows.parsing import read_blocks_to_score
-from fedbucket.ui.console.case import CaseResult, describe_outcome, describe_trust, present_case
+from fedbucket.ui.console.case import CaseResult, describe_accuracy, describe_outcome, present_case
 from fedbucket.ui.console.pages import UPLOAD_LIMIT, UPLOAD_MEGABYTES, current_party, read_field, render
 from fedbucket.ui.console.personalization import locate_own_model
 from fedbucket.ui.console.study import explain_no_scoring
@@ -248,7 +248,7 @@ def _render_forms(
         outcome=describe_outcome(model, names),
         criteria=describe_criteria(model.table.include),
         result=case_result,
-        trust=describe_trust(model, names, case_result),
+        trust=describe_accuracy(model, names, case_result),
         **values,
     )
 

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
-from fedbucket.deployment.cloud.azure_libraries import PLACE, list_library_files, strip_symbols
+from fedbucket.deployment.cloud.azure_libraries import LIBRARY_FOLDER, list_library_files, strip_symbols
 from fedbucket.protocol.errors import SettingsError
 from tests.support.deployment.packages import RUNS, filled, packaged
 
@@ -31,10 +31,10 @@ def test_trimmed_pyarrow_reads_parquet_and_csv(tmp_path):
     parquet.write_table(pa.table({"dose": [1.5, 2.5]}), tmp_path / "a.parquet", compression="zstd")
     (tmp_path / "a.csv").write_text("dose,ward\n3.5,north\n")
     command = [sys.executable, "-B", "-c", READ, tmp_path / "a.parquet", tmp_path / "a.csv"]
-    printed = subprocess.run(command, cwd=tmp_path / PLACE, capture_output=True, text=True, check=True).stdout
-    assert printed == f"{tmp_path / PLACE / 'pyarrow/__init__.py'} ['1.5', '2.5'] ['3.5']\n"
+    printed = subprocess.run(command, cwd=tmp_path / LIBRARY_FOLDER, capture_output=True, text=True, check=True).stdout
+    assert printed == f"{tmp_path / LIBRARY_FOLDER / 'pyarrow/__init__.py'} ['1.5', '2.5'] ['3.5']\n"
     full = sum(file.stat().st_size for file in (tmp_path / "full").rglob("*.so*"))
-    trimmed = sum(file.stat().st_size for file in (tmp_path / PLACE).rglob("*.so*"))
+    trimmed = sum(file.stat().st_size for file in (tmp_path / LIBRARY_FOLDER).rglob("*.so*"))
     assert trimmed < 0.65 * full
 
 
@@ -46,16 +46,16 @@ def test_packaged_pytorch_libraries_are_stripped(tmp_path):
         (folder / name).write_bytes(content)
     assert "cannot read Parquet" in packaged(tmp_path, "--libraries", str(folder))
     with ZipFile(tmp_path / "azure-client.zip") as package:
-        assert len(package.read(PLACE + "torch/lib/libtorch_cpu.so")) < len(content)
-        assert package.read(PLACE + "other/lib.so") == content
+        assert len(package.read(LIBRARY_FOLDER + "torch/lib/libtorch_cpu.so")) < len(content)
+        assert package.read(LIBRARY_FOLDER + "other/lib.so") == content
     assert "Parquet" not in packaged(tmp_path, "--libraries", str(filled(folder, "pyarrow/__init__.py")))
     with pytest.raises(SettingsError, match="damaged"):
-        strip_symbols(PLACE + "pyarrow/lib.so", content[:70])
+        strip_symbols(LIBRARY_FOLDER + "pyarrow/lib.so", content[:70])
 
 
 def test_parent_package_bundles_its_libraries(tmp_path):
     folder = filled(tmp_path / "libraries", "numpy/__init__.py")
     packaged(tmp_path, "--parent-libraries", str(folder))
     with ZipFile(tmp_path / "azure-parent.zip") as package:
-        assert PLACE + "numpy/__init__.py" in package.namelist()
+        assert LIBRARY_FOLDER + "numpy/__init__.py" in package.namelist()
     assert "--parent-libraries" in packaged(tmp_path)

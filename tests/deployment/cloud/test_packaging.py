@@ -164,7 +164,7 @@ def test_bundled_libraries_are_trimmed_and_size_reported(tmp_path: Path) -> None
 
 
 def test_oversized_azure_package_causes_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("fedbucket.deployment.cloud.packaging.ROOM", 3 * 10**6)
+    monkeypatch.setattr("fedbucket.deployment.cloud.packaging.MAX_UNPACKED_BYTES", 3 * 10**6)
     message = packaged(tmp_path, "--libraries", str(filled(tmp_path / "libraries", *RUNS)))
     assert "room for 3 MB" in message
     assert "--job" in message

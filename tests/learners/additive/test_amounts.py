@@ -15,7 +15,7 @@ from fedbucket.learners.prediction.onnx_export import to_onnx
 from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.protocol.model_file import TableModelFile
-from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.tables.checks.fitness import assess
 from fedbucket.tables.rows.columns import Split
 from tests.support.data.tables import NUMERIC, columns_of, table_of, write_csv
@@ -135,7 +135,7 @@ def test_row_bound_holds_with_sites_pairs_and_exposure(probes):
     generator = np.random.default_rng(0)
     for round_, honest in enumerate(honest_states(learner, draw(300))):
         for _ in range(probes):
-            row = made_up_rows(EXPOSED, 1, generator, extreme=0.3)
+            row = generate_rows(EXPOSED, 1, generator, extreme=0.3)
             assert np.linalg.norm(learner.row_sum(round_, hostile_state(honest, generator), Split(row, row))) <= 1
 
 

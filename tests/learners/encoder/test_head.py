@@ -8,7 +8,7 @@ from fedbucket.learners.encoder import learner as head_learner
 from fedbucket.learners.encoder.head import Head
 from fedbucket.learners.sums.learner import StudyParameters, Total, run_in_memory
 from fedbucket.learners.sums.plans import learner_for
-from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.tables.rows.columns import Columns, Split
 from tests.support.learners.sensitivity import largest_moves
 
@@ -51,7 +51,7 @@ def test_prediction_is_independent_of_other_rows():
     learner = learner_of(width=131)
     generator = np.random.default_rng(0)
     table = learner.study.table
-    rows = made_up_rows(table, 67, generator, extreme=0.1)
+    rows = generate_rows(table, 67, generator, extreme=0.1)
     *_, honest = honest_states(learner, rows)
     for state in (honest, *(hostile_state(honest, generator) for _ in range(10))):
         head = Head.from_state(table, learner.sanitize(state))

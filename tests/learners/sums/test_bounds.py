@@ -7,7 +7,7 @@ from fedbucket.learners.additive import fit_sums
 from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.protocol.errors import InvalidTensorFile
-from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.tables.rows.columns import Split
 from tests.support.data.tables import table_of
 from tests.support.learners.sensitivity import INPUTS, largest_moves
@@ -52,9 +52,9 @@ def test_search_detects_unscaled_rows(name, monkeypatch):
 def test_a_sum_is_the_sum_of_its_rows_taken_one_by_one(name):
     learner = learner_of(name)
     generator = np.random.default_rng(1)
-    rows = made_up_rows(learner.study.table, 12, generator, extreme=0.2)
+    rows = generate_rows(learner.study.table, 12, generator, extreme=0.2)
     single_rows = [rows.take(slice(index, index + 1)) for index in range(len(rows))]
-    for round_, honest in enumerate(honest_states(learner, made_up_rows(learner.study.table, 300, generator))):
+    for round_, honest in enumerate(honest_states(learner, generate_rows(learner.study.table, 300, generator))):
         state = hostile_state(honest, generator)
         row_by_row = sum(learner.row_sum(round_, state, Split(row, row)) for row in single_rows)
         assert np.linalg.norm(learner.row_sum(round_, state, Split(rows, rows)) - row_by_row) < 1e-9
@@ -63,7 +63,7 @@ def test_a_sum_is_the_sum_of_its_rows_taken_one_by_one(name):
 def test_rounds_read_either_training_or_held_out_rows():
     learner = learner_of("binary")
     generator = np.random.default_rng(2)
-    rows = made_up_rows(learner.study.table, 300, generator)
+    rows = generate_rows(learner.study.table, 300, generator)
     no_rows = rows.take(slice(0))
     for round_, (planned, state) in enumerate(zip(learner.plan, honest_states(learner, rows), strict=True)):
         assert learner.row_sum(round_, state, Split(rows, no_rows)).any() != planned.held_out

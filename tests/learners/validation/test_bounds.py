@@ -11,7 +11,7 @@ from fedbucket.learners.validation.predictions import PINNED_MODEL_KEY, pack_fil
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import InvalidTensorFile
 from fedbucket.protocol.model_file import model_file
-from fedbucket.studies.audit.hostile_tables import hostile_state, made_up_rows
+from fedbucket.studies.audit.hostile_tables import generate_rows, hostile_state
 from fedbucket.tables.rows.columns import Split, join_columns
 from tests.support.data.tables import NUMERIC, PRIVACY, schema, table_of, table_settings
 
@@ -37,13 +37,13 @@ def largest_moves(learner, pinned=None, probes=24):
     moves = []
     pinned_state = {} if pinned is None else {PINNED_MODEL_KEY: pack_file(pinned)}
     honest = {**learner.initial_state(), **pinned_state}
-    typical = made_up_rows(table, 200, generator)
+    typical = generate_rows(table, 200, generator)
     for round_, planned in enumerate(learner.plan):
         round_moves = []
         for state in (honest, honest, *({**hostile_state(honest, generator), **pinned_state} for _ in range(probes))):
-            rows = made_up_rows(table, 21, generator, extreme=0.15)
+            rows = generate_rows(table, 21, generator, extreme=0.15)
             place = generator.integers(22)
-            extra = made_up_rows(table, 1, generator, extreme=0.25)
+            extra = generate_rows(table, 1, generator, extreme=0.25)
             extended = join_columns([rows.take(slice(place)), extra, rows.take(slice(place, None))])
             without, with_extra = (
                 learner.row_sum(round_, state, Split(part, part.take(slice(0)))) for part in (rows, extended)
@@ -61,7 +61,7 @@ def choose_model(kind, count, scale):
     settings = table_settings(
         rounds=8, table=schema(INPUTS, count, model=kind, **model_section), privacy={"mechanism": "none"}
     )
-    rows = made_up_rows(settings.table, 300, np.random.default_rng(1))
+    rows = generate_rows(settings.table, 300, np.random.default_rng(1))
     state = dict(run_in_memory(kind_of(settings).learner, Split(rows, rows)))
     for name in [name for name in state if name.split(".")[-1] in ("coefficients", "weights", "values")]:
         state[name] = state[name] * scale
@@ -97,7 +97,7 @@ def test_a_count_has_the_bound_too():
 def test_unpinned_model_is_refused_for_any_rows():
     data, other = (choose_model("glm", 2, scale) for scale in (1.0, 2.0))
     learner = learner_with(2, {"model": {"kind": "glm", "sha256": sha256(data), "size": len(data)}})
-    rows = made_up_rows(learner.study.table, 5, np.random.default_rng(0))
+    rows = generate_rows(learner.study.table, 5, np.random.default_rng(0))
     for site_rows in (rows, rows.take(slice(0))):
         with pytest.raises(InvalidTensorFile, match="SHA-256"):
             learner.row_sum(

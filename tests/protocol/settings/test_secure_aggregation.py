@@ -17,7 +17,7 @@ from fedbucket.protocol.masking.numbers import (
 )
 from fedbucket.protocol.privacy.noise import noise_sd
 from fedbucket.protocol.settings import FederationSettings
-from fedbucket.protocol.settings.secure_aggregation import SecureAggregation, honest_noises
+from fedbucket.protocol.settings.secure_aggregation import SecureAggregation, min_honest_clients
 from tests.support.federations.masked import FIVE, masked_settings
 from tests.support.settings import PRIVATE, federation_settings
 
@@ -32,7 +32,7 @@ UNIFORM = {"name": "fedavg", "weights": "uniform"}
 )
 def test_number_of_honest_noise_shares(clients: int, quorum: int, colluding: int, expected: int) -> None:
     t = SecureAggregation(colluding=colluding).best_threshold(clients, quorum)
-    assert honest_noises(clients, quorum, colluding, t) == expected
+    assert min_honest_clients(clients, quorum, colluding, t) == expected
 
 
 def smallest_readable_sum(clients: int, quorum: int, colluding: int, t: int) -> int:
@@ -59,7 +59,9 @@ def test_every_readable_sum_has_the_promised_noise(clients: int) -> None:
         secure = SecureAggregation(colluding=colluding)
         if not list(secure.contradictions(clients, quorum)):
             t = secure.best_threshold(clients, quorum)
-            assert honest_noises(clients, quorum, colluding, t) <= smallest_readable_sum(clients, quorum, colluding, t)
+            assert min_honest_clients(clients, quorum, colluding, t) <= smallest_readable_sum(
+                clients, quorum, colluding, t
+            )
 
 
 def test_noise_share_and_lattice_step() -> None:

@@ -112,7 +112,7 @@ def test_page_shows_and_labels_shared_metrics() -> None:
     text = page_of(run_with_incidents()).text
     assert "by round, as sites shared it" in text
     assert "weighted by their declared examples" in text
-    assert "Source The coordinator’s bucket alone." in text
+    assert "Source The shared bucket alone." in text
     rows = {row[0]: row for row in page_of(run_with_incidents()).rows}
     assert rows["round"][2:4] == ["shared AUC", "shared accuracy"]
     assert rows["0"][2:4] == ["0.500", "78.1 %"]

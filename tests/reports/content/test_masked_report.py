@@ -30,7 +30,7 @@ def test_the_page_names_both_epsilons_wherever_it_names_one() -> None:
 
 def test_faults_are_listed_by_round_and_client() -> None:
     rows = [row[1:] for row in page(masked()).rows if len(row) > 1 and row[1].startswith(("all five", "nobody"))]
-    assert rows[0] == ["all five clients", "all but client-05", "0.50 s", "none"]
+    assert rows[0] == ["all five sites", "all but client-05", "0.50 s", "none"]
     assert rows[2][3] == f"void: {VOID_REASONS['shares']}; client-02 and client-04 dispute a share"
     assert rows[4][3] == "client-03 dealt inconsistent shares; client-05 gave shares that it was not dealt"
 

@@ -19,7 +19,7 @@ def first_screen(text: str) -> str:
 def test_insignificant_gains_are_marked() -> None:
     text = page(level()).text
     assert "One site does better with a local-only model (not significantly): client-10 (−0.1)." in text
-    assert "No clients gain significantly" in text
+    assert "No sites gain significantly" in text
 
 
 def test_the_first_screen_names_the_test_sets_size() -> None:

@@ -315,14 +315,14 @@ def test_resumed_round_has_no_time_and_a_note() -> None:
 
 
 def test_page_shows_time_and_traffic() -> None:
-    assert "total 41.2 s median round 0.96 s transferred 2.46 MB per client and round 6.15 kB" in page(plain()).text
+    assert "total 41.2 s median round 0.96 s transferred 2.46 MB per site and round 6.15 kB" in page(plain()).text
 
 
 def test_bytes_per_client_count_only_those_that_answered() -> None:
     summary, rounds = plain()
     few = {"cohort": names(3), "withdrawn": names(10)[3:], "bytes": {"updates_up": 2000}}
     text = page((summary, [line | few for line in rounds])).text
-    assert "per client and round 667 B" in text
+    assert "per site and round 667 B" in text
 
 
 def test_page_of_a_hundred_clients_stays_small() -> None:
@@ -337,7 +337,7 @@ def test_crowded_timeline_names_steps_and_slowest_clients() -> None:
     places = [float(y) for y in re.findall(r'y="([\d.]+)" class="name end">', report.source)]
     assert len(places) == 4
     assert min(low - high for high, low in pairwise(places)) > 12  # px, the height of a letter
-    assert re.search(r"A round of median length; slowest: (site-\d+ 0.22 s, ){2}site-\d+ 0.22 s", report.text)
+    assert re.search(r"A round of median length; slowest: (client-\d+ 0.22 s, ){2}client-\d+ 0.22 s", report.text)
 
 
 def test_tooltips_match_the_table() -> None:

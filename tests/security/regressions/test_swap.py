@@ -83,7 +83,7 @@ def mislabelled(original: bytes) -> bytes:
 def short_stripes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let every update be read in several requests."""
     monkeypatch.setattr(mean, "STRIPE_ELEMENTS", 8)
-    monkeypatch.setattr(robust, "GATHERED", 8 * len(CLIENTS))
+    monkeypatch.setattr(robust, "MAX_GATHERED_VALUES", 8 * len(CLIENTS))
     monkeypatch.setattr(os, "fsync", lambda file: None)  # durability is not under test
 
 

@@ -7,7 +7,7 @@ from fedbucket.client.privacy.accounting import epsilon
 from fedbucket.client.privacy.audit import AuditResult
 from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.protocol.masking import numbers
-from fedbucket.protocol.settings.secure_aggregation import honest_noises
+from fedbucket.protocol.settings.secure_aggregation import min_honest_clients
 from fedbucket.studies.audit.masked import audit_sum
 from tests.support.federations.masked import masked_settings
 from tests.support.settings import PRIVATE
@@ -40,7 +40,7 @@ def test_the_sum_is_audited_before_a_server_optimizer_changes_it() -> None:
 
 
 def test_noise_that_forgets_the_colluding_client_is_refuted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(numbers, "honest_noises", lambda *arguments: honest_noises(*arguments) + 1)
+    monkeypatch.setattr(numbers, "min_honest_clients", lambda *arguments: min_honest_clients(*arguments) + 1)
     audit, claimed = run_audit()
     assert audit.epsilon > claimed
 

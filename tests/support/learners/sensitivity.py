@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.tables.rows.columns import Split, join_columns
 from tests.support.data.tables import NUMERIC
 
@@ -20,12 +20,12 @@ def largest_moves(learner, probes, seed=0):
     generator = np.random.default_rng(seed)
     table = learner.study.table
     moves = []
-    for round_, honest in enumerate(honest_states(learner, made_up_rows(table, 300, generator))):
+    for round_, honest in enumerate(honest_states(learner, generate_rows(table, 300, generator))):
         round_moves = []
         for state in (honest, *(hostile_state(honest, generator) for _ in range(probes))):
-            rows = made_up_rows(table, 37, generator, extreme=0.15)
+            rows = generate_rows(table, 37, generator, extreme=0.15)
             position = generator.integers(38)
-            extra = made_up_rows(table, 1, generator, extreme=0.25)
+            extra = generate_rows(table, 1, generator, extreme=0.25)
             extended = join_columns([rows.take(slice(position)), extra, rows.take(slice(position, None))])
             sum_before = learner.row_sum(round_, state, Split(rows, rows))
             sum_after = learner.row_sum(round_, state, Split(extended, extended))

@@ -13,7 +13,7 @@ from torch.nn import functional
 from fedbucket.learners.neural.per_example import float32_sum as narrow
 from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients, ClippedSum
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
-from fedbucket.learners.neural.per_example.slots import HOLE, Slots, enough_slots
+from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, Slots, count_slots
 
 
 @contextmanager
@@ -27,13 +27,13 @@ def narrow_sums(wanted: bool = True) -> Iterator[None]:
 
 def in_order(rows: int, declared: int | None = None) -> Slots:
     """Return slots for `declared` examples, with `rows` rows in order at the start and padding after them."""
-    places = np.arange(enough_slots(declared or rows or 1))
-    return np.where(places < rows, places, HOLE)
+    places = np.arange(count_slots(declared or rows or 1))
+    return np.where(places < rows, places, PADDING_SLOT)
 
 
 def without(slots: Slots, row: int) -> Slots:
     """Return the slots of the neighbouring dataset that lacks one row. All other rows keep their slots."""
-    return np.where(slots == row, HOLE, slots - (slots > row))
+    return np.where(slots == row, PADDING_SLOT, slots - (slots > row))
 
 
 def clipped_gradient_sum(

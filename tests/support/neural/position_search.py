@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
-from fedbucket.learners.neural.per_example.slots import Slots, enough_slots, random_slots
+from fedbucket.learners.neural.per_example.slots import Slots, count_slots, random_slots
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.training import count_correct
 from tests.support.neural.clipped import clipped_gradient_sum, in_order, narrow_sums, without
@@ -75,7 +75,7 @@ def compare(draw: Random, layer: str, device: str) -> Compared:
     row = draw.randrange(len(x))
     uniforms = np.random.default_rng(draw.getrandbits(32)).random
     spare_slots = rows // 2 if draw.random() < SPARSE else 0
-    slots = random_slots(rows, enough_slots(rows + spare_slots), uniforms)
+    slots = random_slots(rows, count_slots(rows + spare_slots), uniforms)
     with_outlier = x.clone()
     with_outlier[row] *= draw.choice(OUTLIER_FACTORS)
     micro_batch = draw.choice(MICRO_BATCHES)

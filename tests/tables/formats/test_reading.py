@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from fedbucket.protocol.errors import TaskError
-from fedbucket.tables.formats.cells import cell_to_day, cell_to_level, cell_to_number, names_somebody
+from fedbucket.tables.formats.cells import cell_to_day, cell_to_level, cell_to_number, is_identifier_name
 from fedbucket.tables.formats.reading import read_column_names, read_text_blocks
 
 PLAIN = "months,purpose\n1.5,car\n24,größe\n"
@@ -169,4 +169,4 @@ def test_dates_are_read_in_their_agreed_form() -> None:
 
 def test_identifiers_are_known_by_their_names() -> None:
     names = ["id", "patient_id", "patientId", "Account Number", "phone", "valid", "months", "amount"]
-    assert [names_somebody(name) for name in names] == [True] * 5 + [False] * 3
+    assert [is_identifier_name(name) for name in names] == [True] * 5 + [False] * 3

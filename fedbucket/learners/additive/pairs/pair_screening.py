@@ -5,7 +5,7 @@ import math
 import numpy as np
 
 from fedbucket.learners.additive.pairs.pair_basis import SCREENED, count_features, decompose
-from fedbucket.learners.additive.pairs.pair_sums import CLIPPING, STATISTICS, PairSums
+from fedbucket.learners.additive.pairs.pair_sums import STATISTICS_SHARE, THRESHOLD_FACTOR, PairSums
 from fedbucket.learners.additive.state import PairState
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
@@ -29,12 +29,12 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     total = total.extrapolated
     fit = PairState(state)
     floor = max(2 * total.noise_sd, 1e-9)
-    squares, relative_slope = np.maximum(total.values[-2:], floor) / math.sqrt(STATISTICS / 2)
+    squares, relative_slope = np.maximum(total.values[-2:], floor) / math.sqrt(STATISTICS_SHARE / 2)
     if has_classes:
         slope = relative_slope / 2.0
         typical_weight = _TYPICAL_LOG_ODDS
     else:
-        slope = relative_slope / (CLIPPING * fit.threshold)
+        slope = relative_slope / (THRESHOLD_FACTOR * fit.threshold)
         typical_weight = _TYPICAL_DEVIATIONS
     gains, gain_sds = _estimate_gains(sums, fit, total, squares, slope, typical_weight)
 
@@ -86,7 +86,7 @@ def _estimate_gains(
     gradient = rotation.T @ gradient @ rotation
 
     products = np.outer(variances, variances) * fit.candidates[np.ix_(sums.owners, sums.owners)]
-    unit = math.sqrt((1 - STATISTICS) / max(products.sum(), 1e-12))
+    unit = math.sqrt((1 - STATISTICS_SHARE) / max(products.sum(), 1e-12))
     curvature = unit * slope * products
     null_variance = unit**2 * squares * (products + 1e-6) + total.noise_sd**2  # if there is no interaction
     weights = typical_weight**2 * curvature / ((typical_weight * curvature) ** 2 + null_variance)

@@ -21,11 +21,11 @@ from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-STATISTICS = 0.04  # the share of a screening round's budget for the sums of squared residuals and of slopes
+STATISTICS_SHARE = 0.04  # the share of a screening round's budget for the sums of squared residuals and of slopes
 # The value of a constant feature per site. Its weight corrects that site's mean prediction.
 LEVEL = 0.2
 # Multiplies the additive model's clipping threshold, because interactions make the residuals smaller.
-CLIPPING = 0.7
+THRESHOLD_FACTOR = 0.7
 # Added to a row's length in quadrature. Otherwise, dividing by the length would blow up rows with features near 0.
 _LENGTH_FLOOR = 0.2
 _LARGEST_FEATURE = 100.0  # a client clips the parent's features and weights to these magnitudes
@@ -102,13 +102,13 @@ class PairSums:
         squares = _square_lengths(features)
         lengths = np.sqrt(1e-12 + (squares @ candidates * squares).sum(axis=1))
 
-        residuals, slopes = _differentiate(self._table, self._target, scores, rows, state, CLIPPING)
+        residuals, slopes = _differentiate(self._table, self._target, scores, rows, state, THRESHOLD_FACTOR)
         dense = np.hstack(features)
         products = dense.T @ (dense * (rows.weights * residuals / lengths)[:, None])
         is_candidate = candidates[np.ix_(self.owners, self.owners)]
         gradient = np.where(is_candidate, products, 0.0)[self.is_screened]
         statistics = np.array([rows.weights @ residuals**2, rows.weights @ slopes])
-        return np.append(math.sqrt(1 - STATISTICS) * gradient, math.sqrt(STATISTICS / 2) * statistics)
+        return np.append(math.sqrt(1 - STATISTICS_SHARE) * gradient, math.sqrt(STATISTICS_SHARE / 2) * statistics)
 
     def fit(self, state: State, rows: Columns, positions: list[Position], scores: Floats) -> Floats:
         """Return a fitting round's sum: the negative gradient of the loss, with the pairs added to `scores`."""
@@ -129,7 +129,7 @@ class PairSums:
 
         features = [position.interpolate(matrix) for position, matrix in zip(positions, matrices, strict=False)]
         lengths = self.measure_lengths(state, _square_lengths(features))
-        residuals, _ = _differentiate(self._table, self._target, scores, rows, state, CLIPPING)
+        residuals, _ = _differentiate(self._table, self._target, scores, rows, state, THRESHOLD_FACTOR)
         residuals *= math.sqrt(1 - LEVEL**2) * rows.weights / lengths
         level_residuals, _ = _differentiate(self._table, self._target, scores, rows, state, clipping=1.0)
         gradient = PairWeights(

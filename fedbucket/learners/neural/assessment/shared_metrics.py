@@ -10,7 +10,7 @@ from fedbucket.learners.neural.checks.model_checks import (
     refuse_unfit_metrics,
 )
 from fedbucket.learners.neural.model_building import GlobalModels
-from fedbucket.learners.neural.per_example.slots import enough_slots, random_slots
+from fedbucket.learners.neural.per_example.slots import count_slots, random_slots
 from fedbucket.learners.neural.privacy.correct_count import count_correct
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.training import evaluate
@@ -38,7 +38,7 @@ def evaluate_global_model(
     # rows. The base's digest is checked later, when training builds its module.
     module, task_model = models.build(task, settings, assignment.model, checks_base=False)
     if share == "noised" and declared is not None:
-        slots = random_slots(len(cast(Sized, held_out)), enough_slots(declared), uniforms)
+        slots = random_slots(len(cast(Sized, held_out)), count_slots(declared), uniforms)
         return {}, count_correct(task, module, held_out, client.device, slots, task_model)
 
     metrics = evaluate(task, module, held_out, client.device)

@@ -43,7 +43,7 @@ from fedbucket.learners.neural.model_building import build_trial_model
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row
 from fedbucket.learners.neural.per_example.lazy_rows import RowSums, bind_rows
 from fedbucket.learners.neural.per_example.path_choice import PathChooser
-from fedbucket.learners.neural.per_example.slots import HOLE, enough_slots
+from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, count_slots
 from fedbucket.learners.neural.per_example.synthetic_rows import make_synthetic_row, vary_synthetic_rows
 from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.privacy.private_training import private_rows
@@ -108,8 +108,8 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
 
     with task.blamed("training"):
         inputs, targets = private_rows(task, sample, client.device, client.micro_batch)
-        slots = np.arange(enough_slots(len(sample)))
-        slots[len(sample) :] = HOLE
+        slots = np.arange(count_slots(len(sample)))
+        slots[len(sample) :] = PADDING_SLOT
         sum_rows = bind_rows(module, task.loss, 1.0, client.micro_batch, inputs, targets, task_model)
         total = sum_rows(None, slots, NO_CHECKPOINTS)
     reason = _explain_zeros(task, sum_rows.lazy.error)

@@ -19,7 +19,7 @@ from fedbucket.learners.neural.frozen_weights import list_frozen
 from fedbucket.learners.neural.model_building import build_trial_model
 from fedbucket.learners.neural.per_example.lazy_rows import bind_rows
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
-from fedbucket.learners.neural.per_example.slots import HOLE, enough_slots
+from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, count_slots
 from fedbucket.learners.neural.privacy.private_training import digest_rows, private_rows
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.tensor_digests import digest_of
@@ -72,7 +72,7 @@ class RoundTimer:
             if isinstance(privacy, DpSgdPrivacy):
                 share = privacy.sampling_probability
                 steps = count_steps(train.local_epochs, share)
-            slots = enough_slots(declared, share)
+            slots = count_slots(declared, share)
             if is_general:
                 slots = ceil(share * _count_rows(rows))
             step_seconds = slots * self._time_per_row(sum_rows, rows, slots) + self._time_noise(module)
@@ -122,8 +122,8 @@ class RoundTimer:
 
     def _sum_clipped(self, module: Module, task_model: OwnModel, sample: Dataset[Any]) -> bool:
         """Take a clipped sum, and return whether most rows took the general path."""
-        slots = np.arange(enough_slots(_count_rows(sample)))
-        slots[_count_rows(sample) :] = HOLE
+        slots = np.arange(count_slots(_count_rows(sample)))
+        slots[_count_rows(sample) :] = PADDING_SLOT
         with self.task.blamed("training"):
             inputs, targets = private_rows(self.task, sample, self.client.device, self.client.micro_batch)
             sum_rows = bind_rows(module, self.task.loss, 1.0, self.client.micro_batch, inputs, targets, task_model)

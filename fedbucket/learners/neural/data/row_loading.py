@@ -7,7 +7,7 @@ from torch.utils.data import Dataset
 from fedbucket.learners.neural.data.collation import load_batches, load_row
 from fedbucket.learners.neural.data.structures import to_device
 from fedbucket.learners.neural.per_example.lazy_rows import LazyRows
-from fedbucket.learners.neural.per_example.path_choice import is_padded_length, is_round_length
+from fedbucket.learners.neural.per_example.path_choice import is_padded_length, is_typical_length
 from fedbucket.learners.neural.per_example.slots import DEFAULT_MICRO_BATCH
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
@@ -29,7 +29,7 @@ def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int |
     size: int = len(dataset)  # type: ignore[arg-type]
     is_common_length = None
     if micro_batch is None:
-        is_common_length = is_padded_length if task.has_own_collate else is_round_length
+        is_common_length = is_padded_length if task.has_own_collate else is_typical_length
 
     def load(index: int) -> Any:
         row = load_row(task, dataset, index)

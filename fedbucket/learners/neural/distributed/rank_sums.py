@@ -21,7 +21,7 @@ from fedbucket.learners.neural.distributed.rank_messages import RankReply, RankR
 from fedbucket.learners.neural.per_example.clipped_sum import SLOTS, ClippedSum, warn_of_zeros
 from fedbucket.learners.neural.per_example.general_path import allocate_sums
 from fedbucket.learners.neural.per_example.lazy_rows import RowSums
-from fedbucket.learners.neural.per_example.slots import HOLE, Slots
+from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, Slots
 from fedbucket.learners.neural.snapshots import resume, snapshot
 from fedbucket.learners.ranks import Frames, Ranks
 from fedbucket.protocol.errors import RankLost, RoundClosed, TaskError, TrainingPaused
@@ -106,7 +106,7 @@ class DividedSums:
         """
         rows = slots.copy()
         if sample is not None:
-            is_occupied = slots != HOLE
+            is_occupied = slots != PADDING_SLOT
             rows[is_occupied] = sample[slots[is_occupied]]
         total, sums = allocate_sums(self._model)
         micro_batch, longest_span = self._local_sums.measure_spans()
@@ -128,7 +128,7 @@ class DividedSums:
             progress["non_finite"] += non_finite
             unsent_weights = []
             saves.step_done(take_snapshot)
-        warn_of_zeros(progress["non_finite"], int((rows != HOLE).sum()), self._row_error)
+        warn_of_zeros(progress["non_finite"], int((rows != PADDING_SLOT).sum()), self._row_error)
         return ClippedSum(sums, progress["non_finite"])
 
     def _sum_spans(self, rows: Slots, spans: list[slice], weights: list[Tensor]) -> tuple[Tensor, int]:

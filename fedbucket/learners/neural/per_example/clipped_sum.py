@@ -42,7 +42,7 @@ from fedbucket.learners.neural.per_example.layer_hooks import (
 from fedbucket.learners.neural.per_example.micro_batch import guard_memory, usual_micro_batch
 from fedbucket.learners.neural.per_example.model_state import LoadBase, ModelState
 from fedbucket.learners.neural.per_example.slots import (
-    HOLE,
+    PADDING_SLOT,
     Slots,
     aligned,
     fill_slots,
@@ -150,7 +150,7 @@ class ClippedGradients:
             for name, weight in trained.items()
         }
         non_finite = self.add_to(sums, inputs, targets, slots, saves)
-        warn_of_zeros(non_finite, int((slots != HOLE).sum()))
+        warn_of_zeros(non_finite, int((slots != PADDING_SLOT).sum()))
         return ClippedSum(sums, non_finite)
 
     def add_to(
@@ -192,7 +192,7 @@ class ClippedGradients:
             batch_size = self._micro_batch or usual_micro_batch(self._model, self._layers, example_size)
             batch = next(micro_batches(len(slots), batch_size, slots_done))
             rows = checkpointed[SLOTS][batch].numpy()
-            present = torch.from_numpy(rows != HOLE)
+            present = torch.from_numpy(rows != PADDING_SLOT)
             with guard_memory(len(rows), parameters, self._layers):
                 gradients = self._compute_gradients(state, fill_slots(inputs, rows), fill_slots(targets, rows))
                 if len(rows) > 1 and needs_single_rows(self._model, self._functions, device):

@@ -33,7 +33,7 @@ from fedbucket.learners.neural.per_example.clipped_sum import (
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, allocate_sums, draw_key
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser, copy_trained
-from fedbucket.learners.neural.per_example.slots import HOLE, Slots, fill_slots, micro_batches
+from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, Slots, fill_slots, micro_batches
 from fedbucket.learners.neural.per_example.supported_layers import refuse_batch_statistics
 from fedbucket.learners.neural.snapshots import resume, snapshot
 from fedbucket.protocol.errors import UnsupportedModel
@@ -101,7 +101,7 @@ class LazyRows:
         waiting_bytes = 0
         for block in micro_batches(len(slots), self.block, done):
             block_slots = slots[block]
-            for position in np.flatnonzero(block_slots != HOLE).tolist():
+            for position in np.flatnonzero(block_slots != PADDING_SLOT).tolist():
                 row = self.load(int(block_slots[position]))
                 if _has_no_inputs(row):
                     continue  # treated as an empty slot
@@ -149,7 +149,7 @@ def _join_passes(waiting: _OpenPasses) -> list[Pass]:
     passes = []
     for (layout, block_size), open_passes in waiting.items():
         for rows_by_position in open_passes:
-            slots = np.full(block_size, HOLE, dtype=np.int64)
+            slots = np.full(block_size, PADDING_SLOT, dtype=np.int64)
             slots[list(rows_by_position)] = np.arange(len(rows_by_position))
             inputs, targets = join_rows(list(rows_by_position.values()))
             passes.append(Pass(layout, inputs, targets, slots))
@@ -183,7 +183,7 @@ class LazyClippedGradients:
         """Return the sum over the rows that have a slot."""
         total, sums = allocate_sums(self._model)
         non_finite = self.add_to(total, sums, rows, slots, len(slots), saves)
-        warn_of_zeros(non_finite, int((slots != HOLE).sum()), self.error)
+        warn_of_zeros(non_finite, int((slots != PADDING_SLOT).sum()), self.error)
         return ClippedSum(sums, non_finite)
 
     def add_to(
@@ -305,7 +305,7 @@ def bind_rows(
         return RowSums(model, inputs, lazy)
     chooser = PathChooser(GeneralPath(model, loss, own.load_base), own)
     rows = split_stacked(inputs, targets)
-    zero_row = fill_slots((inputs, targets), np.array([HOLE]))
+    zero_row = fill_slots((inputs, targets), np.array([PADDING_SLOT]))
     if chooser.is_vectorised(zero_row):
         gradients = ClippedGradients(model, loss, clip_norm, micro_batch, load_base=own.load_base)
         return RowSums(model, rows, lazy, (gradients, inputs, targets))

@@ -27,7 +27,7 @@ from fedbucket.learners.neural.keras_models import has_keras_layers
 from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients
 from fedbucket.learners.neural.per_example.general_path import GeneralPath, Row, allocate_sums, measure_norm
 from fedbucket.learners.neural.per_example.model_state import LoadBase
-from fedbucket.learners.neural.per_example.slots import HOLE, fill_slots
+from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, fill_slots
 from fedbucket.learners.neural.per_example.synthetic_rows import make_synthetic_row, vary_synthetic_rows
 
 _TRIAL_KEY = b"trial"
@@ -58,7 +58,7 @@ def copy_trained(model: nn.Module) -> OwnModel:
     return OwnModel(weights)
 
 
-def is_round_length(length: int) -> bool:
+def is_typical_length(length: int) -> bool:
     """Return whether data are commonly cut or padded to a length: 2ᵏ, 3·2ᵏ or a multiple of 50."""
     power_of_two = length & -length  # the lowest set bit
     odd_factor = length // power_of_two
@@ -67,7 +67,7 @@ def is_round_length(length: int) -> bool:
 
 def is_padded_length(length: int) -> bool:
     """Return whether a collate() may have padded to a length."""
-    return length % 8 == 0 or is_round_length(length)
+    return length % 8 == 0 or is_typical_length(length)
 
 
 class PathChooser:
@@ -171,7 +171,7 @@ class PathChooser:
         )
         others_before = describe_numpy_and_python()
         torch_before = torch.get_rng_state()
-        vectorised.measure_norms(*fill_slots(row, np.array([0, HOLE])))
+        vectorised.measure_norms(*fill_slots(row, np.array([0, PADDING_SLOT])))
         if describe_numpy_and_python() != others_before:  # the examples of a pass would share these draws
             return False
         has_drawn = not torch.equal(torch.get_rng_state(), torch_before)

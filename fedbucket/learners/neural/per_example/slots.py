@@ -7,10 +7,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedbucket.client.privacy.secret_slots import HOLE as HOLE
 from fedbucket.client.privacy.secret_slots import LANES
+from fedbucket.client.privacy.secret_slots import PADDING_SLOT as PADDING_SLOT
 from fedbucket.client.privacy.secret_slots import Slots as Slots
-from fedbucket.client.privacy.secret_slots import enough_slots as enough_slots
+from fedbucket.client.privacy.secret_slots import count_slots as count_slots
 from fedbucket.client.privacy.secret_slots import random_slots as random_slots
 from fedbucket.learners.neural.data.structures import map_tensors
 from fedbucket.protocol.privacy.checks import count
@@ -39,7 +39,7 @@ def fill_slots(examples: Any, slots: Slots) -> Any:
 
 def _fill_tensor_slots(examples: Tensor, slots: Slots) -> Tensor:
     batch = examples.new_zeros((len(slots), *examples.shape[1:]))
-    present = np.flatnonzero(slots != HOLE)
+    present = np.flatnonzero(slots != PADDING_SLOT)
     batch[present] = examples[slots[present]]
     return aligned(batch)
 

@@ -18,7 +18,7 @@ from fedbucket.client.checkpoints import NO_CHECKPOINTS, Checkpointer
 from fedbucket.learners.neural.optimizer import LocalOptimizer
 from fedbucket.learners.neural.snapshots import resume, snapshot
 from fedbucket.protocol.errors import InvalidTensorFile, UnsupportedModel
-from fedbucket.protocol.privacy.sensitivity import ROUNDED, SOFTMAX_LIPSCHITZ
+from fedbucket.protocol.privacy.sensitivity import ROUNDING_ALLOWANCE, SOFTMAX_LIPSCHITZ
 
 _UNIT_ROUNDOFF = 2.0**-53  # of float64
 
@@ -115,7 +115,7 @@ def _max_initial_norm(shape: tuple[int, ...], learning_rate: float, steps: int, 
     """
     classes, width = shape
     # The three errors are in units of u, for one of the two neighbours.
-    allowed_error = ROUNDED * learning_rate * SOFTMAX_LIPSCHITZ / declared / (4 * _UNIT_ROUNDOFF)
+    allowed_error = ROUNDING_ALLOWANCE * learning_rate * SOFTMAX_LIPSCHITZ / declared / (4 * _UNIT_ROUNDOFF)
     summation_error = learning_rate * SOFTMAX_LIPSCHITZ * (declared + classes + 8)
     error_per_norm = 1 + 4 * learning_rate * (width + 8)
     max_movement = steps * learning_rate * SOFTMAX_LIPSCHITZ

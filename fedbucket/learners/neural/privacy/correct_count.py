@@ -30,7 +30,7 @@ from fedbucket.learners.neural.per_example.layer_hooks import Taps, call_with_pa
 from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser, copy_trained
 from fedbucket.learners.neural.per_example.slots import (
     DEFAULT_MICRO_BATCH,
-    HOLE,
+    PADDING_SLOT,
     Slots,
     aligned,
     fill_slots,
@@ -91,7 +91,7 @@ def _try_vectorised(general: GeneralPath, row: Row) -> bool:
     inputs, _ = row
     states_before = describe_numpy_and_python()
     with torch.no_grad():
-        _score_pass(general, Taps({}), fill_slots(inputs, np.array([0, HOLE])))
+        _score_pass(general, Taps({}), fill_slots(inputs, np.array([0, PADDING_SLOT])))
     return not general.has_own_generators and describe_numpy_and_python() == states_before
 
 
@@ -118,7 +118,7 @@ def _count_in_slots(task: Task, general: GeneralPath, inputs: Any, targets: Any,
     taps = Taps({})
     # Always try an empty slot. Otherwise a task would fail only if a row is missing, and so reveal that.
     with torch.no_grad(), task.blamed("evaluation of an empty slot, which holds zeros,"):
-        _score_pass(general, taps, fill_slots(inputs, np.array([HOLE])))
+        _score_pass(general, taps, fill_slots(inputs, np.array([PADDING_SLOT])))
 
     device = list_tensors(inputs)[0].device
     batch_size = DEFAULT_MICRO_BATCH
@@ -131,7 +131,7 @@ def _count_in_slots(task: Task, general: GeneralPath, inputs: Any, targets: Any,
         with torch.no_grad(), task.blamed("evaluation"):
             outputs = _score_pass(general, taps, fill_slots(inputs, rows))
         is_correct = _are_correct(task, outputs, fill_slots(targets, rows)).cpu()
-        is_present = torch.from_numpy(rows != HOLE)
+        is_present = torch.from_numpy(rows != PADDING_SLOT)
         correct += int((is_correct & is_present).sum())
     return correct
 

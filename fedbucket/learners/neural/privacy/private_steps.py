@@ -25,7 +25,7 @@ from fedbucket.learners.neural.optimizer import LocalOptimizer
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.lazy_rows import Divide, LazyRows, bind_rows
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
-from fedbucket.learners.neural.per_example.slots import Slots, enough_slots, random_slots
+from fedbucket.learners.neural.per_example.slots import Slots, count_slots, random_slots
 from fedbucket.learners.neural.privacy.derived_buffers import refresh_buffers
 from fedbucket.learners.neural.snapshots import resume, snapshot
 from fedbucket.protocol.privacy.checks import (
@@ -132,7 +132,7 @@ def dp_sgd(
     expected_batch_size = settings.sampling_probability * settings.declared_examples
     local_sums = bind_rows(model, loss, settings.clip_norm, settings.micro_batch, inputs, targets, own)
     sum_clipped = divide(local_sums) if divide else local_sums
-    slot_count = enough_slots(settings.declared_examples, settings.sampling_probability)
+    slot_count = count_slots(settings.declared_examples, settings.sampling_probability)
 
     parameters = {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
     initial = {name: parameter.detach().clone() for name, parameter in parameters.items()}

@@ -7,7 +7,7 @@ from itertools import chain, islice
 import numpy as np
 
 from fedbucket.learners.regression.design import Design
-from fedbucket.learners.regression.planning.time_grid import FOLLOWED
+from fedbucket.learners.regression.planning.time_grid import FOLLOW_UP_QUANTILE
 from fedbucket.learners.sums.distribution import round_between
 from fedbucket.protocol.errors import RequestError, TaskError
 from fedbucket.protocol.settings import Category, Numeric, Table
@@ -73,7 +73,7 @@ def propose_grid(sites: Sites, time: str) -> list[float]:
     cells = sum(_count_cells(sites, time), Counter[str]())
     if cells:
         times = [cell_to_number(text) for text in cells]
-        (end,) = find_quantiles(times, list(cells.values()), [FOLLOWED])
+        (end,) = find_quantiles(times, list(cells.values()), [FOLLOW_UP_QUANTILE])
     else:
         end = 0.0
     if not end > 0:

@@ -14,7 +14,7 @@ from fedbucket.protocol.settings.tables.regression import MAX_STEPS
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-FOLLOWED = 0.95  # a grid extends to this quantile of the follow-up times
+FOLLOW_UP_QUANTILE = 0.95  # a grid extends to this quantile of the follow-up times
 _EVENTS_PER_STEP = 10  # a fine grid needs this many events per step on average, in each group
 _COARSE_STEPS = 7  # a grid may always have this many steps, however few the events
 _DAYS_PER_MONTH = 365.25 / 12
@@ -48,7 +48,7 @@ def choose_grid(table: Table, rows: Columns, unit: str | None, steps: int | None
     if not len(rows):
         return list(survival.grid)
     times = rows.values[survival.time]
-    end = max(float(np.quantile(times, FOLLOWED)), horizon or 0.0)
+    end = max(float(np.quantile(times, FOLLOW_UP_QUANTILE)), horizon or 0.0)
     are_whole_numbers = not (times % 1).any()
     grids = _list_grids(end, unit, is_whole=are_whole_numbers)
     if steps is not None:

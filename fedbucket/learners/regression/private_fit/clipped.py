@@ -17,7 +17,7 @@ import numpy as np
 from fedbucket.learners.regression.design import Design
 from fedbucket.learners.regression.life_table import LifeTable
 from fedbucket.learners.regression.private_fit.clipped_intervals import conclude, publish_point
-from fedbucket.learners.regression.private_fit.clipped_newton import MEASUREMENTS, ClippedNewton
+from fedbucket.learners.regression.private_fit.clipped_newton import MEASUREMENTS_SHARE, ClippedNewton
 from fedbucket.learners.regression.private_fit.clipped_sums import EDGES, ClippedSums
 from fedbucket.learners.regression.private_fit.responses import BoundedResponses
 from fedbucket.learners.regression.private_fit.state import ClippedState
@@ -32,7 +32,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 Stage = Literal["ranges", "totals", "histogram", "step", "last histogram", "measurement", "curves"]
 
-# Shares of the privacy budget (μ²). The first two are shares of the whole. The others, and `MEASUREMENTS`, are shares
+# Shares of the privacy budget (μ²). The first two are shares of the whole. The others, and `MEASUREMENTS_SHARE`, are shares
 # of the remainder.
 _RANGES_SHARE = 0.1
 _CURVES_SHARE = 0.1
@@ -164,7 +164,7 @@ class ClippedLearner(SumLearner):
         yield "last histogram", SumRound(FIT, len(EDGES), rest * _LAST_HISTOGRAM_SHARE)
         measurement_size = sums.moments_size(with_meat=True)
         for _ in range(self._measurements):
-            yield "measurement", SumRound(FIT, measurement_size, rest * MEASUREMENTS / self._measurements)
+            yield "measurement", SumRound(FIT, measurement_size, rest * MEASUREMENTS_SHARE / self._measurements)
         if self._table.survival:
             yield "curves", SumRound("curves", LifeTable(self._table).size, _CURVES_SHARE)
 

@@ -27,7 +27,7 @@ LATE_MARGIN = 2.5
 _LARGEST_MARGIN = 8.0
 _CHEAP_NOISE = 0.7
 
-MEASUREMENTS = 0.62  # the late rounds' share of the fit's budget
+MEASUREMENTS_SHARE = 0.62  # the late rounds' share of the fit's budget
 _MEAT_CAP = 0.35  # the cap on a unit's squared score, over the squared threshold
 # Curvature that is added to steady the time intervals with few events, in events per standard deviation of noise.
 _PIECE_DAMPING = 8.0
@@ -373,7 +373,7 @@ def _inverse_square_root(matrix: Floats) -> Floats:
 def expected_error(parameters: int, rows: float, variance: float, noise_sd: float) -> float:
     """Return the noise in the coefficient of an uncorrelated, standardised input without outliers, for rare events."""
     threshold = LATE_MARGIN * min(typical_tail(parameters, variance), math.sqrt(rows) / 2)
-    return threshold * noise_sd / math.sqrt(MEASUREMENTS * variance) / rows
+    return threshold * noise_sd / math.sqrt(MEASUREMENTS_SHARE * variance) / rows
 
 
 def typical_tail(parameters: int, variance: float) -> float:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from fedbucket.protocol.privacy.guarantee import gaussian_mu
-from fedbucket.protocol.settings.secure_aggregation import honest_noises
+from fedbucket.protocol.settings.secure_aggregation import min_honest_clients
 
 if TYPE_CHECKING:
     from fedbucket.protocol.settings.federation import FederationSettings
@@ -63,7 +63,7 @@ def _estimate_noise(settings: FederationSettings) -> float:
     clients = len(settings.client)
     quorum = settings.round.quorum
     if masks:
-        shared_by = honest_noises(clients, quorum, masks.colluding, masks.best_threshold(clients, quorum))
+        shared_by = min_honest_clients(clients, quorum, masks.colluding, masks.best_threshold(clients, quorum))
     else:
         shared_by = 1
     sensitivity = 2 if guarantee.adjacency == "replace-one" else 1

@@ -15,7 +15,7 @@ from fedbucket.protocol.privacy.checks import require_positive
 from fedbucket.protocol.privacy.guarantee import format_guarantee, gaussian_epsilon
 from fedbucket.protocol.privacy.sensitivity import client_sensitivity, one_step_sensitivity
 from fedbucket.protocol.settings import MAX_ROUNDS
-from fedbucket.protocol.settings.secure_aggregation import SecureAggregation, honest_noises
+from fedbucket.protocol.settings.secure_aggregation import SecureAggregation, min_honest_clients
 from fedbucket.ui.cli.terminal import plain_errors
 
 _LARGE_EPSILON = 10  # above, the guarantee says little: an attacker's odds may change by a factor of e^10
@@ -177,7 +177,7 @@ def _list_noise_shares(
         raise ValueError("\n".join(mistakes))
     for candidate_quorum in range(quorum, clients + 1):
         threshold = secure.best_threshold(clients, candidate_quorum)
-        noises = honest_noises(clients, candidate_quorum, colluding, threshold)
+        noises = min_honest_clients(clients, candidate_quorum, colluding, threshold)
         fallback_epsilon = gaussian_epsilon((rounds * noises) ** 0.5 / multiplier, delta)
         shares.append(
             {

@@ -14,7 +14,7 @@ from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.sums.plans import learner_for, learner_of
 from fedbucket.protocol.errors import InvalidTensorFile, SettingsError
 from fedbucket.protocol.model_file import TableModelFile
-from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.tables.rows.columns import Columns, Split
 from tests.support.data.tables import NUMERIC, PRIVACY, schema, table_of, table_settings
 from tests.support.learners import sensitivity
@@ -128,14 +128,14 @@ def largest_move_under_any_pairs(classes):
     generator = np.random.default_rng(4)
     moves = []
     table = learner.study.table
-    *_, honest = honest_states(learner, made_up_rows(table, 300, generator))
+    *_, honest = honest_states(learner, generate_rows(table, 300, generator))
     for round_ in [6, 8] * 100:
         state = dict(hostile_state(honest, generator) if generator.random() < 0.5 else honest)
         state["model.pair_columns"] = generator.uniform(-1, generator.choice([1, 8]), (12, 2))
         for name in ("pairs.scales", "pairs.curve_scales", "pairs.candidates", "pairs.ahead"):
             state[name] = generator.normal(0, 10.0 ** generator.integers(-3, 4), state[name].shape)
         count = generator.choice([1, 5])
-        unit = Columns(made_up_rows(table, count, generator, extreme=0.2).values, np.full(count, 1 / count))
+        unit = Columns(generate_rows(table, count, generator, extreme=0.2).values, np.full(count, 1 / count))
         moves.append(np.linalg.norm(learner.row_sum(round_, state, Split(unit, unit))))
     return np.max(moves)
 

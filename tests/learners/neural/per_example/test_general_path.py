@@ -15,8 +15,8 @@ from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.per_example.general_path import GeneralPath
 from fedbucket.learners.neural.per_example.lazy_rows import LazyClippedGradients, LazyRows
 from fedbucket.learners.neural.per_example.model_state import ModelState
-from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser, copy_trained, is_round_length
-from fedbucket.learners.neural.per_example.slots import HOLE
+from fedbucket.learners.neural.per_example.path_choice import OwnModel, PathChooser, copy_trained, is_typical_length
+from fedbucket.learners.neural.per_example.slots import PADDING_SLOT
 from fedbucket.protocol.errors import TrainingPaused, UnsupportedModel
 from tests.support.neural.tasks import assignment, make_task, study, trainer
 
@@ -97,7 +97,9 @@ def add_up(model, slots, rows=ROWS, saves=NO_CHECKPOINTS, own=None, seed=0):
 def sum_neighbours(make, rows=ROWS):
     """Return the sums with and without row 0, and of that row alone."""
     slots = np.arange(len(rows))
-    return [add_up(make(), np.where(is_present, slots, HOLE), rows) for is_present in (True, slots != 0, slots == 0)]
+    return [
+        add_up(make(), np.where(is_present, slots, PADDING_SLOT), rows) for is_present in (True, slots != 0, slots == 0)
+    ]
 
 
 @pytest.mark.lengthy
@@ -198,7 +200,7 @@ def test_path_depends_only_on_the_shape(widths, value, weight):
     model = Widths()
     own_model = copy_trained(model)
     model.weight.data.fill_(weight)
-    chooser = PathChooser(GeneralPath(model, own_output), own_model, is_round_length)
+    chooser = PathChooser(GeneralPath(model, own_output), own_model, is_typical_length)
     paths = {width: chooser.is_vectorised((torch.full((1, width), value), torch.zeros(1))) for width in widths}
     assert paths == {1: True, 2: False, 37: False, 64: True}
     assert model.weight.item() == weight
@@ -232,7 +234,7 @@ class DrawsFromNumpy(nn.Linear):
     ],
 )
 def test_fixed_length_is_vectorised_only_if_correct(model, expected):
-    chooser = PathChooser(GeneralPath(model, functional.cross_entropy), OwnModel(), is_round_length)
+    chooser = PathChooser(GeneralPath(model, functional.cross_entropy), OwnModel(), is_typical_length)
     assert chooser.is_vectorised((torch.zeros(1, 37), torch.zeros(1).long())) == expected
 
 
@@ -240,7 +242,7 @@ def test_fixed_length_is_vectorised_only_if_correct(model, expected):
 def test_a_series_of_a_round_length_is_vectorised_and_a_bag_is_not(pool, expected):
     general = GeneralPath(nn.Linear(3, 2), lambda output, target: functional.cross_entropy(pool(output), target))
     row = torch.zeros(1, 64, 3), torch.zeros(1).long()
-    assert PathChooser(general, OwnModel(), is_round_length).is_vectorised(row) == expected
+    assert PathChooser(general, OwnModel(), is_typical_length).is_vectorised(row) == expected
     assert PathChooser(general, OwnModel()).is_vectorised(row)
 
 

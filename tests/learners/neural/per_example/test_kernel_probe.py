@@ -11,7 +11,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
 from fedbucket.learners.neural.per_example import clipped_sum, kernel_probe
-from fedbucket.learners.neural.per_example.slots import HOLE
+from fedbucket.learners.neural.per_example.slots import PADDING_SLOT
 from fedbucket.learners.neural.privacy import correct_count
 from fedbucket.learners.neural.task import Task
 from tests.support.neural.clipped import clipped_gradient_sum, in_order, without
@@ -145,7 +145,7 @@ def test_gradients_are_row_independent_on_this_build(scale, monkeypatch):
     x = torch.randn(ROWS, 3, 7)
     slots = in_order(ROWS)
     x[1::2] *= scale
-    for rows in (slots, np.where(slots % 2, HOLE, slots)):
+    for rows in (slots, np.where(slots % 2, PADDING_SLOT, slots)):
         torch.manual_seed(1)
         clipped_gradient_sum(model, lambda output, _: output.sum(), x, torch.zeros(ROWS), 1.0, slots=rows)
     with_all, with_even = torch.cat(deltas).chunk(2)

@@ -12,7 +12,7 @@ from fedbucket.learners.neural.data.structures import group_rows
 from fedbucket.learners.neural.per_example import float32_sum
 from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients
 from fedbucket.learners.neural.per_example.lazy_rows import LazyClippedGradients, LazyRows
-from fedbucket.learners.neural.per_example.slots import HOLE, random_slots
+from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, random_slots
 
 CLIP = 0.5
 
@@ -76,7 +76,7 @@ def test_row_bound_holds_for_any_weights(block, scale):
     slots = random_slots(len(rows), 16, np.random.default_rng(1).random)
     whole = flat_sum(model, rows, slots, block)
     for row in range(4):
-        assert (whole - flat_sum(model, rows, np.where(slots == row, HOLE, slots), block)).norm() <= CLIP
+        assert (whole - flat_sum(model, rows, np.where(slots == row, PADDING_SLOT, slots), block)).norm() <= CLIP
 
 
 def test_lazy_rows_of_one_shape_give_the_sum_of_stacked_ones():
@@ -150,7 +150,7 @@ def test_example_adds_only_its_own_clipped_gradient(sizes, scale, outlier, seed)
     rows = grouped(batches)
     slots = random_slots(len(sizes), 48, np.random.default_rng(seed).random)
     whole, without, alone = (
-        flat_sum(model, rows, np.where(is_present, slots, HOLE), 16, shares_passes=True)
+        flat_sum(model, rows, np.where(is_present, slots, PADDING_SLOT), 16, shares_passes=True)
         for is_present in (True, slots != 0, slots == 0)
     )
     assert (whole - without).norm() <= CLIP
@@ -164,9 +164,9 @@ def test_shared_passes_keep_positions_and_use_float64(monkeypatch):
     seats = []
     for shared_pass in passes:
         for position, row in enumerate(shared_pass.slots):
-            if row != HOLE:
+            if row != PADDING_SLOT:
                 seats.append((int(shared_pass.inputs[row, 0, 0]), position))
-    assert sorted(seats) == sorted((row, slot % 16) for slot, row in enumerate(slots) if row != HOLE)
+    assert sorted(seats) == sorted((row, slot % 16) for slot, row in enumerate(slots) if row != PADDING_SLOT)
     assert len(passes) < 30
     monkeypatch.setattr(
         float32_sum, "is_supported", lambda *_: pytest.fail("its bound needs rows to stay in their passes")

@@ -10,12 +10,18 @@ from scipy.stats import binom, chisquare
 
 from fedbucket.client.privacy.accounting import OVERFLOW
 from fedbucket.client.privacy.noise import system_uniforms
-from fedbucket.learners.neural.per_example.slots import HOLE, enough_slots, fill_slots, micro_batches, random_slots
+from fedbucket.learners.neural.per_example.slots import (
+    PADDING_SLOT,
+    count_slots,
+    fill_slots,
+    micro_batches,
+    random_slots,
+)
 
 
 def test_each_row_has_one_slot_and_the_rest_is_padding():
     slots = random_slots(135, 144, system_uniforms)
-    assert sorted(slots[slots != HOLE]) == list(range(135))
+    assert sorted(slots[slots != PADDING_SLOT]) == list(range(135))
     assert len(slots) == 144
 
 
@@ -26,26 +32,26 @@ def test_all_assignments_are_equally_likely(generator):
 
 
 def test_overflow_leaves_all_slots_empty(generator):
-    assert (random_slots(17, 16, generator.random) == HOLE).all()
+    assert (random_slots(17, 16, generator.random) == PADDING_SLOT).all()
 
 
 @pytest.mark.parametrize("declared", [1, 16, 135, 1000, 100_000])
 @pytest.mark.parametrize("rate", [1e-3, 0.1, 0.5, 0.999])
 def test_overflow_probability_is_within_the_accounted_bound(declared, rate):
-    slots = enough_slots(declared, rate)
+    slots = count_slots(declared, rate)
     assert slots % 16 == 0
     assert binom.sf(slots, declared, rate) <= OVERFLOW
     assert slots <= 16 or binom.sf(slots - 17, declared, rate) > OVERFLOW, "no more than needed"
 
 
 def test_full_batch_has_a_slot_for_every_row():
-    assert [enough_slots(declared) for declared in (1, 16, 17, 135)] == [16, 16, 32, 144]
+    assert [count_slots(declared) for declared in (1, 16, 17, 135)] == [16, 16, 32, 144]
 
 
 def test_rows_are_copied_into_aligned_memory():
     unaligned = torch.from_numpy(np.arange(31, dtype=np.float32)[1:].reshape(10, 3))
     assert unaligned.data_ptr() % 16
-    batch = fill_slots(unaligned, np.array([3, HOLE, 9]))
+    batch = fill_slots(unaligned, np.array([3, PADDING_SLOT, 9]))
     assert batch.data_ptr() % 64 == 0
     assert batch.tolist() == [[10, 11, 12], [0, 0, 0], [28, 29, 30]]
 

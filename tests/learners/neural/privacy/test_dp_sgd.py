@@ -13,7 +13,7 @@ from torch.nn import functional
 from fedbucket.client.privacy.audit import audit
 from fedbucket.learners.neural.per_example.clipped_sum import UnsupportedModel
 from fedbucket.learners.neural.per_example.path_choice import OwnModel
-from fedbucket.learners.neural.per_example.slots import enough_slots
+from fedbucket.learners.neural.per_example.slots import count_slots
 from fedbucket.learners.neural.privacy import private_steps
 from fedbucket.learners.neural.privacy.private_steps import DpSgd, dp_sgd, one_step
 from tests.support.neural.clipped import clipped_gradient_sum, in_order
@@ -92,7 +92,7 @@ def test_every_step_draws_its_own_sample_and_noise(generator):
     settings = replace(SETTINGS, steps=7)
     run(network(), x, y, settings, counted("normals", zero_noise), counted("uniforms", sample_all))
     parameters = sum(parameter.numel() for parameter in network().parameters())
-    slots = enough_slots(SETTINGS.declared_examples, SETTINGS.sampling_probability)
+    slots = count_slots(SETTINGS.declared_examples, SETTINGS.sampling_probability)
     assert drawn == {"uniforms": 7 * (SETTINGS.declared_examples + 2 * slots), "normals": 7 * parameters}
 
 

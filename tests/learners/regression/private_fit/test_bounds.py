@@ -9,7 +9,7 @@ from fedbucket.learners.regression.methods import choose_method
 from fedbucket.learners.regression.private_fit.clipped_sums import _Rows
 from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.superseded.weighted_sums import PrivateSums
-from fedbucket.studies.audit.hostile_tables import honest_states, hostile_state, made_up_rows
+from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.tables.rows.columns import Columns, Split, person_weights
 from tests.support.data.tables import NUMERIC, table_of
 from tests.support.learners.regression import bounded, changed
@@ -66,10 +66,10 @@ def test_person_bound_holds_across_chunks(name, monkeypatch):
     learner = learner_of(name)
     generator = np.random.default_rng(0)
     moves = []
-    for round_, honest in enumerate(honest_states(learner, made_up_rows(TABLES[name], 300, generator))):
+    for round_, honest in enumerate(honest_states(learner, generate_rows(TABLES[name], 300, generator))):
         for state in (honest, hostile_state(honest, generator), hostile_state(honest, generator)):
             persons = generator.permutation(np.append(np.zeros(40, int), generator.integers(1, 20, 40)))
-            rows = made_up_rows(TABLES[name], len(persons), generator, extreme=generator.choice([0, 0.1]))
+            rows = generate_rows(TABLES[name], len(persons), generator, extreme=generator.choice([0, 0.1]))
             rows = replace(rows, persons=persons, weights=person_weights(persons))
             with_person, without = (
                 learner.row_sum(round_, state, Split(part, part)) for part in (rows, rows.take(persons > 0))

@@ -173,7 +173,7 @@ def test_prune_needs_an_existing_study(finished: FileStore, tmp_path: Path) -> N
 def test_report_accepts_a_bucket_url(finished: FileStore, tmp_path: Path) -> None:
     assert "--out" in fedbucket("report", finished.url, cwd=tmp_path, status=2).stderr
     fedbucket("report", finished.url, "--federation", "orchard", "--out", "page.html", cwd=tmp_path)
-    assert "The coordinator’s bucket alone" in (tmp_path / "page.html").read_text()
+    assert "The shared bucket alone" in (tmp_path / "page.html").read_text()
     report = json.loads(fedbucket("report", finished.url, "--json", cwd=tmp_path).stdout)
     assert report["summary"]["name"] == "orchard"
     assert len(report["rounds"]) == 3

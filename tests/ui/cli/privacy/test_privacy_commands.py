@@ -111,7 +111,7 @@ def test_ledger_forecasts_the_cost_of_a_federation(tmp_path: Path, client: Path)
 def test_costs_of_different_units_are_never_added(tmp_path: Path, client: Path):
     federation = write_settings(tmp_path, "federation.toml", FEDERATION, unit="client")
     refused = run_privacy("ledger", client, "--federation", federation, status=1)
-    assert "is for unit example (add-or-remove), the federation readmission is for unit client" in refused
+    assert "is for unit example (add-or-remove), the study readmission is for unit client" in refused
     other = write_settings(tmp_path, "other.toml", CLIENT, unit="client")
     assert "is for unit example (add-or-remove), the budget is for unit client" in run_privacy(
         "ledger", other, status=1
