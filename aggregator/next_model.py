@@ -223,7 +223,7 @@ def _plan_from_sums(
 def _plan_from_weights(
     inputs: Inputs, cohort: Cohort, previous_summary: Summary | None, outcome: Outcome | None, *, too_long: bool
 ) -> NextModel:
-    """Apply the aggregation strategy to the clients' trained weights; raises SumTooLong."""
+    """Apply the aggregation strategy to the clients' trained weights; raises SumNormExceeded."""
     settings = inputs.settings
     decision = decide(inputs)
     change = None

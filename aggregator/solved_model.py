@@ -68,7 +68,7 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
     """Return the total of the cohort's sums; None for a void round.
 
     Raises:
-        SumTooLong: the norm of a masked total exceeds what honest clients can produce.
+        SumNormExceeded: the norm of a masked total exceeds what honest clients can produce.
     """
     if not inputs.members:
         return None

@@ -129,8 +129,8 @@ def write_data(model: WeightFile, rule: Rule | None, out: Out, workers: int = 1,
 
     Raises:
         StoreError: an update, the model or the state can no longer be read at its version.
-        SumTooLong: the aggregate is further from the model than `rule.reach`. This is known only after all stripes have
-            been written.
+        SumNormExceeded: the aggregate is further from the model than `rule.reach`. This is known only after all stripes
+            have been written.
     """
     moved_square = old_square = shift_square = 0.0
     for stripe in run_in_order(_stripe_jobs(model, rule, workers), workers):

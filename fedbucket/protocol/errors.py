@@ -24,7 +24,7 @@
     ├── RankLost                a process under torchrun has ended or does not reply; the round can resume
     ├── RunStopped              a local run needs a person to act; running it again resumes it
     ├── CohortUnreadable        an object that a frozen cohort needs is missing or changed
-    ├── SumTooLong              the norm of a masked sum exceeds what honest clients can produce
+    ├── SumNormExceeded         the norm of a masked sum exceeds what honest clients can produce
     ├── PrivacyError
     │   ├── BudgetExceeded      another release would exceed the client's privacy budget
     │   ├── SecondCohort        a parent asks for the shares of a second cohort of a round

@@ -26,7 +26,7 @@ from tests.support.federations.arithmetic import FIRST
 from tests.support.federations.federation import Federation
 from tests.support.settings import federation_settings
 from tests.support.stores.buckets import Bucket, Clock, contents
-from tests.support.stores.watched import Counting
+from tests.support.stores.watched import CountingStore
 
 SHAPES = {name: array.shape for name, array in FIRST.items() if array.dtype.kind == "f"}
 METADATA = {"federation": "orchard", "round": "0", "client": "birch"}
@@ -43,10 +43,10 @@ MODEL_HEADER = 1000  # bytes; more than that of FIRST
 def test_only_valid_uploads_are_accepted(data: bytes):
     federation = Federation(federation_settings(rounds=1)).start()
     federation.upload("birch", 0, data)
-    stores: list[Counting] = []
+    stores: list[CountingStore] = []
 
     def count_reads(store):
-        stores.append(Counting(store))
+        stores.append(CountingStore(store))
         return stores[-1]
 
     federation.watch = count_reads
@@ -68,7 +68,7 @@ def test_huge_header_is_refused_unread(length: int, elements: int, code: str):
     spec = federation_settings(rounds=1)
     # Only the model's header matters: an update may be as large as its tensors let it be.
     model = WeightFile(bucket, "model", "1", Layout({"w": Tensor("w", "F32", (elements,), 0, 4 * elements)}, {}, 80, 0))
-    store = Counting(bucket)
+    store = CountingStore(bucket)
     receipt = validate_answer(store, spec, spec.declared("birch"), key, model)
     assert receipt.code == code
     assert store.asked <= 8
@@ -141,7 +141,7 @@ def published_settings() -> bytes:
 
 
 @settings(max_examples=100)
-@given(hostile.documents(published_settings()))
+@given(hostile.corrupted_documents(published_settings()))
 def test_malformed_settings_raise_only_known_errors(data: bytes):
     federation = Federation(federation_settings(rounds=1)).start()
     federation.parent_bucket.replace("orchard/public/federation.json", data)

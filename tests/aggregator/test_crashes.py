@@ -15,7 +15,7 @@ from tests.support.federations.arithmetic import FIRST, mean, model_file, refere
 from tests.support.federations.federation import TIME_LIMIT, Federation
 from tests.support.settings import DEADLINE, EXAMPLES, PRIVATE, federation_settings
 from tests.support.stores.buckets import contents
-from tests.support.stores.watched import Crash, CrashingStore, Flaky, Killed, Unavailable, tolerated
+from tests.support.stores.watched import Crash, CrashingStore, Flaky, Killed, Unavailable, suppress_injected_failures
 
 PAIR = ("alder", "birch")
 SETTINGS = federation_settings(PAIR, rounds=2, quorum=2)
@@ -255,7 +255,7 @@ def test_handler_recovers_from_a_crash_at_any_call(prepare: Callable[[], Scene],
             scene = prepare()
             plan = Crash(at, when, error)
             inject_crashes(scene.federation, plan)
-            with tolerated():
+            with suppress_injected_failures():
                 scene.act(scene.federation)
             assert plan.crashed, f"call {at} did not fail"
             scene.retry()
@@ -279,7 +279,7 @@ def test_release_is_stored_before_it_is_uploaded(settings: FederationSettings):
         scene = train(settings)
         plan = Crash("create orchard/releases/000000.safetensors", when, Killed)
         inject_crashes(scene.federation, plan)
-        with tolerated():
+        with suppress_injected_failures():
             scene.act(scene.federation)
         assert plan.crashed
         assert scene.federation.uploads() == {}
@@ -294,7 +294,7 @@ def test_crashed_client_releases_and_pays_once(when: str, error: type[BaseExcept
         scene = train(DP_SETTINGS)
         plan = Crash(at, when, error)
         inject_crashes(scene.federation, plan)
-        with tolerated():
+        with suppress_injected_failures():
             scene.act(scene.federation)
         assert plan.crashed
         scene.federation.assert_sound()
@@ -309,7 +309,7 @@ def test_release_is_charged_before_it_is_stored():
         scene = train(DP_SETTINGS)
         plan = Crash("create ledger/data/000001.json", when, Killed)
         inject_crashes(scene.federation, plan)
-        with tolerated():
+        with suppress_injected_failures():
             scene.act(scene.federation)
         assert plan.crashed
         assert not [key for key in contents(scene.federation.states["alder"]) if "release" in key]
@@ -319,7 +319,7 @@ def test_summary_is_written_before_the_model():
     scene = aggregate()
     plan = Crash("commit orchard/public/models/000001.safetensors", "before", Killed)
     inject_crashes(scene.federation, plan)
-    with tolerated():
+    with suppress_injected_failures():
         scene.act(scene.federation)
     assert plan.crashed
     assert scene.federation.summary(0) is not None

@@ -10,7 +10,7 @@ from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import NotFound
 from fedbucket.protocol.records import Pruned, RemovedUpdate, StoredUpdate
 from tests.support.federations.arithmetic import FIRST, trained, update_file
-from tests.support.federations.federation import Federation, copied
+from tests.support.federations.federation import Federation, copy_bucket
 from tests.support.settings import CLIENTS, DEADLINE, PRIVATE, federation_settings
 from tests.support.stores.buckets import contents
 
@@ -221,7 +221,7 @@ def test_verify_detects_an_omitted_member():
 @pytest.mark.parametrize("missing", ["rounds/000001/cohort.json", "updates/cedar/000001.safetensors"])
 def test_missing_object_fails_only_its_round(missing: str):
     federation = Federation().run()
-    federation.parent_bucket = copied(federation, without=f"orchard/{missing}")
+    federation.parent_bucket = copy_bucket(federation, without=f"orchard/{missing}")
     assert verdicts(federation) == ["good", "bad", "good"]
 
 
@@ -308,7 +308,7 @@ def test_malformed_pruning_record_fails_verification():
 
 def test_copied_bucket_verifies_despite_new_versions():
     federation = eventful_run()
-    federation.parent_bucket = copied(federation)
+    federation.parent_bucket = copy_bucket(federation)
     member = federation.cohort(0).members[0]
     assert federation.parent_bucket.stat(member.key).version != member.version
     assert verdicts(federation) == ["good"] * 4
@@ -316,6 +316,6 @@ def test_copied_bucket_verifies_despite_new_versions():
 
 def test_a_copied_bucket_with_a_changed_update_is_bad():
     federation = Federation().run()
-    federation.parent_bucket = copied(federation)
+    federation.parent_bucket = copy_bucket(federation)
     flip_bit(federation, "orchard/updates/birch/000001.safetensors")
     assert verdicts(federation) == ["good", "bad", "good"]

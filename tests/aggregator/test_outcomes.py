@@ -11,12 +11,12 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.stores import Store
 from fedbucket.protocol.stores.memory import MemoryStore
 from tests.support.federations.masked import FIVE
-from tests.support.federations.unmasking import opened
+from tests.support.federations.unmasking import start_unmasking
 
 
 def test_shares_are_requested_concurrently() -> None:
     """The barrier needs all inboxes at once, so sequential requests would time out."""
-    federation = opened()
+    federation = start_unmasking()
     inboxes = [entry.inbox for entry in federation.settings.client if entry.inbox]
     barrier = Barrier(len(inboxes), timeout=10)
     opened_inboxes = list[str]()
@@ -33,7 +33,7 @@ def test_shares_are_requested_concurrently() -> None:
 
 
 def test_void_outcome_verifies_despite_a_late_answer() -> None:
-    federation = opened()
+    federation = start_unmasking()
     for client in FIVE[:3]:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     federation.clock.advance(federation.settings.secure_aggregation.unmask_deadline + 1)

@@ -15,13 +15,13 @@ from fedbucket.aggregator.strategies.robust import median_of, trimmed_mean_of
 from fedbucket.aggregator.strategies.stripes import Rule
 from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import Arrays, file_of
-from tests.support.federations.weights import files_of, next_file, opened
+from tests.support.federations.weights import files_of, next_file, store_and_open
 
 MODEL = {"w": np.zeros(4, np.float32), "steps": np.array(3)}
 
 
 def apply_rule(rule: Rule, model: Arrays = MODEL, workers: int = 1) -> Arrays:
-    return layout.load(next_file(opened(file_of(model, {})), rule, workers)[0])
+    return layout.load(next_file(store_and_open(file_of(model, {})), rule, workers)[0])
 
 
 def rows(*values: Sequence[float]) -> list[Arrays]:
@@ -121,7 +121,7 @@ def krum_selection(
     members: Sequence[Arrays], byzantine: int, select: int, model: Arrays = MODEL, workers: int = 1
 ) -> list[int]:
     norms = [float(np.linalg.norm(arrays["w"].astype(np.float64) - model["w"])) for arrays in members]
-    return select_nearest(opened(file_of(model, {})), files_of(members), norms, byzantine, select, workers)
+    return select_nearest(store_and_open(file_of(model, {})), files_of(members), norms, byzantine, select, workers)
 
 
 def test_krum_by_hand():
@@ -213,7 +213,7 @@ def test_inner_products_are_exact_for_any_partition(
     model = {"w": np.zeros(333, np.float32)}
     differences = np.stack([np.rint(arrays["w"].astype(np.float64) * 2.0**12) for arrays in members]).astype(object)
     files = files_of(members)
-    products = krum_module._compute_gram_matrix(opened(file_of(model, {})), files, 2.0**12, workers)
+    products = krum_module._compute_gram_matrix(store_and_open(file_of(model, {})), files, 2.0**12, workers)
     assert np.array_equal(products, differences @ differences.T)
 
 
@@ -221,5 +221,7 @@ def test_the_products_of_few_long_updates_are_exact():
     size = 2**18 + 1  # in one sum the squares would go beyond 2⁵³
     largest = 2**18 - 1
     files = files_of([{"w": np.full(size, largest, np.float32)}] * 3)
-    products = krum_module._compute_gram_matrix(opened(file_of({"w": np.zeros(size, np.float32)}, {})), files, 1.0, 1)
+    products = krum_module._compute_gram_matrix(
+        store_and_open(file_of({"w": np.zeros(size, np.float32)}, {})), files, 1.0, 1
+    )
     assert (products == size * largest**2).all()

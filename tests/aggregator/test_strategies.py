@@ -20,9 +20,9 @@ from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import Piece
 from tests.support.federations.arithmetic import FIRST, Arrays, file_of, trained
-from tests.support.federations.federation import Federation, copied
+from tests.support.federations.federation import Federation, copy_bucket
 from tests.support.federations.races import Act, race, receipt_event, schedules
-from tests.support.federations.weights import opened
+from tests.support.federations.weights import store_and_open
 from tests.support.settings import EXAMPLES, federation_settings
 from tests.support.stores.buckets import contents
 from tests.support.stores.watched import Crash, CrashingStore, Killed
@@ -125,7 +125,7 @@ def test_fedadam_by_hand():
     # One element at 1, one update at 3: Δ = 2, m = .2·2 = .4, v = .9·.0025 + .1·4 = .40225,
     # x = 1 + .3·.4/(√.40225 + .05) = 1.175389…
     strategy = settings_of("fedadam").strategy
-    model = opened(file_of({"w": np.array([1.0])}, {}))
+    model = store_and_open(file_of({"w": np.array([1.0])}, {}))
     optimizer = fedadam.optimizer(strategy, model, None)
     new, state = optimizer.step([Piece("w", 0, 1)], np.array([1.0]), np.array([3.0]))
     assert new == pytest.approx([1 + 0.3 * 0.4 / (0.40225**0.5 + 0.05)], rel=1e-15)
@@ -175,7 +175,7 @@ def test_tolerance_applies_to_the_optimizers_step():
 
 
 def test_optimizer_state_order_and_dtypes():
-    model = opened(
+    model = store_and_open(
         file_of(
             {"a": np.zeros(3, np.float16), "b": np.zeros((2, 2)), "c": np.zeros(2, np.float32), "n": np.zeros(1, int)},
             {},
@@ -276,7 +276,7 @@ def test_missing_optimizer_state_is_an_error():
     federation = Federation(settings_of("fedadam")).start()
     federation.deliver_until(keys.Model("orchard", 1))
     state = "orchard/rounds/000000/optimizer.safetensors"
-    federation.parent_bucket = copied(federation, without=state)
+    federation.parent_bucket = copy_bucket(federation, without=state)
     federation.sweep_client("alder")
     federation.sweep_client("birch")
     with pytest.raises(ExceptionGroup) as caught:
@@ -351,7 +351,7 @@ def test_model_and_update_are_read_once(strategy: FedAvgM | None):
 
     bytes_read: Counter[str] = Counter()
     store = Counting(lambda: 0.0)
-    model, update = (opened(file_of(FIRST, {}), store, key) for key in ("model", "update"))
+    model, update = (store_and_open(file_of(FIRST, {}), store, key) for key in ("model", "update"))
     mean = mean_of([(update, 1)])
     if strategy:
         rule = Rule(mean.combine, mean.elements, fedavgm.optimizer(strategy, model, None).step)

@@ -8,7 +8,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.stores import open_store
 from fedbucket.protocol.triggers import dispatch
 from fedbucket.protocol.triggers.events import ObjectCreated
-from tests.support.federations.connected import Federation, must
+from tests.support.federations.connected import Federation, run_successfully
 from tests.support.studies.member_folders import MemberFolders, read_json
 
 
@@ -45,8 +45,8 @@ def test_logs_and_status_give_the_expected_key(tmp_path, caplog, name):
     trigger(bucket, [f"loop/updates/north/{name}"])
     by_event = caplog.text
     caplog.clear()
-    must("parent", "run", "--parent", bucket.url, "--once")
-    for output in (by_event, caplog.text, must("status", bucket.url)):
+    run_successfully("parent", "run", "--parent", bucket.url, "--once")
+    for output in (by_event, caplog.text, run_successfully("status", bucket.url)):
         assert name in output
         assert "expected the key loop/updates/north/000000.safetensors" in output
 
@@ -60,7 +60,7 @@ def test_output_is_bounded_and_printable(tmp_path, caplog):
     trigger(bucket, names)
     assert 2 <= len(caplog.messages) <= 2 * MAX_NAMES
     assert all(message.isprintable() for message in caplog.messages)
-    assert len(must("status", bucket.url)) < 1500
+    assert len(run_successfully("status", bucket.url)) < 1500
     assert [group["count"] for group in read_json("status", bucket.url)["misnamed_uploads"]] == [100, 100]
 
 

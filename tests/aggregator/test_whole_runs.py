@@ -21,7 +21,7 @@ from tests.support.federations.arithmetic import FIRST, drift, file_of, model_fi
 from tests.support.federations.federation import Federation
 from tests.support.settings import CLIENTS, DEADLINE, federation_settings
 from tests.support.stores.buckets import contents
-from tests.support.stores.watched import Crash, CrashingStore, Killed, WatchedStore, tolerated
+from tests.support.stores.watched import Crash, CrashingStore, Killed, WatchedStore, suppress_injected_failures
 
 FULL_COHORTS = [CLIENTS, CLIENTS, CLIENTS]
 
@@ -180,7 +180,7 @@ def test_update_after_the_freeze_is_not_averaged():
     federation.clock.advance(DEADLINE)
     plan = Crash("create orchard/rounds/000000/cohort.json", "after")
     federation.watch = lambda store: CrashingStore(store, plan)
-    with tolerated():
+    with suppress_injected_failures():
         federation.sweep_parent()
     assert plan.crashed
     federation.offline.clear()

@@ -20,7 +20,7 @@ from tests.support.federations.arithmetic import FIRST
 from tests.support.federations.federation import Federation
 from tests.support.settings import PRIVATE, federation_settings
 from tests.support.stores.buckets import contents
-from tests.support.stores.watched import Counting
+from tests.support.stores.watched import CountingStore
 
 TICKET = str(keys.Ticket("orchard", 0))
 SETTINGS = str(keys.Settings("orchard"))
@@ -59,7 +59,10 @@ def refuses_ticket(federation: Federation) -> bool:
 
 
 @settings(max_examples=60)
-@given(hostile.documents(valid_bytes(lambda federation: contents(federation.inboxes["alder"])[TICKET])) | st.binary())
+@given(
+    hostile.corrupted_documents(valid_bytes(lambda federation: contents(federation.inboxes["alder"])[TICKET]))
+    | st.binary()
+)
 def test_any_ticket_is_answered_or_refused(data: bytes):
     federation = federation_with_ticket()
     model = federation.parent_bucket.read(MODEL)
@@ -71,7 +74,10 @@ def test_any_ticket_is_answered_or_refused(data: bytes):
 
 
 @settings(max_examples=60)
-@given(hostile.documents(valid_bytes(lambda federation: contents(federation.parent_bucket)[SETTINGS])) | st.binary())
+@given(
+    hostile.corrupted_documents(valid_bytes(lambda federation: contents(federation.parent_bucket)[SETTINGS]))
+    | st.binary()
+)
 def test_only_the_pinned_settings_are_accepted(data: bytes):
     federation = federation_with_ticket()
     agreed = federation.parent_bucket.read(SETTINGS)
@@ -88,10 +94,10 @@ def test_huge_header_is_refused_after_one_short_read():
     """A million tensors need 95 MB of JSON, which would take half a minute to parse."""
     federation = federation_with_ticket()
     federation.parent_bucket.replace(MODEL, (95_000_000).to_bytes(8, "little") + bytes(99_000_000))
-    stores: list[Counting] = []
+    stores: list[CountingStore] = []
 
     def count_reads(store):
-        stores.append(Counting(store))
+        stores.append(CountingStore(store))
         return stores[-1]
 
     federation.watch = count_reads

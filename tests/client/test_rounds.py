@@ -33,7 +33,7 @@ from tests.support.federations.federation import TIME_LIMIT, Federation
 from tests.support.patience import PATIENCE
 from tests.support.settings import DEADLINE, PRIVATE, client_settings, federation_settings
 from tests.support.stores.buckets import Bucket, answers, contents
-from tests.support.stores.watched import Crash, CrashingStore, Killed, tolerated
+from tests.support.stores.watched import Crash, CrashingStore, Killed, suppress_injected_failures
 
 PLAIN = federation_settings()
 NOISED = federation_settings(privacy=PRIVATE)
@@ -501,7 +501,7 @@ def test_release_is_withheld_while_its_charge_is_missing():
     federation = open_first_round(NOISED)
     plan = Crash(f"create {UPDATE}", "before", Killed)
     federation.watch = lambda store: CrashingStore(store, plan)
-    with tolerated():
+    with suppress_injected_failures():
         federation.deliver(TICKET)
     assert plan.crashed
     federation.watch = lambda store: store

@@ -20,7 +20,7 @@ from fedbucket.studies.propose import start as starting
 from tests.support.federations import private
 from tests.support.federations.arithmetic import FIRST, model_file, reference
 from tests.support.federations.federation import Federation
-from tests.support.federations.private import DELTA, EPSILON, RELEASE, UPDATE, Private, agreed
+from tests.support.federations.private import DELTA, EPSILON, RELEASE, UPDATE, PrivateFederation, agreed_settings
 from tests.support.settings import CLIENTS, DEADLINE, PRIVATE, federation_settings
 from tests.support.stores.buckets import Bucket, contents
 
@@ -34,11 +34,11 @@ def run_until_round(federation: Federation, round_: int) -> Federation:
     return federation
 
 
-def start_follow_up(first: Federation, settings: FederationSettings, folder: Path) -> Private:
+def start_follow_up(first: Federation, settings: FederationSettings, folder: Path) -> PrivateFederation:
     """Start a federation from the last model of `first`, in the same buckets, as `fedbucket start --init` does."""
     last = folder / "last.safetensors"
     last.write_bytes(first.models[-1])
-    second = Private(settings)
+    second = PrivateFederation(settings)
     second.clock = first.clock
     second.events = first.events
     second.parent_bucket = first.parent_bucket
@@ -54,7 +54,7 @@ def spent(federation: Federation, client: str) -> tuple[int, float]:
     return len(charges), private.gaussian_epsilon([event.noise_multiplier for event in events_of(charges)])
 
 
-def noise(federation: Private, round_: int) -> float:
+def noise(federation: PrivateFederation, round_: int) -> float:
     """Return the noise multiplier that an update states."""
     return federation.statement("alder", round_)["noise_multiplier"]
 
@@ -95,7 +95,7 @@ def test_client_without_inbox_takes_part_by_timer():
 
 
 def test_lost_state_pauses_a_client_without_double_charge():
-    federation = Private(federation_settings(rounds=4, privacy=PRIVATE))
+    federation = PrivateFederation(federation_settings(rounds=4, privacy=PRIVATE))
     run_until_round(federation, 1)
     backup = federation.states["birch"]
     federation.states["birch"] = Bucket(federation.clock)
@@ -177,7 +177,7 @@ def test_stuck_client_is_left_out_of_the_next_study(
 
 
 def test_follow_up_study_adds_a_client(tmp_path: Path):
-    first = Private(federation_settings(("alder", "birch"), rounds=2, privacy=PRIVATE))
+    first = PrivateFederation(federation_settings(("alder", "birch"), rounds=2, privacy=PRIVATE))
     first.run()
     second = start_follow_up(first, federation_settings(rounds=2, privacy=PRIVATE, name="orchard-2"), tmp_path)
     second.granted(2 * EPSILON, "alder", "birch")
@@ -227,7 +227,7 @@ def test_corrected_study_needs_a_new_name(
 def test_exhausted_budget_withdraws_a_client_until_raised():
     settings = federation_settings(rounds=15, privacy=PRIVATE)
     plan = mechanism_of(settings, "birch")
-    federation = Private(settings)
+    federation = PrivateFederation(settings)
     federation.granted(gaussian_epsilon(12**0.5 / plan.event.noise_multiplier, DELTA) * 1.0001, "birch")
     federation.start().run_rounds(14)
     withdrawn = [federation.summary(round_).withdrawn for round_ in range(14)]
@@ -244,7 +244,7 @@ def test_exhausted_budget_withdraws_a_client_until_raised():
 
 
 def test_extension_continues_the_model_and_the_ledger(tmp_path: Path):
-    first = Private(federation_settings(rounds=3, privacy=PRIVATE))
+    first = PrivateFederation(federation_settings(rounds=3, privacy=PRIVATE))
     first.run()
     second = start_follow_up(first, federation_settings(rounds=10, privacy=PRIVATE, name="orchard-2"), tmp_path)
     final_weights = layout.load(first.models[-1])
@@ -262,7 +262,7 @@ def test_extension_continues_the_model_and_the_ledger(tmp_path: Path):
 
 
 def test_unaffordable_extension_does_not_train(tmp_path: Path):
-    first = Private(federation_settings(rounds=3, privacy=PRIVATE))
+    first = PrivateFederation(federation_settings(rounds=3, privacy=PRIVATE))
     first.run()
     second = start_follow_up(first, federation_settings(rounds=10, privacy=PRIVATE, name="orchard-2"), tmp_path).run()
     assert second.ending().reason == "void"
@@ -272,7 +272,7 @@ def test_unaffordable_extension_does_not_train(tmp_path: Path):
 
 
 def test_lost_release_is_restored_or_skipped():
-    federation = Private(agreed("example")).opened()
+    federation = PrivateFederation(agreed_settings("example")).opened()
     federation.train()
     state = federation.states["alder"]
     uploads = federation.uploads()

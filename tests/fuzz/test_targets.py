@@ -27,7 +27,7 @@ def test_target_passes_on_its_corpus(target: str):
 @EVERY_TARGET
 def test_target_passes_on_random_input(target: str):
     @settings(max_examples=60)
-    @given(st.binary() | st.sampled_from(seeds(target)).flatmap(hostile.changed))
+    @given(st.binary() | st.sampled_from(seeds(target)).flatmap(hostile.corrupted_bytes))
     def take(data: bytes) -> None:
         TARGETS[target](data)
 

@@ -15,7 +15,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.stores import exists
 from tests.installation.environments import Installed
 from tests.support.checkout import ROOT, copy_checkout
-from tests.support.deployment.own_machine import PLAIN, Own
+from tests.support.deployment.own_machine import PLAIN, ClientMachine
 
 pytestmark = pytest.mark.slow
 
@@ -106,7 +106,7 @@ class Image:
 
 
 def test_image_prints_help_and_answers_a_round(install, tmp_path: Path) -> None:
-    machine = Own(tmp_path, PLAIN)
+    machine = ClientMachine(tmp_path, PLAIN)
     machine.start()
     context = copy_checkout(tmp_path / "context")
     (context / "task.py").write_text("import humanize\n" + (tmp_path / "task.py").read_text())

@@ -42,7 +42,7 @@ VALID_DOCUMENTS: list[Document] = [
 @pytest.mark.parametrize("example", VALID_DOCUMENTS, ids=lambda document: type(document).__name__)
 def test_any_document_round_trips_or_is_refused(example: Document):
     @settings(max_examples=40)
-    @given(hostile.documents(example.to_bytes()) | st.binary(max_size=100))
+    @given(hostile.corrupted_documents(example.to_bytes()) | st.binary(max_size=100))
     def read(data: bytes) -> None:
         try:
             parsed = type(example).from_bytes(data, "somewhere")

@@ -33,7 +33,16 @@ from fedbucket.protocol.stores import Store
 from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, Arrays, model_file, update_file
-from tests.support.federations.private import EPSILON, MECHANISMS, PAIR, UPDATE, Private, agreed, gaussian_epsilon, real
+from tests.support.federations.private import (
+    EPSILON,
+    MECHANISMS,
+    PAIR,
+    UPDATE,
+    PrivateFederation,
+    agreed_settings,
+    federation_with_task,
+    gaussian_epsilon,
+)
 from tests.support.settings import federation_settings
 from tests.support.stores.buckets import Bucket, answers, contents
 from tests.support.stores.permitted import inbox_of_parent
@@ -43,14 +52,14 @@ GENEROUS = 10 * EPSILON  # a budget that could afford more than was agreed
 OTHER_MODEL: Arrays = {name: array + array.dtype.type(1) for name, array in FIRST.items()}
 
 
-def publish(federation: Private, round_: int, arrays: Arrays = FIRST) -> bytes:
+def publish(federation: PrivateFederation, round_: int, arrays: Arrays = FIRST) -> bytes:
     """Write a global model, replacing any existing one."""
     model = model_file(federation.settings, round_, arrays)
     federation.parent_bucket.replace(str(keys.Model("orchard", round_)), model)
     return model
 
 
-def inbox(federation: Private, client: str = "alder") -> Store:
+def inbox(federation: PrivateFederation, client: str = "alder") -> Store:
     return inbox_of_parent(federation.inboxes[client])
 
 
@@ -67,13 +76,13 @@ def ticket(settings: FederationSettings, round_: int, content: bytes, /, **forge
     return Ticket.model_validate(fields | forged).to_bytes()
 
 
-def deliver(federation: Private, key: str, data: bytes) -> None:
+def deliver(federation: PrivateFederation, key: str, data: bytes) -> None:
     """Put an object into alder's inbox, and deliver its event."""
     inbox(federation).create(key, data)
     client_rounds.handle(federation.client("alder"), ObjectCreated("alder", key, "an event"))
 
 
-def spent(federation: Private, client: str = "alder") -> float:
+def spent(federation: PrivateFederation, client: str = "alder") -> float:
     """Return the total ε of a client's charges, computed independently of the code under test."""
     events = events_of(Ledger(federation.states[client], "data").read()[1])
     return gaussian_epsilon([event.noise_multiplier for event in events])
@@ -85,7 +94,7 @@ def spent(federation: Private, client: str = "alder") -> float:
 @both_units
 def test_extra_rounds_are_refused_despite_spare_budget(mechanism: str):
     """The parent never marks the run as finished, and keeps opening rounds."""
-    federation = Private(agreed(mechanism, rounds=2)).opened()
+    federation = PrivateFederation(agreed_settings(mechanism, rounds=2)).opened()
     federation.granted(GENEROUS)
     for round_ in range(2):
         publish(federation, round_)
@@ -101,7 +110,7 @@ def test_extra_rounds_are_refused_despite_spare_budget(mechanism: str):
 
 
 def test_reordered_rounds_cost_only_the_agreed_epsilon():
-    federation = Private(agreed("client", rounds=5)).opened()
+    federation = PrivateFederation(agreed_settings("client", rounds=5)).opened()
     federation.granted(GENEROUS)
     for round_ in [3, 0, 4, 1, 4, 2, 5, 0, 9]:  # in any order, again, and beyond the end
         for info in list(federation.parent_bucket.list("orchard/public/models/")):
@@ -118,7 +127,7 @@ def test_reordered_rounds_cost_only_the_agreed_epsilon():
 @both_units
 @pytest.mark.parametrize("restored", [False, True], ids=["another model", "an earlier bucket"])
 def test_reopened_round_gets_the_same_release(mechanism: str, restored: bool):
-    federation = Private(agreed(mechanism)).opened()
+    federation = PrivateFederation(agreed_settings(mechanism)).opened()
     earlier = contents(federation.parent_bucket)
     federation.train()
     answer = federation.parent_bucket.read(UPDATE)
@@ -141,7 +150,7 @@ def test_reopened_round_gets_the_same_release(mechanism: str, restored: bool):
 @both_units
 def test_repeatedly_aborted_training_releases_nothing(mechanism: str):
     """The parent closes the round during training and reopens it. The wasted computing time is not prevented."""
-    federation = Private(agreed(mechanism)).opened()
+    federation = PrivateFederation(agreed_settings(mechanism)).opened()
     learn = federation.client("alder").learn
     newer = str(keys.Model("orchard", 1))
 
@@ -160,7 +169,7 @@ def test_repeatedly_aborted_training_releases_nothing(mechanism: str):
 
 
 def test_deleted_withdrawal_is_sent_again():
-    federation = Private(agreed("client")).opened()
+    federation = PrivateFederation(agreed_settings("client")).opened()
     federation.granted(0.01)
     federation.train()
     (withdrawn,) = federation.uploads()
@@ -171,7 +180,7 @@ def test_deleted_withdrawal_is_sent_again():
 
 
 def test_client_skips_a_round_answered_in_its_name():
-    federation = Private(agreed("client")).opened()
+    federation = PrivateFederation(agreed_settings("client")).opened()
     federation.upload("alder", 0, update_file(FIRST, "alder", 0))
     federation.train()
     federation.sweep_client("alder")
@@ -181,7 +190,7 @@ def test_client_skips_a_round_answered_in_its_name():
 
 def test_forged_ledger_reference_stops_only_its_client():
     """Two parents can use this to learn whether two clients share a ledger, which is not prevented."""
-    federation = Private(agreed("client")).opened()
+    federation = PrivateFederation(agreed_settings("client")).opened()
     federation.upload("alder", 1, update_file(FIRST, "alder", 1, ledger="f" * 64))
     with pytest.raises(LedgerError, match="is missing from the privacy ledger"):
         federation.train()
@@ -200,7 +209,7 @@ def test_forged_ledger_reference_stops_only_its_client():
 )
 @pytest.mark.parametrize("round_", [0, 1])
 def test_settings_changed_mid_run_are_refused(changes: dict[str, object], round_: int):
-    federation = Private(agreed("client")).opened()
+    federation = PrivateFederation(agreed_settings("client")).opened()
     if round_:
         federation.train()
         publish(federation, 1)
@@ -215,7 +224,7 @@ def test_settings_changed_mid_run_are_refused(changes: dict[str, object], round_
 
 
 def test_oversized_settings_are_not_parsed():
-    federation = Private(agreed("client")).opened()
+    federation = PrivateFederation(agreed_settings("client")).opened()
     crowded = b'{"client":[' + b",".join([b"{}"] * 200_000) + b"]}"
     federation.parent_bucket.replace(str(keys.Settings("orchard")), crowded)
     with pytest.raises(InvalidDocument, match="expected at most 300,000 values"):
@@ -224,7 +233,7 @@ def test_oversized_settings_are_not_parsed():
 
 @both_units
 def test_renamed_federation_needs_a_new_agreement(mechanism: str):
-    federation = Private(agreed(mechanism)).opened()
+    federation = PrivateFederation(agreed_settings(mechanism)).opened()
     federation.train()
     for key, data in contents(federation.parent_bucket).items():
         federation.parent_bucket.create(key.replace("orchard/", "meadow/"), data)
@@ -252,7 +261,7 @@ def test_forged_ticket_gets_no_extra_release(
 ):
     """Round 1 is open, and answered; alder had no ticket for it yet."""
     caplog.set_level(logging.WARNING)
-    federation = Private(agreed("client", rounds=4)).opened()
+    federation = PrivateFederation(agreed_settings("client", rounds=4)).opened()
     federation.inboxes["alder"] = Bucket(federation.clock)
     federation.train()
     publish(federation, 1)
@@ -264,7 +273,7 @@ def test_forged_ticket_gets_no_extra_release(
 
 
 def test_parent_cannot_overwrite_or_leave_the_inbox():
-    federation = Private(agreed("client")).opened()
+    federation = PrivateFederation(agreed_settings("client")).opened()
     bucket = inbox(federation)
     with pytest.raises(AlreadyExists):
         bucket.create(str(keys.Ticket("orchard", 0)), b"{}")
@@ -284,7 +293,7 @@ def test_parent_cannot_overwrite_or_leave_the_inbox():
 
 def test_swapped_model_costs_at_most_one_release():
     """The ticket's digest only detects mix-ups. The parent chooses the models, and a sweep uses the stored one."""
-    federation = Private(agreed("client")).opened()
+    federation = PrivateFederation(agreed_settings("client")).opened()
     publish(federation, 0, OTHER_MODEL)
     with pytest.raises(DifferentContent, match="the ticket names"):
         client_rounds.handle(
@@ -299,7 +308,7 @@ def test_swapped_model_costs_at_most_one_release():
 
 def test_clients_shown_different_models_answer_once():
     """Clients cannot detect this, because they read the bucket at different times."""
-    federation = Private(agreed("client", inboxes=False)).opened()
+    federation = PrivateFederation(agreed_settings("client", inboxes=False)).opened()
     federation.train("alder")
     publish(federation, 0, OTHER_MODEL)
     federation.train("birch")
@@ -310,7 +319,7 @@ def test_clients_shown_different_models_answer_once():
     assert all(len(digests) == 1 for digests in federation.uploads().values())
 
 
-def constant_model(federation: Private, weight: float, dtype: type = np.float32) -> Arrays:
+def constant_model(federation: PrivateFederation, weight: float, dtype: type = np.float32) -> Arrays:
     """Return a model of the task's shapes in which every value is `weight`."""
     first = layout.load(federation.models[0])
     return {name: np.full(array.shape, weight, dtype) for name, array in first.items()}
@@ -320,7 +329,7 @@ def constant_model(federation: Private, weight: float, dtype: type = np.float32)
 @pytest.mark.parametrize(("mechanism", "epochs"), [("client", 1), ("example", 1), ("example", 3)])
 def test_non_finite_model_is_refused_without_a_charge(mechanism: str, epochs: int, weight: float, tmp_path: Path):
     """Convex steps from such a model give a non-finite difference, which would fail only after the charge."""
-    federation = real(tmp_path, agreed(mechanism, rounds=1, train={"local_epochs": epochs}))
+    federation = federation_with_task(tmp_path, agreed_settings(mechanism, rounds=1, train={"local_epochs": epochs}))
     publish(federation, 0, constant_model(federation, weight))
     with pytest.raises(FedbucketError, match=r"not finite, in \['weight', 'bias'\]"):
         federation.train()
@@ -336,7 +345,9 @@ LARGE = [1e10, -1e30, 3e38]
 
 @pytest.mark.parametrize("weight", LARGE)
 def test_huge_weights_are_refused_for_several_steps(weight: float, tmp_path: Path):
-    federation = real(tmp_path, agreed("example", rounds=1, train=LARGE_STEPS["example"] | {"local_epochs": 3}))
+    federation = federation_with_task(
+        tmp_path, agreed_settings("example", rounds=1, train=LARGE_STEPS["example"] | {"local_epochs": 3})
+    )
     publish(federation, 0, constant_model(federation, weight))
     with pytest.raises(FedbucketError, match=r"weights have the norm .*: .*; nothing was learned"):
         federation.train()
@@ -364,7 +375,7 @@ def test_sensitivity_holds_for_crafted_weights(mechanism: str, epochs: int, weig
 
 def test_update_without_dp_reveals_a_single_row(tmp_path: Path):
     """Mechanism "none" promises nothing: on a model of zeros, a linear layer's gradient is the row times a vector."""
-    federation = real(tmp_path, federation_settings(PAIR, rounds=1))
+    federation = federation_with_task(tmp_path, federation_settings(PAIR, rounds=1))
     rewrite(tmp_path / "own.npz", lambda inputs, targets: (inputs[:1], targets[:1]))
     publish(federation, 0, constant_model(federation, 0.0))
     federation.train()
@@ -409,7 +420,9 @@ def release_without_noise(
     folder: Path, mechanism: str, epochs: int, weight: float, change: Callable[[np.ndarray, np.ndarray], Rows]
 ) -> NoiselessRelease:
     """Let alder train a real task, on a model of these weights."""
-    federation = real(folder, agreed(mechanism, rounds=1, train=LARGE_STEPS[mechanism] | {"local_epochs": epochs}))
+    federation = federation_with_task(
+        folder, agreed_settings(mechanism, rounds=1, train=LARGE_STEPS[mechanism] | {"local_epochs": epochs})
+    )
     rewrite(folder / "own.npz", change)
     publish(federation, 0, constant_model(federation, weight))
     learn = federation.client("alder").learn

@@ -13,15 +13,15 @@ from fedbucket.client import rounds as client_rounds
 from fedbucket.protocol import keys
 from fedbucket.protocol.records import Outcome, Shares
 from tests.support.federations.masked import FIVE, MaskedFederation
-from tests.support.federations.unmasking import garbled, opened, outcome, replaced
+from tests.support.federations.unmasking import garble_shares, outcome, replace_object, start_unmasking
 
 VOID: dict[str, Any] = {"void_because": "answers", "secrets": {}}
 
 
 def answered(*cheated_clients: str) -> MaskedFederation:
     """Return a federation whose first cohort has all answers and no outcome; birch sealed garbage for some."""
-    federation = opened()
-    garbled(federation, "birch", cheated_clients)
+    federation = start_unmasking()
+    garble_shares(federation, "birch", cheated_clients)
     for client in FIVE:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     federation.clock.advance(1)
@@ -100,7 +100,7 @@ def test_answer_replaced_after_the_outcome_is_reported() -> None:
     cohort = federation.cohort(0)
     assert cohort is not None
     assert decide_outcome(federation.parent_bucket, federation.settings, cohort, "event", ReadCache()) is not None
-    replaced(federation, keys.UnmaskAnswer("orchard", "alder", 0), b"{}")
+    replace_object(federation, keys.UnmaskAnswer("orchard", "alder", 0), b"{}")
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert len(federation.models) == 2
     (verdict,) = verify(federation.parent_bucket, "orchard")

@@ -21,7 +21,7 @@ from fedbucket.protocol.stores import exists
 from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST
 from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
-from tests.support.federations.unmasking import opened, outcome, replaced, request
+from tests.support.federations.unmasking import outcome, replace_object, request, start_unmasking
 from tests.support.settings import PRIVATE
 
 HONEST = FIVE[1:]
@@ -36,7 +36,7 @@ def answer_all(federation: MaskedFederation, clients: tuple[str, ...] = FIVE) ->
 def test_any_sufficient_answers_give_the_same_model() -> None:
     models = set()
     for answering in combinations(FIVE, 4):
-        federation = opened()
+        federation = start_unmasking()
         bodies = federation.folder("updates/")
         answer_all(federation, answering)
         parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
@@ -47,12 +47,12 @@ def test_any_sufficient_answers_give_the_same_model() -> None:
 
 
 def test_parent_waits_to_replace_a_forged_answer() -> None:
-    federation = opened()
+    federation = start_unmasking()
     answer_all(federation, FIVE[:4])
     key = keys.UnmaskAnswer("orchard", "alder", 0)
     honest = UnmaskAnswer.from_bytes(federation.parent_bucket.read(str(key)), str(key))
     wrong_share = {"birch": honest.shares["cedar"]}
-    replaced(federation, key, honest.model_copy(update={"shares": honest.shares | wrong_share}).to_bytes())
+    replace_object(federation, key, honest.model_copy(update={"shares": honest.shares | wrong_share}).to_bytes())
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert len(federation.models) == 1
     answer_all(federation, ("elm",))
@@ -65,7 +65,7 @@ def make_unreadable(federation: MaskedFederation, *clients: str) -> None:
 
 
 def test_unreadable_answer_is_ignored() -> None:
-    federation = opened()
+    federation = start_unmasking()
     answer_all(federation)
     make_unreadable(federation, "alder")
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
@@ -74,7 +74,7 @@ def test_unreadable_answer_is_ignored() -> None:
 
 
 def test_unreadable_answer_does_not_block_the_deadline() -> None:
-    federation = opened()
+    federation = start_unmasking()
     answer_all(federation, ("alder",))
     make_unreadable(federation, "alder")
     federation.clock.advance(10**7)
@@ -83,7 +83,7 @@ def test_unreadable_answer_does_not_block_the_deadline() -> None:
 
 
 def test_a_parent_that_can_read_no_answer_blames_nobody() -> None:
-    federation = opened()
+    federation = start_unmasking()
     answer_all(federation)
     make_unreadable(federation, *FIVE)
     federation.clock.advance(10**7)
@@ -138,7 +138,7 @@ def test_replayed_shares_exclude_their_client(change: Change) -> None:
             tensors = dict(layout.load(data))
             metadata = dict(layout.layout_of(data).metadata)
             change(federation, tensors, metadata)
-            replaced(federation, uploaded, layout.dump(tensors, metadata))
+            replace_object(federation, uploaded, layout.dump(tensors, metadata))
 
     federation.instead["alder", 1] = deal
     federation.run()
@@ -175,7 +175,7 @@ def test_replayed_model_reveals_an_update_without_dp() -> None:
     event = federation.start().deliver_until(keys.Model("orchard", 1))
     first, second = (layout.load(model) for model in federation.models)
     metadata = layout.layout_of(federation.models[1]).metadata
-    replaced(federation, keys.Model("orchard", 1), layout.dump(first, metadata))
+    replace_object(federation, keys.Model("orchard", 1), layout.dump(first, metadata))
     federation.offline.add("elm")
     federation.deliver(event)
     federation.run()
@@ -190,11 +190,11 @@ def test_replayed_model_reveals_an_update_without_dp() -> None:
 
 def test_at_most_one_of_two_cohorts_can_be_unmasked() -> None:
     for size in range(1, 5):
-        federation = opened()
+        federation = start_unmasking()
         for client in FIVE[:size]:
             original = request(federation, client)
             smaller_cohort = original.model_copy(update={"members": original.members[:4]})
-            replaced(federation, keys.UnmaskRequest("orchard", client, 0), smaller_cohort.to_bytes())
+            replace_object(federation, keys.UnmaskRequest("orchard", client, 0), smaller_cohort.to_bytes())
         answer_all(federation)
         cohorts = [
             UnmaskAnswer.from_bytes(data, key).cohort_sha256

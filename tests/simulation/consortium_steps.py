@@ -2,13 +2,13 @@
 
 from fedbucket.client.consortium import relay
 from tests.support.settings import CLIENTS
-from tests.support.stores.watched import tolerated
+from tests.support.stores.watched import suppress_injected_failures
 from tests.support.studies.consortium import TIME_LIMIT
 
 
 def step(consortium, random):
     """Run one function, for a timer or for an event. The event may be lost or duplicated."""
-    with tolerated():
+    with suppress_injected_failures():
         if consortium.events and random.random() < 0.8:
             event = consortium.events.pop(random.randrange(len(consortium.events)))
             if random.random() < 0.1:

@@ -34,7 +34,7 @@ from tests.simulation.consortium_steps import step
 from tests.simulation.mutants import Edit, Mutant
 from tests.support.data.tables import PRIVACY, columns_of, schema
 from tests.support.settings import CLIENTS
-from tests.support.stores.watched import Flaky, WatchedStore, tolerated
+from tests.support.stores.watched import Flaky, WatchedStore, suppress_injected_failures
 from tests.support.studies.consortium import DAY, Consortium
 
 pytestmark = pytest.mark.lengthy
@@ -67,7 +67,7 @@ class World:
     def run_with_faults(self, action, faults=None):
         faults = faults or self.faults
         self.consortium.watch = lambda store: WatchedStore(store, faults.before, faults.after)
-        with tolerated():
+        with suppress_injected_failures():
             action()
         self.consortium.watch = lambda store: store
 

@@ -177,7 +177,8 @@ class ValidationResults:
     def summarise(self, name: str) -> Pooled | None:
         """Return a figure's random-effects summary over the sites.
 
-        Returns None if fewer than two sites have the figure, or if a site lacks it for a reason in `RESULT_DEPENDENT_REASONS`.
+        Returns None if fewer than two sites have the figure, or if a site lacks it for a reason in
+        `RESULT_DEPENDENT_REASONS`.
         """
         if any(reason in RESULT_DEPENDENT_REASONS for reason in self._list_missing(name).values()):
             return None

@@ -9,7 +9,7 @@ from fedbucket.client import rounds as client_rounds
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import LedgerError, SecondCohort
 from tests.support.federations.masked import MaskedFederation, masked_settings
-from tests.support.federations.unmasking import opened, replaced, request
+from tests.support.federations.unmasking import replace_object, request, start_unmasking
 from tests.support.settings import PRIVATE
 
 WITHOUT_DP: Mapping[str, Any] = {}
@@ -21,11 +21,11 @@ REQUEST = keys.UnmaskRequest("orchard", "alder", 0)
 
 def answered_once(sections: Mapping[str, Any]) -> MaskedFederation:
     """Return a federation whose parent asks alder for a second cohort, after it has answered for the first."""
-    federation = opened(**sections)
+    federation = start_unmasking(**sections)
     client_rounds.unmask(federation.client("alder"), "orchard", 0)
     federation.parent_bucket.remove(str(ANSWER))
     original = request(federation, "alder")
-    replaced(federation, REQUEST, original.model_copy(update={"members": original.members[1:]}).to_bytes())
+    replace_object(federation, REQUEST, original.model_copy(update={"members": original.members[1:]}).to_bytes())
     return federation
 
 
@@ -59,7 +59,7 @@ def test_no_loss_allows_a_second_cohort(sections: Mapping[str, Any], lost: list[
 
 @MECHANISMS
 def test_rolled_back_state_reveals_no_shares(sections: Mapping[str, Any]) -> None:
-    federation = MaskedFederation(opened(**sections).settings).start()
+    federation = MaskedFederation(start_unmasking(**sections).settings).start()
     earlier = {info.key: federation.states["alder"].read(info.key) for info in federation.states["alder"].list("")}
     federation.deliver_until(keys.UnmaskTicket("orchard", 0))
     remove_state_matching(federation, "")
@@ -71,7 +71,7 @@ def test_rolled_back_state_reveals_no_shares(sections: Mapping[str, Any]) -> Non
 
 def test_truncated_ledger_gets_no_new_entry() -> None:
     """A new entry would occupy the key of an entry that must be restored."""
-    federation = opened(**WITH_DP)
+    federation = start_unmasking(**WITH_DP)
     state = federation.states["alder"]
     opening, *later = [info.key for info in state.list(keys.LEDGERS)]
     for key in later:
@@ -83,7 +83,7 @@ def test_truncated_ledger_gets_no_new_entry() -> None:
 
 @MECHANISMS
 def test_lost_answer_is_sent_again(sections: Mapping[str, Any]) -> None:
-    federation = opened(**sections)
+    federation = start_unmasking(**sections)
     client_rounds.unmask(federation.client("alder"), "orchard", 0)
     first = federation.parent_bucket.read(str(ANSWER))
     federation.parent_bucket.remove(str(ANSWER))

@@ -18,7 +18,7 @@ from fedbucket.protocol.records import UnmaskAnswer
 from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import reference
 from tests.support.federations.masked import FIVE, MaskedFederation, masked_settings
-from tests.support.federations.unmasking import garbled, opened, outcome, replaced, request
+from tests.support.federations.unmasking import garble_shares, outcome, replace_object, request, start_unmasking
 from tests.support.settings import PRIVATE
 from tests.support.stores.buckets import contents
 from tests.support.stores.watched import WatchedStore
@@ -67,7 +67,7 @@ def test_clients_without_an_inbox_take_part() -> None:
 
 
 def test_masked_bits_look_uniform() -> None:
-    federation = opened(privacy=PRIVATE, strategy={"name": "fedavg", "weights": "uniform"})
+    federation = start_unmasking(privacy=PRIVATE, strategy={"name": "fedavg", "weights": "uniform"})
     masked = [layout.load(data)["masked"] for key, data in federation.folder("updates/").items() if "unmask" not in key]
     bits = np.unpackbits(np.concatenate(masked).view(np.uint8))
     assert len(masked) == 5
@@ -75,26 +75,26 @@ def test_masked_bits_look_uniform() -> None:
 
 
 def test_client_answers_for_one_cohort_per_round() -> None:
-    federation = opened()
+    federation = start_unmasking()
     client = federation.client("alder")
     client_rounds.unmask(client, "orchard", 0)
     original = request(federation, "alder")
     smaller_cohort = original.model_copy(update={"members": original.members[:4]})
-    replaced(federation, keys.UnmaskRequest("orchard", "alder", 0), smaller_cohort.to_bytes())
+    replace_object(federation, keys.UnmaskRequest("orchard", "alder", 0), smaller_cohort.to_bytes())
     federation.parent_bucket.remove(str(keys.UnmaskAnswer("orchard", "alder", 0)))
     with pytest.raises(SecondCohort, match="could read single updates"):
         client_rounds.unmask(client, "orchard", 0)
 
 
 def test_ledger_blocks_a_second_cohort_if_the_note_is_lost() -> None:
-    federation = opened(privacy=PRIVATE, strategy={"name": "fedavg", "weights": "uniform"})
+    federation = start_unmasking(privacy=PRIVATE, strategy={"name": "fedavg", "weights": "uniform"})
     client = federation.client("alder")
     client_rounds.unmask(client, "orchard", 0)
     federation.states["alder"].remove(str(keys.Unmasked("orchard", 0)))
     federation.parent_bucket.remove(str(keys.UnmaskAnswer("orchard", "alder", 0)))
     original = request(federation, "alder")
     smaller_cohort = original.model_copy(update={"members": original.members[:4]})
-    replaced(federation, keys.UnmaskRequest("orchard", "alder", 0), smaller_cohort.to_bytes())
+    replace_object(federation, keys.UnmaskRequest("orchard", "alder", 0), smaller_cohort.to_bytes())
     with pytest.raises(SecondCohort, match="the privacy ledger records"):
         client_rounds.unmask(client, "orchard", 0)
 
@@ -109,10 +109,10 @@ def test_ledger_blocks_a_second_cohort_if_the_note_is_lost() -> None:
     ],
 )
 def test_unsafe_cohort_is_refused(change, problem) -> None:
-    federation = opened()
+    federation = start_unmasking()
     original = request(federation, "alder")
     other = original.model_copy(update={"members": tuple(change(original.members))})
-    replaced(federation, keys.UnmaskRequest("orchard", "alder", 0), other.to_bytes())
+    replace_object(federation, keys.UnmaskRequest("orchard", "alder", 0), other.to_bytes())
     with pytest.raises(ConsentRefused, match=problem):
         client_rounds.unmask(federation.client("alder"), "orchard", 0)
     assert not any("unmasked" in key for key in contents(federation.states["alder"]))
@@ -147,29 +147,29 @@ def test_late_client_reveals_shares_without_a_charge() -> None:
 
 
 def test_request_for_the_wrong_round_is_refused() -> None:
-    federation = opened()
+    federation = start_unmasking()
     other = request(federation, "alder").model_copy(update={"round": 1})
-    replaced(federation, keys.UnmaskRequest("orchard", "alder", 0), other.to_bytes())
+    replace_object(federation, keys.UnmaskRequest("orchard", "alder", 0), other.to_bytes())
     with pytest.raises(ConsentRefused, match="asks for orchard/public/requests/alder/000001"):
         client_rounds.unmask(federation.client("alder"), "orchard", 0)
 
 
 def test_forged_answer_is_ignored() -> None:
-    federation = opened()
+    federation = start_unmasking()
     for client in FIVE:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     key = keys.UnmaskAnswer("orchard", "alder", 0)
     forged_answer = json.loads(federation.parent_bucket.read(str(key)))
     forged_answer["shares"]["birch"]["own"] = "1" * 64
-    replaced(federation, key, json.dumps(forged_answer).encode())
+    replace_object(federation, key, json.dumps(forged_answer).encode())
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert sorted(outcome(federation).answers) == without("alder")
     assert_models_close(federation.models, reference(federation.settings, [FIVE]))
 
 
 def test_dispute_voids_one_round_and_excludes_a_client() -> None:
-    federation = opened(rounds=3)
-    garbled(federation, "birch", ("alder", "cedar", "elm"))
+    federation = start_unmasking(rounds=3)
+    garble_shares(federation, "birch", ("alder", "cedar", "elm"))
     for client in FIVE:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
@@ -187,8 +187,8 @@ def test_dispute_voids_one_round_and_excludes_a_client() -> None:
 
 
 def test_disputed_round_is_forgiven_until_the_next_mean() -> None:
-    federation = opened(rounds=9)
-    garbled(federation, "birch", ("alder", "cedar", "elm"))
+    federation = start_unmasking(rounds=9)
+    garble_shares(federation, "birch", ("alder", "cedar", "elm"))
     for client in FIVE:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
@@ -201,7 +201,7 @@ def test_disputed_round_is_forgiven_until_the_next_mean() -> None:
 
 
 def test_too_few_answers_make_a_void_round_after_the_deadline() -> None:
-    federation = opened(rounds=2, secure_aggregation={"unmask_deadline": "1h"})
+    federation = start_unmasking(rounds=2, secure_aggregation={"unmask_deadline": "1h"})
     client_rounds.unmask(federation.client("alder"), "orchard", 0)
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert len(federation.models) == 1
@@ -216,11 +216,11 @@ def test_too_few_answers_make_a_void_round_after_the_deadline() -> None:
 
 def test_a_forged_row_is_refused() -> None:
     """Sealing a row in a client's name requires the pair's secret."""
-    federation = opened()
+    federation = start_unmasking()
     original = request(federation, "alder")
     forged_member = original.members[1].model_copy(update={"row": b64encode(b"\1" * 240)})
     forged = original.model_copy(update={"members": (original.members[0], forged_member, *original.members[2:])})
-    replaced(federation, keys.UnmaskRequest("orchard", "alder", 0), forged.to_bytes())
+    replace_object(federation, keys.UnmaskRequest("orchard", "alder", 0), forged.to_bytes())
     client_rounds.unmask(federation.client("alder"), "orchard", 0)
     key = str(keys.UnmaskAnswer("orchard", "alder", 0))
     assert UnmaskAnswer.from_bytes(federation.parent_bucket.read(key), key).shares["birch"] is None
@@ -236,7 +236,7 @@ def test_size_limit_allows_the_shares_of_many_clients() -> None:
 
 
 def test_first_of_two_racing_outcomes_wins() -> None:
-    federation = opened()
+    federation = start_unmasking()
     for client in FIVE[:4]:
         client_rounds.unmask(federation.client(client), "orchard", 0)
 

@@ -25,16 +25,16 @@ from tests.support.federations.private import (
     PAIR,
     RELEASE,
     UPDATE,
-    Private,
-    agreed,
+    PrivateFederation,
+    agreed_settings,
+    federation_with_task,
     gaussian_epsilon,
     outcome,
-    real,
 )
 from tests.support.neural.clipped import in_order
 from tests.support.neural.task_file import task, write_data
 from tests.support.settings import client_settings
-from tests.support.stores.watched import Crash, CrashingStore, Killed, tolerated
+from tests.support.stores.watched import Crash, CrashingStore, Killed, suppress_injected_failures
 
 every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 
@@ -46,16 +46,18 @@ ROSTER = [
 
 
 def with_metrics(rounds: int = 2) -> FederationSettings:
-    return agreed("example", rounds=rounds, metrics={"share": "noised", "noise_multiplier": METRIC_Z}, client=ROSTER)
+    return agreed_settings(
+        "example", rounds=rounds, metrics={"share": "noised", "noise_multiplier": METRIC_Z}, client=ROSTER
+    )
 
 
-def with_correct_count(federation: Private, correct: int) -> Private:
+def with_correct_count(federation: PrivateFederation, correct: int) -> PrivateFederation:
     federation.learning(Learned({"layer.bias": np.zeros(3)}, correct=correct))
     return federation
 
 
 def test_noised_metric_is_charged_with_its_round():
-    federation = with_correct_count(Private(with_metrics()), 31).run()
+    federation = with_correct_count(PrivateFederation(with_metrics()), 31).run()
     for client in PAIR:
         _, charges, _ = Ledger(federation.states[client], "data").read()
         assert [charge.round for charge in charges] == [0, 1]
@@ -69,7 +71,7 @@ def test_noised_metric_is_charged_with_its_round():
 
 
 def test_noised_metric_has_the_charged_noise():
-    federation = with_correct_count(Private(with_metrics()).opened(), 31)
+    federation = with_correct_count(PrivateFederation(with_metrics()).opened(), 31)
     learned = federation.client("alder").learn
     federation.change = lambda client: replace(client, learn=learned, normals=np.ones)
     federation.train()
@@ -83,7 +85,7 @@ def test_noised_metric_has_the_charged_noise():
 
 
 def test_noised_metrics_reach_the_summary_of_their_round():
-    federation = with_correct_count(Private(with_metrics()), 31).run()
+    federation = with_correct_count(PrivateFederation(with_metrics()), 31).run()
     for round_ in range(2):
         shared = [json.loads(federation.update(client, round_)[1]["metrics"])["accuracy"] for client in PAIR]
         assert shared[0] != shared[1]
@@ -92,10 +94,10 @@ def test_noised_metrics_reach_the_summary_of_their_round():
 
 @pytest.mark.parametrize("moment", [f"create {LEDGER}000001.json", f"create {RELEASE}", f"create {UPDATE}"])
 def test_noised_metric_is_released_once_despite_crashes(moment: str):
-    federation = with_correct_count(Private(with_metrics()).opened(), 31)
+    federation = with_correct_count(PrivateFederation(with_metrics()).opened(), 31)
     plan = Crash(moment, "after", Killed)
     federation.watch = lambda store: CrashingStore(store, plan)
-    with tolerated():
+    with suppress_injected_failures():
         federation.train()
     federation.train()
     assert plan.crashed
@@ -105,7 +107,7 @@ def test_noised_metric_is_released_once_despite_crashes(moment: str):
 
 
 def test_accuracy_divides_by_the_declared_count(tmp_path: Path):
-    federation = real(tmp_path, with_metrics())  # has five validation examples
+    federation = federation_with_task(tmp_path, with_metrics())  # has five validation examples
     use_real_task = federation.change
     federation.change = lambda client: replace(use_real_task(client), normals=np.zeros)
     federation.train()
@@ -118,7 +120,7 @@ def test_accuracy_divides_by_the_declared_count(tmp_path: Path):
 
 
 def test_empty_validation_set_counts_as_zero(tmp_path: Path):
-    federation = real(tmp_path, with_metrics())
+    federation = federation_with_task(tmp_path, with_metrics())
     write_data(tmp_path / "own.npz", validation=0)
     use_real_task = federation.change
     federation.change = lambda client: replace(use_real_task(client), normals=np.zeros)
@@ -215,7 +217,7 @@ NO_CLASSES = "def model(): return torch.nn.Sequential(torch.nn.Linear(2, 1), tor
     ids=["a column of targets", "two answers an example", "one number an example"],
 )
 def test_unsupported_outputs_are_refused_before_a_charge(tmp_path: Path, more: str, shapes: str):
-    federation = real(tmp_path, with_metrics(), more)
+    federation = federation_with_task(tmp_path, with_metrics(), more)
     with pytest.raises(UnsupportedModel, match=rf"task\.py: .* one class: expected .*, got {shapes}"):
         federation.train()
     assert federation.charges() == []
@@ -232,13 +234,13 @@ def test_unshared_metrics_are_not_computed(tmp_path: Path, mechanism: str):
     def metrics(output, target):
         raise AssertionError("nobody asked for that")
     """
-    federation = real(tmp_path, agreed(mechanism), secret)
+    federation = federation_with_task(tmp_path, agreed_settings(mechanism), secret)
     federation.train()
     assert federation.update()[1].keys() == {"federation", "round", "client", "ledger", "privacy"}
 
 
 def test_open_metrics_are_sent_if_both_sides_agree():
-    federation = Private(agreed("example", metrics={"share": "open"})).opened()
+    federation = PrivateFederation(agreed_settings("example", metrics={"share": "open"})).opened()
     federation.learning(Learned({"layer.bias": np.zeros(3)}, metrics={"accuracy": 0.775}))
     federation.train()
     assert json.loads(federation.update()[1]["metrics"]) == {"accuracy": 0.775}
@@ -247,8 +249,8 @@ def test_open_metrics_are_sent_if_both_sides_agree():
 
 
 def test_open_metrics_need_the_clients_consent():
-    settings = agreed("example", metrics={"share": "open"})
-    federation = Private(settings).opened()
+    settings = agreed_settings("example", metrics={"share": "open"})
+    federation = PrivateFederation(settings).opened()
     site_settings = client_settings("alder", settings, share_metrics=False)
     federation.change = lambda client: replace(client, settings=site_settings)
     with pytest.raises(ConsentRefused, match=r"metrics.share is 'open', but the agreement does not set share_metrics"):
@@ -258,7 +260,7 @@ def test_open_metrics_need_the_clients_consent():
 
 
 def test_parent_rejects_unagreed_metrics():
-    federation = Private(agreed("example")).opened()
+    federation = PrivateFederation(agreed_settings("example")).opened()
     federation.learning(Learned({"layer.bias": np.zeros(3)}, metrics={"accuracy": 0.775}))
     federation.train()
     assert outcome(federation, "alder") == ("metadata", "rejected")
@@ -267,4 +269,4 @@ def test_parent_rejects_unagreed_metrics():
 @pytest.mark.parametrize("mechanism", ["client", "dp-sgd"])
 def test_noised_metrics_need_a_supporting_mechanism(mechanism: str):
     with pytest.raises(SettingsError, match=r'metrics.share: "noised" works with'):
-        agreed(mechanism, metrics={"share": "noised", "noise_multiplier": METRIC_Z}, client=ROSTER)
+        agreed_settings(mechanism, metrics={"share": "noised", "noise_multiplier": METRIC_Z}, client=ROSTER)

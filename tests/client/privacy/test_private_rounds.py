@@ -34,8 +34,8 @@ from tests.support.federations.private import (
     UPDATE,
     UPDATE_WITHDRAWN,
     WITHDRAWN,
-    Private,
-    agreed,
+    PrivateFederation,
+    agreed_settings,
     gaussian_epsilon,
     oracle_epsilon,
     with_history,
@@ -43,7 +43,14 @@ from tests.support.federations.private import (
 from tests.support.settings import client_settings
 from tests.support.stores.buckets import Bucket, answers, contents
 from tests.support.stores.turns import Turns
-from tests.support.stores.watched import Crash, CrashingStore, Killed, Unavailable, WatchedStore, tolerated
+from tests.support.stores.watched import (
+    Crash,
+    CrashingStore,
+    Killed,
+    Unavailable,
+    WatchedStore,
+    suppress_injected_failures,
+)
 
 every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 
@@ -54,7 +61,7 @@ every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 class Scene:
     """A federation in which `act` triggers alder's function."""
 
-    federation: Private
+    federation: PrivateFederation
     act: Callable[[], object]
     retry_delay: float = 0.0
 
@@ -65,13 +72,13 @@ class Scene:
 
 
 def by_ticket(mechanism: str) -> Scene:
-    federation = with_history(Private(agreed(mechanism))).start()
+    federation = with_history(PrivateFederation(agreed_settings(mechanism))).start()
     ticket = federation.deliver_until(keys.Ticket("orchard", 0))
     return Scene(federation, lambda: federation.deliver(ticket))
 
 
 def by_timer(mechanism: str) -> Scene:
-    federation = with_history(Private(agreed(mechanism, inboxes=False))).start()
+    federation = with_history(PrivateFederation(agreed_settings(mechanism, inboxes=False))).start()
     return Scene(federation, lambda: federation.sweep_client("alder"), retry_delay=TIME_LIMIT)
 
 
@@ -86,7 +93,7 @@ def crashes(prepare: Callable[[], Scene]) -> list[tuple[Scene, Crash]]:
         scene = prepare()
         plan = Crash(at, when, error)
         scene.federation.watch = lambda store, plan=plan: CrashingStore(store, plan)
-        with tolerated():
+        with suppress_injected_failures():
             scene.act()
         assert plan.crashed, f"call {at} did not fail"
         cases.append((scene, plan))
@@ -100,7 +107,7 @@ def crashes(prepare: Callable[[], Scene]) -> list[tuple[Scene, Crash]]:
 def test_crashed_client_releases_and_pays_once(mechanism: str, prepare: Callable[[str], Scene]):
     cases = crashes(lambda: prepare(mechanism))
     assert len(cases) > 100
-    price = mechanism_of(agreed(mechanism), "alder").event
+    price = mechanism_of(agreed_settings(mechanism), "alder").event
     for scene, plan in cases:
         federation = scene.federation
         try:
@@ -120,7 +127,7 @@ def test_crashed_client_releases_and_pays_once(mechanism: str, prepare: Callable
             raise
 
 
-def assert_nothing_unpaid(federation: Private) -> None:
+def assert_nothing_unpaid(federation: PrivateFederation) -> None:
     """Assert that an uploaded release has been stored, and that a stored release has been charged."""
     state = contents(federation.states["alder"])
     assert federation.charges().count(("orchard", 0)) <= 1
@@ -147,7 +154,7 @@ def test_withdrawal_survives_a_crash_at_any_call():
 
 
 def test_ledger_totals_the_agreed_epsilon():
-    federation = Private(agreed("example", rounds=3)).run(duplicates=True)
+    federation = PrivateFederation(agreed_settings("example", rounds=3)).run(duplicates=True)
     for client in PAIR:
         _, charges, _ = Ledger(federation.states[client], "data").read()
         assert [charge.round for charge in charges] == [0, 1, 2]
@@ -175,7 +182,7 @@ def test_ledger_composes_different_mechanisms():
 @every_mechanism
 def test_order_of_charging_storing_and_uploading(mechanism: str):
     log = Crash()
-    federation = Private(agreed(mechanism)).opened()
+    federation = PrivateFederation(agreed_settings(mechanism)).opened()
     federation.watch = lambda store: CrashingStore(store, log)
 
     def log_training(client: Client) -> Client:
@@ -206,7 +213,7 @@ def test_order_of_charging_storing_and_uploading(mechanism: str):
 def test_round_reads_each_ledger_entry_once():
     """Downloading one entry takes as long as verifying a thousand."""
     log = Crash()
-    federation = Private(agreed("example")).opened()
+    federation = PrivateFederation(agreed_settings("example")).opened()
     ledger = Ledger(federation.states["alder"], "data")
     budget = federation.client("alder").settings.budget
     for round_ in range(40):
@@ -221,10 +228,10 @@ def test_round_reads_each_ledger_entry_once():
 
 @pytest.mark.parametrize("mechanism", ["client", "example"])
 def test_no_noise_is_drawn_before_it_is_paid_for(mechanism: str):
-    federation = Private(agreed(mechanism)).opened()
+    federation = PrivateFederation(agreed_settings(mechanism)).opened()
     plan = Crash(f"create {LEDGER}000001.json", "before", Unavailable)
     federation.watch = lambda store: CrashingStore(store, plan)
-    with tolerated():
+    with suppress_injected_failures():
         federation.train()
     assert plan.crashed
     assert federation.drawn == []
@@ -233,7 +240,7 @@ def test_no_noise_is_drawn_before_it_is_paid_for(mechanism: str):
 @every_mechanism
 @pytest.mark.parametrize("how", ["closed", "finished"])
 def test_a_round_that_closed_while_it_trained_costs_nothing(mechanism: str, how: str):
-    federation = Private(agreed(mechanism)).opened()
+    federation = PrivateFederation(agreed_settings(mechanism)).opened()
 
     def close_during_training(client: Client) -> Client:
         def learn(*arguments: Any) -> Learned:
@@ -272,7 +279,7 @@ class CorruptingStore(WatchedStore):
 
 @pytest.mark.parametrize("epsilon", [9.0, 0.5], ids=["released", "withdrawn"])
 def test_upload_is_read_back_from_private_state(epsilon: float):
-    federation = Private(agreed("example")).opened()
+    federation = PrivateFederation(agreed_settings("example")).opened()
     federation.granted(epsilon)
     client = federation.client("alder")
     client_rounds.train(replace(client, state=CorruptingStore(client.state)), "orchard", 0)
@@ -290,7 +297,7 @@ def test_retry_reuses_the_charge_with_fresh_noise():
     federation = scene.federation
     plan = Crash(f"create {RELEASE}", "before", Killed)
     federation.watch = lambda store: CrashingStore(store, plan)
-    with tolerated():
+    with suppress_injected_failures():
         scene.act()
     assert plan.crashed
     paid = federation.charges()
@@ -308,7 +315,7 @@ def test_retry_reuses_the_charge_with_fresh_noise():
 @every_mechanism
 @pytest.mark.parametrize("moment", [f"create {LEDGER}000001.json", f"create {RELEASE}", f"create {UPDATE}"])
 def test_overtaken_attempt_uploads_the_winners_release(mechanism: str, moment: str):
-    federation = Private(agreed(mechanism)).opened()
+    federation = PrivateFederation(agreed_settings(mechanism)).opened()
     overtaken = []
 
     def before(call: str) -> int:
@@ -330,9 +337,9 @@ def test_overtaken_attempt_uploads_the_winners_release(mechanism: str, moment: s
 
 
 def test_two_federations_cannot_spend_the_same_budget():
-    def prepare() -> tuple[Private, Private]:
-        orchard = Private(agreed("example", rounds=1)).opened()
-        apiary = Private(agreed("example", rounds=1, name="apiary")).opened()
+    def prepare() -> tuple[PrivateFederation, PrivateFederation]:
+        orchard = PrivateFederation(agreed_settings("example", rounds=1)).opened()
+        apiary = PrivateFederation(agreed_settings("example", rounds=1, name="apiary")).opened()
         apiary.states["alder"] = orchard.states["alder"]
         return orchard, apiary
 
@@ -354,7 +361,7 @@ def test_two_federations_cannot_spend_the_same_budget():
 
 def test_client_that_cannot_pay_withdraws(caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.ERROR, "fedbucket.client.release")
-    federation = Private(agreed("example", quorum=1))
+    federation = PrivateFederation(agreed_settings("example", quorum=1))
     federation.granted(2.0)
     federation.run()
     assert federation.learners["alder"].calls == []
@@ -375,9 +382,9 @@ def test_client_that_cannot_pay_withdraws(caplog: pytest.LogCaptureFixture):
 
 
 def test_client_takes_part_until_its_budget_is_spent():
-    settings = agreed("example", rounds=3, quorum=1)
+    settings = agreed_settings("example", rounds=3, quorum=1)
     z = mechanism_of(settings, "alder").event.noise_multiplier
-    federation = Private(settings)
+    federation = PrivateFederation(settings)
     federation.granted(gaussian_epsilon([z, z]) * 1.0001)
     federation.run(duplicates=True)
     assert federation.charges() == [("orchard", 0), ("orchard", 1)]
@@ -386,7 +393,7 @@ def test_client_takes_part_until_its_budget_is_spent():
 
 
 def test_raising_the_budget_does_not_undo_a_withdrawal():
-    federation = Private(agreed("example")).opened()
+    federation = PrivateFederation(agreed_settings("example")).opened()
     federation.granted(0.5)
     federation.train()
     federation.granted(50.0)
@@ -402,8 +409,8 @@ def test_raising_the_budget_does_not_undo_a_withdrawal():
 
 
 def test_spending_carries_over_to_the_next_federation():
-    orchard = Private(agreed("example")).run()
-    apiary = Private(agreed("example", name="apiary", quorum=1))
+    orchard = PrivateFederation(agreed_settings("example")).run()
+    apiary = PrivateFederation(agreed_settings("example", name="apiary", quorum=1))
     apiary.states["alder"] = orchard.states["alder"]
     apiary.run()
     assert [apiary.summary(round_).withdrawn for round_ in range(2)] == [("alder",)] * 2
@@ -411,8 +418,8 @@ def test_spending_carries_over_to_the_next_federation():
 
 
 def test_each_data_set_has_its_own_budget():
-    orchard = Private(agreed("example")).run()
-    apiary = Private(agreed("example", name="apiary"))
+    orchard = PrivateFederation(agreed_settings("example")).run()
+    apiary = PrivateFederation(agreed_settings("example", name="apiary"))
     apiary.states["alder"] = orchard.states["alder"]
     Ledger(apiary.states["alder"], "discharges").open("example", "add-or-remove", bytes(32))
 
@@ -431,10 +438,10 @@ def test_each_data_set_has_its_own_budget():
 
 @every_mechanism
 def test_lost_entry_blocks_all_uploads(mechanism: str):
-    federation = Private(agreed(mechanism)).opened()
+    federation = PrivateFederation(agreed_settings(mechanism)).opened()
     plan = Crash(f"create {UPDATE}", "before", Killed)
     federation.watch = lambda store: CrashingStore(store, plan)
-    with tolerated():
+    with suppress_injected_failures():
         federation.train()
     federation.watch = lambda store: store
     objects = contents(federation.states["alder"])
@@ -457,7 +464,7 @@ def test_lost_entry_blocks_all_uploads(mechanism: str):
 @every_mechanism
 def test_rolled_back_state_releases_nothing(mechanism: str):
     """The ledger and the releases are consistent. Only the client's own upload reveals the rollback."""
-    federation = Private(agreed(mechanism)).opened()
+    federation = PrivateFederation(agreed_settings(mechanism)).opened()
     earlier = contents(federation.states["alder"])
     federation.train()
     today = contents(federation.states["alder"])
@@ -478,7 +485,7 @@ def test_rolled_back_state_releases_nothing(mechanism: str):
 
 
 def test_ledger_for_another_unit_releases_nothing():
-    federation = Private(agreed("example")).opened()
+    federation = PrivateFederation(agreed_settings("example")).opened()
     federation.states["alder"] = Bucket(federation.clock)
     Ledger(federation.states["alder"], "data").open("client", "replace-one", bytes(32))
     before = answers(federation.states["alder"])
@@ -515,8 +522,8 @@ def test_ledger_for_another_unit_releases_nothing():
 def test_unagreed_privacy_settings_are_refused(
     mechanism: str, agreement: dict[str, Any], budget_changes: dict[str, Any], message: str
 ):
-    settings = agreed(mechanism)
-    federation = Private(settings).opened()
+    settings = agreed_settings(mechanism)
+    federation = PrivateFederation(settings).opened()
     site_settings = client_settings("alder", settings, **agreement)
     budget = None if "budget" in budget_changes else site_settings.budget.model_copy(update=budget_changes)
     site_settings = site_settings.model_copy(update={"budget": budget})

@@ -32,12 +32,12 @@ from tests.support.federations.private import (
     EPSILON,
     MECHANISMS,
     PAIR,
-    Private,
-    agreed,
+    PrivateFederation,
+    agreed_settings,
+    federation_with_task,
     gaussian_epsilon,
     oracle_epsilon,
     outcome,
-    real,
     with_history,
 )
 from tests.support.settings import federation_settings
@@ -69,10 +69,10 @@ SCALES: dict[str, Callable[[str], float]] = {
 }
 
 
-def wide_federation(unit: str, learned: Mapping[str, Any], **privacy: Any) -> Private:
+def wide_federation(unit: str, learned: Mapping[str, Any], **privacy: Any) -> PrivateFederation:
     """Return a federation over 40,000 weights, all 0, of which every client learns `learned`."""
     settings = federation_settings(PAIR, rounds=30, quorum=2, privacy=MECHANISMS[unit] | privacy)
-    federation = Private(settings)
+    federation = PrivateFederation(settings)
     parent_rounds.start(federation.parent_bucket, settings, model_file(settings, 0, WIDE))
     federation.learning(Learned({name: np.asarray(array, np.float64) for name, array in learned.items()}))
     return federation
@@ -136,7 +136,7 @@ IMPOSSIBLE: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
 def test_impossible_settings_are_refused_before_training(case: str):
     privacy, sections = IMPOSSIBLE[case]
     settings = federation_settings(PAIR, quorum=2, privacy=MECHANISMS["client"] | privacy, **sections)
-    federation = Private(settings)
+    federation = PrivateFederation(settings)
     first = model_file(settings, 0, {"weight": np.zeros(10**6, np.float32)})
     parent_rounds.start(federation.parent_bucket, settings, first)
     for act in (federation.train, lambda: describe_noise_level(settings, first)):
@@ -192,13 +192,13 @@ def test_no_two_clients_and_no_two_rounds_share_any_noise():
 
 
 def test_noise_is_drawn_once_per_uploaded_weight():
-    federation = Private(agreed("client")).opened()
+    federation = PrivateFederation(agreed_settings("client")).opened()
     federation.train()
     assert sum(noise.size for _, noise in federation.drawn) == 9  # of FIRST, without its integer
 
 
 def test_dp_sgd_update_is_not_noised_again():
-    federation = Private(agreed("dp-sgd")).opened()
+    federation = PrivateFederation(agreed_settings("dp-sgd")).opened()
     federation.learning(Learned({"layer.bias": np.array([1.0, 2.0, 3.0])}))
     federation.train()
     assert federation.drawn == []
@@ -207,7 +207,7 @@ def test_dp_sgd_update_is_not_noised_again():
 
 @every_mechanism
 def test_only_trained_floating_tensors_change(mechanism: str):
-    federation = Private(agreed(mechanism)).opened()
+    federation = PrivateFederation(agreed_settings(mechanism)).opened()
     federation.learning(Learned({"layer.bias": np.array([0.1, 0.2, 0.3])}))
     federation.train()
     weights = federation.update()[0]
@@ -226,7 +226,7 @@ def model():
 
 @pytest.mark.parametrize("mechanism", ["example", "dp-sgd", "client"])
 def test_frozen_tensor_is_neither_trained_nor_noised(tmp_path: Path, mechanism: str):
-    federation = real(tmp_path, agreed(mechanism), FROZEN)
+    federation = federation_with_task(tmp_path, agreed_settings(mechanism), FROZEN)
     federation.train()
     model = layout.load(federation.models[0])
     weights = federation.update()[0]
@@ -253,7 +253,7 @@ def model():
 
 @pytest.mark.parametrize("mechanism", ["example", "dp-sgd"])
 def test_tied_weight_is_noised_once(tmp_path: Path, mechanism: str):
-    federation = real(tmp_path, agreed(mechanism), TIED)
+    federation = federation_with_task(tmp_path, agreed_settings(mechanism), TIED)
     federation.train()
     weights = federation.update()[0]
     before = layout.load(federation.models[0])
@@ -265,7 +265,7 @@ def test_batch_norm_is_refused_before_a_charge(tmp_path: Path):
     statistics = "def model(): return torch.nn.Sequential(torch.nn.Linear(2, 3), torch.nn.BatchNorm1d(3))"
     for mechanism in MECHANISMS:
         (tmp_path / mechanism).mkdir()
-        federation = real(tmp_path / mechanism, agreed(mechanism), statistics)
+        federation = federation_with_task(tmp_path / mechanism, agreed_settings(mechanism), statistics)
         with pytest.raises(TaskError, match=r"layer '1': .* BatchNorm1d is converted to GroupNorm.* --task"):
             federation.train()
         assert federation.charges() == []
@@ -279,7 +279,7 @@ def test_malformed_examples_are_refused_before_a_charge(tmp_path: Path, mechanis
     def data(source, split):
         return [((x, "text"), y) for x, y in train_data(source, split)]
     """
-    federation = real(tmp_path, agreed(mechanism), pairs)
+    federation = federation_with_task(tmp_path, agreed_settings(mechanism), pairs)
     with pytest.raises(TaskError, match=r"task\.py: data\(.*\) gave a first example of \(\(a tensor"):
         federation.train()
     assert federation.charges() == []
@@ -287,7 +287,7 @@ def test_malformed_examples_are_refused_before_a_charge(tmp_path: Path, mechanis
 
 def test_non_convex_steps_are_refused_before_a_charge(tmp_path: Path):
     deep = "def model(): return torch.nn.Sequential(torch.nn.Linear(2, 4), torch.nn.ReLU(), torch.nn.Linear(4, 3))"
-    federation = real(tmp_path, agreed("example", train={"local_epochs": 3}), deep)
+    federation = federation_with_task(tmp_path, agreed_settings("example", train={"local_epochs": 3}), deep)
     with pytest.raises(TaskError, match=r"supported only for one torch.nn.Linear with cross entropy"):
         federation.train()
     assert federation.charges() == []
@@ -299,7 +299,9 @@ def test_non_convex_steps_are_refused_before_a_charge(tmp_path: Path):
 def test_a_real_task_is_answered_under_every_mechanism(tmp_path: Path, epochs: int):
     for mechanism in MECHANISMS if epochs == 1 else ("example", "client"):
         (tmp_path / mechanism).mkdir()
-        federation = real(tmp_path / mechanism, agreed(mechanism, rounds=1, train={"local_epochs": epochs}))
+        federation = federation_with_task(
+            tmp_path / mechanism, agreed_settings(mechanism, rounds=1, train={"local_epochs": epochs})
+        )
         federation.train()
         parent_rounds.record(federation.parent, keys.Answer("orchard", "alder", 0))
         assert federation.receipt("alder", 0).outcome == "accepted"
@@ -330,7 +332,7 @@ def test_privacy_statement_is_correct(unit: str, theta: float, time: float):
     settings = federation_settings(
         PAIR, rounds=3, quorum=2, privacy=MECHANISMS[unit] | {"theta": theta, "time": time, "clip_norm": 0.5}
     )
-    federation = Private(settings).run()
+    federation = PrivateFederation(settings).run()
     for client, round_ in product(PAIR, range(3)):
         statement = federation.statement(client, round_)
         assert statement.keys() == STATEMENT_FIELDS | {"debias"}
@@ -361,7 +363,7 @@ def test_unverified_device_is_reported_everywhere(
 ):
     assert [find_unverified_device(device) for device in ("cpu", "cuda", "cuda:1")] == [None, "cuda", "cuda"]
     monkeypatch.setattr(round_training, "find_unverified_device", lambda device: find_unverified_device("cuda:1"))
-    federation = real(tmp_path, agreed("example"))
+    federation = federation_with_task(tmp_path, agreed_settings("example"))
     federation.train()
     assert 'on "cuda" it is not verified that a row' in caplog.text
     assert federation.statement()["unshown_device"] == "cuda"
@@ -374,7 +376,7 @@ def test_unverified_device_is_reported_everywhere(
 
 @pytest.mark.lengthy
 def test_dp_sgd_statement_is_correct():
-    federation = Private(agreed("dp-sgd")).run()
+    federation = PrivateFederation(agreed_settings("dp-sgd")).run()
     for round_ in range(2):
         statement = federation.statement("birch", round_)
         assert statement.keys() == STATEMENT_FIELDS - {"theta", "time", "sigma", "contraction"} | {
@@ -395,7 +397,7 @@ def test_dp_sgd_statement_is_correct():
 
 
 def test_statement_omits_other_federations():
-    federation = with_history(Private(agreed("example"))).opened()
+    federation = with_history(PrivateFederation(agreed_settings("example"))).opened()
     federation.train()
     z = federation.statement()["noise_multiplier"]
     assert federation.statement()["epsilon_federation"] == pytest.approx(gaussian_epsilon([z]), rel=1e-9)
@@ -404,7 +406,7 @@ def test_statement_omits_other_federations():
 @every_mechanism
 def test_wrong_statement_is_rejected(mechanism: str):
     """A real update is accepted, and is rejected once its statement is changed or malformed."""
-    federation = Private(agreed(mechanism)).opened()
+    federation = PrivateFederation(agreed_settings(mechanism)).opened()
     federation.train()
     weights, metadata = federation.update()
     statement = federation.statement()
@@ -429,7 +431,7 @@ def test_wrong_statement_is_rejected(mechanism: str):
         json.dumps(statement | {"sigma": math.nan}),
     ]
     for text in [None, *texts]:
-        fresh_run = Private(agreed(mechanism)).opened()
+        fresh_run = PrivateFederation(agreed_settings(mechanism)).opened()
         forged_metadata = {name: value for name, value in metadata.items() if name != "privacy"}
         forged_metadata["client"] = "birch"
         if text is not None:

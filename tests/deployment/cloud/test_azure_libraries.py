@@ -11,7 +11,7 @@ from pyarrow import parquet
 
 from fedbucket.deployment.cloud.azure_libraries import LIBRARY_FOLDER, list_library_files, strip_symbols
 from fedbucket.protocol.errors import SettingsError
-from tests.support.deployment.packages import RUNS, filled, packaged
+from tests.support.deployment.packages import RUNS, run_package, write_large_files
 
 READ = """
 import sys, pyarrow
@@ -41,21 +41,21 @@ def test_trimmed_pyarrow_reads_parquet_and_csv(tmp_path):
 @pytest.mark.skipif(sys.platform != "linux", reason="Azure runs Linux libraries")
 def test_packaged_pytorch_libraries_are_stripped(tmp_path):
     content = next(Path(pa.__file__).parent.glob("_csv.*.so")).read_bytes()
-    folder = filled(tmp_path / "libraries", *RUNS, "other/lib.so")
+    folder = write_large_files(tmp_path / "libraries", *RUNS, "other/lib.so")
     for name in ("torch/lib/libtorch_cpu.so", "other/lib.so"):
         (folder / name).write_bytes(content)
-    assert "cannot read Parquet" in packaged(tmp_path, "--libraries", str(folder))
+    assert "cannot read Parquet" in run_package(tmp_path, "--libraries", str(folder))
     with ZipFile(tmp_path / "azure-client.zip") as package:
         assert len(package.read(LIBRARY_FOLDER + "torch/lib/libtorch_cpu.so")) < len(content)
         assert package.read(LIBRARY_FOLDER + "other/lib.so") == content
-    assert "Parquet" not in packaged(tmp_path, "--libraries", str(filled(folder, "pyarrow/__init__.py")))
+    assert "Parquet" not in run_package(tmp_path, "--libraries", str(write_large_files(folder, "pyarrow/__init__.py")))
     with pytest.raises(SettingsError, match="damaged"):
         strip_symbols(LIBRARY_FOLDER + "pyarrow/lib.so", content[:70])
 
 
 def test_parent_package_bundles_its_libraries(tmp_path):
-    folder = filled(tmp_path / "libraries", "numpy/__init__.py")
-    packaged(tmp_path, "--parent-libraries", str(folder))
+    folder = write_large_files(tmp_path / "libraries", "numpy/__init__.py")
+    run_package(tmp_path, "--parent-libraries", str(folder))
     with ZipFile(tmp_path / "azure-parent.zip") as package:
         assert LIBRARY_FOLDER + "numpy/__init__.py" in package.namelist()
-    assert "--parent-libraries" in packaged(tmp_path)
+    assert "--parent-libraries" in run_package(tmp_path)

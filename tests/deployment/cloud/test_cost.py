@@ -14,7 +14,7 @@ from fedbucket.protocol.stores import Store
 from tests.support.federations.federation import Federation
 from tests.support.federations.masked import masked_settings
 from tests.support.federations.warm import WarmFederation
-from tests.support.reports.recorded_runs import said
+from tests.support.reports.recorded_runs import command_output
 from tests.support.settings import PRIVATE, federation_settings
 from tests.support.stores.watched import WatchedStore
 
@@ -55,7 +55,7 @@ def prices(tmp_path: Path) -> Path:
 
 def test_bill_matches_a_calculation_by_hand(run: Path, prices: Path) -> None:
     bill: Counter[tuple[str, str]] = Counter()
-    for item in json.loads(said("cost", run, "--prices", prices, "--json"))["items"]:
+    for item in json.loads(command_output("cost", run, "--prices", prices, "--json"))["items"]:
         bill[item["of"], item["payer"]] += item["dollars"]
     # 19 writes and 36 reads; a gigabyte to Azure; 100 s of a vCPU and a GiB.
     parent = 19 * 0.000005 + 36 * 0.0000004 + 0.12 + 100 * (0.000024 + 0.0000025)
@@ -73,7 +73,7 @@ def test_bill_matches_a_calculation_by_hand(run: Path, prices: Path) -> None:
 
 
 def test_bill_states_its_date_and_omissions(run: Path, prices: Path) -> None:
-    output = said("cost", run, "--prices", prices)
+    output = command_output("cost", run, "--prices", prices)
     assert output.startswith("US dollars, by prices of today")
     assert "a round, parent: 0.1228" in output
     assert "egress to azure: 1 GB" in output
@@ -88,9 +88,9 @@ def test_shipped_prices_are_complete() -> None:
 
 def test_missing_price_or_counts_are_reported(run: Path, prices: Path) -> None:
     prices.write_text(prices.read_text().replace("egress = 0.12\n", ""))
-    assert "gcp.egress: is missing" in said("cost", run, "--prices", prices, status=1)
+    assert "gcp.egress: is missing" in command_output("cost", run, "--prices", prices, status=1)
     (run / "rounds.jsonl").write_text("")
-    assert "has no counts of its rounds" in said("cost", run, status=1)
+    assert "has no counts of its rounds" in command_output("cost", run, status=1)
 
 
 @pytest.mark.parametrize("count", [2, 5])
@@ -159,7 +159,7 @@ def test_protection_adds_requests_to_the_bill(run, section):
 
 
 def dollars(run: Path, *options: object) -> dict[tuple[str, str], float]:
-    items = json.loads(said("cost", run, "--json", *options))["items"]
+    items = json.loads(command_output("cost", run, "--json", *options))["items"]
     return {(item["payer"], item["what"]): item["dollars"] for item in items}
 
 
@@ -183,9 +183,9 @@ def test_training_in_a_job_is_billed_at_the_prices_of_jobs(run: Path) -> None:
 
 
 def test_a_job_without_a_price_is_refused_and_not_counted_as_free(run: Path, prices: Path) -> None:
-    assert "gcp.job: is missing" in said("cost", run, "--job", "cpu", "--prices", prices, status=1)
-    assert "azure.job.gpu_second: is missing" in said("cost", run, "--job", "gpu", status=1)
-    assert "--job" in said("cost", run, "--job-every", 5, status=2)
+    assert "gcp.job: is missing" in command_output("cost", run, "--job", "cpu", "--prices", prices, status=1)
+    assert "azure.job.gpu_second: is missing" in command_output("cost", run, "--job", "gpu", status=1)
+    assert "--job" in command_output("cost", run, "--job-every", 5, status=2)
 
 
 def test_a_job_pays_while_it_waits_for_the_next_step(run: Path) -> None:
@@ -196,8 +196,8 @@ def test_a_job_pays_while_it_waits_for_the_next_step(run: Path) -> None:
 
 
 def test_bucket_bill_states_that_compute_is_omitted(run):
-    assert "computing time" not in said("cost", run, "--job", "cpu")
+    assert "computing time" not in command_output("cost", run, "--job", "cpu")
     summary = json.loads((run / "summary.json").read_text())
     (run / "summary.json").write_text(json.dumps(summary | {"source": "parent bucket"}))
-    assert "not counted: a round's computing time and the jobs' waiting" in said("cost", run, "--job", "cpu")
-    assert "computing time" in json.loads(said("cost", run, "--json"))["left_out"][0]
+    assert "not counted: a round's computing time and the jobs' waiting" in command_output("cost", run, "--job", "cpu")
+    assert "computing time" in json.loads(command_output("cost", run, "--json"))["left_out"][0]

@@ -12,7 +12,7 @@ from fedbucket.protocol.stores import open_store
 from fedbucket.protocol.weights import layout
 from fedbucket.ui.cli import main
 from tests.support.settings import PRIVATE, federation_settings
-from tests.support.stores.front import fronted
+from tests.support.stores.front import bucket_behind_proxy
 
 FEDERATION = """name = "study"
 rounds = 1
@@ -50,7 +50,7 @@ def test_store_that_overwrites_is_refused(ignored_on, tmp_path):
 
     (tmp_path / "federation.toml").write_text(FEDERATION)
     (tmp_path / "init.safetensors").write_bytes(layout.dump({"w": np.zeros(2, np.float32)}, {}))
-    with fronted("s3") as front:
+    with bucket_behind_proxy("s3") as front:
         front.rule = drop_condition
         client = write_client(tmp_path, state=f"{front.url}/state", more=BUDGET)
         start = ("start", tmp_path / "federation.toml", "--parent", front.url, "--init", tmp_path / "init.safetensors")
@@ -66,7 +66,7 @@ def test_store_that_overwrites_is_refused(ignored_on, tmp_path):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("cloud", ["gcs", "azure"])
 def test_the_other_clouds_pass_the_probe(cloud):
-    with fronted(cloud) as front:
+    with bucket_behind_proxy(cloud) as front:
         assert open_store(front.url).refuses_overwrite(keys.probe("", "test"))
 
 
@@ -84,7 +84,7 @@ def test_doctor_reads_data_relative_to_the_settings(data, sound, tmp_path):
 
 
 def test_the_doctor_reads_training_data_in_a_bucket(tmp_path):
-    with fronted("s3") as front:
+    with bucket_behind_proxy("s3") as front:
         open_store(front.url).create("2024/rows.csv", b"age\n")
         for name, sound in {"2024/rows.csv": True, "2024": True, "2024/": True, "2025/rows.csv": False}.items():
             assert run_check(write_client(tmp_path, f"{front.url}/{name}"), "training data")["sound"] is sound

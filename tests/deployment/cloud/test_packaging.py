@@ -27,7 +27,7 @@ from fedbucket.protocol.stores import exists
 from fedbucket.protocol.stores.file import FileStore
 from fedbucket.protocol.weights import layout
 from fedbucket.ui.cli import main
-from tests.support.deployment.packages import ROOT, RUNS, TASK, filled, packaged
+from tests.support.deployment.packages import ROOT, RUNS, TASK, run_package, write_large_files
 
 ENTRY = {"gcp": "main", "azure": "function_app"}
 for_each_cloud = pytest.mark.parametrize("cloud", ENTRY)
@@ -153,7 +153,7 @@ NEVER_RUNS = (
 
 
 def test_bundled_libraries_are_trimmed_and_size_reported(tmp_path: Path) -> None:
-    message = packaged(tmp_path, "--libraries", str(filled(tmp_path / "libraries", *RUNS, *NEVER_RUNS)))
+    message = run_package(tmp_path, "--libraries", str(write_large_files(tmp_path / "libraries", *RUNS, *NEVER_RUNS)))
     with ZipFile(tmp_path / "azure-client.zip") as content:
         bundled = {name for name in content.namelist() if name.startswith(".")}
         size = sum(file.file_size for file in content.infolist())
@@ -165,18 +165,20 @@ def test_bundled_libraries_are_trimmed_and_size_reported(tmp_path: Path) -> None
 
 def test_oversized_azure_package_causes_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedbucket.deployment.cloud.packaging.MAX_UNPACKED_BYTES", 3 * 10**6)
-    message = packaged(tmp_path, "--libraries", str(filled(tmp_path / "libraries", *RUNS)))
+    message = run_package(tmp_path, "--libraries", str(write_large_files(tmp_path / "libraries", *RUNS)))
     assert "room for 3 MB" in message
     assert "--job" in message
     assert "CUDA" not in message
-    with_cuda = filled(tmp_path / "libraries", "torch/lib/libtorch_cuda.so")
-    assert "CUDA" in packaged(tmp_path, "--libraries", str(with_cuda))
+    with_cuda = write_large_files(tmp_path / "libraries", "torch/lib/libtorch_cuda.so")
+    assert "CUDA" in run_package(tmp_path, "--libraries", str(with_cuda))
 
 
 def test_repackaging_without_libraries_causes_a_warning(tmp_path: Path) -> None:
-    packaged(tmp_path, "--libraries", str(filled(tmp_path / "libraries", *RUNS)))
-    assert "azure-client.zip held libraries, and holds none now: add them again with --libraries" in packaged(tmp_path)
-    assert "libraries" not in packaged(tmp_path)
+    run_package(tmp_path, "--libraries", str(write_large_files(tmp_path / "libraries", *RUNS)))
+    assert "azure-client.zip held libraries, and holds none now: add them again with --libraries" in run_package(
+        tmp_path
+    )
+    assert "libraries" not in run_package(tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from fedbucket.protocol.weights import layout
 from fedbucket.reports.runs.folder import RunFolder, read_folder
 from fedbucket.studies.create.external import ExternalRequest, write_external_federation
 from tests.support.checkout import ROOT
-from tests.support.federations.connected import INITIAL, Federation, create, must, poll, shifted
+from tests.support.federations.connected import INITIAL, Federation, create, poll, run_successfully, shift_weights
 from tests.support.studies.member_folders import MemberFolders, run, text
 
 
@@ -35,8 +35,8 @@ def test_fetch_and_submit_run_a_whole_study(tmp_path):
     for number in range(2):
         assert json.loads(run(*fetch, "--json").stdout)["round"] == number
         with np.load("global.npz") as weights:
-            np.savez("trained.npz", **shifted(weights, 7))
-        must("client", "submit", federation.file(), "trained.npz")
+            np.savez("trained.npz", **shift_weights(weights, 7))
+        run_successfully("client", "submit", federation.file(), "trained.npz")
         assert run(*fetch).exit_code == 75
         federation.finish_round()
     assert run(*fetch).exit_code == 3
@@ -49,7 +49,7 @@ def test_fetch_and_submit_run_a_whole_study(tmp_path):
 def test_a_file_is_submitted_without_torch_and_without_its_metadata(tmp_path):
     federation = Federation(tmp_path, "--epsilon", 8, "--no-secure-aggregation")
     (tmp_path / "client.toml").write_text(federation.file().read_text())
-    (tmp_path / "trained").write_bytes(layout.dump(shifted(INITIAL, 1), {"patient": "secret"}))
+    (tmp_path / "trained").write_bytes(layout.dump(shift_weights(INITIAL, 1), {"patient": "secret"}))
     code = "import sys; sys.modules['torch'] = None; from fedbucket.ui.cli import main; main()"
     for words in (["fetch"], ["submit", "trained"]):
         subprocess.run([sys.executable, "-c", code, "client", *words], check=True)
@@ -59,13 +59,13 @@ def test_a_file_is_submitted_without_torch_and_without_its_metadata(tmp_path):
 
 def test_submit_refuses_unfetched_rounds_and_stale_files(tmp_path):
     federation = Federation(tmp_path)
-    np.savez("old.npz", **shifted(INITIAL, 1))
+    np.savez("old.npz", **shift_weights(INITIAL, 1))
     os.utime("old.npz", (0, 0))
     assert "client fetch" in run("client", "submit", federation.file(), "old.npz").stderr
-    must("client", "fetch", federation.file(), "--out", "first.safetensors")
+    run_successfully("client", "fetch", federation.file(), "--out", "first.safetensors")
     federation.finish_round()
-    must("client", "submit", federation.file(), "old.npz")  # repeats the first round's submission
-    must("client", "fetch", federation.file())
+    run_successfully("client", "submit", federation.file(), "old.npz")  # repeats the first round's submission
+    run_successfully("client", "fetch", federation.file())
     for file in ("old.npz", "first.safetensors"):
         assert "is stale" in run("client", "submit", federation.file(), file).stderr
     assert len(federation.uploads()) == 1
@@ -94,7 +94,7 @@ def test_the_report_warns_if_the_noise_exceeds_every_update(tmp_path, epsilon, s
     federation = Federation(tmp_path, "--epsilon", epsilon, "--no-secure-aggregation", initial={"w": np.zeros(size)})
     federation.finish_round()
     federation.finish_round()
-    output = must("report", federation.bucket.url, "--out", "report.html")
+    output = run_successfully("report", federation.bucket.url, "--out", "report.html")
     if warning:
         assert f"warning: {warning}" in output
     else:
@@ -145,7 +145,9 @@ def test_review_warns_of_excessive_noise(tmp_path):
     members = MemberFolders(tmp_path, clients)
     create(tmp_path, "--epsilon", 4, initial={"w": np.zeros(10_000)})
     sizes = [f"--set=client.{client}.examples=400" for client in clients]
-    must("start", "loop/federation.toml", "--parent", members.bucket.url, "--purpose", "Try it", "--yes", *sizes)
+    run_successfully(
+        "start", "loop/federation.toml", "--parent", members.bucket.url, "--purpose", "Try it", "--yes", *sizes
+    )
     assert "Nothing will be learned" in text(members.approve("alder", "--other-budget", 20))
 
 
@@ -155,7 +157,9 @@ def test_consortium_runs_an_external_study(tmp_path):
     members = MemberFolders(tmp_path, clients)
     create(tmp_path, "--epsilon", 8)
     sizes = [f"--set=client.{client}.examples=400" for client in clients]
-    must("start", "loop/federation.toml", "--parent", members.bucket.url, "--purpose", "Try it", "--yes", *sizes)
+    run_successfully(
+        "start", "loop/federation.toml", "--parent", members.bucket.url, "--purpose", "Try it", "--yes", *sizes
+    )
     settings = read_settings(members.bucket, "grove.loop")
     assert parse_version(required_version(settings)) >= (0, 4)
     with pytest.raises(SettingsError, match="fedbucket approve"):
@@ -168,20 +172,20 @@ def test_consortium_runs_an_external_study(tmp_path):
     connections = [fedbucket.connect(members.file(client)) for client in clients]
     for _ in range(2):
         for connection in connections:
-            poll(connection).submit(shifted(INITIAL, 1))
+            poll(connection).submit(shift_weights(INITIAL, 1))
         members.step(2)
     assert list(connections[0].rounds(timeout=0)) == []
     assert len(Ledger(connections[0].state, "data-client-replace-one").charges(settings.sha256)) == 2
     assert list(members.member("alder").masking_keys.list("")) == []
-    assert "2 rounds, 0 bad" in must("verify", members.bucket.url)
+    assert "2 rounds, 0 bad" in run_successfully("verify", members.bucket.url)
 
-    must("start", "--parent", members.bucket.url, "--from", "loop", "--name", "again", "--yes")
+    run_successfully("start", "--parent", members.bucket.url, "--from", "loop", "--name", "again", "--yes")
     for client in clients:
         members.approve(client)
         assert poll(fedbucket.connect(members.file(client))) is None
     members.step()
     round_ = poll(fedbucket.connect(members.file("alder")))
     assert round_.weights["scale"] == 1
-    must("withdraw", members.file("alder"), "--study", "again", "--yes")
+    run_successfully("withdraw", members.file("alder"), "--study", "again", "--yes")
     with pytest.raises(ConsentRefused, match="has left"):
-        round_.submit(shifted(INITIAL, 1))
+        round_.submit(shift_weights(INITIAL, 1))

@@ -23,7 +23,7 @@ from fedbucket.protocol.errors import (
     TaskError,
 )
 from fedbucket.protocol.weights import layout
-from tests.support.federations.connected import EXAMPLES, INITIAL, Federation, must, poll, shifted
+from tests.support.federations.connected import EXAMPLES, INITIAL, Federation, poll, run_successfully, shift_weights
 
 NOISED = ("--epsilon", 8, "--no-secure-aggregation")
 WIDE = {"w": np.zeros(20_000, np.float32)}
@@ -40,7 +40,7 @@ def test_without_noise_the_model_is_numpys_weighted_mean(tmp_path, generator, op
     expected = np.average([update["w"] for update in trained.values()], axis=0, weights=list(EXAMPLES.values()))
     np.testing.assert_allclose(connection.final_model().weights["w"], expected, atol=1e-6)
     assert ("masked" in layout.load(federation.upload())) == bool(options)
-    assert "2 rounds, 0 bad" in must("verify", federation.bucket.url)
+    assert "2 rounds, 0 bad" in run_successfully("verify", federation.bucket.url)
 
 
 @pytest.mark.parametrize(("options", "noises"), [(NOISED, 3), (("--epsilon", 8), 3 / 2)])
@@ -84,7 +84,7 @@ def test_unfit_weights_are_refused_and_others_can_follow(tmp_path, weights, mess
     with pytest.raises(TaskError, match=message):
         poll(federation.connect()).submit(weights)
     assert federation.uploads() == []
-    assert poll(federation.connect()).submit(shifted(INITIAL, 1))
+    assert poll(federation.connect()).submit(shift_weights(INITIAL, 1))
 
 
 def test_counters_and_extra_state_are_not_uploaded(tmp_path):
@@ -103,9 +103,9 @@ def test_a_second_submission_makes_no_second_release_or_charge(tmp_path, caplog)
     federation = Federation(tmp_path, *NOISED)
     first = poll(federation.connect())
     restarted = poll(federation.connect())
-    first.submit(shifted(INITIAL, 1))
+    first.submit(shift_weights(INITIAL, 1))
     uploaded = federation.upload()
-    assert restarted.submit(shifted(INITIAL, -1)) is False
+    assert restarted.submit(shift_weights(INITIAL, -1)) is False
     assert "not used" in caplog.text
     assert federation.upload() == uploaded
     assert federation.count_charges() == 1
@@ -113,7 +113,7 @@ def test_a_second_submission_makes_no_second_release_or_charge(tmp_path, caplog)
 
 def test_a_restart_uploads_the_stored_release_instead_of_training(tmp_path):
     federation = Federation(tmp_path, *NOISED)
-    poll(federation.connect()).submit(shifted(INITIAL, 1))
+    poll(federation.connect()).submit(shift_weights(INITIAL, 1))
     uploaded = federation.upload()
     federation.bucket.remove(*federation.uploads())  # as if the script had died before its upload
     assert poll(federation.connect()) is None
@@ -124,9 +124,9 @@ def test_a_restart_uploads_the_stored_release_instead_of_training(tmp_path):
 def test_a_round_that_has_closed_refuses_weights_without_a_charge(tmp_path):
     federation = Federation(tmp_path, *NOISED)
     round_ = poll(federation.connect())
-    must("stop", federation.bucket.url, "--yes")
+    run_successfully("stop", federation.bucket.url, "--yes")
     with pytest.raises(fedbucket.RoundClosed):
-        round_.submit(shifted(INITIAL, 1))
+        round_.submit(shift_weights(INITIAL, 1))
     assert federation.count_charges() == 0
     with pytest.raises(RunStopped):
         poll(federation.connect())
@@ -137,9 +137,9 @@ def test_a_model_that_the_parent_has_replaced_is_refused(tmp_path):
     key = str(keys.Model("loop", 0))
     round_ = poll(federation.connect())
     federation.bucket.remove(key)
-    federation.bucket.create(key, layout.dump(shifted(INITIAL, np.nan), {}))
+    federation.bucket.create(key, layout.dump(shift_weights(INITIAL, np.nan), {}))
     with pytest.raises(DifferentContent):
-        round_.submit(shifted(INITIAL, 1))
+        round_.submit(shift_weights(INITIAL, 1))
     with pytest.raises(InvalidTensorFile, match="not finite"):
         poll(federation.connect())
     assert federation.count_charges() == 0
@@ -156,7 +156,7 @@ def test_lowered_budget_skips_the_round(tmp_path, caplog):
 
 def test_client_run_never_trains_an_external_study(tmp_path):
     federation = Federation(tmp_path, *NOISED)
-    must("client", "run", federation.file(), "--once")
+    run_successfully("client", "run", federation.file(), "--once")
     assert rounds.train(replace(Participant(federation.file()).client, learn=pytest.fail), "loop", 0) is None
     assert federation.uploads() == []
     assert federation.count_charges() == 0
@@ -190,7 +190,7 @@ def test_a_script_that_leaves_its_loop_still_helps_to_unmask(tmp_path):
 
     def submit_once(client):
         with federation.connect(client) as connection:
-            poll(connection).submit(shifted(INITIAL, 2))
+            poll(connection).submit(shift_weights(INITIAL, 2))
 
     with ThreadPoolExecutor() as pool:
         scripts = [pool.submit(submit_once, client) for client in EXAMPLES]

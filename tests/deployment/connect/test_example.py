@@ -11,7 +11,7 @@ import pytest
 from examples.own_loop import train
 from fedbucket.local.emulators.hosts.ports import free_port
 from fedbucket.protocol.weights import layout
-from tests.support.federations.connected import Federation, must
+from tests.support.federations.connected import Federation, run_successfully
 from tests.support.patience import PATIENCE
 
 
@@ -39,7 +39,7 @@ def test_two_ranks_submit_what_one_process_would_train(tmp_path, monkeypatch):
             federation.sweep()
             time.sleep(0.2)
         if ranks.exception() or ranks.result().returncode:  # or the other scripts would wait forever
-            must("stop", federation.bucket.url, "--yes")
+            run_successfully("stop", federation.bucket.url, "--yes")
     assert ranks.result().returncode == 0, ranks.result().stderr
     assert float(ranks.result().stdout.split()[-1]) > 0.9
     for name, array in layout.load(federation.upload()).items():

@@ -9,7 +9,7 @@ from safetensors.numpy import save_file
 from fedbucket.learners.tasks.tensor_roles import list_statistics
 from fedbucket.protocol.errors import ConsentRefused, TaskError
 from fedbucket.protocol.weights import layout
-from tests.support.federations.connected import INITIAL, Federation, create, must, poll, shifted
+from tests.support.federations.connected import INITIAL, Federation, create, poll, run_successfully, shift_weights
 from tests.support.studies.member_folders import run
 
 STATISTICS = [
@@ -98,7 +98,7 @@ def test_only_the_standing_submission_reports_its_upload(tmp_path):
 
     class Overtaken:
         def __array__(self, dtype=None, copy=None):
-            assert poll(federation.connect()).submit(shifted(INITIAL, 1))
+            assert poll(federation.connect()).submit(shift_weights(INITIAL, 1))
             return INITIAL["w"]
 
     assert poll(federation.connect()).submit(INITIAL | {"w": Overtaken()}) is False
@@ -113,7 +113,7 @@ def test_metrics_stop_the_study_and_name_its_best_model(tmp_path):
     accuracies = np.array([0.5, 0.9, 0.6], np.float32)
 
     def submit(client, round_):
-        return round_.submit(shifted(round_.weights, 1), metrics={"accuracy": accuracies[round_.number]})
+        return round_.submit(shift_weights(round_.weights, 1), metrics={"accuracy": accuracies[round_.number]})
 
     for _ in accuracies:
         federation.answer_round(submit)
@@ -124,15 +124,15 @@ def test_metrics_stop_the_study_and_name_its_best_model(tmp_path):
 @pytest.mark.parametrize(("options", "sent"), [(["--share-metrics"], '{"auc": 0.75}'), ([], None)])
 def test_metrics_leave_only_if_the_study_shares_them(tmp_path, options, sent):
     federation = Federation(tmp_path, *options)
-    must("client", "fetch", federation.file(), "--out", tmp_path / "global.npz")
-    must("client", "submit", federation.file(), tmp_path / "global.npz", "--metric", "auc", 0.75)
+    run_successfully("client", "fetch", federation.file(), "--out", tmp_path / "global.npz")
+    run_successfully("client", "submit", federation.file(), tmp_path / "global.npz", "--metric", "auc", 0.75)
     assert layout.layout_of(federation.upload()).metadata.get("metrics") == sent
 
 
 def test_shell_loop_can_survive_a_closed_round(tmp_path):
     federation = Federation(tmp_path)
-    must("client", "fetch", federation.file(), "--out", tmp_path / "global.npz")
-    must("stop", federation.bucket.url, "--yes")
+    run_successfully("client", "fetch", federation.file(), "--out", tmp_path / "global.npz")
+    run_successfully("stop", federation.bucket.url, "--yes")
     submit = ("client", "submit", federation.file(), tmp_path / "global.npz")
     assert run(*submit).exit_code == 1
     assert run(*submit, "--skip-closed").exit_code == 0

@@ -5,7 +5,7 @@ import pytest
 
 import fedbucket
 from fedbucket.protocol.errors import SettingsError
-from tests.support.federations.connected import Federation, create, must, shifted
+from tests.support.federations.connected import Federation, create, run_successfully, shift_weights
 from tests.support.studies.member_folders import read_json, run
 
 
@@ -24,14 +24,14 @@ def test_audit_of_sampled_rounds_says_what_it_did_not_test(tmp_path, monkeypatch
     monkeypatch.setattr("fedbucket.studies.audit.one_round._PROBES", 1)
     monkeypatch.setattr("fedbucket.studies.audit.one_round._MIN_TRAININGS", 10)
     create(tmp_path, "--epsilon", 4, "--protect", "example", "--sampling-probability", 0.25)
-    output = must("privacy", "audit", tmp_path / "loop/federation.toml", "--trials", 100)
+    output = run_successfully("privacy", "audit", tmp_path / "loop/federation.toml", "--trials", 100)
     assert "sharing it among the sites was not tested" in output
 
 
 def test_invitation_without_a_schema_asks_for_the_examples(tmp_path):
     create(tmp_path)
     options = ("--parent", (tmp_path / "bucket").as_uri(), "--name", "wages", "--out", tmp_path / "invitation.json")
-    assert "--examples N" in must("invite", tmp_path / "loop/federation.toml", *options)
+    assert "--examples N" in run_successfully("invite", tmp_path / "loop/federation.toml", *options)
 
 
 def test_check_refuses_once_and_blames_no_site(tmp_path):
@@ -51,8 +51,10 @@ def test_connect_recognises_the_file_of_the_study(tmp_path):
 @pytest.mark.parametrize("options", [[], ["--share-metrics"]])
 def test_methods_name_the_open_metrics(tmp_path, options):
     federation = Federation(tmp_path, "--epsilon", 4, "--rounds", 1, *options)
-    federation.answer_round(lambda client, round_: round_.submit(shifted(round_.weights, 1), metrics={"accuracy": 1}))
-    must("report", federation.bucket.url, "--out", tmp_path / "report.html")
+    federation.answer_round(
+        lambda client, round_: round_.submit(shift_weights(round_.weights, 1), metrics={"accuracy": 1})
+    )
+    run_successfully("report", federation.bucket.url, "--out", tmp_path / "report.html")
     report = (tmp_path / "report.html").read_text()
     assert ("metrics of each round without noise, outside" in report) == bool(options)
     assert ("only model updates" in report) != bool(options)

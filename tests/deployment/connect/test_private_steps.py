@@ -15,7 +15,7 @@ from fedbucket.protocol.privacy.statement import privacy_statement
 from fedbucket.protocol.public import read_settings
 from fedbucket.protocol.settings import read_federation
 from fedbucket.protocol.settings.releases import required_version
-from tests.support.federations.connected import EXAMPLES, Federation, create, must, poll
+from tests.support.federations.connected import EXAMPLES, Federation, create, poll, run_successfully
 from tests.support.neural.linear import CALLS, PROTECTED, ZEROS, answer, compute_step, draw_rows, gradients, start
 from tests.support.studies.member_folders import MemberFolders, read_json, run, text
 
@@ -51,7 +51,7 @@ def test_masked_study_learns_and_spends_its_epsilon(tmp_path, call):
     assert final[0] > 0.05
     assert final[1] < -0.05
     assert read_json("privacy", "ledger", federation.file())["epsilon_spent"] == pytest.approx(4)
-    assert "2 rounds, 0 bad" in must("verify", federation.bucket.url)
+    assert "2 rounds, 0 bad" in run_successfully("verify", federation.bucket.url)
 
 
 def use_dp_sgd(text):
@@ -62,7 +62,7 @@ def use_dp_sgd(text):
 @pytest.mark.parametrize("edit", [str, use_dp_sgd])
 def test_finished_weights_are_refused_before_any_charge(tmp_path, monkeypatch, edit):
     federation = start(tmp_path, edit=edit)
-    must("client", "fetch", federation.file(), "--out", tmp_path / "global.npz")
+    run_successfully("client", "fetch", federation.file(), "--out", tmp_path / "global.npz")
     refusal = run("client", "submit", federation.file(), tmp_path / "global.npz")
     assert refusal.exit_code == 1
     assert "submit_gradients" in text(refusal)
@@ -102,7 +102,7 @@ def test_undeclared_examples_are_refused(tmp_path, call):
 def test_missed_round_warns_and_the_loop_continues(tmp_path, call, caplog):
     federation = start(tmp_path)
     round_ = poll(federation.connect())
-    must("stop", federation.bucket.url, "--yes")
+    run_successfully("stop", federation.bucket.url, "--yes")
     assert answer(round_, call, draw_rows(300)) is False
     assert "closed before north answered" in caplog.text
     assert federation.count_charges() == 0
@@ -197,7 +197,7 @@ def test_consortium_reviews_and_finishes_a_sampled_study(tmp_path):
     create(tmp_path, *PROTECTED, "--sampling-probability", 0.5, initial=ZEROS)
     draft = tmp_path / "loop/federation.toml"
     changes = ["--set=round.quorum=4", *(f"--set=client.{client}.examples=400" for client in clients)]
-    must("start", draft, "--parent", members.bucket.url, "--purpose", "Try it", "--yes", *changes)
+    run_successfully("start", draft, "--parent", members.bucket.url, "--purpose", "Try it", "--yes", *changes)
     settings = read_settings(members.bucket, "grove.loop")
     assert settings.privacy.epsilon_if_masks_fail > read_federation(draft).privacy.epsilon_if_masks_fail
     assert required_version(settings) == "0.5.0"
@@ -212,4 +212,4 @@ def test_consortium_reviews_and_finishes_a_sampled_study(tmp_path):
         members.step(2)
     assert connections[0].final_model().weights["weight"][0, 0] > 0.05
     assert len(Ledger(connections[0].state, "data").charges(settings.sha256)) == 2
-    assert "2 rounds, 0 bad" in must("verify", members.bucket.url)
+    assert "2 rounds, 0 bad" in run_successfully("verify", members.bucket.url)

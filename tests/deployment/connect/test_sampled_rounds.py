@@ -14,7 +14,7 @@ from fedbucket.protocol.masking.numbers import largest_sum
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import read_client, read_federation
 from fedbucket.protocol.weights import layout
-from tests.support.federations.connected import EXAMPLES, create, must, poll
+from tests.support.federations.connected import EXAMPLES, create, poll, run_successfully
 from tests.support.federations.private import oracle_epsilon
 from tests.support.neural.linear import CALLS, PROTECTED, ZEROS, answer, compute_step, draw_rows, start
 from tests.support.studies.member_folders import read_json
@@ -116,7 +116,7 @@ def test_no_closed_form_is_offered(tmp_path):
 def propose(folder, sites, examples, *options):
     np.savez(folder / "initial.npz", **ZEROS)
     clients = [f"--client=site-{number}={examples}" for number in range(sites)]
-    must("new", folder / "loop", "--weights", folder / "initial.npz", *PROTECTED, *clients, *options)
+    run_successfully("new", folder / "loop", "--weights", folder / "initial.npz", *PROTECTED, *clients, *options)
     return read_federation(folder / "loop/federation.toml")
 
 
@@ -150,7 +150,7 @@ def test_only_add_or_remove_is_sampled(tmp_path):
 
 
 def test_task_runs_with_other_rounds(tmp_path):
-    must("new", tmp_path / "task", "--epsilon", 4, *SAMPLED)
+    run_successfully("new", tmp_path / "task", "--epsilon", 4, *SAMPLED)
     file = tmp_path / "task/federation.toml"
     summary = read_json("run", file, "--rounds", 20, "--simulate", "--no-baselines", "--out", tmp_path / "run")
     assert summary["metrics"]["federated"]["accuracy"] > 0.75

@@ -20,7 +20,7 @@ from tests.support.federations.arithmetic import FIRST, trained, update_file
 from tests.support.federations.federation import Federation
 from tests.support.servers import emulators
 from tests.support.settings import CLIENTS, DEADLINE, PRIVATE, federation_settings
-from tests.support.stores.behind import behind
+from tests.support.stores.behind import open_with_sdk
 from tests.support.stores.buckets import Bucket, contents
 
 
@@ -228,7 +228,7 @@ def test_a_late_event_of_a_pruned_round_does_nothing() -> None:
 @pytest.mark.parametrize("cloud", ["gcs", "azure", "s3"])
 def test_pruning_works_in_every_cloud(cloud: str) -> None:
     with emulators.running(cloud) as url:
-        behind(url).make()
+        open_with_sdk(url).make()
         store = open_store(url)
         for key, data in contents(run_with_incidents().parent_bucket).items():
             store.create(key, data)

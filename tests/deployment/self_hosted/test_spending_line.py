@@ -15,7 +15,7 @@ from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.privacy.guarantee import if_masks_fail
 from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST
-from tests.support.federations.private import DELTA, Private, agreed
+from tests.support.federations.private import DELTA, PrivateFederation, agreed_settings
 from tests.support.stores.watched import Crash, CrashingStore
 
 EVENT = GaussianRelease(10.0)
@@ -27,7 +27,7 @@ class Site:
     def __init__(self, caplog, **sections):
         caplog.set_level(logging.INFO)
         self.caplog = caplog
-        self.federation = Private(agreed("example", rounds=8, **sections)).opened()
+        self.federation = PrivateFederation(agreed_settings("example", rounds=8, **sections)).opened()
         self.federation.granted(100.0)
         self.federation.offline = {"alder"}
         self.state = self.federation.states["alder"]
@@ -62,7 +62,7 @@ class Site:
         self.state.create(str(keys.Release(name, round_)), layout.dump(FIRST, {ENTRY: charge} | metadata))
 
     def copy_settings(self, name, **sections):
-        self.state.create(str(keys.Settings(name)), agreed("example", **sections).to_bytes())
+        self.state.create(str(keys.Settings(name)), agreed_settings("example", **sections).to_bytes())
 
     def read_events(self):
         return events_of(Ledger(self.state, "data").chain().charges.values())

@@ -8,7 +8,7 @@ import pytest
 from fedbucket.protocol.records import Best
 from fedbucket.protocol.settings import read_federation
 from tests.support.deployment.finished_client import deploy, without_torch
-from tests.support.learners.table_studies import cli, predicted
+from tests.support.learners.table_studies import cli, run_predict
 
 
 @pytest.mark.lengthy
@@ -81,7 +81,7 @@ def test_client_evaluate_agrees_with_the_local_run(trained, tmp_path):
 
 def test_predict_takes_a_client_file_and_checks_its_pin(trained, tmp_path, awkward):
     client = deploy(trained(), tmp_path)
-    assert predicted(client, awkward) == predicted(trained(), awkward)
+    assert run_predict(client, awkward) == run_predict(trained(), awkward)
     client.write_text(client.read_text()[:-66] + "0" * 64 + '"')
     assert "settings_sha256" in cli("predict", client, awkward, status=1).stderr
 

@@ -10,7 +10,7 @@ import torch
 
 import fedbucket
 from fedbucket.protocol.errors import TaskError
-from tests.support.learners.table_studies import outputs, predicted, rows, write_study, write_table
+from tests.support.learners.table_studies import outputs, rows, run_predict, write_study, write_table
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* values :UserWarning")
 
@@ -31,7 +31,7 @@ CONVERSIONS = {
 def test_a_frame_gives_the_same_as_its_csv_file(trained, tmp_path, conversion):
     path = write_table(tmp_path / "new.csv", [*rows(40, seed=3), [40, "", "", "", "", ""]])
     frame = CONVERSIONS[conversion](pd.read_csv(path))
-    scored = predicted(trained(), path)
+    scored = run_predict(trained(), path)
     model = fedbucket.load(shutil.copy(trained() / "model.safetensors", tmp_path))
     assert model.classes == ("no", "yes")
     assert model.predict_proba(frame).tolist() == outputs(scored)
@@ -42,7 +42,7 @@ def test_a_frame_gives_the_same_as_its_csv_file(trained, tmp_path, conversion):
 def test_categories_survive_pandas_type_inference(trained, tmp_path, wards):
     path = write_table(tmp_path / "new.csv", [[0, 50, 1, ward, "", ""] for ward in wards])
     for frame in (pd.read_csv(path), pd.read_csv(path).convert_dtypes()):
-        assert fedbucket.open(trained()).model().predict_proba(frame).tolist() == outputs(predicted(trained(), path))
+        assert fedbucket.open(trained()).model().predict_proba(frame).tolist() == outputs(run_predict(trained(), path))
 
 
 def test_a_frame_is_checked_like_a_file(trained, tmp_path):
@@ -74,7 +74,7 @@ def test_logistic_model_loads_as_a_module_or_table_model(tmp_path, awkward):
     weights = bucket / "study/public/models/000002.safetensors"
     modules = fedbucket.open(bucket.as_uri()).model(), fedbucket.load(weights, task=public / "federation.json")
     assert all(torch.equal(module.weight, fedbucket.open(tmp_path / "run").model().weight) for module in modules)
-    expected = outputs(predicted(bucket.as_uri(), awkward))
+    expected = outputs(run_predict(bucket.as_uri(), awkward))
     np.testing.assert_array_equal(fedbucket.load(weights).predict_proba(pd.read_csv(awkward)), expected)
     with pytest.raises(TaskError, match="no fitted round"):
         fedbucket.load(public / "models/000000.safetensors").predict(pd.read_csv(awkward))

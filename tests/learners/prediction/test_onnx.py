@@ -20,8 +20,8 @@ from tests.support.learners.table_studies import (
     TARGETS,
     cli,
     outputs,
-    predicted,
     rows,
+    run_predict,
     write_table,
 )
 
@@ -55,7 +55,7 @@ def test_onnxruntime_on_raw_columns_agrees_with_predict(trained, tmp_path, model
     feed = {name: frame[name].to_numpy(object) for name in ("ward", "seen")}
     feed |= {name: pd.to_numeric(frame[name], errors="coerce").to_numpy(float) for name in ("age", "dose")}
     onnx_outputs = session.run(None, feed)
-    scored = predicted(source, table)
+    scored = run_predict(source, table)
     np.testing.assert_allclose(onnx_outputs[-1].reshape(len(frame), -1), outputs(scored), rtol=0, atol=1e-7)
     if target != "regression":
         assert onnx_outputs[0].tolist() == [row["prediction"] for row in scored]

@@ -5,7 +5,7 @@ import onnxruntime
 import pytest
 
 import fedbucket
-from tests.support.learners.table_studies import cli, outputs, predicted, write_study, write_table
+from tests.support.learners.table_studies import cli, outputs, run_predict, write_study, write_table
 
 DECLARED = """[file]
 missing = ["-999"]
@@ -37,7 +37,7 @@ def test_the_graph_applies_a_declaration_as_predict_does(tmp_path, model):
     feed = {"age": np.array(AGES), "dose": np.array(DOSES), "ward": np.array(WARDS, object)}
     probabilities = session.run(None, feed | {"seen": np.array(DAYS, object)})[-1]
 
-    np.testing.assert_allclose(probabilities, outputs(predicted(run, table, "--client", client)), rtol=0, atol=1e-7)
+    np.testing.assert_allclose(probabilities, outputs(run_predict(run, table, "--client", client)), rtol=0, atol=1e-7)
     for description in (export.stderr, session.get_modelmeta().custom_metadata_map["inputs"]):
         assert "value × 0.5 + 1" in description
         assert "%m/%d/%Y or %Y-%m-%d" in description

@@ -20,7 +20,7 @@ from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.studies.evaluate.personalization import refuse_unless_personalizable
 from fedbucket.ui.cli.output.results import results_in_words
 from tests.support.deployment.finished_client import deploy, without_torch
-from tests.support.learners.table_studies import cli, outputs, predicted, rows, write_study, write_table
+from tests.support.learners.table_studies import cli, outputs, rows, run_predict, write_study, write_table
 
 PRIVACY_NOTICE = "NOT covered by differential privacy"
 
@@ -66,7 +66,7 @@ def test_predict_load_and_onnx_take_the_file_and_mark_it(trained, tmp_path, mode
     )
     table = tmp_path / "a.csv"
     frame = pandas.read_csv(table, dtype=str)
-    scored = predicted(file, table)
+    scored = run_predict(file, table)
     loaded = fedbucket.load(file)
     assert np.mean([row["prediction"] for row in scored] == frame["outcome"]) > 0.75
     np.testing.assert_allclose(loaded.predict_proba(frame), outputs(scored))

@@ -16,13 +16,13 @@ from fedbucket.protocol.settings import read_federation
 from fedbucket.protocol.weights import layout
 from fedbucket.tables.formats.reading import read_text_blocks_to_score
 from fedbucket.tables.rows.encoding import read_rows
-from tests.support.learners.table_studies import AWKWARD, EVERY_MODEL, cli, outputs, predicted, rows, write_table
+from tests.support.learners.table_studies import AWKWARD, EVERY_MODEL, cli, outputs, rows, run_predict, write_table
 
 
 def test_every_row_is_scored_in_order_across_blocks(trained, tmp_path, monkeypatch):
     monkeypatch.setattr("fedbucket.tables.formats.reading._SCORING_ROWS", 70)
     content = list(rows(300, seed=5))
-    scored = predicted(trained(), write_table(tmp_path / "new.csv", content), "--keep", "id", "--keep", "outcome")
+    scored = run_predict(trained(), write_table(tmp_path / "new.csv", content), "--keep", "id", "--keep", "outcome")
     assert list(scored[0]) == ["id", "outcome", "prediction", "probability_no", "probability_yes"]
     assert [row["id"] for row in scored] == [str(row[0]) for row in content]
     risks = np.array(outputs(scored))[:, 1]
@@ -41,8 +41,8 @@ def test_dense_models_agree_with_their_torch_module(trained, tmp_path, model, ta
     table = read_federation(run.parents[1] / "study/federation.toml").table
     raw = fedbucket.open(run).model()(torch.from_numpy(read_rows(path, table).inputs)).detach()
     expected = raw.softmax(1) if table.classes else -50 + (raw + 1) * 125
-    np.testing.assert_allclose(outputs(predicted(run, path)), expected, rtol=1e-5, atol=1e-5)
-    assert predicted(run / "model.safetensors", path) == predicted(run, path)
+    np.testing.assert_allclose(outputs(run_predict(run, path)), expected, rtol=1e-5, atol=1e-5)
+    assert run_predict(run / "model.safetensors", path) == run_predict(run, path)
 
 
 def test_all_model_locations_give_the_same_predictions(trained, awkward, monkeypatch):
@@ -50,7 +50,7 @@ def test_all_model_locations_give_the_same_predictions(trained, awkward, monkeyp
     monkeypatch.chdir(run.parents[1])
     model_copy = shutil.copy(run / "model.safetensors", awkward.parent)
     for location in ("study", "study/federation.toml", model_copy, (run / "buckets/parent").as_uri()):
-        assert predicted(location, awkward) == predicted(run, awkward)
+        assert run_predict(location, awkward) == run_predict(run, awkward)
 
 
 def test_unusable_cells_are_counted_on_standard_error(trained, awkward):
@@ -74,8 +74,8 @@ def test_wrong_unit_is_refused_from_twenty_rows(trained, tmp_path):
     assert cli("predict", trained(), table, status=1).stdout == ""
     assert out.read_text() == "earlier"
     assert sorted(tmp_path.iterdir()) == [table, out]
-    assert len(predicted(trained(), table, "--allow-out-of-range")) == 20
-    assert len(predicted(trained(), write_table(table, in_days[:19]))) == 19
+    assert len(run_predict(trained(), table, "--allow-out-of-range")) == 20
+    assert len(run_predict(trained(), write_table(table, in_days[:19]))) == 19
 
 
 def test_dates_in_another_format_are_refused(trained, tmp_path):
@@ -97,7 +97,7 @@ def test_kept_text_is_unchanged_but_formulas_do_not_run(trained, tmp_path):
     identifiers = ["007", "1,50", "-3.5", "-", " é ", "=1+1", "@SUM(A1)", "-1+2", " +cmd|x"]
     table = tmp_path / "new.csv"
     table.write_text("id;age;dose;ward;seen\n" + "".join(f"{cell};30,5;1;north;\n" for cell in identifiers))
-    scored = predicted(trained(), table, "--keep", "id", "--keep", "age")
+    scored = run_predict(trained(), table, "--keep", "id", "--keep", "age")
     assert [row["id"] for row in scored] == [*identifiers[:5], *(f"'{cell}" for cell in identifiers[5:])]
     assert scored[0]["age"] == "30,5"
 
@@ -107,7 +107,7 @@ def test_a_line_break_in_kept_text_does_not_start_a_row(trained, tmp_path):
     pd.DataFrame({"id": identifiers, "age": 30, "dose": 1, "ward": "north", "seen": ""}).to_parquet(
         tmp_path / "new.parquet"
     )
-    assert [row["id"] for row in predicted(trained(), tmp_path / "new.parquet", "--keep", "id")] == identifiers
+    assert [row["id"] for row in run_predict(trained(), tmp_path / "new.parquet", "--keep", "id")] == identifiers
 
 
 @pytest.mark.parametrize(

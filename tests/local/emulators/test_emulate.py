@@ -22,7 +22,7 @@ from fedbucket.protocol.stores import open_store
 from fedbucket.reports.runs.folder import read_folder
 from tests.support.checkout import ROOT
 from tests.support.data.tables import PATIENTS, patients, table_of, write_csv
-from tests.support.federations.connected import create, must, shifted
+from tests.support.federations.connected import create, run_successfully, shift_weights
 from tests.support.patience import PATIENCE
 from tests.support.servers.emulating import Emulating
 from tests.support.studies.member_folders import run
@@ -50,7 +50,7 @@ def test_rejection_is_printed_and_a_stop_keeps_the_uploads(tmp_path, monkeypatch
         assert "another process" in second.stderr
         assert "only when it ends" in " ".join(run("status", tmp_path / "runs/loop").stderr.split())
         assert emulator.stop(signal.SIGTERM) == 130
-    assert "north rejected" in must("status", tmp_path / "runs/loop")
+    assert "north rejected" in run_successfully("status", tmp_path / "runs/loop")
 
 
 @pytest.mark.lengthy
@@ -65,7 +65,7 @@ def test_early_stopping_of_scripts_saves_the_best_model(tmp_path, monkeypatch):
         for accuracy in (0.5, 0.9, 0.6):
             for site in sites:
                 round_ = next(site.rounds(PATIENCE))
-                round_.submit(shifted(round_.weights, 1), metrics={"accuracy": accuracy})
+                round_.submit(shift_weights(round_.weights, 1), metrics={"accuracy": accuracy})
         emulator.wait_for("The run is saved")
         assert emulator.stop(signal.SIGTERM) == 0
     assert "best.safetensors, after round 1" in emulator.output
@@ -86,7 +86,7 @@ def test_functions_fit_a_table_and_leave_no_copy_of_its_rows(tmp_path):
     generator = np.random.default_rng(0)
     scratch = tmp_path / "scratch"
     files = [write_csv(tmp_path / name, table_of(PATIENTS), patients(1500, generator)) for name in ("a.csv", "b é.csv")]
-    must("new", tmp_path / "study", "--from", *files)
+    run_successfully("new", tmp_path / "study", "--from", *files)
     settings = tmp_path / "study/federation.toml"
     settings.write_text(settings.read_text().replace("rounds = 15", "rounds = 3"))
     scratch.mkdir()
@@ -98,7 +98,7 @@ def test_functions_fit_a_table_and_leave_no_copy_of_its_rows(tmp_path):
     scored = json.loads((tmp_path / "runs/study/comparison.json").read_text())["federated"]["a"]["metrics"]["auc"]
     assert scored > 0.6
     assert scored == pytest.approx(score_as_deployed(read_folder(settings), EmulatedRun(tmp_path / "runs/study")))
-    assert " 0 bad" in must("verify", tmp_path / "runs/study")
+    assert " 0 bad" in run_successfully("verify", tmp_path / "runs/study")
     assert [path for path in scratch.rglob("*") if path.is_file()] == []
 
 

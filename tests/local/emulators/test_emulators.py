@@ -18,7 +18,7 @@ import emulation
 from fedbucket.protocol.errors import AlreadyExists
 from fedbucket.protocol.stores import open_store
 from tests.support.patience import PATIENCE
-from tests.support.stores.behind import behind
+from tests.support.stores.behind import open_with_sdk
 
 ROOT = Path(__file__).parents[3]
 START = """
@@ -103,9 +103,9 @@ def test_emulator_survives_an_absent_or_failing_listener(
             url = f"gs://{name}"
         else:
             url = f"az://{emulation.ACCOUNT}/{name}"
-        behind(url).make()
+        open_with_sdk(url).make()
         for number in range(100):  # a line of a kilobyte each, at least: more than a pipe holds
-            behind(url).replace(f"{number:03}/{'x' * 800}", b"")
+            open_with_sdk(url).replace(f"{number:03}/{'x' * 800}", b"")
         assert open_store(url).create("it-still-answers", b"")
 
 
@@ -122,7 +122,7 @@ def test_acknowledged_writes_survive_a_kill(cloud: str, tmp_path: Path, monkeypa
             url = "gs://bucket"
         else:
             url = f"az://{emulation.ACCOUNT}/bucket"
-        behind(url).make()
+        open_with_sdk(url).make()
         store = open_store(url)
         for number in range(5):
             store.create(f"removed-{number}", b"gone")

@@ -23,7 +23,7 @@ from fedbucket.local.delivery import Chaos
 from fedbucket.protocol.stores import open_store
 from fedbucket.protocol.triggers.events import ObjectCreated, from_event_grid, from_gcs
 from tests.support.patience import until
-from tests.support.stores.behind import behind
+from tests.support.stores.behind import open_with_sdk
 
 ROOT = Path(__file__).parents[3]
 EVENTS = ROOT / "tests/protocol/triggers/payloads"
@@ -117,7 +117,7 @@ class Cloud:
             monkeypatch.setenv(variable, value)
         name = f"test-{uuid.uuid4().hex[:12]}"
         self.bucket = name if self.name == "gcs" else f"{emulation.ACCOUNT}/{name}"
-        behind(self.url).make()
+        open_with_sdk(self.url).make()
 
     @property
     def url(self) -> str:
@@ -232,7 +232,7 @@ def test_an_object_may_have_any_name(cloud: Cloud) -> None:
     with Router() as router:
         cloud.deliver(router)
         name = "a cat/ü%2F&?#+.txt"
-        behind(cloud.url).replace(name, b"data")
+        open_with_sdk(cloud.url).replace(name, b"data")
         until(lambda: cloud.lines("done.jsonl", name))
     assert {event_of(cloud, line).key for line in cloud.lines("came.jsonl", name)} == {name}
 
@@ -240,7 +240,7 @@ def test_an_object_may_have_any_name(cloud: Cloud) -> None:
 def test_object_in_another_bucket_triggers_nothing(cloud: Cloud) -> None:
     with Router() as router:
         cloud.deliver(router)
-        behind(f"{cloud.url}-2").make()
+        open_with_sdk(f"{cloud.url}-2").make()
         open_store(f"{cloud.url}-2").create("elsewhere", b"data")
         cloud.create("after-it")
         until(lambda: cloud.lines("done.jsonl", "after-it"))
@@ -252,7 +252,7 @@ def test_an_overwritten_object_is_an_event_of_its_own(cloud: Cloud) -> None:
         cloud.deliver(router)
         versions = set()
         for data in (b"one", b"two"):
-            behind(cloud.url).replace("overwritten", data)
+            open_with_sdk(cloud.url).replace("overwritten", data)
             versions.add(open_store(cloud.url).stat("overwritten").version)
         until(lambda: len(cloud.lines("done.jsonl", "overwritten")) == 2)
     assert {event_of(cloud, line).version for line in cloud.lines("done.jsonl", "overwritten")} == versions

@@ -12,7 +12,7 @@ from fedbucket.protocol.privacy.sensitivity import (
     output_perturbation_sensitivity,
     softmax_sensitivity,
 )
-from tests.support.neural.clipped import in_order, without
+from tests.support.neural.clipped import in_order, slots_without_row
 
 
 @pytest.fixture
@@ -66,7 +66,7 @@ def test_one_step_sensitivity_is_tight(generator, adjacency):
     for _ in range(10):
         x, y = rows(generator, 10)
         slots = in_order(10)
-        slots_of_neighbour = without(slots, 0) if adjacency == "add-or-remove" else slots
+        slots_of_neighbour = slots_without_row(slots, 0) if adjacency == "add-or-remove" else slots
         u = one_step(softmax_regression(), cross_entropy, x, y, slots=slots, **settings)
         other = one_step(
             softmax_regression(), cross_entropy, *neighbour(x, y, adjacency), slots=slots_of_neighbour, **settings

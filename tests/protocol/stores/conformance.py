@@ -65,10 +65,10 @@ def describe_read_cost(url: str) -> str:
 
 def remove(url: str) -> bool:
     """Remove everything below `url`, and return whether that succeeded."""
-    from tests.support.stores.behind import behind  # not before main() has set the variable that the tests read
+    from tests.support.stores.behind import open_with_sdk  # not before main() has set the variable that the tests read
 
     try:
-        behind(url).clear()
+        open_with_sdk(url).clear()
         left = [info.key for info in open_store(url).list("")]
     except StoreError as error:
         print(f"nobody knows what is left: {error}")

@@ -10,7 +10,7 @@ from fedbucket.protocol.errors import NotFound, ObjectTooLarge, StoreError, Vers
 from fedbucket.protocol.stores import exists
 from fedbucket.protocol.stores.cached import SMALL_OBJECT, ContentCache, StepView, locate
 from fedbucket.protocol.stores.memory import MemoryStore
-from tests.support.stores.watched import Counting, Crash, CrashingStore
+from tests.support.stores.watched import CountingStore, Crash, CrashingStore
 
 
 @pytest.fixture
@@ -99,7 +99,7 @@ def test_limits_apply_to_cached_content(store):
 def test_a_large_object_is_streamed(store):
     content = b"start" + bytes(SMALL_OBJECT) + b"end.."
     store.create("large", content)
-    counting = Counting(store)
+    counting = CountingStore(store)
     view = StepView(counting, ContentCache())
     assert read_range(view, "large") == b"start"
     assert read_range(view, "large", len(content) - 5) == b"end.."
@@ -108,7 +108,7 @@ def test_a_large_object_is_streamed(store):
 
 
 def test_an_evicted_object_is_read_by_ranges(store):
-    counting = Counting(store)
+    counting = CountingStore(store)
     view = StepView(counting, ContentCache(capacity=15_000))
     for key in ("b", "c"):
         store.create(key, key.encode() * 10_000)

@@ -10,7 +10,7 @@ from fedbucket.protocol.stores import open_store
 from tests.protocol.stores import conformance
 from tests.support.patience import PATIENCE
 from tests.support.servers.emulators import running
-from tests.support.stores.behind import behind
+from tests.support.stores.behind import open_with_sdk
 
 ROOT = Path(__file__).parents[3]
 
@@ -23,7 +23,7 @@ def run_conformance(url: str, *options: str) -> subprocess.CompletedProcess[str]
 @pytest.mark.lengthy
 def test_conforming_bucket_passes_and_is_cleaned_up() -> None:
     with running("gcs") as url:
-        behind(url).make()
+        open_with_sdk(url).make()
         store = open_store(url)
         store.create("mine/a", b"data")
         process = run_conformance(f"{url}/mine", "-k", "not fifty and not eight")
@@ -38,7 +38,7 @@ def test_conforming_bucket_passes_and_is_cleaned_up() -> None:
 @pytest.mark.lengthy
 def test_cost_of_forgeable_versions_is_reported() -> None:
     with running("s3") as url:
-        behind(url).make()
+        open_with_sdk(url).make()
         process = run_conformance(url, "-k", "read_back")
         assert process.returncode == 0, process.stdout
         assert "the mean hashes what it reads, and reads every update once more" in process.stdout
@@ -47,7 +47,7 @@ def test_cost_of_forgeable_versions_is_reported() -> None:
 @pytest.mark.slow
 def test_server_that_omits_zero_sizes_conforms() -> None:
     with running("sizeless") as url:
-        behind(url).make()
+        open_with_sdk(url).make()
         process = run_conformance(url)
         assert process.returncode == 0, process.stdout
         assert "BROKEN" not in process.stdout

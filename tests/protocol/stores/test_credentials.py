@@ -39,7 +39,7 @@ from fedbucket.protocol.stores import (
     urls,
 )
 from tests.support.servers.emulators import environment, running
-from tests.support.stores.behind import behind
+from tests.support.stores.behind import open_with_sdk
 
 OVERRIDES = (
     "STORAGE_EMULATOR_HOST",
@@ -103,7 +103,7 @@ def way(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Monk
     for module in (azure_in_azure, azure_in_google, google_in_azure):
         module.credential.cache_clear()
     with running(cloud) as url:
-        behind(url).make()
+        open_with_sdk(url).make()
         route, sites, platform_variables = make(url)
         with internet(sites, tmp_path) as proxy_variables:
             for name in OVERRIDES:
@@ -250,7 +250,7 @@ class Home:
 @pytest.fixture(params=["azure", "gcs"])
 def home(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Home]:
     with running(request.param) as url:
-        behind(url).make()
+        open_with_sdk(url).make()
         cloud = Home(url, Issuer("https://the.cloud"), [])
         sites, platform_variables = {"azure": azure_home, "gcs": google_home}[request.param](cloud)
         with internet(sites, tmp_path) as proxy_variables, cleared(azure._default_credential, gcs._default_credential):
@@ -350,7 +350,7 @@ REFUSALS = [
 
 @pytest.mark.parametrize(("break_trust", "in_azure", "in_google"), REFUSALS)
 def test_refusal_gives_its_reason_and_no_secret(
-    way: Route, break_trust: Callable[[Route], None], in_azure: str, in_google: str, said: CapturedLog
+    way: Route, break_trust: Callable[[Route], None], in_azure: str, in_google: str, captured_log: CapturedLog
 ) -> None:
     break_trust(way)
     store = way.open()
@@ -363,9 +363,9 @@ def test_refusal_gives_its_reason_and_no_secret(
         assert type(caught.value) is StoreError
         assert caught.value.__cause__ is None
         assert caught.value.__context__ is None
-        said.lines += traceback.format_exception(caught.value)
+        captured_log.lines += traceback.format_exception(caught.value)
     assert not way.access_tokens.issued
-    assert not said.leaks(way)
+    assert not captured_log.leaks(way)
 
 
 def test_transient_token_failure_is_retried(way: Route, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -412,7 +412,7 @@ class CapturedLog:
 
 
 @pytest.fixture
-def said() -> Iterator[CapturedLog]:
+def captured_log() -> Iterator[CapturedLog]:
     log = CapturedLog([])
 
     class Collector(logging.Handler):
@@ -431,7 +431,9 @@ def said() -> Iterator[CapturedLog]:
         root.setLevel(before)
 
 
-def test_no_token_appears_in_logs_or_reprs(way: Route, said: CapturedLog, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_token_appears_in_logs_or_reprs(
+    way: Route, captured_log: CapturedLog, monkeypatch: pytest.MonkeyPatch
+) -> None:
     store = way.open()
     for seconds in (0, 2 * LIFETIME):
         shift_clock(monkeypatch, seconds)
@@ -439,11 +441,11 @@ def test_no_token_appears_in_logs_or_reprs(way: Route, said: CapturedLog, monkey
             out.write(bytes(9_000_000))
         store.read(f"large-{seconds}")
     logging.getLogger().debug("the end")
-    assert any("the end" in line for line in said.lines)
-    said.lines += [repr(value) for value in (store, vars(store), way.identity, way.credential())]
+    assert any("the end" in line for line in captured_log.lines)
+    captured_log.lines += [repr(value) for value in (store, vars(store), way.identity, way.credential())]
     assert way.token_counts == (2, 2)
-    assert not said.leaks(way)
-    assert not [line for line in said.lines if "sig=" in line or "upload_id=" in line]
+    assert not captured_log.leaks(way)
+    assert not [line for line in captured_log.lines if "sig=" in line or "upload_id=" in line]
 
 
 # Which identity

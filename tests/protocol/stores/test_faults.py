@@ -16,7 +16,7 @@ from fedbucket.protocol.stores.azure import AzureStore
 from fedbucket.protocol.stores.cloud import CloudStore
 from tests.support.servers import emulators
 from tests.support.stores.backends import BACKENDS
-from tests.support.stores.behind import behind
+from tests.support.stores.behind import open_with_sdk
 from tests.support.stores.contract import read_range, stream
 from tests.support.stores.faulty import (
     CUT,
@@ -66,7 +66,7 @@ def line(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Ite
     monkeypatch.setattr(AzureStore, "single", part)
     monkeypatch.setattr("fedbucket.protocol.stores.azure.PUT_BLOB_LIMIT", 0)  # test_large_uploads.py has the Put Blob
     with emulators.running(request.param) as url:
-        behind(url).make()
+        open_with_sdk(url).make()
         environment = emulators.environment(request.param)
         (upstream,) = set(re.findall(r"http://[\d.]+:\d+", " ".join(environment.values())))
         with faulty(upstream) as proxy:

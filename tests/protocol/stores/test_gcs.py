@@ -7,13 +7,13 @@ import pytest
 
 from fedbucket.protocol.stores import open_store
 from tests.support.servers.emulators import running
-from tests.support.stores.behind import behind
+from tests.support.stores.behind import open_with_sdk
 from tests.support.stores.contract import LARGE
 
 
 def test_an_empty_object_may_have_no_size() -> None:
     with running("sizeless") as url:
-        behind(url).make()
+        open_with_sdk(url).make()
         store = open_store(url)
         version = store.create("empty", b"")
         assert store.stat("empty").size == 0
@@ -24,7 +24,7 @@ def test_an_empty_object_may_have_no_size() -> None:
 @pytest.mark.parametrize("change", [lambda url: f"{url}/", lambda url: url.removeprefix("http://")])
 def test_emulator_address_is_normalized(change: Callable[[str], str], monkeypatch: pytest.MonkeyPatch) -> None:
     with running("gcs") as url:
-        behind(url).make()
+        open_with_sdk(url).make()
         monkeypatch.setenv("STORAGE_EMULATOR_HOST", change(os.environ["STORAGE_EMULATOR_HOST"]))
         store = open_store(url)
         store.create("a", b"data")

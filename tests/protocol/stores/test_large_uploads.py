@@ -15,7 +15,7 @@ from fedbucket.protocol.errors import AlreadyExists, StoreError, StoreUnavailabl
 from fedbucket.protocol.stores import azure, exists, gcs, open_store, parts, retries, s3, spool
 from tests.support.stores import contract
 from tests.support.stores.backends import BACKENDS
-from tests.support.stores.front import fronted
+from tests.support.stores.front import bucket_behind_proxy
 
 DATA = os.urandom(9 * 2**20)
 
@@ -48,7 +48,7 @@ def set_timeouts(monkeypatch, connect, read):
 def test_a_transfer_may_take_longer_than_every_timeout(cloud, monkeypatch):
     """Each direction takes over 4 s. The socket's send buffer (4 MiB on Linux) drains within the 3 s read timeout."""
     data = DATA * 3
-    with fronted(cloud) as front:
+    with bucket_behind_proxy(cloud) as front:
         set_timeouts(monkeypatch, connect=0.1, read=3.0)
         front.pause = 0.012
         store = open_store(front.url)
@@ -62,7 +62,7 @@ def test_a_transfer_may_take_longer_than_every_timeout(cloud, monkeypatch):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("cloud", ["gcs", "azure", "s3"])
 def test_an_upload_that_stalls_times_out(cloud, monkeypatch):
-    with fronted(cloud) as front:
+    with bucket_behind_proxy(cloud) as front:
         set_timeouts(monkeypatch, connect=0.3, read=0.5)
         front.pause = 5
         with pytest.raises(StoreUnavailable):
@@ -77,7 +77,7 @@ def add_only(request):
 
 @pytest.mark.lengthy
 def test_add_only_role_streams_70_mb_in_one_request():
-    with fronted("azure") as front:
+    with bucket_behind_proxy("azure") as front:
         front.rule = add_only
         contract.stream(open_store(front.url), "model", DATA * 8)
         assert [method for method, _ in front.requests] == ["PUT"]
@@ -95,7 +95,7 @@ def test_add_only_role_streams_70_mb_in_one_request():
 @pytest.mark.usefixtures("streams_at_any_size")
 def test_denied_block_upload_names_the_setting(monkeypatch):
     monkeypatch.setattr(azure, "PUT_BLOB_LIMIT", 10)
-    with fronted("azure") as front:
+    with bucket_behind_proxy("azure") as front:
         front.rule = add_only
         with pytest.raises(StoreError, match="staged_blocks"):
             contract.stream(open_store(front.url), "model", bytes(11))
@@ -103,7 +103,7 @@ def test_denied_block_upload_names_the_setting(monkeypatch):
 
 @pytest.mark.usefixtures("streams_at_any_size")
 def test_a_streamed_put_blob_is_sent_again_from_its_first_byte():
-    with fronted("azure") as front:
+    with bucket_behind_proxy("azure") as front:
         faults = [(503, "ServerBusy")]
         front.rule = lambda request: faults.pop() if faults else None
         store = open_store(front.url)
@@ -115,7 +115,7 @@ def test_a_streamed_put_blob_is_sent_again_from_its_first_byte():
 @pytest.mark.usefixtures("streams_at_any_size")
 @pytest.mark.parametrize("denied", [False, True])
 def test_a_streamed_put_blob_never_replaces_a_blob(denied):
-    with fronted("azure") as front:
+    with bucket_behind_proxy("azure") as front:
         store = open_store(front.url)
         store.create("a", b"theirs")
         front.rule = lambda request: (403, "Denied") if denied and request.method == "PUT" else None
@@ -170,7 +170,7 @@ def test_s3_uploads_carry_the_md5_for_object_lock():
         is_refused = request.method == "PUT" and request.headers.get("content-md5") != digest
         return (400, "InvalidRequest") if is_refused else None
 
-    with fronted("s3") as front:
+    with bucket_behind_proxy("s3") as front:
         front.rule = object_lock
         store = open_store(front.url)
         store.create("small", b"x")
@@ -181,7 +181,7 @@ def test_s3_uploads_carry_the_md5_for_object_lock():
 
 @pytest.mark.parametrize("rival_wins", [False, True])
 def test_multipart_upload_restarts_after_a_conflict(rival_wins):
-    with fronted("s3") as front:
+    with bucket_behind_proxy("s3") as front:
         store = open_store(front.url)
         conflicted = []
 
@@ -210,7 +210,7 @@ def test_multipart_upload_restarts_after_a_conflict(rival_wins):
 
 
 def test_listing_tells_a_missing_s3_key_from_a_denial():
-    with fronted("s3") as front:
+    with bucket_behind_proxy("s3") as front:
         store = open_store(front.url)
         store.create("ab", b"")
         front.rule = lambda request: (403, "AccessDenied") if request.method == "HEAD" else None

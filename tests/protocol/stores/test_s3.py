@@ -12,14 +12,14 @@ from fedbucket.protocol.weights.file import open_weights
 from tests.support.servers.emulators import running
 from tests.support.stores import contract
 from tests.support.stores.backends import Bucket
-from tests.support.stores.behind import S3, behind
+from tests.support.stores.behind import S3, open_with_sdk
 
 
 @pytest.fixture
 def versioned() -> Iterator[Bucket]:
     """A bucket that keeps versions."""
     with running("s3") as url:
-        admin = behind(url)
+        admin = open_with_sdk(url)
         admin.make()
         assert isinstance(admin, S3)
         admin.client.put_bucket_versioning(Bucket=admin.name, VersioningConfiguration={"Status": "Enabled"})
@@ -30,7 +30,7 @@ def test_versions_are_forgeable_only_without_versioning(versioned: Bucket) -> No
     versioned.store.create("a", b"data")
     assert not versioned.store.stat("a").forgeable
     with running("s3") as url:
-        behind(url).make()
+        open_with_sdk(url).make()
         store = open_store(url)
         store.create("a", b"data")
         assert store.stat("a").forgeable

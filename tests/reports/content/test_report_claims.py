@@ -9,7 +9,16 @@ import pytest
 
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.ui.cli.output.results import results_in_words
-from tests.support.reports.report_runs import changed, compared, level, make_privacy, names, page, plain, private
+from tests.support.reports.report_runs import (
+    compared,
+    evenly_spread,
+    make_privacy,
+    names,
+    page,
+    page_with_changes,
+    plain,
+    private,
+)
 
 
 def first_screen(text: str) -> str:
@@ -17,13 +26,13 @@ def first_screen(text: str) -> str:
 
 
 def test_insignificant_gains_are_marked() -> None:
-    text = page(level()).text
+    text = page(evenly_spread()).text
     assert "One site does better with a local-only model (not significantly): client-10 (−0.1)." in text
     assert "No sites gain significantly" in text
 
 
 def test_the_first_screen_names_the_test_sets_size() -> None:
-    assert "On 449 test rows" in first_screen(page(level()).text)
+    assert "On 449 test rows" in first_screen(page(evenly_spread()).text)
 
 
 def test_first_screen_says_baselines_have_no_noise() -> None:
@@ -33,7 +42,7 @@ def test_first_screen_says_baselines_have_no_noise() -> None:
 def test_largest_losses_are_named_first() -> None:
     alone = {client: 0.94 + 0.002 * index for index, client in enumerate(names(10))}
     scores = compared({"accuracy": 0.931}, {"accuracy": alone}, {"accuracy": 0.95}, {"accuracy": 0.1})
-    text = changed(plain(), **scores).text
+    text = page_with_changes(plain(), **scores).text
     assert "Ten sites do better with a local-only model (four of them significantly): client-10 (−2.7)," in text
 
 
@@ -59,7 +68,7 @@ def test_first_screen_names_clients_never_averaged() -> None:
 
 @pytest.mark.parametrize(("finished", "wrong"), [("rounds", False), ("patience", False), ("void", True), (None, True)])
 def test_abnormal_ending_is_highlighted(finished: str | None, wrong: bool) -> None:
-    report = changed(plain(), finished={"reason": finished, "round": 40})
+    report = page_with_changes(plain(), finished={"reason": finished, "round": 40})
     assert ('class="ending wrong"' in report.source) == wrong
 
 
@@ -67,25 +76,25 @@ def test_abnormal_ending_is_highlighted(finished: str | None, wrong: bool) -> No
     ("epsilon", "factor"), [(0.1, "1.11"), (0.5, "1.65"), (1.0, "2.72"), (2.0, "7.39"), (4.0, "55"), (8.0, "2 981")]
 )
 def test_the_factor_of_the_guarantee_is_never_rounded_down(epsilon: float, factor: str) -> None:
-    text = changed(private(), privacy=make_privacy(names(10), epsilon=epsilon)).text
+    text = page_with_changes(private(), privacy=make_privacy(names(10), epsilon=epsilon)).text
     assert f"by a factor of at most {factor}, plus 1 in 100 000." in text
     assert float(factor.replace(" ", "")) >= math.exp(epsilon)
 
 
 def test_exhausted_budget_is_stated() -> None:
     assert "Each site has spent its whole budget: ε = 4 (unit" in (
-        changed(private(), privacy=make_privacy(names(10), spent=(3.9999,))).text
+        page_with_changes(private(), privacy=make_privacy(names(10), spent=(3.9999,))).text
     )
 
 
 def test_clients_with_exhausted_budgets_are_named() -> None:
-    text = changed(private(), privacy=make_privacy(names(3), spent=(4.0, 2.0, 1.0))).text
+    text = page_with_changes(private(), privacy=make_privacy(names(3), spent=(4.0, 2.0, 1.0))).text
     assert "Sites have spent from ε = 1 (unit: one example, add-or-remove; δ = 1e-5) to ε = 4" in text
     assert "client-01 has nothing left." in text
 
 
 def test_the_terminal_has_the_tables_of_the_page() -> None:
-    text = results_in_words(RunFolder(Path("runs/level")), level()[0], verbose=True)
+    text = results_in_words(RunFolder(Path("runs/level")), evenly_spread()[0], verbose=True)
     lines = [" ".join(line.split()) for line in text.splitlines()]
     assert "Performance on 449 test rows" in lines
     assert any(line.startswith("accuracy") and line.endswith("+82.6 (79.6 to 85.6)") for line in lines)

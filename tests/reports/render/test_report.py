@@ -17,15 +17,15 @@ from fedbucket.reports.render.page import render
 from tests.support.reports.report_runs import (
     RUNS,
     UNSCORED,
-    changed,
     compared,
-    crowd,
     gain,
     hostile,
     make_privacy,
     make_summary,
+    many_clients,
     names,
     page,
+    page_with_changes,
     plain,
     private,
     regression,
@@ -181,12 +181,12 @@ def test_the_header_says_how_the_data_are_split_and_how_it_ended() -> None:
     ],
 )
 def test_early_stop_states_its_reason(reason: str, words: str) -> None:
-    report = changed(plain(), rounds=100, finished={"reason": reason, "round": 40})
+    report = page_with_changes(plain(), rounds=100, finished={"reason": reason, "round": 40})
     assert f"Stopped after 40 of 100 rounds: {words}" in report.text
 
 
 def test_running_study_is_not_called_finished() -> None:
-    assert "Not finished: 40 of 100 rounds so far" in changed(plain(), rounds=100, finished=None).text
+    assert "Not finished: 40 of 100 rounds so far" in page_with_changes(plain(), rounds=100, finished=None).text
 
 
 def test_page_without_dp_warns_of_leaks() -> None:
@@ -197,7 +197,7 @@ def test_page_without_dp_warns_of_leaks() -> None:
 
 
 def test_missing_privacy_record_means_no_privacy() -> None:
-    assert "assume that there was none" in changed(plain(), privacy=None).text
+    assert "assume that there was none" in page_with_changes(plain(), privacy=None).text
 
 
 def test_the_budget_is_printed_with_unit_adjacency_and_delta() -> None:
@@ -211,7 +211,7 @@ def test_identical_ledgers_share_one_row() -> None:
 
 
 def test_different_ledgers_get_separate_rows() -> None:
-    report = changed(private(), privacy=make_privacy(names(3), spent=(3.0, 2.0)))
+    report = page_with_changes(private(), privacy=make_privacy(names(3), spent=(3.0, 2.0)))
     assert [row[:3] for row in report.rows if row[-1] == "1e-5"] == [
         ["client-01 and client-03", "3.000", "1.000"],
         ["client-02", "2.000", "2.000"],
@@ -219,7 +219,7 @@ def test_different_ledgers_get_separate_rows() -> None:
 
 
 def test_spent_is_rounded_up_and_left_down() -> None:
-    report = changed(private(), privacy=make_privacy(names(10), spent=(3.9911,)))
+    report = page_with_changes(private(), privacy=make_privacy(names(10), spent=(3.9911,)))
     assert ["all ten sites", "3.992", "0.008", "4.000", "1e-5"] in report.rows
 
 
@@ -240,19 +240,19 @@ def test_page_lists_what_the_guarantee_does_not_cover() -> None:
 @pytest.mark.parametrize("missing", ["epsilon", "delta", "unit"])
 def test_a_budget_without_its_unit_or_delta_is_refused(missing: str) -> None:
     privacy = make_privacy(names(10)) | {missing: None, "by_client": {}}
-    report = changed(private(), privacy=privacy)
+    report = page_with_changes(private(), privacy=privacy)
     assert "none means anything without the others" in report.text
     assert not re.search(r"ε\W{0,3}\d", report.text)
 
 
 def test_a_large_budget_is_called_weak() -> None:
-    assert "weak guarantee" in changed(private(), privacy=make_privacy(names(10), epsilon=12.0)).text
+    assert "weak guarantee" in page_with_changes(private(), privacy=make_privacy(names(10), epsilon=12.0)).text
     assert "weak guarantee" not in page(private()).text
 
 
 def test_the_meaning_of_the_guarantee_fits_its_unit() -> None:
     privacy = make_privacy(names(10)) | {"unit": "client", "adjacency": "replace-one"}
-    text = changed(private(), privacy=privacy).text
+    text = page_with_changes(private(), privacy=privacy).text
     assert "ε = 4 and δ = 1e-5 for replacing all data of one site" in text
     assert "Changing the whole data set of one site changes the chance of whatever is seen" in text
     assert "by a factor of at most 55, plus 1 in 100 000" in text
@@ -261,7 +261,7 @@ def test_the_meaning_of_the_guarantee_fits_its_unit() -> None:
 
 def test_client_sampling_claims_no_amplification() -> None:
     sentence = "Which sites a round asks is public, so that the draw hides nobody: ε is that of all rounds."
-    assert sentence in changed(private(), privacy=make_privacy(names(10)) | {"sample": 3}).text
+    assert sentence in page_with_changes(private(), privacy=make_privacy(names(10)) | {"sample": 3}).text
     assert sentence not in page(private()).text
 
 
@@ -273,7 +273,7 @@ def test_the_lines_of_the_curve_are_labelled_where_they_end() -> None:
 
 def test_close_labels_do_not_overlap() -> None:
     scores = compared({"accuracy": 0.931}, {"accuracy": {"client-01": 0.9305}}, {"accuracy": 0.9312}, {"accuracy": 0.1})
-    report = changed(plain(), **scores)
+    report = page_with_changes(plain(), **scores)
     heights = [float(y) for y in re.findall(r'x="100%" dx="20" y="([\d.]+)" class="label', report.source)]
     assert len(heights) == 3
     first, second, third = sorted(heights)
@@ -326,14 +326,14 @@ def test_bytes_per_client_count_only_those_that_answered() -> None:
 
 
 def test_page_of_a_hundred_clients_stays_small() -> None:
-    report = page(crowd())
+    report = page(many_clients())
     drawn = [tag for tag, _, depth in report.elements if depth and tag not in {"title", "desc", "tspan"}]
     assert len(drawn) < 3000
     assert len(report.source) < 600_000
 
 
 def test_crowded_timeline_names_steps_and_slowest_clients() -> None:
-    report = page(crowd())
+    report = page(many_clients())
     places = [float(y) for y in re.findall(r'y="([\d.]+)" class="name end">', report.source)]
     assert len(places) == 4
     assert min(low - high for high, low in pairwise(places)) > 12  # px, the height of a letter
@@ -378,7 +378,7 @@ def test_unscored_run_has_a_note_and_no_empty_chart() -> None:
 def test_held_out_scores_are_shown_without_a_test_set() -> None:
     summary, _ = plain()
     by_client = {client: scores | {"own": True} for client, scores in summary["by_client"].items()}
-    report = changed(plain(), metrics={}, gains={}, test_examples=None, by_client=by_client)
+    report = page_with_changes(plain(), metrics={}, gains={}, test_examples=None, by_client=by_client)
     assert ["Site", "Rows", "Majority class", "Local-only", "Federated", "Pooled"] in [row[:6] for row in report.rows]
     assert "On their own held-out rows" in report.text
 
@@ -392,7 +392,7 @@ def test_site_rows_lead_if_as_many_as_the_test_set(rows, is_first) -> None:
         metrics = {"alone": {"accuracy": alone}, "federated": {"accuracy": 0.8}}
         gains = {"accuracy": {"gain": 0.8 - alone, "low": 0.75 - alone, "high": 0.85 - alone}}
         by_client[client] = {"rows": rows, "own": True, "metrics": metrics, "gains": gains}
-    report = changed(plain(), by_client=by_client)
+    report = page_with_changes(plain(), by_client=by_client)
     answer = report.attributes("content")[-1]
     assert answer.startswith("On their own held-out rows, 3 of 10 sites did better") == is_first
     assert ("was 80.0 %, against 84.0 % for local-only" in " ".join(answer.split())) == is_first
@@ -404,7 +404,7 @@ def test_site_rows_lead_if_as_many_as_the_test_set(rows, is_first) -> None:
 def test_ties_and_exact_scores_are_marked(make_run, is_private) -> None:
     metrics = {"alone": {"auc": 0.644}, "federated": {"auc": 0.644}}
     scores = {"rows": 500, "own": True, "metrics": metrics, "gains": {"auc": {"gain": 0.0}}}
-    report = changed(make_run(), by_client=dict.fromkeys(make_run()[0]["by_client"], scores))
+    report = page_with_changes(make_run(), by_client=dict.fromkeys(make_run()[0]["by_client"], scores))
     assert "both scored the same" in report.text
     assert "+0.0" not in report.text.split("AUC at each site")[1].split("Measured on")[0]
     assert ("The figures in this table have no noise" in report.text) == is_private
@@ -412,7 +412,7 @@ def test_ties_and_exact_scores_are_marked(make_run, is_private) -> None:
 
 def test_majority_class_remains_without_baselines() -> None:
     metrics = {"federated": {"accuracy": 0.931}, "constant": {"accuracy": 0.102}}
-    report = changed(plain(), metrics=metrics, gains={"constant": {"accuracy": gain(0.829)}}, by_client={})
+    report = page_with_changes(plain(), metrics=metrics, gains={"constant": {"accuracy": gain(0.829)}}, by_client={})
     assert report.rows[0] == ["Measure", "Federated", "Majority class"]
     assert "local-only" not in report.text
 
@@ -442,7 +442,7 @@ def test_a_round_that_carries_only_its_number_still_makes_a_row() -> None:
 
 
 def test_running_study_shows_its_metrics_so_far() -> None:
-    report = changed(plain(), finished=None, source="parent bucket", **UNSCORED)
+    report = page_with_changes(plain(), finished=None, source="parent bucket", **UNSCORED)
     assert "Not finished: 40 rounds so far" in report.text
     assert "the baselines follow once the run has finished" in report.text
     assert "as sites shared it" not in report.text

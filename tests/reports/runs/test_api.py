@@ -13,7 +13,7 @@ from torch.utils.data import TensorDataset
 import fedbucket
 from fedbucket.protocol.errors import FedbucketError, RunStopped, TaskError
 from tests.support.patience import PATIENCE
-from tests.support.reports.recorded_runs import CLIENTS, said, write_run
+from tests.support.reports.recorded_runs import CLIENTS, command_output, write_run
 from tests.support.ui.python_api import new_federation
 
 ROUNDS = {"rounds": 2}
@@ -35,7 +35,7 @@ def test_functions_and_task_file_give_the_same_model() -> None:
     functions = new_federation()
     threads = torch.get_num_threads()
     run = fedbucket.run("clinic", functions, changes=ROUNDS, baselines=False, quiet=True)
-    said("run", "clinic/federation.toml", "--set", "rounds=2", "--no-baselines", "--out", "by-command")
+    command_output("run", "clinic/federation.toml", "--set", "rounds=2", "--no-baselines", "--out", "by-command")
     assert run.summary["model_sha256"] == fedbucket.open("by-command").summary["model_sha256"]
     assert torch.get_num_threads() == threads, "torch is left to its owner as it was"
     assert run.summary["task"] is None
@@ -84,7 +84,7 @@ def test_api_and_command_give_the_same_error(call: Callable[[], object], command
     write_run("first")
     with pytest.raises(FedbucketError) as raised:
         call()
-    assert f"Error: {raised.value}" in said(*command, status=1)
+    assert f"Error: {raised.value}" in command_output(*command, status=1)
 
 
 def test_missing_file_is_a_fedbucket_error() -> None:
@@ -147,7 +147,9 @@ def test_custom_train_is_seeded_per_client_and_round() -> None:
 
 def test_custom_train_is_refused_under_example_level_dp() -> None:
     functions = new_federation() | {"train": add_one}
-    said("new", "private", "--model", "logistic", "--from", "clinic/data/hospital-a.csv", "clinic/data/hospital-b.csv")
+    command_output(
+        "new", "private", "--model", "logistic", "--from", "clinic/data/hospital-a.csv", "clinic/data/hospital-b.csv"
+    )
     with pytest.raises(RunStopped, match=r"hospital-a and hospital-b: .*impossible with a custom train"):
         fedbucket.run("private", functions, quiet=True)
     assert not list(Path("runs/private/buckets").glob("parent/*")), "nothing was begun"
@@ -155,7 +157,9 @@ def test_custom_train_is_refused_under_example_level_dp() -> None:
 
 def test_custom_train_works_under_client_level_dp() -> None:
     functions = new_federation() | {"train": add_one, "data": lambda source, split: None}
-    said("new", "private", "--model", "logistic", "--from", "clinic/data/hospital-a.csv", "clinic/data/hospital-b.csv")
+    command_output(
+        "new", "private", "--model", "logistic", "--from", "clinic/data/hospital-a.csv", "clinic/data/hospital-b.csv"
+    )
     for settings in Path("private").rglob("*.toml"):
         text = settings.read_text().replace('unit = "example"', 'unit = "client"')
         settings.write_text(text.replace("add-or-remove", "replace-one"))

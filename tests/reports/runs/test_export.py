@@ -10,7 +10,7 @@ import pytest
 
 from fedbucket.protocol.stores.file import FileStore
 from tests.support.federations.federation import Federation
-from tests.support.reports.recorded_runs import CLIENTS, said, write_run
+from tests.support.reports.recorded_runs import CLIENTS, command_output, write_run
 from tests.support.settings import PRIVATE
 from tests.support.stores.buckets import contents
 
@@ -32,7 +32,7 @@ def recorded_series(run: Path) -> dict[str, list[float]]:
 
 
 def test_csv_has_metrics_privacy_parameters_and_model(run: Path) -> None:
-    said("export", "clinic", "--to", "csv")
+    command_output("export", "clinic", "--to", "csv")
     exported: dict[str, list[float]] = {}
     for row in read_csv(run / "csv/metrics.csv"):
         if row["client"]:
@@ -56,7 +56,7 @@ def read_csv(path: Path) -> list[dict[str, str]]:
 
 
 def test_json_has_metrics_privacy_and_parameters(run: Path) -> None:
-    said("export", "clinic", "--to", "json", "--out", "there")
+    command_output("export", "clinic", "--to", "json", "--out", "there")
     exported = json.loads(Path("there/run.json").read_text())
     accuracies = [row["value"] for row in exported["metrics"] if row["metric"] == "test/accuracy"]
     assert accuracies == recorded_series(run)["test/accuracy"]
@@ -68,7 +68,7 @@ def test_held_out_metrics_of_clients_are_exported(run: Path) -> None:
     summary = json.loads((run / "summary.json").read_text())
     summary["by_client"]["client-02"] |= {"own": True, "metrics": {"federated": {"accuracy": 0.75}}}
     (run / "summary.json").write_text(json.dumps(summary))
-    said("export", "clinic", "--to", "csv")
+    command_output("export", "clinic", "--to", "csv")
     rows = [row for row in read_csv(run / "csv/metrics.csv") if row["metric"].startswith("held-back/")]
     assert rows == [{"round": "5", "metric": "held-back/accuracy", "client": "client-02", "value": "0.75"}]
 
@@ -77,9 +77,9 @@ def test_tensorboard_export_is_readable_and_idempotent(run: Path) -> None:
     pytest.importorskip("tensorboard", reason="tensorboard is not installed")
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-    said("export", "clinic", "--to", "tensorboard")
+    command_output("export", "clinic", "--to", "tensorboard")
     before = (run / "tensorboard/events.out.tfevents.0.fedbucket").read_bytes()
-    said("export", "clinic", "--to", "tensorboard")
+    command_output("export", "clinic", "--to", "tensorboard")
     assert (run / "tensorboard/events.out.tfevents.0.fedbucket").read_bytes() == before
     events = EventAccumulator(str(run / "tensorboard"))
     events.Reload()
@@ -98,7 +98,7 @@ def test_mlflow_defaults_to_a_local_database(run: Path, monkeypatch: pytest.Monk
     monkeypatch.delenv("MLFLOW_TRACKING_URI", raising=False)
     from mlflow import MlflowClient
 
-    said("export", "clinic", "--to", "mlflow")
+    command_output("export", "clinic", "--to", "mlflow")
     client: Any = MlflowClient("sqlite:///mlflow.db")
     (mlflow_run,) = client.search_runs([client.get_experiment_by_name("digits").experiment_id])
     for name, values in recorded_series(run).items():
@@ -125,7 +125,7 @@ def test_repeated_mlflow_export_adds_only_new_rounds(run: Path, monkeypatch: pyt
     for rounds, finished in ((2, None), (5, summary["finished"]), (5, summary["finished"])):
         (run / "rounds.jsonl").write_text("".join(journal.splitlines(keepends=True)[:rounds]))
         (run / "summary.json").write_text(json.dumps(summary | {"finished": finished}))
-        said("export", "clinic", "--to", "mlflow", "--out", tracking_uri)
+        command_output("export", "clinic", "--to", "mlflow", "--out", tracking_uri)
     client: Any = MlflowClient(tracking_uri)
     (mlflow_run,) = client.search_runs([client.get_experiment_by_name("digits").experiment_id])
     steps = [point.step for point in client.get_metric_history(mlflow_run.info.run_id, "test/accuracy")]
@@ -135,32 +135,32 @@ def test_repeated_mlflow_export_adds_only_new_rounds(run: Path, monkeypatch: pyt
 
 @pytest.mark.parametrize("rounds", [0, 2])
 def test_the_export_of_an_unfinished_run_says_so_once(run, rounds):
-    assert "Not finished" not in said("export", "clinic", "--to", "csv")
+    assert "Not finished" not in command_output("export", "clinic", "--to", "csv")
     summary = json.loads((run / "summary.json").read_text())
     lines = (run / "rounds.jsonl").read_text().splitlines(keepends=True)
     (run / "summary.json").write_text(json.dumps({"name": "digits", "settings": summary["settings"]}))
     (run / "rounds.jsonl").write_text("".join(lines[:rounds]))
-    assert said("export", "clinic", "--to", "csv").count("warning: Not finished") == 1
+    assert command_output("export", "clinic", "--to", "csv").count("warning: Not finished") == 1
 
 
 def test_unreachable_server_gives_a_one_line_error() -> None:
     pytest.importorskip("mlflow", reason="mlflow is not installed")
-    output = said("export", "clinic", "--to", "mlflow", "--out", "http://127.0.0.1:9", status=1)
+    output = command_output("export", "clinic", "--to", "mlflow", "--out", "http://127.0.0.1:9", status=1)
     assert output.startswith("Error: MLflow at http://127.0.0.1:9: ")
     assert output.count("\n") == 1
 
 
 def test_missing_tool_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedbucket.extras.find_spec", lambda library: None)
-    assert "pip install 'fedbucket[tensorboard]'" in said("export", "clinic", "--to", "tensorboard", status=1)
+    assert "pip install 'fedbucket[tensorboard]'" in command_output("export", "clinic", "--to", "tensorboard", status=1)
 
 
 def test_bucket_can_be_exported(tmp_path: Path) -> None:
     bucket = FileStore(tmp_path / "bucket")
     for key, data in contents(Federation().run().parent_bucket).items():
         bucket.create(key, data)
-    assert "--out FOLDER" in said("export", bucket.url, "--to", "json", status=2)
-    said("export", bucket.url, "--to", "json", "--out", "there")
+    assert "--out FOLDER" in command_output("export", bucket.url, "--to", "json", status=2)
+    command_output("export", bucket.url, "--to", "json", "--out", "there")
     assert {row["round"] for row in json.loads(Path("there/run.json").read_text())["metrics"]} == {0, 1, 2}
     newest = bucket.read("orchard/public/models/000003.safetensors")
     assert Path("there/model.safetensors").read_bytes() == newest

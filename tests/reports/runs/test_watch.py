@@ -26,7 +26,7 @@ from fedbucket.ui.cli.operate import watch
 from fedbucket.ui.cli.operate.watch import draw_sparkline, format_view
 from tests.support.federations.federation import Federation
 from tests.support.patience import PATIENCE
-from tests.support.reports.recorded_runs import said
+from tests.support.reports.recorded_runs import command_output
 from tests.support.settings import CLIENTS, PRIVATE, federation_settings
 from tests.support.stores.buckets import contents
 from tests.support.ui.terminal import terminal
@@ -142,9 +142,9 @@ def test_without_a_terminal_prints_once_or_refuses(tmp_path: Path, monkeypatch: 
     bucket = FileStore(tmp_path / "bucket")
     for key, data in contents(Federation().run().parent_bucket).items():
         bucket.create(key, data)
-    assert said("watch", bucket.url) == "orchard: finished after 3 rounds\n"
-    assert "expected a run's folder" in said("watch", "nothing", status=1)
-    assert "expected a study in its shared bucket" in said("watch", (tmp_path / "empty").as_uri(), status=1)
+    assert command_output("watch", bucket.url) == "orchard: finished after 3 rounds\n"
+    assert "expected a run's folder" in command_output("watch", "nothing", status=1)
+    assert "expected a study in its shared bucket" in command_output("watch", (tmp_path / "empty").as_uri(), status=1)
 
 
 def test_live_page_is_local_and_polls_until_finished() -> None:
@@ -173,4 +173,4 @@ def test_folder_that_only_holds_statistics_studies_names_them(tmp_path, monkeypa
     monkeypatch.chdir(tmp_path)
     (tmp_path / "runs/heart/heart-counts-1").mkdir(parents=True)
     (tmp_path / "runs/heart/heart-counts-1/summary.json").write_text("{}")
-    assert "runs/heart/heart-counts-1" in said("export", "heart", "--to", "docx", status=1)
+    assert "runs/heart/heart-counts-1" in command_output("export", "heart", "--to", "docx", status=1)

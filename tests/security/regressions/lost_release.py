@@ -21,7 +21,7 @@ from fedbucket.client import rounds
 from fedbucket.client.ledger import round_account as account
 from fedbucket.protocol.stores import Store
 from tests.support.federations.arithmetic import FIRST, model_file
-from tests.support.federations.private import RELEASE, UPDATE, Private, agreed
+from tests.support.federations.private import RELEASE, UPDATE, PrivateFederation, agreed_settings
 
 MODEL = "orchard/public/models/000000.safetensors"
 ASKED_AGAIN = 3  # times
@@ -51,7 +51,7 @@ def ask_again(
         accident: what happens to private state before the parent asks again.
         new_models: whether the parent asks with another model each time.
     """
-    federation = Private(agreed(mechanism, inboxes=False))
+    federation = PrivateFederation(agreed_settings(mechanism, inboxes=False))
     federation.start()
     refused_by = None
     for attempt in range(1 + ASKED_AGAIN):

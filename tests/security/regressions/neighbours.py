@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from fedbucket.learners.neural.per_example.slots import Slots, count_slots, random_slots
-from tests.support.neural.clipped import in_order, without
+from tests.support.neural.clipped import in_order, slots_without_row
 from tests.support.neural.position_search import hostile
 from tests.support.neural.uneven import uneven_rounding
 
@@ -44,7 +44,7 @@ def compare_neighbours(name: str, released: Released) -> dict[str, Any]:
             control = max(control, movement(in_order(rows), in_order(rows - 1, rows)))
             for _ in range(4):
                 slots = random_slots(rows, count_slots(rows), np.random.default_rng(draw.getrandbits(32)).random)
-                seen = max(seen, movement(slots, without(slots, 0)))
+                seen = max(seen, movement(slots, slots_without_row(slots, 0)))
         if control > BROKEN:
             break
     return {"case": name, "claimed": 1.0, "seen": seen, "control": control, "refused_by": None}

@@ -13,7 +13,15 @@ from fedbucket.protocol.errors import LedgerError
 from fedbucket.protocol.weights import layout
 from tests.security.regressions import lost_release
 from tests.support.federations.arithmetic import FIRST
-from tests.support.federations.private import LEDGER, MECHANISMS, RELEASE, UPDATE, WITHDRAWN, Private, agreed
+from tests.support.federations.private import (
+    LEDGER,
+    MECHANISMS,
+    RELEASE,
+    UPDATE,
+    WITHDRAWN,
+    PrivateFederation,
+    agreed_settings,
+)
 from tests.support.stores.buckets import Bucket
 
 LAST_RELEASE = str(keys.Release("orchard", 1))
@@ -55,12 +63,12 @@ CORRUPTIONS = [truncated, emptied, of_the_round_before, without_its_entry]
 
 
 @pytest.fixture(params=["noted", "not noted"])
-def answered(request: pytest.FixtureRequest) -> Private:
+def answered(request: pytest.FixtureRequest) -> PrivateFederation:
     """A federation in which alder has released two rounds, and whose parent has lost the second answer.
 
     "not noted" means that the ledger lacks that release's digest, because of a crash or a truncation.
     """
-    federation = Private(agreed("example", rounds=3))
+    federation = PrivateFederation(agreed_settings("example", rounds=3))
     federation.start()
     federation.deliver_until(keys.Answer("orchard", "alder", 1))
     federation.parent_bucket.remove(str(keys.Answer("orchard", "alder", 1)))
@@ -70,7 +78,7 @@ def answered(request: pytest.FixtureRequest) -> Private:
 
 
 @pytest.mark.parametrize("corrupt", CORRUPTIONS, ids=lambda corrupt: corrupt.__name__)
-def test_corrupted_release_is_not_uploaded(answered: Private, corrupt: Callable[[Bucket], bytes]) -> None:
+def test_corrupted_release_is_not_uploaded(answered: PrivateFederation, corrupt: Callable[[Bucket], bytes]) -> None:
     state = answered.states["alder"]
     uploads = answered.uploads()
     state.replace(LAST_RELEASE, corrupt(state))
@@ -80,7 +88,7 @@ def test_corrupted_release_is_not_uploaded(answered: Private, corrupt: Callable[
 
 
 def test_second_draw_under_one_charge_is_not_uploaded() -> None:
-    federation = Private(agreed("example")).opened()
+    federation = PrivateFederation(agreed_settings("example")).opened()
     federation.train()
     uploads = federation.uploads()
     state = federation.states["alder"]
@@ -91,7 +99,7 @@ def test_second_draw_under_one_charge_is_not_uploaded() -> None:
     assert federation.uploads() == uploads
 
 
-def test_stored_release_is_uploaded_again_unchanged(answered: Private) -> None:
+def test_stored_release_is_uploaded_again_unchanged(answered: PrivateFederation) -> None:
     uploads = answered.uploads()
     charges = answered.charges()
     answered.train(round_=1)
@@ -100,7 +108,7 @@ def test_stored_release_is_uploaded_again_unchanged(answered: Private) -> None:
     assert answered.learners["alder"].calls == [0, 1]
 
 
-def test_release_without_its_charge_is_not_uploaded(answered: Private) -> None:
+def test_release_without_its_charge_is_not_uploaded(answered: PrivateFederation) -> None:
     for number in (3, 4):
         answered.states["alder"].remove(f"{LEDGER}{number:06d}.json")
     with pytest.raises(LedgerError, match="missing from the privacy ledger; restore"):
@@ -108,7 +116,7 @@ def test_release_without_its_charge_is_not_uploaded(answered: Private) -> None:
 
 
 def test_a_lost_withdrawal_is_made_again_and_costs_nothing() -> None:
-    federation = Private(agreed("example")).opened()
+    federation = PrivateFederation(agreed_settings("example")).opened()
     federation.granted(0.5)
     for _ in range(2):
         federation.train()
@@ -123,7 +131,7 @@ def test_a_lost_withdrawal_is_made_again_and_costs_nothing() -> None:
 
 def test_legacy_charge_allows_only_its_stored_release() -> None:
     """Entries of earlier versions have no digests, so the client cannot know whether a missing release was uploaded."""
-    federation = Private(agreed("example")).opened()
+    federation = PrivateFederation(agreed_settings("example")).opened()
     mechanism = mechanism_of(federation.settings, "alder")
     state = federation.states["alder"]
     assert mechanism is not None

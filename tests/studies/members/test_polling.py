@@ -10,7 +10,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.stores import exists
 from tests.support.studies.consortium import Consortium
 from tests.support.studies.member_folders import MemberFolders
-from tests.support.studies.polling import Enough, run_client
+from tests.support.studies.polling import StopPolling, run_client
 
 
 def test_pauses_grow_to_a_minute_unless_fixed():
@@ -55,7 +55,7 @@ def test_member_polls_slowly_when_idle_and_fast_in_rounds(tmp_path, monkeypatch)
         if number >= 49:
             grove.step()
         if exists(grove.bucket, str(keys.Finished("grove.first"))):
-            raise Enough
+            raise StopPolling
 
     run_client(grove, monkeypatch, between_polls)
     assert pauses[0] == 1
@@ -84,7 +84,7 @@ def test_running_client_waits_for_valid_settings(tmp_path, monkeypatch):
         elif number == 2:
             file.write_text(settings + "[file]\ntitle_lines = 1\n")
         elif number == 3:
-            raise Enough
+            raise StopPolling
 
     run_client(grove, monkeypatch, between_polls)
     assert answered == [False, False, False, True]

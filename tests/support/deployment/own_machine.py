@@ -34,7 +34,7 @@ PLAIN = federation_settings(
 )
 
 
-class Own:
+class ClientMachine:
     """One client's machine, and the parent bucket.
 
     Args:
@@ -94,7 +94,7 @@ class Own:
             return process.returncode, stderr
 
 
-def await_that(condition: Callable[[], bool], process: subprocess.Popen[str] | None = None) -> None:
+def wait_until(condition: Callable[[], bool], process: subprocess.Popen[str] | None = None) -> None:
     """Wait until the condition holds. Fail if `process` exits first."""
     deadline = time.monotonic() + PATIENCE
     while not condition():

@@ -14,7 +14,7 @@ TASK = ROOT / "examples/digits/task.py"
 RUNS = ("torch/__init__.py", "torch/lib/libtorch_cpu.so", "torch/bin/torch_shm_manager", "torch/testing/__init__.py")
 
 
-def filled(folder: Path, *names: str) -> Path:
+def write_large_files(folder: Path, *names: str) -> Path:
     """Write a file of 1 MB for each name, and return the folder."""
     for name in names:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -22,7 +22,7 @@ def filled(folder: Path, *names: str) -> Path:
     return folder
 
 
-def packaged(out: Path, *options: str) -> str:
+def run_package(out: Path, *options: str) -> str:
     """Run `fedbucket package azure`, and return its output."""
     result = CliRunner().invoke(main, ["package", "azure", "--out", str(out), "--task", str(TASK), *options])
     assert result.exit_code == 0, result.output

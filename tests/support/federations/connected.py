@@ -17,7 +17,7 @@ EXAMPLES = {"north": 300, "south": 200, "west": 100}
 INITIAL = {"w": np.zeros((2, 3), np.float32), "scale": np.ones((), np.float32), "steps": np.array(7)}
 
 
-def must(*arguments):
+def run_successfully(*arguments):
     """Run a command that must succeed, and return its output with normalized whitespace."""
     result = run(*arguments)
     assert result.exit_code == 0, result.output
@@ -27,7 +27,9 @@ def must(*arguments):
 def create(folder, *options, initial=INITIAL):
     np.savez(folder / "initial.npz", **initial)
     clients = [f"--client={client}={examples}" for client, examples in EXAMPLES.items()]
-    return must("new", folder / "loop", "--weights", folder / "initial.npz", "--rounds", 2, *clients, *options)
+    return run_successfully(
+        "new", folder / "loop", "--weights", folder / "initial.npz", "--rounds", 2, *clients, *options
+    )
 
 
 def poll(connection):
@@ -38,7 +40,7 @@ def poll(connection):
         return None
 
 
-def shifted(weights, by):
+def shift_weights(weights, by):
     return {name: array + by for name, array in weights.items()}
 
 
@@ -56,8 +58,8 @@ class Federation:
             pins = f'parent = "{self.bucket.url}"\nsettings_sha256 = "{self.settings.sha256}"\n'
             self.file(client).write_text(state + self.file(client).read_text() + pins)
             if self.settings.guarantee:
-                must("privacy", "open", self.file(client))
-        self.start_output = must("start", self.folder / "federation.toml", "--parent", self.bucket.url)
+                run_successfully("privacy", "open", self.file(client))
+        self.start_output = run_successfully("start", self.folder / "federation.toml", "--parent", self.bucket.url)
 
     def file(self, client="north"):
         return self.folder / "clients" / f"{client}.toml"
@@ -68,7 +70,7 @@ class Federation:
     def sweep(self):
         rounds.sweep(rounds.Parent(self.bucket, open_store, 0), uuid.uuid4().hex)
 
-    def finish_round(self, train=lambda client, weights: shifted(weights, 1)):
+    def finish_round(self, train=lambda client, weights: shift_weights(weights, 1)):
         """Let every client that has not answered submit, each step from a new connection."""
         self.answer_round(lambda client, round_: round_.submit(train(client, round_.weights)))
 

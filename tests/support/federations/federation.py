@@ -27,7 +27,7 @@ from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import FIRST, Learner, model_file
 from tests.support.settings import client_settings, federation_settings
 from tests.support.stores.buckets import Bucket, Clock, contents, foreign_keys
-from tests.support.stores.watched import tolerated
+from tests.support.stores.watched import suppress_injected_failures
 
 TIME_LIMIT = 20  # seconds that a function may run
 _SWEEP_INTERVAL = 10  # seconds between two firings of the timers while nothing happens
@@ -169,10 +169,10 @@ class Federation:
 
     def sweep(self) -> None:
         """Fire the timers of the parent and of every client."""
-        with tolerated():
+        with suppress_injected_failures():
             self.sweep_parent()
         for client in self.settings.roster:
-            with tolerated():
+            with suppress_injected_failures():
                 self.sweep_client(client)
 
     def sweep_parent(self) -> None:
@@ -297,7 +297,7 @@ class Federation:
             self._delivered.add(event)
             self.events.append(event)
         done = False
-        with tolerated():
+        with suppress_injected_failures():
             self.deliver(event)
             done = True
         if retries and not done:
@@ -322,7 +322,7 @@ class Federation:
         return self.watch(self.inboxes[url.removeprefix("gs://")])
 
 
-def copied(federation: Federation, without: str | None = None) -> Bucket:
+def copy_bucket(federation: Federation, without: str | None = None) -> Bucket:
     """Return another bucket with the same objects, at other versions and times."""
     copy = Bucket(federation.clock)
     copy.create("another/object.json", b"{}")

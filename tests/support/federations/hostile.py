@@ -44,7 +44,7 @@ PATHS = (
 
 
 @st.composite
-def documents(draw: st.DrawFn, original: bytes) -> bytes:
+def corrupted_documents(draw: st.DrawFn, original: bytes) -> bytes:
     """Corrupt up to two values of a valid JSON document, and sometimes its bytes as well."""
     content = json.loads(original)
     tokens = []
@@ -63,7 +63,7 @@ def documents(draw: st.DrawFn, original: bytes) -> bytes:
     for mark, token in tokens:
         text = text.replace(json.dumps(mark), token)
     if draw(st.booleans()):
-        return draw(changed(text.encode(errors="replace")))
+        return draw(corrupted_bytes(text.encode(errors="replace")))
     return text.encode(errors="replace")
 
 
@@ -82,7 +82,7 @@ def _change(draw: st.DrawFn, node: Any, name: Any, mark: str) -> None:
 
 
 @st.composite
-def changed(draw: st.DrawFn, data: bytes) -> bytes:
+def corrupted_bytes(draw: st.DrawFn, data: bytes) -> bytes:
     """Return `data` with bytes changed, cut, doubled or appended."""
     for _ in range(draw(st.integers(1, 3))):
         begin = draw(st.integers(0, len(data)))
@@ -125,11 +125,11 @@ def weight_files(draw: st.DrawFn, shapes: Mapping[str, tuple[int, ...]], metadat
         _corrupt_header(draw, header)
     text = json.dumps(header).encode()
     if draw(st.integers(0, 3)) == 0:
-        text = draw(documents(text))
+        text = draw(corrupted_documents(text))
     length = draw(st.sampled_from((len(text),) * 6 + (len(text) + len(body), *_LENGTHS)))
     data = length.to_bytes(8, "little") + text + body
     if draw(st.integers(0, 3)) == 0:
-        return draw(changed(data))
+        return draw(corrupted_bytes(data))
     return data
 
 

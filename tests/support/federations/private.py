@@ -50,13 +50,15 @@ UPDATE = str(keys.Answer("orchard", "alder", 0))
 UPDATE_WITHDRAWN = str(keys.Answer("orchard", "alder", 0, withdrawn=True))
 
 
-def agreed(mechanism: str, rounds: int = 2, clients: tuple[str, ...] = PAIR, **sections: Any) -> FederationSettings:
+def agreed_settings(
+    mechanism: str, rounds: int = 2, clients: tuple[str, ...] = PAIR, **sections: Any
+) -> FederationSettings:
     """Return settings with one of MECHANISMS. By default, the quorum is the whole roster."""
     quorum = sections.pop("quorum", len(clients))
     return federation_settings(clients, rounds=rounds, quorum=quorum, privacy=MECHANISMS[mechanism], **sections)
 
 
-class Private(Federation):
+class PrivateFederation(Federation):
     """A federation in which the clients' own settings, training and noise can be changed.
 
     Attributes:
@@ -79,7 +81,7 @@ class Private(Federation):
 
         return self.change(replace(client, normals=normals))
 
-    def opened(self) -> "Private":
+    def opened(self) -> "PrivateFederation":
         """Start, and let every client have its first ticket, unanswered."""
         self.start()
         self.offline = set(self.settings.roster)
@@ -116,7 +118,7 @@ class Private(Federation):
         data = self.parent_bucket.read(str(keys.Answer(self.settings.name, client, round_)))
         return layout.load(data), layout.layout_of(data).metadata
 
-    def run_rounds(self, rounds: int) -> "Private":
+    def run_rounds(self, rounds: int) -> "PrivateFederation":
         """Deliver events until so many rounds have closed."""
         self.deliver_until(keys.Model(self.settings.name, rounds))
         return self
@@ -127,7 +129,7 @@ class Private(Federation):
         return json.loads(metadata["privacy"])
 
 
-def with_history(federation: Private) -> Private:
+def with_history(federation: PrivateFederation) -> PrivateFederation:
     """Add a small charge of another federation to alder's ledger."""
     earlier = Spending("meadow", "e" * 64, 0, "test", (GaussianRelease(50.0),))
     budget = federation.client("alder").settings.budget
@@ -157,11 +159,11 @@ def oracle_epsilon(gaussians: list[float], sampled: list[tuple[float, float, int
     return float(accountant.get_epsilon(DELTA))
 
 
-def real(folder: Path, settings: FederationSettings, *extra_code: str) -> Private:
+def federation_with_task(folder: Path, settings: FederationSettings, *extra_code: str) -> PrivateFederation:
     """Return a federation in which alder trains a real task on twelve examples."""
     write_task(folder, *extra_code)
     write_data(folder / "own.npz")
-    federation = Private(settings)
+    federation = PrivateFederation(settings)
     site_settings = client_settings("alder", settings).model_copy(update={"data": "own.npz"})
     generator = np.random.default_rng(5)
     learn = LocalTraining(site_settings, folder, generator.standard_normal, generator.random)
@@ -172,7 +174,7 @@ def real(folder: Path, settings: FederationSettings, *extra_code: str) -> Privat
     return federation
 
 
-def outcome(federation: Private, client: str) -> tuple[str | None, str]:
+def outcome(federation: PrivateFederation, client: str) -> tuple[str | None, str]:
     """Let the parent validate a client's first update, and return the rejection code and the outcome."""
     parent_rounds.record(federation.parent, keys.Answer("orchard", client, 0))
     receipt = federation.receipt(client, 0)

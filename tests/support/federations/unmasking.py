@@ -5,7 +5,7 @@ from fedbucket.protocol.records import Outcome, UnmaskRequest
 from tests.support.federations.masked import MaskedFederation, masked_settings
 
 
-def opened(rounds: int = 1, **sections: object) -> MaskedFederation:
+def start_unmasking(rounds: int = 1, **sections: object) -> MaskedFederation:
     """Return a federation whose first cohort waits for its masks to be removed."""
     federation = MaskedFederation(masked_settings(rounds=rounds, **sections)).start()
     federation.deliver_until(keys.UnmaskTicket("orchard", 0))
@@ -23,13 +23,13 @@ def outcome(federation: MaskedFederation, round_: int = 0) -> Outcome:
     return Outcome.from_bytes(federation.parent_bucket.read(key), key)
 
 
-def replaced(federation: MaskedFederation, key: keys.Key, data: bytes) -> None:
+def replace_object(federation: MaskedFederation, key: keys.Key, data: bytes) -> None:
     """Replace an object in the parent bucket."""
     federation.parent_bucket.remove(str(key))
     federation.parent_bucket.create(str(key), data)
 
 
-def garbled(federation: MaskedFederation, dealer: str, recipients: tuple[str, ...]) -> None:
+def garble_shares(federation: MaskedFederation, dealer: str, recipients: tuple[str, ...]) -> None:
     """Overwrite with zeros the shares that `dealer` sealed for `recipients`."""
     for recipient in recipients:
         original = request(federation, recipient)
@@ -38,4 +38,4 @@ def garbled(federation: MaskedFederation, dealer: str, recipients: tuple[str, ..
             if member.client == dealer:
                 members[index] = member.model_copy(update={"row": b"\0" * len(member.row)})
         changed = original.model_copy(update={"members": tuple(members)})
-        replaced(federation, keys.UnmaskRequest("orchard", recipient, 0), changed.to_bytes())
+        replace_object(federation, keys.UnmaskRequest("orchard", recipient, 0), changed.to_bytes())

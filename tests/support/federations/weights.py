@@ -9,7 +9,7 @@ from fedbucket.protocol.weights.file import WeightFile, open_weights
 from tests.support.federations.arithmetic import Arrays, file_of
 
 
-def opened(data: bytes, store: Store | None = None, key: str = "file") -> WeightFile:
+def store_and_open(data: bytes, store: Store | None = None, key: str = "file") -> WeightFile:
     """Store and open a weight file, by default in a new in-memory store."""
     store = store or MemoryStore(lambda: 0.0)
     store.create(key, data)
@@ -18,7 +18,7 @@ def opened(data: bytes, store: Store | None = None, key: str = "file") -> Weight
 
 def files_of(members: Sequence[Arrays]) -> list[WeightFile]:
     """Return an open weight file for each member's arrays."""
-    return [opened(file_of(arrays, {})) for arrays in members]
+    return [store_and_open(file_of(arrays, {})) for arrays in members]
 
 
 def next_file(model: WeightFile, rule: Rule | None, workers: int = 1) -> tuple[bytes, Change]:

@@ -10,7 +10,7 @@ NOISE = total_noise(4.0, masked=False, clients=3)
 FLAG = {"kind": "category", "levels": ["0", "1"]}
 
 
-def misfit(kind, count=5000, spread=0.8, **more):
+def make_misspecified(kind, count=5000, spread=0.8, **more):
     """Return a table and rows for a misspecified model.
 
     A skewed marker acts through its logarithm, but enters the model linearly. Counts are overdispersed.

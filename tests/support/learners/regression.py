@@ -49,12 +49,12 @@ def assert_equals_reference(coefficients, reference, tolerance=1e-6):
         np.testing.assert_allclose([by_term[term][field] for term in terms], expected, rtol=tolerance)
 
 
-def bounded(table, low, high):
+def with_target_range(table, low, high):
     """Return the table with an agreed range for its target."""
     target = table.columns["y"].model_copy(update={"range": (low, high)})
     return table.model_copy(update={"columns": {**table.columns, "y": target}})
 
 
-def changed(table, **changes):
+def with_regression_changes(table, **changes):
     """Return the table with changes to its regression section."""
     return table.model_copy(update={table.model: table.regression.model_copy(update=changes)})

@@ -115,7 +115,7 @@ def cli(*arguments, status=0):
     return invocation
 
 
-def predicted(model, table, *options):
+def run_predict(model, table, *options):
     """Run `fedbucket predict`, and return its rows as dictionaries."""
     output = cli("predict", model, table, *options).stdout
     return list(csv.DictReader(io.StringIO(output, newline="")))

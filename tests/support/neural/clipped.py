@@ -31,7 +31,7 @@ def in_order(rows: int, declared: int | None = None) -> Slots:
     return np.where(places < rows, places, PADDING_SLOT)
 
 
-def without(slots: Slots, row: int) -> Slots:
+def slots_without_row(slots: Slots, row: int) -> Slots:
     """Return the slots of the neighbouring dataset that lacks one row. All other rows keep their slots."""
     return np.where(slots == row, PADDING_SLOT, slots - (slots > row))
 

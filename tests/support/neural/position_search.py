@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 from fedbucket.learners.neural.per_example.slots import Slots, count_slots, random_slots
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.training import count_correct
-from tests.support.neural.clipped import clipped_gradient_sum, in_order, narrow_sums, without
+from tests.support.neural.clipped import clipped_gradient_sum, in_order, narrow_sums, slots_without_row
 from tests.support.neural.position_models import BODIES
 from tests.support.neural.uneven import uneven_rounding
 
@@ -86,9 +86,9 @@ def compare(draw: Random, layer: str, device: str) -> Compared:
         neighbour_sum = _sum(model, x[others], y[others], neighbour_slots, size)
         return float((full_sum - neighbour_sum).norm())
 
-    moved = movement(with_outlier, slots, without(slots, row), micro_batch)
+    moved = movement(with_outlier, slots, slots_without_row(slots, row), micro_batch)
     control = movement(x, in_order(rows), in_order(rows - 1, rows), CONTROL_MICRO_BATCH)
-    count = _count(model, with_outlier, y, slots) - _count(model, x[others], y[others], without(slots, row))
+    count = _count(model, with_outlier, y, slots) - _count(model, x[others], y[others], slots_without_row(slots, row))
     return Compared(layer, moved, abs(count), control)
 
 

@@ -13,7 +13,7 @@ from tests.support.settings import federation_settings
 CLIENTS = names(3)
 
 
-def said(*arguments: object, status: int = 0) -> str:
+def command_output(*arguments: object, status: int = 0) -> str:
     """Run a command, assert its exit status, and return its output."""
     invocation = CliRunner().invoke(main, list(map(str, arguments)))
     assert invocation.exit_code == status, (
@@ -43,13 +43,16 @@ def write_run(name: str, correct: int = 90, answer: int = 30, spent: float | Non
     summary = make_summary(CLIENTS, rounds, metrics={"federated": {"accuracy": correct / 100}}, **more)
     (folder / "summary.json").write_text(json.dumps(summary))
     (folder / "rounds.jsonl").write_text("".join(json.dumps(line) + "\n" for line in rounds))
-    scores = {"federated": {"": scored(correct)}, "constant": {"": scored(answer) | {"answer": "majority class"}}}
+    scores = {
+        "federated": {"": make_scores(correct)},
+        "constant": {"": make_scores(answer) | {"answer": "majority class"}},
+    }
     (folder / "comparison.json").write_text(json.dumps(scores))
     (folder / "model.safetensors").write_bytes(b"weights")
     return folder
 
 
-def scored(correct: int) -> dict[str, Any]:
+def make_scores(correct: int) -> dict[str, Any]:
     """Scores on 100 rows in ten groups, row r being in group r % 10."""
     parts = [sum(row < correct for row in range(100) if row % 10 != out) / 90 for out in range(10)]
     return {"rows": 100, "metrics": {"accuracy": correct / 100}, "partial": [{"accuracy": part} for part in parts]}

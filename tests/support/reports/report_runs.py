@@ -210,7 +210,7 @@ def hostile() -> tuple[Json, list[Json]]:
     return summary, rounds
 
 
-def crowd() -> tuple[Json, list[Json]]:
+def many_clients() -> tuple[Json, list[Json]]:
     rounds = make_rounds(names(100), 100, size=4_000_000, void=(50,))
     spent = [1.2, 2.4, 3.3, 3.991]
     return make_summary(names(100), rounds, privacy=make_privacy(names(100), spent=spent)), rounds
@@ -248,7 +248,7 @@ def untrained() -> tuple[Json, list[Json]]:
     return make_summary(names(3), rounds, finished={"reason": "void", "round": 3}, planned_rounds=20), rounds
 
 
-def level() -> tuple[Json, list[Json]]:
+def evenly_spread() -> tuple[Json, list[Json]]:
     """Evenly spread data, with gains that are not statistically significant."""
     clients = names(10)
     alone = {client: 0.9 + 0.003 * index for index, client in enumerate(clients)}
@@ -262,11 +262,11 @@ RUNS = {
     "private": private,
     "unscored": unscored,
     "hostile": hostile,
-    "crowd": crowd,
+    "crowd": many_clients,
     "single": single,
     "unstarted": unstarted,
     "regression": regression,
-    "level": level,
+    "level": evenly_spread,
     "untrained": untrained,
     "masked": masked,
 }
@@ -328,7 +328,7 @@ def page(run: tuple[Json, list[Json]]) -> Page:
     return Page(render(*run))
 
 
-def changed(run: tuple[Json, list[Json]], **values: Any) -> Page:
+def page_with_changes(run: tuple[Json, list[Json]], **values: Any) -> Page:
     """Return the page of a run with these values replaced in its summary."""
     summary, rounds = run
     return page((summary | values, rounds))

@@ -17,7 +17,7 @@ from fedbucket.protocol.stores import PrunableStore, open_store
 from fedbucket.protocol.stores.file import FileStore
 from fedbucket.protocol.stores.memory import MemoryStore
 from tests.support.servers.emulators import running
-from tests.support.stores.behind import behind
+from tests.support.stores.behind import open_with_sdk
 
 CONFORMANCE = "FEDBUCKET_CONFORMANCE"  # names the bucket to be tested instead: see conformance.py
 
@@ -98,9 +98,9 @@ def file(folder: Path) -> Iterator[Bucket]:
 def emulated(cloud: str, _: Path) -> Iterator[Bucket]:
     """A new bucket in the emulator of that cloud."""
     with running(cloud) as url:
-        behind(url).make()
+        open_with_sdk(url).make()
         store = open_store(url)
-        yield Bucket(store, behind(url).replace)
+        yield Bucket(store, open_with_sdk(url).replace)
 
 
 @contextmanager
@@ -108,9 +108,9 @@ def real(url: str, _: Path) -> Iterator[Bucket]:
     """Use a new prefix in an existing bucket, and clear it afterwards."""
     url = f"{url}/{uuid.uuid4().hex[:12]}"
     try:
-        yield Bucket(open_store(url), behind(url).replace)
+        yield Bucket(open_store(url), open_with_sdk(url).replace)
     finally:
-        behind(url).clear()
+        open_with_sdk(url).clear()
 
 
 if CONFORMANCE in os.environ:

@@ -11,7 +11,7 @@ from fedbucket.protocol.stores import gcs, open_store, s3
 from fedbucket.protocol.stores.azure import AzureStore
 
 
-class Behind(Protocol):
+class SdkBucket(Protocol):
     def make(self) -> None:
         """Make the bucket."""
 
@@ -23,7 +23,7 @@ class Behind(Protocol):
 
 
 @cache
-def behind(url: str) -> Behind:
+def open_with_sdk(url: str) -> SdkBucket:
     scheme, _, path = url.partition("://")
     return {"gs": Gcs, "az": Azure, "s3": S3}[scheme](path)
 

@@ -13,7 +13,7 @@ from threading import Thread
 import pytest
 
 from tests.support.servers import emulators
-from tests.support.stores.behind import behind
+from tests.support.stores.behind import open_with_sdk
 
 BLOCK = 2**16
 
@@ -27,7 +27,7 @@ class Request:
 
 
 @dataclass
-class Front:
+class FilteringProxy:
     """`rule` returns (status, error code) to refuse a request; `pause` is the seconds between two blocks of a body."""
 
     url: str
@@ -101,13 +101,13 @@ class Server(ThreadingHTTPServer):
 
 
 @contextmanager
-def fronted(cloud: str) -> Iterator[Front]:
+def bucket_behind_proxy(cloud: str) -> Iterator[FilteringProxy]:
     """Create a bucket in a cloud's emulator, and let this process reach it through a front."""
     with emulators.running(cloud) as url, Server(("127.0.0.1", 0), Handler) as server:
-        behind(url).make()
+        open_with_sdk(url).make()
         environment = emulators.environment(cloud)
         (server.upstream,) = re.findall(r"http://([\d.]+:\d+)", " ".join(environment.values()))
-        server.front = Front(url)
+        server.front = FilteringProxy(url)
         thread = Thread(target=server.serve_forever, args=(0.02,))
         thread.start()
         try:

@@ -136,7 +136,7 @@ class CrashingStore(WatchedStore):
         super().__init__(inner, plan.before, plan.after)
 
 
-class Counting(WatchedStore):
+class CountingStore(WatchedStore):
     """A store that counts, in `asked`, the bytes requested by range reads."""
 
     def __init__(self, inner: Store) -> None:
@@ -159,7 +159,7 @@ class _WatchedWriter:
 
 
 @contextmanager
-def tolerated() -> Iterator[None]:
+def suppress_injected_failures() -> Iterator[None]:
     """Suppress injected failures, also inside exception groups, and propagate all other errors."""
     try:
         with suppress(Unavailable, Killed):

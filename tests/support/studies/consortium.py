@@ -29,7 +29,7 @@ from fedbucket.protocol.triggers.events import ObjectCreated
 from tests.support.federations.arithmetic import FIRST, Learner, model_file
 from tests.support.settings import CLIENTS, PRIVATE, federation_settings
 from tests.support.stores.buckets import Bucket, Clock
-from tests.support.stores.watched import tolerated
+from tests.support.stores.watched import suppress_injected_failures
 
 NAME = "grove"
 ID = "1" * 64
@@ -159,18 +159,18 @@ class Consortium:
     def deliver_until(self, key: keys.Key | None = None) -> None:
         """Deliver events in order, until none is left or that of `key` is next."""
         while self.events and self.events[0].key != str(key):
-            with tolerated():
+            with suppress_injected_failures():
                 self.deliver(self.events.pop(0))
         assert key is None or self.events, f"{key} was never created"
 
     def sweep_clients(self) -> None:
         for client in sorted({*self.states} - self.offline):
-            with tolerated():
+            with suppress_injected_failures():
                 relay.sweep(self.member(client))
 
     def sweep_parent(self) -> None:
         self._firings += 1
-        with tolerated():
+        with suppress_injected_failures():
             parent_rounds.sweep(self.parent, f"timer:{self._firings}")
 
     def settle(self, after: float = 0) -> None:

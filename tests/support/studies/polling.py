@@ -8,13 +8,13 @@ import pytest
 from tests.support.studies.member_folders import run
 
 
-class Enough(Exception):
+class StopPolling(Exception):
     """Raised by a test to end the polling loop."""
 
 
 def run_client(grove, monkeypatch, between_polls):
-    """Run alder's `client run`; `between_polls` gets each pause's number and length, and may raise `Enough`."""
+    """Run alder's `client run`; `between_polls` gets each pause's number and length, and may raise `StopPolling`."""
     numbers = count()
     monkeypatch.setattr(time, "sleep", lambda seconds: between_polls(next(numbers), seconds))
-    with pytest.raises(Enough):
+    with pytest.raises(StopPolling):
         run("client", "run", grove.file("alder"))

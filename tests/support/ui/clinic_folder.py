@@ -11,7 +11,7 @@ from fedbucket.local.simulator import Simulator
 from fedbucket.studies.create import new_federation
 from fedbucket.ui.cli import main
 
-Said = Callable[..., str]
+RunCli = Callable[..., str]
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def clinic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
-def said(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Said:
+def run_cli(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> RunCli:
     """A function that runs a command and returns its log and output on one line."""
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)
     monkeypatch.setattr("fedbucket.local.progress.log_beside_the_line", lambda: None)

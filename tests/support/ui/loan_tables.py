@@ -11,12 +11,12 @@ from click.testing import CliRunner
 from fedbucket.local.simulator import Simulator
 from fedbucket.ui.cli import main
 
-Said = Callable[..., str]
+RunCli = Callable[..., str]
 HEADER = "patient_id,months,purpose,since,comment,outcome"
 
 
 @pytest.fixture
-def said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Said]:
+def run_cli(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RunCli]:
     """A function that runs a command in an empty folder and returns its output."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("fedbucket.local.run.Pool", Simulator)

@@ -4,11 +4,11 @@ import runpy
 from collections.abc import Callable
 from typing import Any
 
-from tests.support.reports.recorded_runs import said
+from tests.support.reports.recorded_runs import command_output
 
 
 def new_federation() -> dict[str, Callable[..., Any]]:
     """Write clinic/, and return the functions of its task."""
-    said("new", "clinic")
+    command_output("new", "clinic")
     task = runpy.run_path("clinic/task.py")
     return {"model": task["model"], "data": task["data"]}

@@ -17,7 +17,7 @@ from fedbucket.tables.sql.query import Query, read_query
 from tests.support.data.extracts import NUMBERS, cells
 from tests.support.servers.databases import postgres
 from tests.support.servers.emulators import running
-from tests.support.stores.behind import behind
+from tests.support.stores.behind import open_with_sdk
 
 ONE = "SELECT 1 AS x"
 LATE_FAILURE = NUMBERS.format(50_000) + "SELECT abs(-9223372036854725808 - n) AS x FROM numbers"  # the last overflows
@@ -192,7 +192,7 @@ def test_without_a_terminal_the_missing_variable_is_named(extract):
 @pytest.mark.parametrize("cloud", ["gcs", "azure", "s3"])
 def test_an_extract_in_a_bucket_is_replaced_only_by_a_complete_one(extract, sqlite, cloud):
     with running(cloud) as bucket:
-        behind(bucket).make()
+        open_with_sdk(bucket).make()
         url = f"{bucket}/tables/cohort.parquet"
         extract(sqlite.url, ONE, "--out", url)
         large = NUMBERS.format(20) + "SELECT hex(randomblob(500000)) AS x FROM numbers"  # several parts

@@ -20,7 +20,7 @@ from fedbucket.protocol.errors import FedbucketError
 from fedbucket.protocol.weights import layout
 from fedbucket.ui.cli import main
 from tests.support.ui import clinic_folder
-from tests.support.ui.clinic_folder import Said, change
+from tests.support.ui.clinic_folder import RunCli, change
 
 ROOT = Path(__file__).parents[3]
 FINISHED_TWO_ROUNDS = re.compile(r"Finished clinic[^:]*: \w+ sites, (2|two) rounds")
@@ -40,7 +40,7 @@ def model():
 
 
 clinic = clinic_folder.clinic
-said = clinic_folder.said
+run_cli = clinic_folder.said
 
 
 def append(path: Path, text: str) -> None:
@@ -58,12 +58,12 @@ def protect_examples(clinic: Path, epsilon: float = 8.0) -> None:
         change(client, "[[agreement]]", f"{budget}\n[[agreement]]")
 
 
-def test_valid_run_reports_accuracy_without_warnings(clinic: Path, said: Said) -> None:
-    output = said("run", "clinic/federation.toml", status=0)
+def test_valid_run_reports_accuracy_without_warnings(clinic: Path, run_cli: RunCli) -> None:
+    output = run_cli("run", "clinic/federation.toml", status=0)
     assert "three sites, two rounds On 400 test rows, the federated model's accuracy was" in output
     for word in ("declared", "averaged", "nothing"):
         assert word not in output
-    assert said("status", "clinic", status=0).strip() == "clinic: finished after 2 rounds"
+    assert run_cli("status", "clinic", status=0).strip() == "clinic: finished after 2 rounds"
     assert json.loads(Path("runs/clinic/summary.json").read_text())["exit_status"] == 0
 
 
@@ -99,21 +99,21 @@ def test_valid_run_reports_accuracy_without_warnings(clinic: Path, said: Said) -
     ids=["float64 inputs", "integer inputs", "one output for two classes", "float targets", "another width"],
 )
 def test_data_and_model_mismatch_fails_the_preflight(
-    clinic: Path, said: Said, old: str, new: str, expected: str
+    clinic: Path, run_cli: RunCli, old: str, new: str, expected: str
 ) -> None:
     change(clinic / "task.py", old, new)
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     assert f"hospital-a, hospital-b and hospital-c: {clinic}/task.py: " in output
     assert expected in output
     assert not Path("runs/clinic/buckets").exists()
 
 
 @pytest.mark.parametrize("dtype", ["double", "long"])
-def test_wrong_target_dtype_is_named(clinic: Path, said: Said, dtype: str) -> None:
+def test_wrong_target_dtype_is_named(clinic: Path, run_cli: RunCli, dtype: str) -> None:
     change(clinic / "task.py", "FEATURES]).long()", f"FEATURES]).{dtype}()")
     loss = "torch.nn.functional.huber_loss(output[:, 0], target)"
     append(clinic / "task.py", f"\n\ndef loss(output, target):\n    return {loss}\n")
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     dtype_name = {"double": "torch.float64", "long": "torch.int64"}[dtype]
     assert (
         f"data() gives targets, the second of each pair, in {dtype_name}, and model() has weights in torch.float32"
@@ -122,56 +122,56 @@ def test_wrong_target_dtype_is_named(clinic: Path, said: Said, dtype: str) -> No
     assert re.search(r"hospital-[abc]: ", output)
 
 
-def test_a_client_with_another_model_is_named(clinic: Path, said: Said) -> None:
+def test_a_client_with_another_model_is_named(clinic: Path, run_cli: RunCli) -> None:
     other = (clinic / "task.py").read_text().replace("16", "32")
     (clinic / "other.py").write_text(other)
     change(clinic / "clients/hospital-b.toml", "../task.py", "../other.py")
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     assert "hospital-b: its task's model() is not that of hospital-a: 0.bias: (32,), not (16,)" in output
     assert "hospital-c" not in output
 
 
-def test_centring_on_the_local_mean_is_refused(clinic: Path, said: Said) -> None:
+def test_centring_on_the_local_mean_is_refused(clinic: Path, run_cli: RunCli) -> None:
     protect_examples(clinic)
     change(clinic / "task.py", "    held_out =", "    rows[:, :-1] -= rows[:, :-1].mean(axis=0)\n    held_out =")
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     assert "removing one row from" in output
     assert "hospital-a.csv changes the values of other rows" in output
     assert "Use constants that all sites agree on; nothing was charged" in output
     assert not [path for path in Path("runs/clinic/private").rglob("*") if path.is_file()]
 
 
-def test_split_by_position_causes_a_warning(clinic: Path, said: Said) -> None:
+def test_split_by_position_causes_a_warning(clinic: Path, run_cli: RunCli) -> None:
     protect_examples(clinic)
     change(
         clinic / "task.py",
         "np.array([crc32(row.tobytes()) % VALIDATION == 0 for row in rows])",
         "np.arange(len(rows)) % 5 == 0",
     )
-    output = said("run", "clinic/federation.toml", status=0)
+    output = run_cli("run", "clinic/federation.toml", status=0)
     assert "moves others into or out of training" in output
     assert "Hold rows out by their content" in output
 
 
-def test_row_independent_task_passes(clinic: Path, said: Said) -> None:
+def test_row_independent_task_passes(clinic: Path, run_cli: RunCli) -> None:
     protect_examples(clinic)
-    assert "removing one row" not in said("run", "clinic/federation.toml", status=0)
+    assert "removing one row" not in run_cli("run", "clinic/federation.toml", status=0)
 
 
-def test_nondeterministic_split_is_refused(clinic: Path, said: Said) -> None:
+def test_nondeterministic_split_is_refused(clinic: Path, run_cli: RunCli) -> None:
     """Otherwise held-out rows would be trained on, and the evaluation would be too optimistic."""
     change(
         clinic / "task.py",
         "np.array([crc32(row.tobytes()) % VALIDATION == 0 for row in rows])",
         "np.random.default_rng().random(len(rows)) < .2",
     )
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     assert "returns different examples at each call, so held-out examples leak into training" in output
 
 
-def test_shuffled_rows_are_accepted(clinic: Path, said: Said) -> None:
+def test_shuffled_rows_are_accepted(clinic: Path, run_cli: RunCli) -> None:
     change(clinic / "task.py", "    held_out =", "    np.random.default_rng().shuffle(rows)\n    held_out =")
-    assert FINISHED_TWO_ROUNDS.search(said("run", "clinic/federation.toml", status=0))
+    assert FINISHED_TWO_ROUNDS.search(run_cli("run", "clinic/federation.toml", status=0))
 
 
 @pytest.mark.parametrize(
@@ -187,9 +187,9 @@ def test_shuffled_rows_are_accepted(clinic: Path, said: Said) -> None:
     ],
     ids=["a metric that an untrained model has not", "a wrapped model", "augmented, and nothing held back"],
 )
-def test_unusual_but_valid_task_runs(clinic: Path, said: Said, more: str) -> None:
+def test_unusual_but_valid_task_runs(clinic: Path, run_cli: RunCli, more: str) -> None:
     append(clinic / "task.py", f"\n\n{more}\n")
-    assert FINISHED_TWO_ROUNDS.search(said("run", "clinic/federation.toml", status=0))
+    assert FINISHED_TWO_ROUNDS.search(run_cli("run", "clinic/federation.toml", status=0))
 
 
 @pytest.mark.parametrize(
@@ -211,66 +211,66 @@ def test_unusual_but_valid_task_runs(clinic: Path, said: Said, more: str) -> Non
     ],
     ids=["another model", "lazy", "two files", "several outputs"],
 )
-def test_porting_mistake_names_the_fix(clinic: Path, said: Said, more: str, expected: str) -> None:
+def test_porting_mistake_names_the_fix(clinic: Path, run_cli: RunCli, more: str, expected: str) -> None:
     (clinic / "net.py").write_text("")
     append(clinic / "task.py", f"\n\n{more}\n")
-    assert expected in said("run", "clinic/federation.toml")
+    assert expected in run_cli("run", "clinic/federation.toml")
 
 
-def test_embedding_error_does_not_suggest_float(clinic: Path, said: Said) -> None:
+def test_embedding_error_does_not_suggest_float(clinic: Path, run_cli: RunCli) -> None:
     change(clinic / "task.py", "rows[:, :FEATURES])", "rows[:, :FEATURES]).long().abs() + 99")
     change(clinic / "task.py", "torch.nn.Linear(FEATURES, 16)", "torch.nn.EmbeddingBag(5, 16)")
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     assert "model() does not take the inputs of data()" in output
     assert "float()" not in output
 
 
-def test_batch_norm_survives_a_last_batch_of_one(clinic: Path, said: Said) -> None:
+def test_batch_norm_survives_a_last_batch_of_one(clinic: Path, run_cli: RunCli) -> None:
     change(clinic / "task.py", "torch.nn.ReLU()", "torch.nn.BatchNorm1d(16), torch.nn.ReLU()")
     task = load_task(clinic / "task.py")
     rows = len(task.data(str(clinic / "data/hospital-a.csv"), "train"))
     change(clinic / "federation.toml", "batch_size = 32", f"batch_size = {rows - 1}")
-    assert FINISHED_TWO_ROUNDS.search(said("run", "clinic/federation.toml", status=0))
+    assert FINISHED_TWO_ROUNDS.search(run_cli("run", "clinic/federation.toml", status=0))
 
 
 # The data.
 
 
-def test_bad_test_set_fails_before_any_charge(clinic: Path, said: Said) -> None:
+def test_bad_test_set_fails_before_any_charge(clinic: Path, run_cli: RunCli) -> None:
     protect_examples(clinic)
     change(clinic / "local.toml", "data/test.csv", "data/tset.csv")
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     assert (
         f"{clinic}/local.toml, test: {clinic}/task.py: data('data/tset.csv', 'test') raised FileNotFoundError" in output
     )
     assert not [path for path in Path("runs/clinic/private").rglob("*.json") if path.is_file()]
 
 
-def test_error_gives_the_full_path_of_missing_data(clinic: Path, said: Said) -> None:
+def test_error_gives_the_full_path_of_missing_data(clinic: Path, run_cli: RunCli) -> None:
     (clinic / "data/hospital-b.csv").unlink()
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     assert f"hospital-b: there is nothing at {clinic}/data/hospital-b.csv" in output
 
 
 @pytest.mark.parametrize("data", ["postgresql://db/patients", "SELECT * FROM " + "patients, " * 40])
-def test_non_path_data_shows_the_task_error(clinic: Path, said: Said, data: str) -> None:
+def test_non_path_data_shows_the_task_error(clinic: Path, run_cli: RunCli, data: str) -> None:
     change(clinic / "clients/hospital-b.toml", 'data = "../data/hospital-b.csv"', f'data = "{data}"')
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     assert "there is nothing at" not in output
     assert f"hospital-b: {clinic}/task.py: data('{data}', 'train') raised" in output
 
 
 @pytest.mark.parametrize("lines", [0, 1])
-def test_a_table_without_rows_is_named(clinic: Path, said: Said, lines: int) -> None:
+def test_a_table_without_rows_is_named(clinic: Path, run_cli: RunCli, lines: int) -> None:
     table = clinic / "data/hospital-b.csv"
     table.write_text("".join(table.read_text().splitlines(keepends=True)[:lines]))
-    assert f"hospital-b: no rows in {table}" in said("run", "clinic/federation.toml")
+    assert f"hospital-b: no rows in {table}" in run_cli("run", "clinic/federation.toml")
 
 
 @pytest.mark.parametrize("declared", [15000, 15])
-def test_row_count_mismatch_warns_before_training(clinic: Path, said: Said, declared: int) -> None:
+def test_row_count_mismatch_warns_before_training(clinic: Path, run_cli: RunCli, declared: int) -> None:
     change(clinic / "federation.toml", "examples = 150", f"examples = {declared}")
-    output = said("run", "clinic/federation.toml", status=0)
+    output = run_cli("run", "clinic/federation.toml", status=0)
     present = int(re.search(rf"hospital-b: {declared} examples are declared .*there are (\d+) to train on", output)[1])
     assert 100 < present < 150
     assert output.index("are declared") < output.index("round 1/")
@@ -279,16 +279,16 @@ def test_row_count_mismatch_warns_before_training(clinic: Path, said: Said, decl
     assert f"hospital-b {declared}" in page
 
 
-def test_undeclared_rows_are_refused_under_dp(clinic: Path, said: Said) -> None:
+def test_undeclared_rows_are_refused_under_dp(clinic: Path, run_cli: RunCli) -> None:
     protect_examples(clinic)
     change(clinic / "federation.toml", "examples = 150", "examples = 119")
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     assert re.search(r"hospital-b: .*: 119 examples are declared .* there are 1\d\d to train on", output)
     assert "exceed the agreed ε = 8 (unit: one example, add-or-remove; δ = 1e-05)" in output
     assert not [path for path in Path("runs/clinic/private").rglob("*.json") if path.is_file()]
 
 
-def test_nan_input_names_the_client_and_column(clinic: Path, said: Said) -> None:
+def test_nan_input_names_the_client_and_column(clinic: Path, run_cli: RunCli) -> None:
     change(clinic / "task.py", "np.loadtxt(Path(source)", "np.genfromtxt(Path(source)")
     change(clinic / "task.py", "skiprows=1, dtype=np.float32, ndmin=2", "skip_header=1, dtype=np.float32")
     header, first, *rows = (clinic / "data/hospital-b.csv").read_text().splitlines()
@@ -296,23 +296,23 @@ def test_nan_input_names_the_client_and_column(clinic: Path, said: Said) -> None
     for row in cells[:10]:  # one of them is in the training split at least
         row[3] = ""
     (clinic / "data/hospital-b.csv").write_text("\n".join([header, first, *map(",".join, cells)]))
-    output = said("run", "clinic/federation.toml", status=4)
+    output = run_cli("run", "clinic/federation.toml", status=4)
     assert re.search(
         r"hospital-b: the inputs of data\(\) hold NaN or infinity in \d+ of 1\d\d examples: .* column 3", output
     )
     first_line = "1 of 3 sites took no part in the model. hospital-b: rejected: non-finite"
     assert output.index(first_line) < output.index("Report runs/clinic")
-    assert first_line in said("status", "clinic", status=4)
+    assert first_line in run_cli("status", "clinic", status=4)
     assert first_line in Path("runs/clinic/report.html").read_text().partition("<h2")[0]
 
 
 # Settings.
 
 
-def test_run_fails_if_every_update_diverges(clinic: Path, said: Said) -> None:
+def test_run_fails_if_every_update_diverges(clinic: Path, run_cli: RunCli) -> None:
     change(clinic / "federation.toml", "learning_rate = 0.5", "learning_rate = 1e30")
     change(clinic / "local.toml", "baselines = false\n", "")
-    output = said("run", "clinic/federation.toml", status=4)
+    output = run_cli("run", "clinic/federation.toml", status=4)
     assert "No round was averaged, so nothing was learned: the last model is the first one. hospital-a" in output
     assert "use a smaller learning_rate" in output
     assert "round 1/2 is void: no update was averaged" in output
@@ -328,31 +328,31 @@ def test_run_fails_if_every_update_diverges(clinic: Path, said: Said) -> None:
     assert "the last model is the first one, untrained" in page
     assert "no common test set" not in page
     assert "Accuracy on the common test set" not in page
-    assert "No round was averaged" in said("status", "clinic", status=4)
+    assert "No round was averaged" in run_cli("status", "clinic", status=4)
 
 
-def test_missing_privacy_section_shows_both_options(clinic: Path, said: Said) -> None:
+def test_missing_privacy_section_shows_both_options(clinic: Path, run_cli: RunCli) -> None:
     change(clinic / "federation.toml", '[privacy]\nmechanism = "none"', "")
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     assert "privacy: is missing" in output
     assert 'To turn differential privacy off: [privacy] mechanism = "none"' in output
     assert '[privacy] mechanism = "ornstein-uhlenbeck" unit = "example"' in output
 
 
-def test_excessive_noise_suggests_a_usable_epsilon(clinic: Path, said: Said) -> None:
+def test_excessive_noise_suggests_a_usable_epsilon(clinic: Path, run_cli: RunCli) -> None:
     protect_examples(clinic, epsilon=0.001)
-    output = said("run", "clinic/federation.toml", status=0)
+    output = run_cli("run", "clinic/federation.toml", status=0)
     assert re.search(
         r"be learned.* from about ε = 0\.0\d+ \(unit: one example, add-or-remove; δ = 1e-05\)",
         output,
     )
 
 
-def test_typo_gets_a_line_number_and_suggestion(clinic: Path, said: Said) -> None:
+def test_typo_gets_a_line_number_and_suggestion(clinic: Path, run_cli: RunCli) -> None:
     change(clinic / "federation.toml", "learning_rate =", "learning_rte =")
     change(clinic / "federation.toml", "examples = 150", "exmples = 150")
     change(clinic / "federation.toml", "rounds = 2\n", "rounds = 2\nlocal_epochs = 3\n")
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     lines = [line.partition(" ")[0] for line in (clinic / "federation.toml").read_text().splitlines()]
     for path, meant in (("train.learning_rte", "learning_rate"), ("client[1].exmples", "examples")):
         line = lines.index(path.partition(".")[2]) + 1
@@ -360,37 +360,37 @@ def test_typo_gets_a_line_number_and_suggestion(clinic: Path, said: Said) -> Non
     assert 'local_epochs: no such field, got 3; did you mean "local_epochs" in [train]? (line 4)' in output
 
 
-def test_raising_rounds_needs_no_client_edit(clinic: Path, said: Said) -> None:
+def test_raising_rounds_needs_no_client_edit(clinic: Path, run_cli: RunCli) -> None:
     change(clinic / "federation.toml", "rounds = 2", "rounds = 21")
     change(clinic / "federation.toml", "[train]", "[stop]\ntolerance = 1000.0\n\n[train]")
-    assert "stopped after 1 round" in said("run", "clinic/federation.toml", status=0)
+    assert "stopped after 1 round" in run_cli("run", "clinic/federation.toml", status=0)
 
 
-def test_missing_device_is_reported_at_startup(clinic: Path, said: Said) -> None:
+def test_missing_device_is_reported_at_startup(clinic: Path, run_cli: RunCli) -> None:
     change(clinic / "clients/hospital-b.toml", 'id = "hospital-b"', 'id = "hospital-b"\ndevice = "cuda:9"')
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     assert 'hospital-b: 1 mistake device: "cuda:9": torch' in output
     assert 'or use "cpu"' in output
 
 
-def test_resume_names_the_changed_setting(clinic: Path, said: Said) -> None:
-    said("run", "clinic/federation.toml", status=0)
+def test_resume_names_the_changed_setting(clinic: Path, run_cli: RunCli) -> None:
+    run_cli("run", "clinic/federation.toml", status=0)
     change(clinic / "federation.toml", "learning_rate = 0.5", "learning_rate = 0.25")
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     assert "different settings: train.learning_rate: 0.25 here, 0.5 there; choose another folder" in output
 
 
-def test_misplaced_setting_names_its_section(clinic: Path, said: Said) -> None:
+def test_misplaced_setting_names_its_section(clinic: Path, run_cli: RunCli) -> None:
     change(clinic / "federation.toml", 'mechanism = "none"', 'mechanism = "none"\nepsilon = 3.0')
     append(clinic / "federation.toml", "rounds = 3\n")
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     assert '"epsilon" belongs to a different choice in [privacy]' in output
     assert 'client[2].rounds: no such field, got 3; "rounds" belongs at the top of the file' in output
 
 
-def test_a_mistake_in_local_toml_has_its_line(clinic: Path, said: Said) -> None:
+def test_a_mistake_in_local_toml_has_its_line(clinic: Path, run_cli: RunCli) -> None:
     change(clinic / "local.toml", "baselines = false", "baselnes = false")
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     assert 'baselnes: no such field, got false; did you mean "baselines"? (line 3)' in output
 
 
@@ -421,71 +421,71 @@ def read_initial_model(bucket: str) -> dict[str, NDArray[Any]]:
     return layout.load((Path(bucket) / "clinic/public/models/000000.safetensors").read_bytes())
 
 
-def test_initial_weights_need_a_float_tensor(clinic: Path, said: Said) -> None:
+def test_initial_weights_need_a_float_tensor(clinic: Path, run_cli: RunCli) -> None:
     command = ("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri())
     for arrays, expected in (({"ids": np.arange(3)}, "got ids (int64)"), ({}, "got no tensor at all")):
-        output = said(*command, "--init", weights(Path("given"), **arrays))
+        output = run_cli(*command, "--init", weights(Path("given"), **arrays))
         assert f"given: expected floating-point weights to train, {expected}" in output
     assert not Path("bucket").exists()
 
 
-def test_mismatched_weights_list_both_sets_of_names(clinic: Path, said: Said) -> None:
+def test_mismatched_weights_list_both_sets_of_names(clinic: Path, run_cli: RunCli) -> None:
     numbered = weights(Path("given"), **{"0": np.zeros((16, 8)), "1": np.zeros(16)})  # as Flower has them
     command = ("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init", numbered)
-    output = said(*command, "--task", "clinic/task.py")
+    output = run_cli(*command, "--task", "clinic/task.py")
     assert "only in the file: ['0', '1']" in output
     assert "only in the model: ['0.bias', '0.weight', '2.bias', '2.weight']" in output
     assert not Path("bucket").exists()
-    assert "given was not checked against a task" in said(*command, status=0)
+    assert "given was not checked against a task" in run_cli(*command, status=0)
 
 
 @pytest.mark.parametrize("name", ["e_weight", "h_weight"])
-def test_a_tied_weight_gets_all_of_its_names(clinic: Path, said: Said, name: str) -> None:
+def test_a_tied_weight_gets_all_of_its_names(clinic: Path, run_cli: RunCli, name: str) -> None:
     (clinic / "tied.py").write_text(TIED)
     file = weights(Path("given"), **{name: np.arange(12, dtype=np.float32).reshape(4, 3)})
     parent = Path("bucket").resolve().as_uri()
-    said("start", "clinic/federation.toml", "--parent", parent, "--init", file, "--task", "clinic/tied.py", status=0)
+    run_cli("start", "clinic/federation.toml", "--parent", parent, "--init", file, "--task", "clinic/tied.py", status=0)
     model = read_initial_model("bucket")
     assert model.keys() == {"e.weight", "h.weight"}
     assert np.array_equal(model["e.weight"], model["h.weight"])
 
 
-def test_two_values_of_a_tied_weight_are_refused(clinic: Path, said: Said) -> None:
+def test_two_values_of_a_tied_weight_are_refused(clinic: Path, run_cli: RunCli) -> None:
     (clinic / "tied.py").write_text(TIED)
     file = weights(Path("given"), e_weight=np.ones((4, 3), np.float32), h_weight=np.zeros((4, 3), np.float32))
     command = ("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init", file)
-    assert "two values of one weight: " in said(*command, "--task", "clinic/tied.py")
+    assert "two values of one weight: " in run_cli(*command, "--task", "clinic/tied.py")
     assert not Path("bucket").exists()
 
 
 @pytest.mark.parametrize("dtype", [np.float16, np.float64])
-def test_initial_weights_take_the_model_dtype(clinic: Path, said: Said, dtype: type) -> None:
+def test_initial_weights_take_the_model_dtype(clinic: Path, run_cli: RunCli, dtype: type) -> None:
     (clinic / "tied.py").write_text(TIED)
     file = weights(Path("given"), e_weight=np.ones((4, 3), dtype))
     parent = Path("bucket").resolve().as_uri()
-    said("start", "clinic/federation.toml", "--parent", parent, "--init", file, "--task", "clinic/tied.py", status=0)
+    run_cli("start", "clinic/federation.toml", "--parent", parent, "--init", file, "--task", "clinic/tied.py", status=0)
     assert {array.dtype for array in read_initial_model("bucket").values()} == {np.dtype(np.float32)}
 
 
-def test_big_endian_weights_are_converted(clinic: Path, said: Said) -> None:
+def test_big_endian_weights_are_converted(clinic: Path, run_cli: RunCli) -> None:
     (clinic / "tied.py").write_text(TIED)
     np.savez("given.npz", **{"e.weight": np.full((4, 3), 2.5, ">f4")})
     command = ("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init", "given.npz")
-    said(*command, "--task", "clinic/tied.py", status=0)
+    run_cli(*command, "--task", "clinic/tied.py", status=0)
     assert (read_initial_model("bucket")["e.weight"] == 2.5).all()
 
 
-def test_safetensors_file_is_not_mistaken_for_a_zip(clinic: Path, said: Said) -> None:
+def test_safetensors_file_is_not_mistaken_for_a_zip(clinic: Path, run_cli: RunCli) -> None:
     """A safetensors file starts with its header's length. The bytes of 19,280 are "PK", the zip signature."""
     header = b'{"w":{"dtype":"F32","shape":[1],"data_offsets":[0,4]}}'.ljust(19280)
     file = Path("given.safetensors")
     file.write_bytes(len(header).to_bytes(8, "little") + header + bytes(4))
     assert file.read_bytes().startswith(b"PK")
-    said("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init", file, status=0)
+    run_cli("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init", file, status=0)
     assert read_initial_model("bucket").keys() == {"w"}
 
 
-def test_unsupported_weight_files_are_refused(clinic: Path, said: Said) -> None:
+def test_unsupported_weight_files_are_refused(clinic: Path, run_cli: RunCli) -> None:
     np.savez("text.npz", w=np.ones(3), classes=np.array(["a", "b"]))
     np.savez("nothing.npz")
     np.save("one.npy", np.ones(3))
@@ -503,162 +503,162 @@ def test_unsupported_weight_files_are_refused(clinic: Path, said: Said) -> None:
         "one.npy": "one array without a name: save named arrays with numpy.savez",
         "old.pt": "a PyTorch checkpoint, which can hold code",
     }.items():
-        assert expected in said(*command, file)
+        assert expected in run_cli(*command, file)
     assert not Path("bucket").exists()
 
 
-def test_tied_weights_are_read_from_metadata(clinic: Path, said: Said) -> None:
+def test_tied_weights_are_read_from_metadata(clinic: Path, run_cli: RunCli) -> None:
     file = weights(Path("given"), {"h.weight": "e.weight", "format": "pt"}, e_weight=np.ones((4, 3), np.float32))
-    said("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init", file, status=0)
+    run_cli("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init", file, status=0)
     assert read_initial_model("bucket").keys() == {"e.weight", "h.weight"}
 
 
-def test_federation_metadata_is_not_mistaken_for_a_tie(clinic: Path, said: Said) -> None:
+def test_federation_metadata_is_not_mistaken_for_a_tie(clinic: Path, run_cli: RunCli) -> None:
     file = weights(Path("given"), {"federation": "w", "round": "3"}, w=np.ones(3, np.float32))
-    said("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init", file, status=0)
+    run_cli("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init", file, status=0)
     assert read_initial_model("bucket").keys() == {"w"}
 
 
-def test_run_accepts_only_matching_initial_weights(clinic: Path, said: Said) -> None:
-    said("run", "clinic/federation.toml", status=0)
+def test_run_accepts_only_matching_initial_weights(clinic: Path, run_cli: RunCli) -> None:
+    run_cli("run", "clinic/federation.toml", status=0)
     trained = "runs/clinic/model.safetensors"
-    output = said("run", "clinic/federation.toml", "--out", "runs/on", "--init", trained, status=0)
+    output = run_cli("run", "clinic/federation.toml", "--out", "runs/on", "--init", trained, status=0)
     assert "model's accuracy was" in output
     mismatched = weights(Path("given"), w=np.ones(1))
-    assert "only in the model" in said("run", "clinic/federation.toml", "--out", "runs/no", "--init", mismatched)
+    assert "only in the model" in run_cli("run", "clinic/federation.toml", "--out", "runs/no", "--init", mismatched)
 
 
 # Commands.
 
 
 @pytest.mark.parametrize("name", ["model.safetensors", "summary.json", "report.html"])
-def test_run_does_not_overwrite_unrelated_files(clinic: Path, said: Said, name: str) -> None:
+def test_run_does_not_overwrite_unrelated_files(clinic: Path, run_cli: RunCli, name: str) -> None:
     Path("mine").mkdir()
     Path("mine", name).write_text("mine")
-    output = said("run", "clinic/federation.toml", "--out", "mine")
+    output = run_cli("run", "clinic/federation.toml", "--out", "mine")
     assert f"mine holds {name}, and no run that made them" in output
     assert [path.read_text() for path in Path("mine").iterdir()] == ["mine"]
 
 
-def test_run_fails_if_its_folder_is_deleted(clinic: Path, said: Said, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_fails_if_its_folder_is_deleted(clinic: Path, run_cli: RunCli, monkeypatch: pytest.MonkeyPatch) -> None:
     def removed(*_: object) -> None:
         shutil.rmtree("runs/clinic", ignore_errors=True)
 
     monkeypatch.setattr("fedbucket.local.federation.LocalFederation._deliver", removed)
-    assert f"{clinic.parent}/runs/clinic is gone" in said("run", "clinic/federation.toml")
+    assert f"{clinic.parent}/runs/clinic is gone" in run_cli("run", "clinic/federation.toml")
 
 
-def test_verify_detects_a_replaced_model_file(clinic: Path, said: Said) -> None:
-    said("run", "clinic/federation.toml", status=0)
-    assert "2 rounds, 0 bad" in said("verify", "clinic", status=0)
+def test_verify_detects_a_replaced_model_file(clinic: Path, run_cli: RunCli) -> None:
+    run_cli("run", "clinic/federation.toml", status=0)
+    assert "2 rounds, 0 bad" in run_cli("verify", "clinic", status=0)
     first = Path("runs/clinic/buckets/parent/clinic/public/models/000000.safetensors")
     shutil.copy(first, "runs/clinic/model.safetensors")
-    assert "model.safetensors differs from model 2" in said("verify", "clinic")
+    assert "model.safetensors differs from model 2" in run_cli("verify", "clinic")
 
 
-def test_changed_task_causes_a_warning(clinic: Path, said: Said) -> None:
-    said("run", "clinic/federation.toml", status=0)
+def test_changed_task_causes_a_warning(clinic: Path, run_cli: RunCli) -> None:
+    run_cli("run", "clinic/federation.toml", status=0)
     fedbucket.open("clinic").model()
     change(clinic / "task.py", "torch.nn.ReLU()", "torch.nn.Hardsigmoid()")
     with pytest.warns(UserWarning, match="has changed since clinic was run"):
         fedbucket.open("clinic").model()
 
 
-def test_second_run_warns_that_epsilon_adds_up(clinic: Path, said: Said) -> None:
+def test_second_run_warns_that_epsilon_adds_up(clinic: Path, run_cli: RunCli) -> None:
     protect_examples(clinic)
-    assert "adds up" not in said("run", "clinic/federation.toml", status=0)
-    output = said("run", "clinic/federation.toml", "--out", "runs/other", status=0)
+    assert "adds up" not in run_cli("run", "clinic/federation.toml", status=0)
+    output = run_cli("run", "clinic/federation.toml", "--out", "runs/other", status=0)
     assert "the ε of all runs on the same data adds up" in output
 
 
-def test_run_fails_if_the_model_diverges(clinic: Path, said: Said) -> None:
+def test_run_fails_if_the_model_diverges(clinic: Path, run_cli: RunCli) -> None:
     change(clinic / "federation.toml", "local_epochs = 2\nbatch_size = 32\n", "")
     change(clinic / "federation.toml", "rounds = 2", "rounds = 1")
     change(clinic / "federation.toml", "learning_rate = 0.5", "learning_rate = 1e30")  # the weights stay finite
-    assert "No metric of the last model is a finite number: it has diverged" in said("run", "clinic/federation.toml")
+    assert "No metric of the last model is a finite number: it has diverged" in run_cli("run", "clinic/federation.toml")
     assert '"metrics": {"accuracy": null}' in Path("runs/clinic/rounds.jsonl").read_text()
     for command in (("status", "clinic"), ("watch", "clinic", "--once")):
-        assert "No metric of the last model is a finite number" in said(*command)
+        assert "No metric of the last model is a finite number" in run_cli(*command)
 
 
 @pytest.mark.parametrize("first", ["", ZEROS], ids=["drawn", "zeros"])
-def test_run_fails_if_the_model_never_changes(clinic: Path, said: Said, first: str) -> None:
+def test_run_fails_if_the_model_never_changes(clinic: Path, run_cli: RunCli, first: str) -> None:
     append(clinic / "task.py", first)
     append(clinic / "task.py", "\n\ndef train(model, source, round_):\n    pass\n")
-    output = said("run", "clinic/federation.toml")
+    output = run_cli("run", "clinic/federation.toml")
     assert "No round changed the model: the learning rate is too small, or train() returns what it was given." in output
     assert json.loads(Path("runs/clinic/summary.json").read_text())["exit_status"] == 1
 
 
-def test_a_metric_that_is_not_finite_can_be_watched(clinic: Path, said: Said) -> None:
+def test_a_metric_that_is_not_finite_can_be_watched(clinic: Path, run_cli: RunCli) -> None:
     append(
         clinic / "task.py",
         '\n\ndef metrics(output, target):\n    return {"auc": torch.nan, "up": torch.inf, "rows": len(output)}\n',
     )
-    said("run", "clinic/federation.toml", status=0)
-    assert "not finite" in said("watch", "clinic", "--once", status=0)
+    run_cli("run", "clinic/federation.toml", status=0)
+    assert "not finite" in run_cli("watch", "clinic", "--once", status=0)
 
 
-def test_invalid_summary_is_named(clinic: Path, said: Said) -> None:
-    said("run", "clinic/federation.toml", status=0)
+def test_invalid_summary_is_named(clinic: Path, run_cli: RunCli) -> None:
+    run_cli("run", "clinic/federation.toml", status=0)
     Path("runs/clinic/summary.json").write_text("{}")
-    assert "summary.json: is not a valid run summary" in said("export", "clinic", "--to", "json")
+    assert "summary.json: is not a valid run summary" in run_cli("export", "clinic", "--to", "json")
 
 
-def test_quorum_above_the_client_count_is_refused(said: Said) -> None:
+def test_quorum_above_the_client_count_is_refused(run_cli: RunCli) -> None:
     budget = ["--epsilon", "8", "--delta", "1e-5", "--rounds", "5"]
     command = ["privacy", "calibrate", "--clip-norm", "1", *budget, "--quorum", "5"]
     for more in ([], ["--clients", 3]):
-        assert "--quorum 5: expected --clients, and a quorum no larger than that" in said(*command, *more, status=2)
+        assert "--quorum 5: expected --clients, and a quorum no larger than that" in run_cli(*command, *more, status=2)
 
 
-def test_unknown_run_lists_the_existing_runs(clinic: Path, said: Said) -> None:
-    assert f"found none in {clinic.parent}/runs" in said("status", "clinc")
-    said("run", "clinic/federation.toml", status=0)
-    assert "the name of one under runs/: found clinic" in said("status", "clinc")
+def test_unknown_run_lists_the_existing_runs(clinic: Path, run_cli: RunCli) -> None:
+    assert f"found none in {clinic.parent}/runs" in run_cli("status", "clinc")
+    run_cli("run", "clinic/federation.toml", status=0)
+    assert "the name of one under runs/: found clinic" in run_cli("status", "clinc")
 
 
-def test_unfinished_run_has_a_partial_report(clinic: Path, said: Said) -> None:
+def test_unfinished_run_has_a_partial_report(clinic: Path, run_cli: RunCli) -> None:
     parent = Path("runs/clinic/buckets/parent").resolve().as_uri()
-    said("start", "clinic/federation.toml", "--parent", parent, "--task", "clinic/task.py", status=0)
-    output = said("report", "clinic", status=0)
+    run_cli("start", "clinic/federation.toml", "--parent", parent, "--task", "clinic/task.py", status=0)
+    output = run_cli("report", "clinic", status=0)
     assert "the run has not finished: the page shows what its shared bucket holds so far" in output
     assert "Not finished: no round has closed yet" in Path("runs/clinic/report.html").read_text()
 
 
-def test_ledger_of_a_local_run_needs_the_run_option(clinic: Path, said: Said) -> None:
-    said("run", "clinic/federation.toml", status=0)
+def test_ledger_of_a_local_run_needs_the_run_option(clinic: Path, run_cli: RunCli) -> None:
+    run_cli("run", "clinic/federation.toml", status=0)
     client = "clinic/clients/hospital-a.toml"
-    output = said("privacy", "ledger", client)
+    output = run_cli("privacy", "ledger", client)
     assert f"`fedbucket privacy ledger {client} --run NAME` shows what was spent there" in output
-    output = said("privacy", "ledger", client, "--run", "clinic", status=0)
+    output = run_cli("privacy", "ledger", client, "--run", "clinic", status=0)
     assert (
         "clinic has no privacy ledger for hospital-a: it ran without differential privacy, or was simulated" in output
     )
 
 
-def test_calibrate_names_missing_options(said: Said) -> None:
+def test_calibrate_names_missing_options(run_cli: RunCli) -> None:
     budget = ("--epsilon", 2, "--delta", 1e-5, "--rounds", 9)
     command = ("privacy", "calibrate", *budget, "--clip-norm", 1, "--unit", "example")
-    assert "--learning-rate missing" in said(*command, "--examples", 124, status=2)
-    assert "--examples and --learning-rate missing" in said(*command, status=2)
+    assert "--learning-rate missing" in run_cli(*command, "--examples", 124, status=2)
+    assert "--examples and --learning-rate missing" in run_cli(*command, status=2)
 
 
-def test_open_metrics_are_listed_as_not_covered(clinic: Path, said: Said) -> None:
+def test_open_metrics_are_listed_as_not_covered(clinic: Path, run_cli: RunCli) -> None:
     protect_examples(clinic)
     append(clinic / "federation.toml", '\n[metrics]\nshare = "open"\n')
     for client in (clinic / "clients").glob("*.toml"):
         change(client, "share_metrics = false", "share_metrics = true")
-    output = said("run", "clinic/federation.toml", status=0)
+    output = run_cli("run", "clinic/federation.toml", status=0)
     assert "metrics shared openly" in output.partition("Not covered by ε:")[2]
 
 
-def test_reserved_tensor_name_is_refused(clinic: Path, said: Said) -> None:
+def test_reserved_tensor_name_is_refused(clinic: Path, run_cli: RunCli) -> None:
     module = "torch.nn.ParameterDict({'__metadata__': torch.nn.Parameter(torch.ones(2))})"
     change(
         clinic / "task.py", "    return torch.nn.Sequential(", f"    return {module}\n    return torch.nn.Sequential("
     )
-    output = said("start", "clinic/federation.toml", "--parent", "file:///nowhere", "--task", "clinic/task.py")
+    output = run_cli("start", "clinic/federation.toml", "--parent", "file:///nowhere", "--task", "clinic/task.py")
     assert "tensor '__metadata__': the format keeps this name for itself" in output
 
 
@@ -705,27 +705,29 @@ def test_make_refuses_an_unsuitable_python(
     assert expected in result.stdout
 
 
-def test_run_prunes_updates_beyond_keep_bytes(clinic: Path, said: Said) -> None:
+def test_run_prunes_updates_beyond_keep_bytes(clinic: Path, run_cli: RunCli) -> None:
     change(clinic / "federation.toml", "rounds = 2", "rounds = 4")
     change(clinic / "local.toml", "split =", "keep_bytes = 9000\nsplit =")  # an update takes a kilobyte
-    assert "only the updates of the last round are kept" in said("run", "clinic/federation.toml", status=0)
+    assert "only the updates of the last round are kept" in run_cli("run", "clinic/federation.toml", status=0)
     remaining_files = {path.name for path in Path("runs/clinic").rglob("*.safetensors") if path.parent.name != "models"}
     assert remaining_files == {"000003.safetensors", "model.safetensors"}
-    output = said("verify", "runs/clinic", status=0)
+    output = run_cli("verify", "runs/clinic", status=0)
     assert "4 rounds, 0 bad, 3 pruned" in output
 
 
-def test_simulation_matches_a_run_without_buckets(clinic: Path, said: Said) -> None:
-    said("run", "clinic/federation.toml", status=0)
-    said("run", "clinic/federation.toml", "--simulate", "--out", "runs/simulated", status=0)
+def test_simulation_matches_a_run_without_buckets(clinic: Path, run_cli: RunCli) -> None:
+    run_cli("run", "clinic/federation.toml", status=0)
+    run_cli("run", "clinic/federation.toml", "--simulate", "--out", "runs/simulated", status=0)
     model, simulated = (Path("runs", run, "model.safetensors").read_bytes() for run in ("clinic", "simulated"))
     assert model == simulated
     assert not Path("runs/simulated/buckets").exists()
-    output = said("run", "clinic/federation.toml", "--simulate", "--out", "runs/simulated")
+    output = run_cli("run", "clinic/federation.toml", "--simulate", "--out", "runs/simulated")
     assert "already exists, and a simulation cannot resume: choose another folder with --out" in output
-    assert "holds a simulation, which cannot resume" in said("run", "clinic/federation.toml", "--out", "runs/simulated")
+    assert "holds a simulation, which cannot resume" in run_cli(
+        "run", "clinic/federation.toml", "--out", "runs/simulated"
+    )
     assert not Path("runs/simulated/buckets").exists()
-    assert "has no buckets: it was simulated" in said("status", "simulated")
+    assert "has no buckets: it was simulated" in run_cli("status", "simulated")
 
 
 def test_task_output_stays_out_of_the_json(clinic: Path) -> None:
@@ -735,42 +737,44 @@ def test_task_output_stays_out_of_the_json(clinic: Path) -> None:
     assert "loaded" in result.stderr
 
 
-def test_simulation_restarts_after_its_folder_is_deleted(clinic: Path, said: Said) -> None:
+def test_simulation_restarts_after_its_folder_is_deleted(clinic: Path, run_cli: RunCli) -> None:
     models = set()
     for seed in ("1", "2"):
         options = ("--simulate", "--out", "runs/again", "--set", f"train.seed={seed}")
-        said("run", "clinic/federation.toml", *options, status=0)
+        run_cli("run", "clinic/federation.toml", *options, status=0)
         models.add(Path("runs/again/model.safetensors").read_bytes())
         shutil.rmtree("runs/again")
     assert len(models) == 2
 
 
-def test_simulation_that_exceeds_memory_is_refused(clinic: Path, said: Said, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_that_exceeds_memory_is_refused(
+    clinic: Path, run_cli: RunCli, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("fedbucket.local.simulation.memory_bytes", lambda: 1000)
-    output = said("run", "clinic/federation.toml", "--simulate")
+    output = run_cli("run", "clinic/federation.toml", "--simulate")
     assert "of memory, and this machine has 1.00" in output
     assert "run without --simulate" in output
 
 
-def test_conflicting_options_are_refused(clinic: Path, said: Said) -> None:
-    output = said("new", "another", "--template", "text", "--from", "clinic/data/hospital-a.csv", status=2)
+def test_conflicting_options_are_refused(clinic: Path, run_cli: RunCli) -> None:
+    output = run_cli("new", "another", "--template", "text", "--from", "clinic/data/hospital-a.csv", status=2)
     assert "expected one of --from, --template and --deployed" in output
-    assert "--once or --web" in said("watch", "clinic", "--once", "--web", status=2)
-    output = said("run", "clinic/federation.toml", "--seeds", 2, "--set", "train.seed=3", status=2)
+    assert "--once or --web" in run_cli("watch", "clinic", "--once", "--web", status=2)
+    output = run_cli("run", "clinic/federation.toml", "--seeds", 2, "--set", "train.seed=3", status=2)
     assert "expected --seeds or --set train.seed" in output
 
 
-def test_many_overrides_give_a_short_folder_name(clinic: Path, said: Said) -> None:
+def test_many_overrides_give_a_short_folder_name(clinic: Path, run_cli: RunCli) -> None:
     changes = ["train.momentum=0.123456789", "train.learning_rate=0.123456789", "stop.tolerance=0.000123456789"]
     options = [part for change in [*changes, "round.deadline=7200"] for part in ("--set", change)]
-    said("run", "clinic/federation.toml", *options, status=0)
+    run_cli("run", "clinic/federation.toml", *options, status=0)
     (folder,) = Path("runs").iterdir()
     assert len(folder.name) < 120
 
 
 @pytest.mark.parametrize("source", ["runs/clinic/summary.json", "nowhere.py"])
-def test_load_failure_raises_fedbucket_error(clinic: Path, said: Said, source: str) -> None:
-    said("run", "clinic/federation.toml", status=0)
+def test_load_failure_raises_fedbucket_error(clinic: Path, run_cli: RunCli, source: str) -> None:
+    run_cli("run", "clinic/federation.toml", status=0)
     with pytest.raises(FedbucketError, match=r"name the Python file|no such file"):
         fedbucket.load("runs/clinic/model.safetensors", task=source)
     with pytest.raises(FedbucketError, match=r"missing\.safetensors"):

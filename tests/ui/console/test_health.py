@@ -10,7 +10,7 @@ from fedbucket.deployment.self_hosted.health import Health, HealthFolder, Proble
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.stores import exists
-from tests.support.studies.polling import Enough, run_client
+from tests.support.studies.polling import StopPolling, run_client
 from tests.support.ui.visitor import COUNT, ORIGIN, Visitor, list_files, text
 
 pytestmark = pytest.mark.lengthy
@@ -51,7 +51,7 @@ def test_missing_table_is_shown_locally_and_soon_retried(folders, alder, coordin
             rows.with_name("moved.csv").rename(rows)
         if has_answered(folders) or number == 10:
             pages["afterwards"] = text(alder.overview())
-            raise Enough
+            raise StopPolling
 
     run_client(folders, monkeypatch, between_polls)
     for page in (pages["overview"], pages["study"]):
@@ -72,7 +72,7 @@ def test_a_table_that_is_still_being_written_is_not_read(folders, rows, monkeypa
 
     def between_polls(number, _):
         if number == 5:
-            raise Enough
+            raise StopPolling
         rows.write_text("\n".join(lines[: 50 * (number + 1)]))
 
     run_client(folders, monkeypatch, between_polls)
@@ -97,7 +97,7 @@ def test_try_now_retries_at_once(folders, alder, rows, monkeypatch):
                 assert "Try now" in text(alder.overview())
                 assert ask_to_retry(alder).status_code == 303
             if number == 3:
-                raise Enough
+                raise StopPolling
 
         run_client(folders, monkeypatch, between_polls)
     assert answered == [False, False, False, True]

@@ -32,8 +32,8 @@ from fedbucket.tables.rows.encoding import Floats
 
 Stage = Literal["ranges", "totals", "histogram", "step", "last histogram", "measurement", "curves"]
 
-# Shares of the privacy budget (μ²). The first two are shares of the whole. The others, and `MEASUREMENTS_SHARE`, are shares
-# of the remainder.
+# Shares of the privacy budget (μ²). The first two are shares of the whole. The others, and `MEASUREMENTS_SHARE`, are
+# shares of the remainder.
 _RANGES_SHARE = 0.1
 _CURVES_SHARE = 0.1
 _TOTALS_SHARE = 0.02

@@ -14,7 +14,7 @@ from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients, 
 from fedbucket.learners.neural.per_example.layer_hooks import find_layers
 from fedbucket.learners.neural.per_example.slots import random_slots
 from tests.security.regressions.count import right_answers
-from tests.support.neural.clipped import clipped_gradient_sum, in_order, narrow_sums, one_by_one, without
+from tests.support.neural.clipped import clipped_gradient_sum, in_order, narrow_sums, one_by_one, slots_without_row
 
 
 class Tied(nn.Module):
@@ -443,7 +443,7 @@ def test_one_example_moves_the_sum_by_at_most_the_clip_norm(generator):
         others = torch.arange(20) != i
         full = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.25, slots=slots)
         less = clipped_gradient_sum(
-            model, functional.cross_entropy, x[others], y[others], 0.25, slots=without(slots, i)
+            model, functional.cross_entropy, x[others], y[others], 0.25, slots=slots_without_row(slots, i)
         )
         moves.append(distance(full, less))
     assert 0.25 * (1 - 1e-9) < max(moves) <= 0.25
@@ -465,7 +465,7 @@ def test_bound_holds_for_weights_that_magnify_rounding(generator, hidden):
         model[0].weight.copy_(huge - huge @ span @ span.T)
     slots = random_slots(135, 144, generator.random)
     whole = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.25, slots=slots)
-    less = clipped_gradient_sum(model, functional.cross_entropy, x[1:], y[1:], 0.25, slots=without(slots, 0))
+    less = clipped_gradient_sum(model, functional.cross_entropy, x[1:], y[1:], 0.25, slots=slots_without_row(slots, 0))
     assert distance(whole, less) <= 0.25
 
 
@@ -477,7 +477,7 @@ def test_a_zero_in_one_row_changes_no_formula_for_the_others():
     y = torch.ones(64)
     slots = in_order(64)
     summed = partial(clipped_gradient_sum, model, lambda output, _: output.prod(1).mean(), clip_norm=0.01)
-    assert distance(summed(x, y, slots=slots), summed(x[1:], y[1:], slots=without(slots, 0))) <= 0.01
+    assert distance(summed(x, y, slots=slots), summed(x[1:], y[1:], slots=slots_without_row(slots, 0))) <= 0.01
 
 
 def test_clipped_norm_is_just_below_the_bound(generator):
@@ -630,7 +630,7 @@ def test_no_state_passes_between_examples(generator, model):
     x = 3 * x + 2
     sums = []
     slots = in_order(40)
-    for first, places in ((0, slots), (1, without(slots, 0))):
+    for first, places in ((0, slots), (1, slots_without_row(slots, 0))):
         torch.manual_seed(3)
         gradients = ClippedGradients(model(), functional.cross_entropy, 0.25, micro_batch=16)
         sums.append(gradients(x[first:], y[first:], places))

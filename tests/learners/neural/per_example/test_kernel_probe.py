@@ -14,7 +14,7 @@ from fedbucket.learners.neural.per_example import clipped_sum, kernel_probe
 from fedbucket.learners.neural.per_example.slots import PADDING_SLOT
 from fedbucket.learners.neural.privacy import correct_count
 from fedbucket.learners.neural.task import Task
-from tests.support.neural.clipped import clipped_gradient_sum, in_order, without
+from tests.support.neural.clipped import clipped_gradient_sum, in_order, slots_without_row
 
 CPU = torch.device("cpu")
 ROWS = 16
@@ -71,7 +71,7 @@ def neighbours():
     slots = in_order(ROWS)
     x[5] = 2000.0
     others = torch.arange(ROWS) != 5
-    return (x, y, slots), (x[others], y[others], without(slots, 5))
+    return (x, y, slots), (x[others], y[others], slots_without_row(slots, 5))
 
 
 def movement_of_sum():

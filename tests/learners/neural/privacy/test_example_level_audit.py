@@ -19,7 +19,7 @@ from fedbucket.learners.neural.first_model import initial_model
 from fedbucket.learners.neural.local_training import LocalTraining
 from fedbucket.protocol.settings import FederationSettings, privacy
 from fedbucket.protocol.weights import layout
-from tests.support.federations.private import Private
+from tests.support.federations.private import PrivateFederation
 from tests.support.neural.task_file import task, write_task
 from tests.support.settings import client_settings, federation_settings
 
@@ -86,7 +86,7 @@ def game(folder: Path, seed: int) -> Callable[[bool], float]:
         trainers[present] = LocalTraining(site_settings, folder, generator.standard_normal, generator.random)
 
     def play(canary_present: bool) -> float:
-        federation = Private(agreed)
+        federation = PrivateFederation(agreed)
         federation.change = lambda client: replace(
             client, learn=trainers[canary_present], normals=generator.standard_normal
         )
@@ -96,7 +96,7 @@ def game(folder: Path, seed: int) -> Callable[[bool], float]:
     return play
 
 
-def score(federation: Private) -> float:
+def score(federation: PrivateFederation) -> float:
     """Return the log likelihood ratio of all uploads, up to constants."""
     others = rows(canary_present=False)
     total = 0.0

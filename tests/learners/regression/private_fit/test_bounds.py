@@ -12,7 +12,7 @@ from fedbucket.learners.superseded.weighted_sums import PrivateSums
 from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states, hostile_state
 from fedbucket.tables.rows.columns import Columns, Split, person_weights
 from tests.support.data.tables import NUMERIC, table_of
-from tests.support.learners.regression import bounded, changed
+from tests.support.learners.regression import with_regression_changes, with_target_range
 from tests.support.learners.sensitivity import INPUTS, largest_moves
 
 PAIRS = {"interactions": [["free", "ward"], ["free", "agreed"]]}
@@ -22,15 +22,17 @@ CURVES = {"time": "years", "event": "1", "grid": [20, 40, 70], "group": "ward"}
 TIMED = INPUTS | {"years": NUMERIC}
 TABLES = {
     "binomial": table_of(INPUTS, model="glm", glm={"family": "binomial"} | PAIRS),
-    "gaussian": bounded(table_of(INPUTS, 0, model="glm", glm={"family": "gaussian"}), 10, 90),
-    "poisson": bounded(table_of(TIMED, 0, model="glm", glm={"family": "poisson", "exposure": "years"}), 0, 90),
+    "gaussian": with_target_range(table_of(INPUTS, 0, model="glm", glm={"family": "gaussian"}), 10, 90),
+    "poisson": with_target_range(
+        table_of(TIMED, 0, model="glm", glm={"family": "poisson", "exposure": "years"}), 0, 90
+    ),
     "survival": table_of(TIMED, model="survival", survival=CURVES | PAIRS),
 }
 
 
-TABLES |= {f"{name} 2": changed(table, version=2) for name, table in TABLES.items()}
-TABLES |= {f"{name} 3": changed(TABLES[name], version=3) for name in ("gaussian", "poisson")}
-TABLES["logarithms"] = changed(
+TABLES |= {f"{name} 2": with_regression_changes(table, version=2) for name, table in TABLES.items()}
+TABLES |= {f"{name} 3": with_regression_changes(TABLES[name], version=3) for name in ("gaussian", "poisson")}
+TABLES["logarithms"] = with_regression_changes(
     TABLES["binomial 2"], inputs=("log(free)", "log(gaps)", "gaps", "ward"), interactions=(), site_effects=("a", "b")
 )
 
@@ -82,13 +84,19 @@ def test_person_bound_holds_across_chunks(name, monkeypatch):
 @pytest.mark.parametrize(
     "table",
     [
-        *(changed(TABLES["survival"], grid=grid) for grid in [(1e-300,), (5e-324, 1.0), (1e-300, 1.7e308)]),
-        *(bounded(TABLES["poisson"], 0, high) for high in (5e-324, 1.7e308)),
-        *(bounded(TABLES["gaussian"], *ends) for ends in [(0, 5e-324), (-1.7e308, 1.7e308), (1e308, 1.7e308)]),
+        *(
+            with_regression_changes(TABLES["survival"], grid=grid)
+            for grid in [(1e-300,), (5e-324, 1.0), (1e-300, 1.7e308)]
+        ),
+        *(with_target_range(TABLES["poisson"], 0, high) for high in (5e-324, 1.7e308)),
+        *(
+            with_target_range(TABLES["gaussian"], *ends)
+            for ends in [(0, 5e-324), (-1.7e308, 1.7e308), (1e308, 1.7e308)]
+        ),
     ],
 )
 def test_extreme_settings_keep_the_bound(table, version):
-    learner = choose_method(StudyParameters(changed(table, version=version), 6, 2000, 2.0))
+    learner = choose_method(StudyParameters(with_regression_changes(table, version=version), 6, 2000, 2.0))
     assert (largest_moves(learner, 2) <= 1).all()
 
 

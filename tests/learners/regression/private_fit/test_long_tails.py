@@ -13,8 +13,8 @@ from fedbucket.learners.regression.private_fit.clipped_newton import ClippedNewt
 from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.learners.regression.status import Withheld
 from tests.support.data.tables import columns_of, table_of
-from tests.support.learners.private_regression import FLAG, NOISE, fit, misfit
-from tests.support.learners.regression import bounded, changed
+from tests.support.learners.private_regression import FLAG, NOISE, fit, make_misspecified
+from tests.support.learners.regression import with_regression_changes, with_target_range
 
 
 def stays(family, version):
@@ -23,7 +23,9 @@ def stays(family, version):
     emergency = np.arange(1500) % 16 == 0
     days = np.minimum(np.round(np.exp(random.normal(2, np.where(emergency, 1.2, 0.5)))), 120)
     table = table_of({"emergency": FLAG, "insured": FLAG}, 0, model="glm", glm={"family": family, "version": version})
-    return bounded(table, 0, 120), [columns_of(emergency=emergency, insured=random.integers(2, size=1500), y=days)]
+    return with_target_range(table, 0, 120), [
+        columns_of(emergency=emergency, insured=random.integers(2, size=1500), y=days)
+    ]
 
 
 @pytest.mark.lengthy
@@ -38,7 +40,7 @@ def test_zero_inflated_outcome_is_covered():
     random = np.random.default_rng(0)
     keen = random.random(700) < 0.4
     trips = np.minimum(keen * np.round(random.lognormal(1, 1.2, 700)), 90)
-    table = bounded(table_of({"keen": FLAG}, 0, model="glm", glm={"family": "gaussian", "version": 3}), 0, 90)
+    table = with_target_range(table_of({"keen": FLAG}, 0, model="glm", glm={"family": "gaussian", "version": 3}), 0, 90)
     coverage = measure_coverage(
         table, [columns_of(keen=keen, y=trips)], total_noise(1.0, masked=False, clients=2), studies=20
     )
@@ -50,7 +52,9 @@ def test_rare_costs_are_not_clipped_away():
     random = np.random.default_rng(0)
     frail = random.random(2500) < 0.25
     costs = (random.random(2500) < np.where(frail, 0.08, 0.002)) * np.minimum(random.lognormal(2, 0.5, 2500), 30)
-    table = bounded(table_of({"frail": FLAG}, 0, model="glm", glm={"family": "gaussian", "version": 3}), 0, 30)
+    table = with_target_range(
+        table_of({"frail": FLAG}, 0, model="glm", glm={"family": "gaussian", "version": 3}), 0, 30
+    )
     assert measure_coverage(table, [columns_of(frail=frail, y=costs)], NOISE, studies=20).by_term()["frail: 1"] >= 0.85
 
 
@@ -60,7 +64,9 @@ def test_interval_allows_for_outliers_hidden_by_noise():
     treated = np.arange(4000) % 2 == 0
     visits = random.poisson(3, 4000).astype(float)
     visits[[0, 2]] = 500
-    table = bounded(table_of({"treated": FLAG}, 0, model="glm", glm={"family": "poisson", "version": 3}), 0, 500)
+    table = with_target_range(
+        table_of({"treated": FLAG}, 0, model="glm", glm={"family": "poisson", "version": 3}), 0, 500
+    )
     coverage = measure_coverage(
         table, [columns_of(treated=treated, y=visits)], total_noise(4.0, masked=False, clients=3), studies=20
     )
@@ -84,8 +90,8 @@ def test_only_a_result_of_version_2_warns_of_long_tails(version, warns):
 
 
 def test_both_versions_fit_a_binary_outcome_alike():
-    table, rows = misfit("binomial", count=2000)
-    assert estimate(fit(table, rows)) == estimate(fit(changed(table, version=3), rows))
+    table, rows = make_misspecified("binomial", count=2000)
+    assert estimate(fit(table, rows)) == estimate(fit(with_regression_changes(table, version=3), rows))
 
 
 @pytest.mark.parametrize(

@@ -17,14 +17,14 @@ from fedbucket.learners.regression.private_fit.clipped_sums import ClippedSums
 from fedbucket.learners.sums.learner import StudyParameters, Total
 from fedbucket.learners.sums.plans import learner_for
 from fedbucket.tables.rows.columns import Split, person_weights
-from tests.support.learners.private_regression import NOISE, fit, misfit
+from tests.support.learners.private_regression import NOISE, fit, make_misspecified
 from tests.support.learners.regression import simulate_sites
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("kind", ["binomial", "gaussian", "poisson", "survival"])
 def test_intervals_cover_under_misspecification(kind):
-    table, rows = misfit(kind)
+    table, rows = make_misspecified(kind)
     coverage = measure_coverage(table, [rows], NOISE, studies=30)
     summary = summarise([coverage])
     assert summary["given"] >= 0.9
@@ -35,14 +35,14 @@ def test_intervals_cover_under_misspecification(kind):
 
 
 def test_version_1_is_biased_and_warns():
-    table, rows = misfit("binomial", version=1)
+    table, rows = make_misspecified("binomial", version=1)
     assert measure_coverage(table, [rows], NOISE, studies=8).by_term()["marker"] <= 0.5
     assert estimate(fit(table, rows)).notes[0].startswith("Warning: This study uses the private method of version 1")
 
 
 @pytest.mark.lengthy
 def test_outliers_of_a_heavy_tail_are_not_clipped_away(monkeypatch):
-    table, rows = misfit("gaussian", 8000, spread=1.2)
+    table, rows = make_misspecified("gaussian", 8000, spread=1.2)
     assert measure_coverage(table, [rows], NOISE, studies=20).by_term()["marker"] >= 0.85
     monkeypatch.setattr("fedbucket.learners.regression.private_fit.clipped_newton._LARGEST_SQUEEZE", 1.0)
     assert measure_coverage(table, [rows], NOISE, studies=10).by_term()["marker"] <= 0.6
@@ -60,7 +60,7 @@ def test_low_noise_fit_matches_the_pooled_fit(kind):
 
 
 def test_persons_count_by_their_rows_and_errors_are_clustered():
-    table, rows = misfit("gaussian", 1500, spread=0.3)
+    table, rows = make_misspecified("gaussian", 1500, spread=0.3)
     sizes = np.where(rows.values["y"] > 0, 6, 1)  # weighting persons equally would give other estimates
     persons = np.repeat(np.arange(len(rows)), sizes)
     rows = replace(rows.take(persons), persons=persons, weights=person_weights(persons))
@@ -72,7 +72,7 @@ def test_persons_count_by_their_rows_and_errors_are_clustered():
 
 
 def test_only_the_rare_level_loses_its_interval():
-    table, rows = misfit("binomial", spread=0.3)
+    table, rows = make_misspecified("binomial", spread=0.3)
     rows = replace(rows, values={**rows.values, "treated": (np.arange(len(rows)) < 8) * 1})
     results = estimate(fit(table, rows))
     _, marker, treated = results.coefficients
@@ -85,7 +85,7 @@ def test_only_the_rare_level_loses_its_interval():
 
 @pytest.mark.lengthy
 def test_reference_level_with_three_events_gets_no_interval():
-    table, rows = misfit("binomial", 20_000, spread=0.3)
+    table, rows = make_misspecified("binomial", 20_000, spread=0.3)
     order = np.arange(len(rows))
     treated = order >= 700
     died = np.where(order < 700, order < 3, order % 20 == 0)
@@ -96,7 +96,7 @@ def test_reference_level_with_three_events_gets_no_interval():
 
 @pytest.mark.parametrize("marker", [lambda x: 2015 + np.round(3 * np.log(x)), lambda x: 5e3 * x * (x > 1.5)])
 def test_calendar_years_and_sparse_columns_get_intervals(marker):
-    table, rows = misfit("binomial", 8000, spread=0.4)
+    table, rows = make_misspecified("binomial", 8000, spread=0.4)
     rows = replace(rows, values={**rows.values, "marker": marker(rows.values["marker"])})
     private = estimate(fit(table, rows)).coefficients[1]
     pooled = fit_pooled(table, [rows]).coefficients[1]
@@ -118,7 +118,7 @@ def test_the_forecast_tells_whether_intervals_are_given(count, is_expected):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("count", [2500, 20_000])
 def test_the_forecast_width_is_that_of_the_intervals(count):
-    table, rows = misfit("binomial", count, spread=0.3)
+    table, rows = make_misspecified("binomial", count, spread=0.3)
     forecast = PlannedFit(ClippedSums(Design(table)), count, NOISE, rows.values["y"].mean()).width
     assert summarise([measure_coverage(table, [rows], NOISE, studies=4)])["width"] == pytest.approx(forecast, rel=0.25)
 
@@ -131,7 +131,7 @@ def test_the_predicted_risk_matches_the_true_one():
 
 @pytest.mark.parametrize(("void", "is_given"), [((3,), True), ((18, 28), True), (range(23, 29), False)])
 def test_a_few_void_rounds_cost_no_interval_and_many_do(void, is_given):
-    table, rows = misfit("binomial", spread=0.3)
+    table, rows = make_misspecified("binomial", spread=0.3)
     learner = choose_method(StudyParameters(table, 25, len(rows), NOISE))
     random = np.random.default_rng(0)
     state = learner.initial_state()
@@ -153,7 +153,7 @@ def test_a_few_void_rounds_cost_no_interval_and_many_do(void, is_given):
     [(1, 3000, True), (1, 4000, True), (2, 4000, True), (2, 3000, False), (2, 4000, False)],
 )
 def test_a_table_that_grows_after_the_totals_gets_a_warning(kind, rows_per_person, first_rows, has_gaps):
-    table, rows = misfit(kind, 4000)
+    table, rows = make_misspecified(kind, 4000)
     table = table.model_copy(update={"method": 2})
     random = np.random.default_rng(0)
     if has_gaps:

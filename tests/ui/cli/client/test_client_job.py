@@ -19,7 +19,7 @@ from fedbucket.protocol.errors import ConsentRefused, TaskError
 from fedbucket.protocol.probing import answer_key
 from fedbucket.protocol.stores import exists, open_store
 from fedbucket.ui.cli import main
-from tests.support.deployment.own_machine import PLAIN, Own, await_that
+from tests.support.deployment.own_machine import PLAIN, ClientMachine, wait_until
 from tests.support.patience import PATIENCE
 from tests.support.servers.queues import queue
 
@@ -32,21 +32,23 @@ ROOT = Path(__file__).parents[4]
 
 
 @pytest.fixture
-def own(tmp_path: Path) -> Own:
+def machine(tmp_path: Path) -> ClientMachine:
     """A client with an open round. An attempt to train counts as running for ten minutes."""
-    own = Own(tmp_path, PLAIN)
-    own.toml.write_text(own.toml.read_text().replace("time_limit = 1", "time_limit = 600"))
-    own.start()
-    return own
+    machine = ClientMachine(tmp_path, PLAIN)
+    machine.toml.write_text(machine.toml.read_text().replace("time_limit = 1", "time_limit = 600"))
+    machine.start()
+    return machine
 
 
 @contextmanager
-def execution(own: Own, seconds_a_step: float = 0, **variables: str) -> Iterator[subprocess.Popen[str]]:
+def execution(machine: ClientMachine, seconds_a_step: float = 0, **variables: str) -> Iterator[subprocess.Popen[str]]:
     """Start the image's entry point as a cloud does, with the settings only in the environment."""
-    settings = {"FEDBUCKET_CLIENT": own.toml.read_text(), "SECONDS_A_STEP": str(seconds_a_step)}
+    settings = {"FEDBUCKET_CLIENT": machine.toml.read_text(), "SECONDS_A_STEP": str(seconds_a_step)}
     path = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     environment = {**os.environ, **path, **settings, **variables}
-    with subprocess.Popen(ENTRY_POINT, cwd=own.folder, stdout=subprocess.PIPE, text=True, env=environment) as process:
+    with subprocess.Popen(
+        ENTRY_POINT, cwd=machine.folder, stdout=subprocess.PIPE, text=True, env=environment
+    ) as process:
         try:
             yield process
         finally:
@@ -59,18 +61,18 @@ def wait_for_exit(process: subprocess.Popen[str]) -> tuple[int, str, str]:
     return process.returncode, json.loads(log.splitlines()[-1])["outcome"], log
 
 
-def run(own: Own, **variables: str) -> tuple[int, str, str]:
-    with execution(own, **variables) as process:
+def run(machine: ClientMachine, **variables: str) -> tuple[int, str, str]:
+    with execution(machine, **variables) as process:
         return wait_for_exit(process)
 
 
-def is_training(own: Own) -> bool:
-    return any(open_store(own.state).list(keys.attempts("orchard", 0)))
+def is_training(machine: ClientMachine) -> bool:
+    return any(open_store(machine.state).list(keys.attempts("orchard", 0)))
 
 
 @pytest.mark.lengthy
-def test_duplicate_messages_cause_one_training(own: Own) -> None:
-    with queue(own.folder / "azurite.log") as tickets:
+def test_duplicate_messages_cause_one_training(machine: ClientMachine) -> None:
+    with queue(machine.folder / "azurite.log") as tickets:
         queue_variables: Mapping[str, str] = {**tickets.environment, "FEDBUCKET_QUEUE_URL": tickets.url}
 
         def executions_due(running: int) -> int:
@@ -80,53 +82,53 @@ def test_duplicate_messages_cause_one_training(own: Own) -> None:
         tickets.put("a ticket's event")
         tickets.put("the same event, again")
         assert executions_due(running=0) == 1
-        with execution(own, seconds_a_step=0.1, **queue_variables) as first:
-            await_that(lambda: is_training(own))
+        with execution(machine, seconds_a_step=0.1, **queue_variables) as first:
+            wait_until(lambda: is_training(machine))
             assert tickets.length == 0
             tickets.put("the same event, late")
             assert executions_due(running=1) == 0
-            status, outcome, log = run(own)  # a scheduled execution, which bypasses the scaler
+            status, outcome, log = run(machine)  # a scheduled execution, which bypasses the scaler
             assert (status, outcome) == (0, "done"), log
             assert "skipped, as it may still be running" in log
             assert wait_for_exit(first)[:2] == (0, "done")
-        assert exists(own.parent, str(keys.Answer("orchard", "alder", 0)))
+        assert exists(machine.parent, str(keys.Answer("orchard", "alder", 0)))
         assert executions_due(running=0) == 1
-        open_store(own.state).create(keys.probe("", "0123456789ab"), b"")
-        assert run(own, **queue_variables)[:2] == (0, "done")
-        assert exists(open_store(own.state), answer_key("0123456789ab", "event")), "the doctor is answered"
+        open_store(machine.state).create(keys.probe("", "0123456789ab"), b"")
+        assert run(machine, **queue_variables)[:2] == (0, "done")
+        assert exists(open_store(machine.state), answer_key("0123456789ab", "event")), "the doctor is answered"
         assert executions_due(running=0) == 0
-    assert len(list(open_store(own.state).list(keys.attempts("orchard", 0)))) == 1
+    assert len(list(open_store(machine.state).list(keys.attempts("orchard", 0)))) == 1
 
 
 @pytest.mark.lengthy
-def test_sigterm_saves_a_checkpoint_and_the_retry_resumes(own: Own) -> None:
-    with execution(own, seconds_a_step=0.1) as process:
-        await_that(lambda: is_training(own))
+def test_sigterm_saves_a_checkpoint_and_the_retry_resumes(machine: ClientMachine) -> None:
+    with execution(machine, seconds_a_step=0.1) as process:
+        wait_until(lambda: is_training(machine))
         process.send_signal(signal.SIGTERM)
         status, outcome, log = wait_for_exit(process)
     assert (status, outcome) == (75, "paused"), log
-    status, outcome, log = run(own)
+    status, outcome, log = run(machine)
     assert (status, outcome) == (0, "done"), log
     assert "resumes from checkpoint 0" in log
 
 
 def test_doctor_expects_no_event_for_a_scheduled_job(tmp_path: Path) -> None:
-    own = Own(tmp_path, PLAIN, inbox=(tmp_path / "inbox").as_uri())
-    state = open_store(own.state)
+    machine = ClientMachine(tmp_path, PLAIN, inbox=(tmp_path / "inbox").as_uri())
+    state = open_store(machine.state)
     with ThreadPoolExecutor() as pool:
         doctor = pool.submit(
-            CliRunner().invoke, main, ["doctor", str(own.toml), "--wait", str(int(PATIENCE)), "--json"]
+            CliRunner().invoke, main, ["doctor", str(machine.toml), "--wait", str(int(PATIENCE)), "--json"]
         )
-        await_that(lambda: any(state.list(keys.PROBES)))
-        status, outcome, log = run(own, CLOUD_RUN_JOB="alder-job")
+        wait_until(lambda: any(state.list(keys.PROBES)))
+        status, outcome, log = run(machine, CLOUD_RUN_JOB="alder-job")
         assert (status, outcome) == (0, "done"), log
         verdicts = {finding["check"]: finding["sound"] for finding in json.loads(doctor.result().stdout)}
     assert (verdicts["timer trigger"], verdicts["event trigger"]) == (True, None)
 
 
-def test_refused_consent_fails_the_job(own: Own, capfd) -> None:
-    own.toml.write_text(own.toml.read_text().replace(PLAIN.sha256, "0" * 64))
-    status, outcome, log = run(own)
+def test_refused_consent_fails_the_job(machine: ClientMachine, capfd) -> None:
+    machine.toml.write_text(machine.toml.read_text().replace(PLAIN.sha256, "0" * 64))
+    status, outcome, log = run(machine)
     assert status == 1
     assert outcome == "failed"
     assert "ConsentRefused: alder does not agree to orchard" in log
@@ -134,27 +136,27 @@ def test_refused_consent_fails_the_job(own: Own, capfd) -> None:
     assert "Traceback" not in capfd.readouterr().err
 
 
-def test_error_names_an_invalid_queue_url(own: Own, capfd) -> None:
-    status, outcome, log = run(own, FEDBUCKET_QUEUE_URL="objects")
+def test_error_names_an_invalid_queue_url(machine: ClientMachine, capfd) -> None:
+    status, outcome, log = run(machine, FEDBUCKET_QUEUE_URL="objects")
     assert status == 1
     assert outcome == "failed"
     assert "objects: expected the URL of a queue" in log
-    assert not is_training(own)
+    assert not is_training(machine)
     assert "Traceback" not in capfd.readouterr().err
 
 
 @pytest.mark.lengthy
-def test_retry_fails_until_the_round_is_answered(own):
-    with pytest.raises(TaskError), attempting(open_store(own.state), "orchard", 0, time_limit=0):
+def test_retry_fails_until_the_round_is_answered(machine):
+    with pytest.raises(TaskError), attempting(open_store(machine.state), "orchard", 0, time_limit=0):
         raise TaskError("no table")
-    status, outcome, log = run(own)
+    status, outcome, log = run(machine)
     assert status == 1
     assert outcome == "failed"
     assert "still unanswered" in log
-    own.toml.write_text(own.toml.read_text().replace("time_limit = 600", "time_limit = 1"))
-    await_that(lambda: not is_attempt_running(open_store(own.state), "orchard", 0, 1))
-    assert run(own)[:2] == (0, "done")
-    assert exists(own.parent, str(keys.Answer("orchard", "alder", 0)))
+    machine.toml.write_text(machine.toml.read_text().replace("time_limit = 600", "time_limit = 1"))
+    wait_until(lambda: not is_attempt_running(open_store(machine.state), "orchard", 0, 1))
+    assert run(machine)[:2] == (0, "done")
+    assert exists(machine.parent, str(keys.Answer("orchard", "alder", 0)))
 
 
 def test_a_bug_keeps_its_traceback(monkeypatch):

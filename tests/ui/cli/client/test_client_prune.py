@@ -13,9 +13,9 @@ from fedbucket.protocol.errors import LedgerError
 from fedbucket.protocol.stores.file import FileStore
 from fedbucket.ui.cli import main
 from tests.support.federations.federation import Federation
-from tests.support.federations.private import LEDGER, Private, agreed
+from tests.support.federations.private import LEDGER, PrivateFederation, agreed_settings
 from tests.support.stores.buckets import contents
-from tests.support.stores.watched import Crash, CrashingStore, Killed, tolerated
+from tests.support.stores.watched import Crash, CrashingStore, Killed, suppress_injected_failures
 
 CLIENT = """
 id = "alder"
@@ -33,15 +33,15 @@ def release(round_: int) -> str:
 
 
 @pytest.fixture
-def federation() -> Private:
+def federation() -> PrivateFederation:
     """Two rounds have closed, and alder has answered the third."""
-    federation = Private(agreed("example", rounds=4)).start()
+    federation = PrivateFederation(agreed_settings("example", rounds=4)).start()
     federation.deliver_until(keys.Receipt("orchard", 2, "alder"))
-    assert isinstance(federation, Private)
+    assert isinstance(federation, PrivateFederation)
     return federation
 
 
-def pruned(federation: Private) -> list[int]:
+def pruned(federation: PrivateFederation) -> list[int]:
     """Prune alder's releases, and return their rounds."""
     state = federation.states["alder"]
     removable = list_removable_releases(state, federation.parent_bucket, "orchard")
@@ -49,7 +49,7 @@ def pruned(federation: Private) -> list[int]:
     return list(removable)
 
 
-def test_prune_removes_and_records_only_closed_releases(federation: Private) -> None:
+def test_prune_removes_and_records_only_closed_releases(federation: PrivateFederation) -> None:
     state = federation.states["alder"]
     before = contents(state)
     assert pruned(federation) == [0, 1]
@@ -64,13 +64,13 @@ def test_prune_removes_and_records_only_closed_releases(federation: Private) -> 
     assert len(federation.models) == 5, "the study goes on to its end"
 
 
-def test_the_newest_release_stays_though_its_round_has_closed(federation: Private) -> None:
+def test_the_newest_release_stays_though_its_round_has_closed(federation: PrivateFederation) -> None:
     federation.deliver_all()
     assert federation.finished
     assert pruned(federation) == [0, 1, 2]
 
 
-def test_reopened_pruned_round_is_refused(federation: Private) -> None:
+def test_reopened_pruned_round_is_refused(federation: PrivateFederation) -> None:
     uploads = federation.uploads()
     pruned(federation)
     for key in [info.key for info in federation.parent_bucket.list("orchard/")]:
@@ -82,11 +82,11 @@ def test_reopened_pruned_round_is_refused(federation: Private) -> None:
     assert federation.charges() == [("orchard", round_) for round_ in range(3)]
 
 
-def test_interrupted_prune_is_completed_by_the_next(federation: Private) -> None:
+def test_interrupted_prune_is_completed_by_the_next(federation: PrivateFederation) -> None:
     state = federation.states["alder"]
     plan = Crash(f"create {LEDGER}000007.json", "after", Killed)
     removable = list_removable_releases(state, federation.parent_bucket, "orchard")
-    with tolerated():
+    with suppress_injected_failures():
         prune_releases(CrashingStore(state, plan), "data", removable.values())  # type: ignore[arg-type]
     assert plan.crashed
     entries = [info.key for info in state.list(LEDGER)]
@@ -103,7 +103,7 @@ def test_prune_works_without_a_ledger() -> None:
     assert [info.key for info in state.list(keys.releases("orchard"))] == [release(2)]
 
 
-def test_command_previews_and_asks(tmp_path: Path, federation: Private) -> None:
+def test_command_previews_and_asks(tmp_path: Path, federation: PrivateFederation) -> None:
     state = PrivateFolder(tmp_path / "state")
     parent = FileStore(tmp_path / "parent")
     for source, target in ((federation.states["alder"], state), (federation.parent_bucket, parent)):

@@ -34,7 +34,7 @@ from fedbucket.protocol.stores.memory import MemoryStore
 from fedbucket.protocol.weights import layout
 from fedbucket.ui.cli import main
 from fedbucket.ui.cli.client import client_run
-from tests.support.deployment.own_machine import PLAIN, SLOW, Own, await_that
+from tests.support.deployment.own_machine import PLAIN, SLOW, ClientMachine, wait_until
 from tests.support.federations.arithmetic import file_of
 from tests.support.federations.federation import TIME_LIMIT, Federation
 from tests.support.neural.task_file import task, write_data, write_task
@@ -103,19 +103,19 @@ def bucket() -> Iterator[str]:
 
 @pytest.mark.slow
 def test_killed_client_resumes_from_s3(tmp_path: Path, bucket: str):
-    machine = Own(tmp_path, PLAIN, state=f"{bucket}/state", data=f"{bucket}/data/own.npz")
+    machine = ClientMachine(tmp_path, PLAIN, state=f"{bucket}/state", data=f"{bucket}/data/own.npz")
     open_store(bucket).create("data/own.npz", (tmp_path / "own.npz").read_bytes())
     expected = models_in_one_process(tmp_path, PLAIN)
     (tmp_path / "own.npz").unlink()
     machine.start()
     state: Store = open_store(machine.state)
     with machine.running("--every", "1", seconds_a_step=0.1) as process:
-        await_that(lambda: any(state.list(keys.checkpoints("orchard", 0))), process)
+        wait_until(lambda: any(state.list(keys.checkpoints("orchard", 0))), process)
         process.kill()  # as a power cut does
         assert process.wait(PATIENCE) == -signal.SIGKILL
     assert not any(state.list(keys.releases("orchard")))
     with machine.running("--every", "1") as process:
-        await_that(machine.sweep_parent, process)
+        wait_until(machine.sweep_parent, process)
         log = process.communicate(timeout=PATIENCE)[1]
         assert process.returncode == 0, log
     assert re.search(r"round 0 of orchard resumes from checkpoint \d", log)
@@ -125,12 +125,12 @@ def test_killed_client_resumes_from_s3(tmp_path: Path, bucket: str):
 
 @pytest.mark.lengthy
 def test_client_logs_progress_and_cost_then_exits(tmp_path: Path):
-    machine = Own(tmp_path, PRIVATE)
+    machine = ClientMachine(tmp_path, PRIVATE)
     subprocess.run([sys.executable, "-m", "fedbucket", "privacy", "open", str(machine.toml)], check=True)
     with machine.running("--every", "1") as process:
         wait_for_log(process, "orchard: waiting for the first model in file://")
         machine.start()
-        await_that(machine.sweep_parent, process)
+        wait_until(machine.sweep_parent, process)
         log = process.communicate(timeout=PATIENCE)[1]
         assert process.returncode == 0, log
     cost = r"ε = [\d.]+ of 4 is spent on 'data' \(unit: one example, add-or-remove; δ = 1e-05\)"
@@ -150,7 +150,7 @@ def barely_changed(model: bytes) -> bytes:
 
 
 def test_evaluate_scores_the_model_and_sends_nothing(tmp_path: Path):
-    machine = Own(tmp_path, PLAIN)
+    machine = ClientMachine(tmp_path, PLAIN)
     command = ["client", "evaluate", str(machine.toml)]
     evaluated = CliRunner().invoke(main, command)
     assert "orchard/public/federation.json" in evaluated.output  # there is nothing to measure yet
@@ -177,7 +177,7 @@ def test_evaluate_scores_the_model_and_sends_nothing(tmp_path: Path):
 
 def test_local_baseline_ignores_a_tiny_learning_rate(tmp_path: Path):
     slow = PLAIN.model_copy(update={"train": PLAIN.train.model_copy(update={"learning_rate": 1e-9, "momentum": 0.0})})
-    machine = Own(tmp_path, slow)
+    machine = ClientMachine(tmp_path, slow)
     machine.start()
     machine.parent.create(str(keys.Model("orchard", 1)), barely_changed(machine.models()[0]))
     evaluation = json.loads(CliRunner().invoke(main, ["client", "evaluate", str(machine.toml), "--json"]).output)
@@ -185,7 +185,7 @@ def test_local_baseline_ignores_a_tiny_learning_rate(tmp_path: Path):
 
 
 def test_evaluate_needs_held_out_rows(tmp_path: Path):
-    machine = Own(tmp_path, PLAIN)
+    machine = ClientMachine(tmp_path, PLAIN)
     machine.start()
     machine.parent.create(str(keys.Model("orchard", 1)), barely_changed(machine.models()[0]))
     write_data(tmp_path / "own.npz", validation=0)
@@ -195,7 +195,7 @@ def test_evaluate_needs_held_out_rows(tmp_path: Path):
 
 
 def test_once_skips_a_round_in_progress(tmp_path: Path):
-    machine = Own(tmp_path, PLAIN)
+    machine = ClientMachine(tmp_path, PLAIN)
     machine.toml.write_text(machine.toml.read_text().replace("time_limit = 1", "time_limit = 1000"))
     machine.start()
     open_state(machine.state).create(str(keys.Attempt("orchard", 0, 0)), b"{}")
@@ -296,7 +296,7 @@ def test_only_task_errors_delay_the_retry():
     ],
 )
 def test_signal_ends_the_client_cleanly(tmp_path: Path, number: signal.Signals, status: int, at: str):
-    machine = Own(tmp_path, PLAIN)
+    machine = ClientMachine(tmp_path, PLAIN)
     if at == "training":
         machine.start()
         write_task(tmp_path, SLEEPING)
@@ -333,7 +333,7 @@ def test_a_sigterm_is_not_lost_in_a_write_to_the_log(tmp_path: Path, monkeypatch
     monkeypatch.setattr(client_run, "_participate", log_a_line)
     before = signal.getsignal(signal.SIGTERM)
     try:
-        assert CliRunner().invoke(client_run.command, [str(Own(tmp_path, PLAIN).toml)]).exit_code == 143
+        assert CliRunner().invoke(client_run.command, [str(ClientMachine(tmp_path, PLAIN).toml)]).exit_code == 143
     finally:
         signal.signal(signal.SIGTERM, before)
 
@@ -341,7 +341,7 @@ def test_a_sigterm_is_not_lost_in_a_write_to_the_log(tmp_path: Path, monkeypatch
 @pytest.mark.lengthy
 def test_interrupted_executions_give_the_same_model(tmp_path: Path):
     """As in a cloud job, each execution is a separate process that SIGTERM ends, and the next one starts at once."""
-    machine = Own(tmp_path, PLAIN)
+    machine = ClientMachine(tmp_path, PLAIN)
     machine.toml.write_text(machine.toml.read_text().replace("time_limit = 1", "time_limit = 600"))
     expected = models_in_one_process(tmp_path, PLAIN)
     machine.start()
@@ -362,18 +362,18 @@ def test_interrupted_executions_give_the_same_model(tmp_path: Path):
 
 @pytest.mark.lengthy
 def test_concurrent_execution_skips_the_round(tmp_path: Path):
-    machine = Own(tmp_path, PLAIN)
+    machine = ClientMachine(tmp_path, PLAIN)
     machine.toml.write_text(machine.toml.read_text().replace("time_limit = 1", "time_limit = 600"))
     machine.start()
     with machine.running("--once", seconds_a_step=1) as process:
-        await_that(lambda: any(open_store(machine.state).list(keys.attempts("orchard", 0))), process)
+        wait_until(lambda: any(open_store(machine.state).list(keys.attempts("orchard", 0))), process)
         status, log = machine.run("--once")
         assert status == 0, log
         assert "skipped, as it may still be running" in log
 
 
 def test_mismatched_digest_is_refused_once(tmp_path: Path):
-    machine = Own(tmp_path, PLAIN)
+    machine = ClientMachine(tmp_path, PLAIN)
     machine.write({"data": "own.npz"}, sha256="0" * 64)
     machine.start()
     status, log = machine.run("--every", "1")
@@ -384,14 +384,14 @@ def test_mismatched_digest_is_refused_once(tmp_path: Path):
 
 
 def test_missing_ledger_is_reported_at_startup(tmp_path: Path):
-    status, log = Own(tmp_path, PRIVATE).run()
+    status, log = ClientMachine(tmp_path, PRIVATE).run()
     assert status == 1
     assert "data set 'data' has no privacy ledger" in log
     assert "`fedbucket privacy open`" in log
 
 
 def test_invalid_device_is_reported_at_startup(tmp_path: Path):
-    status, log = Own(tmp_path, PLAIN, device="gpu").run()
+    status, log = ClientMachine(tmp_path, PLAIN, device="gpu").run()
     assert status == 1
     assert 'device: expected "cpu", "cuda"' in log
     assert "Traceback" not in log

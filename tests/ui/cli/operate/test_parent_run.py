@@ -10,7 +10,7 @@ from fedbucket.aggregator.rounds import Parent
 from fedbucket.protocol.errors import StoreUnavailable
 from fedbucket.protocol.stores import exists
 from fedbucket.ui.cli import main
-from tests.support.deployment.own_machine import PLAIN, Own
+from tests.support.deployment.own_machine import PLAIN, ClientMachine
 
 
 def run(*arguments: object, status: int = 0) -> str:
@@ -20,7 +20,7 @@ def run(*arguments: object, status: int = 0) -> str:
 
 
 def test_parent_and_client_take_turns_until_the_run_is_finished(tmp_path: Path) -> None:
-    machine = Own(tmp_path, PLAIN)
+    machine = ClientMachine(tmp_path, PLAIN)
     machine.start()
     for _ in range(PLAIN.rounds):
         run("client", "run", "--once", machine.toml)
@@ -31,14 +31,14 @@ def test_parent_and_client_take_turns_until_the_run_is_finished(tmp_path: Path) 
 
 
 def test_failed_poll_exits_with_an_error(tmp_path: Path) -> None:
-    machine = Own(tmp_path, PLAIN)
+    machine = ClientMachine(tmp_path, PLAIN)
     machine.start()
     (tmp_path / "parent/orchard/public/federation.json").write_text("{}")
     assert "federation.json" in run("parent", "run", "--once", machine.parent.url, status=1)
 
 
 def test_parent_survives_a_storage_outage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    machine = Own(tmp_path, PLAIN)
+    machine = ClientMachine(tmp_path, PLAIN)
     polls = list[str]()
 
     def sweep(_: Parent, firing: str, only: object = None) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.reports.recorded_runs import said, scored, write_run
+from tests.support.reports.recorded_runs import command_output, make_scores, write_run
 from tests.support.reports.report_runs import Page
 from tests.support.settings import PRIVATE
 
@@ -18,46 +18,46 @@ def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_only_differing_settings_are_listed() -> None:
     write_run("slow")
     write_run("fast", train={"learning_rate": 0.5})
-    assert json.loads(said("compare", "slow", "fast", "--json"))["settings"] == {
+    assert json.loads(command_output("compare", "slow", "fast", "--json"))["settings"] == {
         "train.learning_rate": {"slow": 0.1, "fast": 0.5}
     }
-    assert "train.learning_rate   0.1   0.5" in said("compare", "slow", "fast")
+    assert "train.learning_rate   0.1   0.5" in command_output("compare", "slow", "fast")
 
 
 def test_gain_is_reported_only_on_the_same_test_rows() -> None:
     write_run("one", 80)
     write_run("same-rows", 90)
     write_run("other-rows", 90, answer=31)
-    runs = json.loads(said("compare", "one", "same-rows", "other-rows", "--json"))["runs"]
+    runs = json.loads(command_output("compare", "one", "same-rows", "other-rows", "--json"))["runs"]
     gain = runs["same-rows"]["gains_over_the_first"]["accuracy"]
     assert gain["gain"] == pytest.approx(0.1)
     assert 0 < gain["low"] < 0.1 < gain["high"] < 0.2
     assert runs["other-rows"]["gains_over_the_first"] == {}
-    assert "not evaluated on the same test rows" in said("compare", "one", "other-rows")
+    assert "not evaluated on the same test rows" in command_output("compare", "one", "other-rows")
 
 
 def test_held_out_rows_replace_a_missing_test_set() -> None:
     for name, correct in (("one", 80), ("two", 90)):
         folder = write_run(name, correct)
-        federated = {"a": scored(correct), "b": scored(correct - 20)}
-        constant = {"a": scored(30), "b": scored(40)}
+        federated = {"a": make_scores(correct), "b": make_scores(correct - 20)}
+        constant = {"a": make_scores(30), "b": make_scores(40)}
         (folder / "comparison.json").write_text(json.dumps({"federated": federated, "constant": constant}))
         summary = json.loads((folder / "summary.json").read_text())
         by_client = {client: {"rows": 100, "own": True, "metrics": {}} for client in federated}
         (folder / "summary.json").write_text(json.dumps(summary | {"metrics": {}, "by_client": by_client}))
-    runs = json.loads(said("compare", "one", "two", "--json"))["runs"]
+    runs = json.loads(command_output("compare", "one", "two", "--json"))["runs"]
     assert [run["metrics"]["accuracy"] for run in runs.values()] == pytest.approx([0.7, 0.8])
     gain = runs["two"]["gains_over_the_first"]["accuracy"]
     assert gain["gain"] == pytest.approx(0.1)
     assert 0.05 < gain["low"] < 0.1 < gain["high"] < 0.15
-    assert "the sites' held-out rows" in said("compare", "one", "two")
+    assert "the sites' held-out rows" in command_output("compare", "one", "two")
 
 
 def test_epsilon_is_shown_with_unit_and_delta() -> None:
     write_run("open")
     write_run("closed", spent=3.25, privacy=PRIVATE)
     write_run("tighter", spent=1.5, privacy=PRIVATE | {"epsilon": 2.0})
-    lines = said("compare", "open", "closed", "tighter").splitlines()
+    lines = command_output("compare", "open", "closed", "tighter").splitlines()
     assert "no guarantee" in lines[1]
     assert lines[2].split("  ")[-3:] == ["3.25 spent", "one example, add-or-remove", "1e-6"]
     assert [line.split()[0] for line in lines if " privacy." in line][-2:] == ["privacy.time", "privacy.unit"]
@@ -67,7 +67,7 @@ def test_epsilon_is_shown_with_unit_and_delta() -> None:
 def test_the_page_has_a_curve_for_each_run_and_escapes_their_names() -> None:
     write_run("one")
     write_run("<b>two")
-    said("compare", "one", "<b>two", "--page", "both.html")
+    command_output("compare", "one", "<b>two", "--page", "both.html")
     page = Page(Path("both.html").read_text())
     assert not page.open
     assert "accuracy by round. one 93.1 %, <b>two 93.1 %." in (page.figures[0]["aria-label"] or "").replace("\xa0", " ")
@@ -75,5 +75,5 @@ def test_the_page_has_a_curve_for_each_run_and_escapes_their_names() -> None:
 
 def test_compare_needs_two_existing_runs() -> None:
     write_run("one")
-    assert "found one" in said("compare", "one", "two", status=1)
-    assert "name two runs or more" in said("compare", "one", "one", status=2)
+    assert "found one" in command_output("compare", "one", "two", status=1)
+    assert "name two runs or more" in command_output("compare", "one", "one", status=2)

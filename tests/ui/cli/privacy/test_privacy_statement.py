@@ -24,38 +24,38 @@ from fedbucket.tables.rows.encoding import read_rows
 from fedbucket.ui.cli import main
 from tests.support.data.tables import TableFederation, table_settings
 from tests.support.settings import client_settings
-from tests.support.ui.loan_tables import said, write  # noqa: F401
+from tests.support.ui.loan_tables import run_cli, write  # noqa: F401
 
 SETTINGS = Path("loans/federation.toml")
 
 
 @pytest.fixture
-def fb(said):  # noqa: F811
-    said("new", "loans", "--from", *(write(name, 400, seed) for seed, name in enumerate("abc")))
+def run_fedbucket(run_cli):  # noqa: F811
+    run_cli("new", "loans", "--from", *(write(name, 400, seed) for seed, name in enumerate("abc")))
     edit(SETTINGS, r"rounds = 15", "rounds = 1")
     Path("loans/local.toml").write_text("baselines = false")
-    return said
+    return run_cli
 
 
 def edit(path, pattern, text):
     Path(path).write_text(re.sub(pattern, text, Path(path).read_text(), count=1))
 
 
-def name_states(fb=None):
+def name_states(run_fedbucket=None):
     """Give each client a `state` folder. With the `fb` fixture, also open its ledger."""
     for name in "abc":
         state = Path(f"state-{name}").resolve().as_uri()
         edit(f"loans/clients/{name}.toml", r"\A", f'state = "{state}"\n')
-        if fb:
-            fb("privacy", "open", f"loans/clients/{name}.toml")
+        if run_fedbucket:
+            run_fedbucket("privacy", "open", f"loans/clients/{name}.toml")
 
 
-def spent(fb):
-    return json.loads(fb("privacy", "ledger", "loans/clients/a.toml", "--json"))["epsilon_spent"]
+def spent(run_fedbucket):
+    return json.loads(run_fedbucket("privacy", "ledger", "loans/clients/a.toml", "--json"))["epsilon_spent"]
 
 
 @pytest.mark.parametrize(("answer", "flags", "published"), [("n", [], False), ("y", [], True), ("", ["--yes"], True)])
-def test_start_lists_what_becomes_public_and_asks_on_a_terminal(fb, monkeypatch, answer, flags, published):
+def test_start_lists_what_becomes_public_and_asks_on_a_terminal(run_fedbucket, monkeypatch, answer, flags, published):
     monkeypatch.setattr("fedbucket.ui.cli.study.start.is_interactive", lambda: True)
     words = ["start", str(SETTINGS), "--parent", Path("bucket").resolve().as_uri(), "--task", "table", *flags]
     result = CliRunner().invoke(main, words, input=answer)
@@ -66,90 +66,90 @@ def test_start_lists_what_becomes_public_and_asks_on_a_terminal(fb, monkeypatch,
 
 
 @pytest.mark.lengthy
-def test_the_report_names_an_exact_study_beside_the_ledgers_total(fb):
-    name_states(fb)
+def test_the_report_names_an_exact_study_beside_the_ledgers_total(run_fedbucket):
+    name_states(run_fedbucket)
     client = read_client(Path("loans/clients/a.toml"))
     exact = read_federation(SETTINGS).model_copy(update={"name": "earlier"})
     record_without_dp(open_store(client.state), client.dataset, exact)
-    fb("run", SETTINGS, "--out", "charged", "--charge-ledgers", "--no-baselines")
+    run_fedbucket("run", SETTINGS, "--out", "charged", "--charge-ledgers", "--no-baselines")
     assert "At a, no ε covers earlier" in Path("charged/report.html").read_text()
 
 
 @pytest.mark.lengthy
-def test_statistics_charge_the_ledger_and_runs_on_request(fb):
-    name_states(fb)
-    assert "not charged" not in fb("statistics", SETTINGS)
-    assert spent(fb) == pytest.approx(1, abs=1e-6)
-    fb("statistics", SETTINGS, "--out", "again")
-    assert "real budgets were not charged" in " ".join(fb("run", SETTINGS, "--out", "trial").split())
-    assert spent(fb) == pytest.approx(1, abs=1e-6), "the same releases again, and a run on scratch ledgers"
-    assert "scratch" not in fb("run", SETTINGS, "--charge-ledgers")
-    assert spent(fb) == pytest.approx(4.19, abs=0.01)
+def test_statistics_charge_the_ledger_and_runs_on_request(run_fedbucket):
+    name_states(run_fedbucket)
+    assert "not charged" not in run_fedbucket("statistics", SETTINGS)
+    assert spent(run_fedbucket) == pytest.approx(1, abs=1e-6)
+    run_fedbucket("statistics", SETTINGS, "--out", "again")
+    assert "real budgets were not charged" in " ".join(run_fedbucket("run", SETTINGS, "--out", "trial").split())
+    assert spent(run_fedbucket) == pytest.approx(1, abs=1e-6), "the same releases again, and a run on scratch ledgers"
+    assert "scratch" not in run_fedbucket("run", SETTINGS, "--charge-ledgers")
+    assert spent(run_fedbucket) == pytest.approx(4.19, abs=0.01)
 
 
-def test_missing_ledger_is_not_opened_silently(fb):
-    assert "`state`" in fb("run", SETTINGS, "--charge-ledgers", status=1)
+def test_missing_ledger_is_not_opened_silently(run_fedbucket):
+    assert "`state`" in run_fedbucket("run", SETTINGS, "--charge-ledgers", status=1)
     name_states()
-    assert "privacy open" in fb("statistics", SETTINGS, status=1)
+    assert "privacy open" in run_fedbucket("statistics", SETTINGS, status=1)
     assert not list(Path("state-a").rglob("*.json"))
 
 
 @pytest.mark.lengthy
-def test_seeds_give_the_composed_epsilon(fb):
-    composed = json.loads(fb("run", SETTINGS, "--seeds", 2, "--simulate", "--json"))["composed"]
+def test_seeds_give_the_composed_epsilon(run_fedbucket):
+    composed = json.loads(run_fedbucket("run", SETTINGS, "--seeds", 2, "--simulate", "--json"))["composed"]
     assert composed["epsilon"] == pytest.approx(gaussian_epsilon(2**0.5 * gaussian_mu(4, 1e-5), 1e-5))
 
 
 @pytest.mark.lengthy
-def test_every_output_of_a_masked_study_has_both_epsilons(fb):
-    outputs = {"run": fb("run", SETTINGS, "--out", "one"), "status": fb("status", "one")}
-    fb("run", SETTINGS, "--out", "two", "--simulate")
-    outputs |= {"watch": fb("watch", "one", "--once"), "compare": fb("compare", "one", "two")}
+def test_every_output_of_a_masked_study_has_both_epsilons(run_fedbucket):
+    outputs = {"run": run_fedbucket("run", SETTINGS, "--out", "one"), "status": run_fedbucket("status", "one")}
+    run_fedbucket("run", SETTINGS, "--out", "two", "--simulate")
+    outputs |= {"watch": run_fedbucket("watch", "one", "--once"), "compare": run_fedbucket("compare", "one", "two")}
     outputs["predict"] = (
         CliRunner().invoke(main, ["predict", "one/model.safetensors", "a.csv", "--out", "p.csv"]).output
     )
     for kind, file in (("csv", "privacy.csv"), ("json", "run.json")):
-        fb("export", "one", "--to", kind, "--out", kind)
+        run_fedbucket("export", "one", "--to", kind, "--out", kind)
         outputs[kind] = Path(kind, file).read_text()
     outputs["page"] = Path("one/report.html").read_text()
     fallback_epsilon = epsilon_if_masks_fail(read_federation(SETTINGS))
     for name, text in outputs.items():
         assert any(-0.006 < float(number) - fallback_epsilon < 0.1 for number in re.findall(r"\d+\.\d+", text)), name
     assert all("he schema" in outputs[name] for name in ("run", "status", "predict", "json", "page"))
-    assert "if secure aggregation fails" in fb("statistics", SETTINGS)
+    assert "if secure aggregation fails" in run_fedbucket("statistics", SETTINGS)
 
 
 @pytest.mark.lengthy
-def test_every_output_discloses_learned_ranges(said):  # noqa: F811
-    said("new", "loans", "--model", "logistic", "--from", write("a", 300))
-    output = said("run", SETTINGS, "--rounds", 1, "--no-baselines", "--out", "run")
+def test_every_output_discloses_learned_ranges(run_cli):  # noqa: F811
+    run_cli("new", "loans", "--model", "logistic", "--from", write("a", 300))
+    output = run_cli("run", SETTINGS, "--rounds", 1, "--no-baselines", "--out", "run")
     for text in (output, Path("run/summary.json").read_text(), Path("run/report.html").read_text()):
         assert "table.learned" in text
 
 
 @pytest.mark.parametrize("epsilon", [0.5, 1.0, 4.0])
-def test_rare_level_passes_with_probability_below_delta(fb, epsilon):
+def test_rare_level_passes_with_probability_below_delta(run_fedbucket, epsilon):
     study = plan_statistics_study(read_federation(SETTINGS), epsilon)
     assert len(study.table.columns) * norm.sf((study.threshold - 20) / study.error) <= 1.0001e-5
 
 
-def test_statistics_inherit_neither_a_contraction_nor_a_sample(fb):
+def test_statistics_inherit_neither_a_contraction_nor_a_sample(run_fedbucket):
     changes = {"privacy.debias": "none", "round.sample": 2}
     study = plan_statistics_study(read_federation(SETTINGS, changes), 1.0).settings
     assert study.privacy.debias == "exact"
     assert study.round.sample is None
 
 
-def test_a_person_ledger_beside_an_example_ledger_needs_confirmation(fb):
+def test_a_person_ledger_beside_an_example_ledger_needs_confirmation(run_fedbucket):
     name_states()
     earlier = Path("loans/clients/a.toml").read_text().replace('"person"', '"example"')
     Path("earlier.toml").write_text(f'dataset = "rows"\n{earlier}')
-    fb("privacy", "open", "earlier.toml")
-    refusal = fb("privacy", "open", "loans/clients/a.toml", status=1)
+    run_fedbucket("privacy", "open", "earlier.toml")
+    refusal = run_fedbucket("privacy", "open", "loans/clients/a.toml", status=1)
     assert all(part in refusal for part in ("rows: spent ε = 0 (unit: one example", "--yes"))
     assert not Path("state-a/ledger/data").exists()
-    fb("privacy", "open", "loans/clients/a.toml", "--yes")
-    assert spent(fb) == 0
+    run_fedbucket("privacy", "open", "loans/clients/a.toml", "--yes")
+    assert spent(run_fedbucket) == 0
 
 
 def masked_client(settings, *others, **agreed):
@@ -181,8 +181,8 @@ def test_a_client_gives_no_shares_for_a_round_beyond_the_last(tmp_path):
         client_rounds.unmask(federation.client("a"), "study", beyond)
 
 
-def test_only_levels_above_the_threshold_are_kept(said):  # noqa: F811
-    said("new", "loans", "--model", "logistic", "--from", write("a", 400))
+def test_only_levels_above_the_threshold_are_kept(run_cli):  # noqa: F811
+    run_cli("new", "loans", "--model", "logistic", "--from", write("a", 400))
     study = plan_statistics_study(read_federation(SETTINGS), 1.0)
     name = next(name for name in study.table.learned if study.table.columns[name].kind == "category")
     first, second, *_ = study.table.columns[name].levels
@@ -193,7 +193,7 @@ def test_only_levels_above_the_threshold_are_kept(said):  # noqa: F811
     assert second not in read_histograms(study, counts)[name].counts
 
 
-def test_rows_of_a_schema_without_ranges_are_bounded_and_distinct(fb):
+def test_rows_of_a_schema_without_ranges_are_bounded_and_distinct(run_fedbucket):
     table = read_federation(SETTINGS).table
     assert any(getattr(column, "range", ()) is None for column in table.features.values())
     inputs = read_rows("a.csv", table).inputs

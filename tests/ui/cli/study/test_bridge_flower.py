@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from fedbucket.learners.arrays.detection import is_array_task
-from tests.support.reports.recorded_runs import said
+from tests.support.reports.recorded_runs import command_output
 
 PROJECT = """
 [tool.flwr.app.config]
@@ -27,7 +27,7 @@ def _in_the_apps_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_the_task_names_the_app_and_hands_it_its_run_config() -> None:
-    assert 'task = "../mine.py"' in said("bridge", "flower", "quickstart.client_app:app", "--out", "mine.py")
+    assert 'task = "../mine.py"' in command_output("bridge", "flower", "quickstart.client_app:app", "--out", "mine.py")
     task = Path("mine.py").read_text()
     assert 'MODULE = "quickstart.client_app"\nAPP = "app"' in task
     (config,) = (line.value for line in ast.parse(task).body if ast.unparse(line).startswith("RUN_CONFIG = "))
@@ -43,19 +43,19 @@ def test_the_task_names_the_app_and_hands_it_its_run_config() -> None:
 
 def test_existing_task_is_not_overwritten() -> None:
     Path("task.py").write_text("mine")
-    assert "name another file with --out" in said("bridge", "flower", "quickstart.client_app:app", status=1)
+    assert "name another file with --out" in command_output("bridge", "flower", "quickstart.client_app:app", status=1)
     assert Path("task.py").read_text() == "mine"
 
 
 def test_missing_pyproject_names_the_fix() -> None:
     Path("pyproject.toml").unlink()
-    output = said("bridge", "flower", "quickstart.client_app:app", status=1)
+    output = command_output("bridge", "flower", "quickstart.client_app:app", status=1)
     assert "run the command in the folder of the Flower app" in output
 
 
 @pytest.mark.parametrize("app", ["", "quickstart.client_app", 'a"; import os; "b:app', "quickstart/client_app.py:app"])
 def test_invalid_app_name_is_refused(app: str) -> None:
-    assert "expected MODULE:APP, such as quickstart.client_app:app" in said("bridge", "flower", app, status=1)
+    assert "expected MODULE:APP, such as quickstart.client_app:app" in command_output("bridge", "flower", app, status=1)
     assert not Path("task.py").exists()
 
 
@@ -64,7 +64,7 @@ def bridge(client, server=""):
     Path("pyproject.toml").write_text(PROJECT + '[tool.flwr.app.components]\nserverapp = "my_server:app"\n')
     Path("my_client.py").write_text(client)
     Path("my_server.py").write_text(server)
-    said("bridge", "flower", "my_client:app")
+    command_output("bridge", "flower", "my_client:app")
     task = Path("task.py").read_text()
     (config,) = (line.value for line in ast.parse(task).body if ast.unparse(line).startswith("TRAIN_CONFIG = "))
     return task, eval(ast.unparse(config), {"tomllib": tomllib})

@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.ui.clinic_folder import Said, clinic, said
+from tests.support.ui.clinic_folder import RunCli, clinic, run_cli
 
-__all__ = ["clinic", "said"]  # fixtures
+__all__ = ["clinic", "run_cli"]  # fixtures
 
 
-def test_set_overrides_the_file_in_a_separate_run(clinic: Path, said: Said) -> None:
+def test_set_overrides_the_file_in_a_separate_run(clinic: Path, run_cli: RunCli) -> None:
     before = (clinic / "federation.toml").read_bytes()
-    output = said("run", "clinic/federation.toml", "--set", "train.learning_rate=.25", "--rounds", 1, status=0)
+    output = run_cli("run", "clinic/federation.toml", "--set", "train.learning_rate=.25", "--rounds", 1, status=0)
     assert "outside any privacy guarantee" in output
     summary = json.loads(Path("runs/clinic-train.learning_rate=0.25-rounds=1/summary.json").read_text())
     assert summary["settings"]["train"]["learning_rate"] == 0.25
@@ -30,13 +30,13 @@ def test_set_overrides_the_file_in_a_separate_run(clinic: Path, said: Said) -> N
     ],
 )
 @pytest.mark.usefixtures("clinic")
-def test_a_mistake_in_a_setting_is_named(said: Said, assignment: str, message: str, status: int) -> None:
-    assert message in said("run", "clinic/federation.toml", "--set", assignment, status=status)
+def test_a_mistake_in_a_setting_is_named(run_cli: RunCli, assignment: str, message: str, status: int) -> None:
+    assert message in run_cli("run", "clinic/federation.toml", "--set", assignment, status=status)
     assert not Path("runs").exists()
 
 
-def test_seeds_report_their_spread(clinic: Path, said: Said) -> None:
-    output = said("run", "clinic/federation.toml", "--set", "rounds=1", "--seeds", 2, status=0)
+def test_seeds_report_their_spread(clinic: Path, run_cli: RunCli) -> None:
+    output = run_cli("run", "clinic/federation.toml", "--set", "rounds=1", "--seeds", 2, status=0)
     runs = [Path(f"runs/clinic-rounds=1-train.seed={seed}") for seed in range(2)]
     accuracies = [json.loads((run / "summary.json").read_text())["federated_accuracy"] for run in runs]
     low, high = (f"{100 * value:.1f} %" for value in sorted(accuracies))

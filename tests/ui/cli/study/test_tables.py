@@ -17,14 +17,14 @@ from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.lock import lock_run
 from fedbucket.tables.rows.columns import Split, read_split
 from tests.support.ui import loan_tables
-from tests.support.ui.loan_tables import Said, write
+from tests.support.ui.loan_tables import RunCli, write
 
-said = loan_tables.said
+run_cli = loan_tables.said
 
 
-def test_new_federation_runs_without_edits(said: Said) -> None:
+def test_new_federation_runs_without_edits(run_cli: RunCli) -> None:
     files = [write("north", 300), write("south", 200, 1)]
-    output = said("new", "loans", "--model", "logistic", "--from", *files)
+    output = run_cli("new", "loans", "--model", "logistic", "--from", *files)
     assert "Classification of 'outcome'" in output
     assert "Inputs   months, " in output
     assert "'patient_id' identifies 250 persons" in output
@@ -41,23 +41,25 @@ def test_new_federation_runs_without_edits(said: Said) -> None:
     path = Path("loans/federation.toml")
     path.write_text(path.read_text().replace("rounds = 15", "rounds = 2"))
     Path("loans/local.toml").write_text("baselines = false")
-    summary = json.loads(said("run", path, "--json"))
+    summary = json.loads(run_cli("run", path, "--json"))
     assert summary["privacy"]["epsilon"] == 4
     assert set(summary["by_client"]) == {"north", "south"}, "measured on what each holds back"
 
 
-def test_a_column_that_one_file_lacks_is_named(said: Said) -> None:
+def test_a_column_that_one_file_lacks_is_named(run_cli: RunCli) -> None:
     Path("a.csv").write_text("age,drugs,outcome\n" + "50,1,good\n61,2,bad\n" * 20)
     Path("b.csv").write_text("age,outcome\n" + "50,good\n61,bad\n" * 20)
-    assert "'drugs': it is not in all files" in said("new", "loans", "--model", "logistic", "--from", "a.csv", "b.csv")
+    assert "'drugs': it is not in all files" in run_cli(
+        "new", "loans", "--model", "logistic", "--from", "a.csv", "b.csv"
+    )
 
 
-def test_statistics_have_the_expected_noise_and_charge(said: Said) -> None:
+def test_statistics_have_the_expected_noise_and_charge(run_cli: RunCli) -> None:
     files = [write("north", 300), write("south", 200, 1)]
-    said("new", "loans", "--model", "logistic", "--from", *files)
+    run_cli("new", "loans", "--model", "logistic", "--from", *files)
     settings = read_federation(Path("loans/federation.toml"))
     assert settings.table is not None
-    report = json.loads(said("statistics", "loans/federation.toml", "--json"))
+    report = json.loads(run_cli("statistics", "loans/federation.toml", "--json"))
     parts = [rows.values for file in files for rows in read_split(file, settings.table)]
     for name in ("purpose", "outcome"):
         noisy_counts = np.array(list(report["columns"][name]["counts"].values()))
@@ -70,8 +72,8 @@ def test_statistics_have_the_expected_noise_and_charge(said: Said) -> None:
     assert epsilon(events_of(Ledger(state, "data").read()[1]), 1e-5) == pytest.approx(1, abs=1e-3)
 
 
-def test_pure_noise_yields_no_range(said: Said) -> None:
-    said("new", "loans", "--model", "logistic", "--from", write("north", 300))
+def test_pure_noise_yields_no_range(run_cli: RunCli) -> None:
+    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 300))
     study = plan_statistics_study(read_federation(Path("loans/federation.toml")), 1.0)
     draw = np.random.default_rng(0)
     changed_ranges = 0
@@ -84,13 +86,13 @@ def test_pure_noise_yields_no_range(said: Said) -> None:
 
 
 @pytest.mark.parametrize("model", ["additive", "logistic"])
-def test_statistics_resolve_narrow_and_binary_columns(said: Said, model: str) -> None:
+def test_statistics_resolve_narrow_and_binary_columns(run_cli: RunCli, model: str) -> None:
     draw = np.random.default_rng(0)
     for name in ("north", "south"):
         rows = [f"{draw.normal(7.4, 0.08):.3f},{int(draw.random() < 0.75)},{row % 2}" for row in range(3000)]
         Path(f"{name}.csv").write_text("\n".join(["ph,treated,target", *rows]))
-    said("new", "study", "--model", model, "--from", "north.csv", "south.csv")
-    columns = json.loads(said("statistics", "study/federation.toml", "--json"))["columns"]
+    run_cli("new", "study", "--model", model, "--from", "north.csv", "south.csv")
+    columns = json.loads(run_cli("statistics", "study/federation.toml", "--json"))["columns"]
     quartiles = [float(columns["ph"]["quantiles"][share]) for share in ("0.25", "0.5", "0.75")]
     assert quartiles == pytest.approx([7.346, 7.4, 7.454], abs=0.03)
     if model == "logistic":
@@ -99,43 +101,43 @@ def test_statistics_resolve_narrow_and_binary_columns(said: Said, model: str) ->
         assert 6 < columns["ph"]["range"][0] < columns["ph"]["range"][1] < 9
 
 
-def test_released_commands_work_on_the_additive_model(said: Said, caplog) -> None:
-    said("new", "loans", "--from", write("north", 300), write("south", 200, 1))
+def test_released_commands_work_on_the_additive_model(run_cli: RunCli, caplog) -> None:
+    run_cli("new", "loans", "--from", write("north", 300), write("south", 200, 1))
     path = Path("loans/federation.toml")
     table = read_federation(path).table
     assert table.model == "additive"
     assert table.version == 2
     assert table.learned == ()
     assert table.columns["months"].range is None
-    said("statistics", path)
-    summary = json.loads(said("run", path, "--rounds", 3, "--set", "train.learning_rate=2", "--json"))
+    run_cli("statistics", path)
+    summary = json.loads(run_cli("run", path, "--rounds", 3, "--set", "train.learning_rate=2", "--json"))
     assert summary["rounds"] == 9
     assert summary["settings"]["rounds"] == 3
     assert "does not use train.learning_rate" in caplog.text
     assert set(summary["by_client"]["north"]["metrics"]) >= {"constant", "alone", "federated", "pooled", "personalized"}
     parent = Path("bucket").resolve().as_uri()
-    assert "21 rounds" in said("start", path, "--parent", parent, "--task", "table", "--verbose")
+    assert "21 rounds" in run_cli("start", path, "--parent", parent, "--task", "table", "--verbose")
 
 
-def test_a_custom_task_is_refused_with_the_additive_model(said: Said) -> None:
-    said("new", "loans", "--from", write("north", 300))
+def test_a_custom_task_is_refused_with_the_additive_model(run_cli: RunCli) -> None:
+    run_cli("new", "loans", "--from", write("north", 300))
     client_file = Path("loans/clients/north.toml")
     client_file.write_text(client_file.read_text().replace('task = "table"', 'task = "../task.py"'))
     Path("loans/task.py").write_text("")
-    assert "--model" in said("run", "loans/federation.toml", status=1)
+    assert "--model" in run_cli("run", "loans/federation.toml", status=1)
 
 
-def test_model_must_suit_the_target(said: Said) -> None:
-    assert "classification" in said("new", "loans", "--model", "linear", "--from", write("north", 100), status=1)
+def test_model_must_suit_the_target(run_cli: RunCli) -> None:
+    assert "classification" in run_cli("new", "loans", "--model", "linear", "--from", write("north", 100), status=1)
     assert not Path("loans").exists()
 
 
-def test_statistics_replace_only_learned_ranges(said: Said) -> None:
-    said("new", "loans", "--model", "logistic", "--from", write("north", 900), write("south", 900, 1))
+def test_statistics_replace_only_learned_ranges(run_cli: RunCli) -> None:
+    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 900), write("south", 900, 1))
     path = Path("loans/federation.toml")
     path.write_text(path.read_text().replace('"since"', "").replace("range = [2, 70]", "range = [1, 71]"))
     before = read_federation(path)
-    said("statistics", path)
+    run_cli("statistics", path)
     after = read_federation(path)
     assert before.table is not None
     assert after.table is not None
@@ -147,8 +149,8 @@ def test_statistics_replace_only_learned_ranges(said: Said) -> None:
     assert "± " in Path("runs/loans/statistics.html").read_text()
 
 
-def test_statistics_preserve_comments_and_agreed_values(said: Said) -> None:
-    said("new", "loans", "--model", "logistic", "--from", write("north", 900), write("south", 900, 1))
+def test_statistics_preserve_comments_and_agreed_values(run_cli: RunCli) -> None:
+    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 900), write("south", 900, 1))
     path = Path("loans/federation.toml")
     text = (
         path.read_text()
@@ -157,7 +159,7 @@ def test_statistics_preserve_comments_and_agreed_values(said: Said) -> None:
     )
     text = re.sub(r"(months = \{.*) \}", r"\1, missing = 1.0 }  # in {months}", text)
     path.write_text(text)
-    said("statistics", path)
+    run_cli("statistics", path)
     new_text = path.read_text()
     assert "  [ table.columns ]  # ours\n" in new_text
     assert "\n# who\n[[client]]" in new_text
@@ -166,41 +168,43 @@ def test_statistics_preserve_comments_and_agreed_values(said: Said) -> None:
     assert all(re.match(r"learned|months|purpose|since|# |$", line) for line in changed), changed
 
 
-def test_statistics_refuse_a_locked_run(said: Said) -> None:
-    said("new", "loans", "--model", "logistic", "--from", write("north", 300))
+def test_statistics_refuse_a_locked_run(run_cli: RunCli) -> None:
+    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 300))
     Path("runs/loans").mkdir(parents=True)
     with lock_run(RunFolder(Path("runs/loans").resolve())):
-        assert "another process runs this study" in said("statistics", "loans/federation.toml", status=1)
+        assert "another process runs this study" in run_cli("statistics", "loans/federation.toml", status=1)
 
 
-def test_statistics_take_any_name_of_a_column(said: Said) -> None:
+def test_statistics_take_any_name_of_a_column(run_cli: RunCli) -> None:
     files = [write("north", 300), write("south", 300, 1)]
     for file in files:
         file.write_text(file.read_text().replace("months", "months [1..70]", 1))
-    said("new", "loans", "--model", "logistic", "--from", *files)
-    said("statistics", "loans/federation.toml")
+    run_cli("new", "loans", "--model", "logistic", "--from", *files)
+    run_cli("statistics", "loans/federation.toml")
     assert read_federation(Path("loans/federation.toml")).table is not None
 
 
-def test_a_level_that_one_row_has_is_not_published(said: Said) -> None:
+def test_a_level_that_one_row_has_is_not_published(run_cli: RunCli) -> None:
     rare = write("north", 900)
-    said("new", "loans", "--model", "logistic", "--from", rare, write("south", 900, 1))
+    run_cli("new", "loans", "--model", "logistic", "--from", rare, write("south", 900, 1))
     path = Path("loans/federation.toml")
     path.write_text(path.read_text().replace('["car",', '["Mrs. Smith\'s boat", "car",'))
-    output = said("statistics", path)
+    output = run_cli("statistics", path)
     assert "Smith" not in path.read_text()
-    assert "Smith" not in output + Path("runs/loans/statistics.html").read_text() + said("statistics", path, "--json")
+    assert "Smith" not in output + Path("runs/loans/statistics.html").read_text() + run_cli(
+        "statistics", path, "--json"
+    )
 
 
-def test_rare_class_is_not_published(said: Said) -> None:
+def test_rare_class_is_not_published(run_cli: RunCli) -> None:
     file = write("north", 300)
     file.write_text(file.read_text() + "999,12,car,01.01.2010,remark,Mrs. Smith left\n")
-    output = said("new", "loans", "--model", "logistic", "--from", file, write("south", 200, 1))
+    output = run_cli("new", "loans", "--model", "logistic", "--from", file, write("south", 200, 1))
     assert "the rows with 'Mrs. Smith left' as 'outcome'" in output
     assert "Smith" not in Path("loans/federation.toml").read_text()
 
 
-def test_none_is_a_level_in_text_and_missing_in_numbers(said: Said) -> None:
+def test_none_is_a_level_in_text_and_missing_in_numbers(run_cli: RunCli) -> None:
     rows = []
     for row in range(90):
         age = "none" if row % 9 == 0 else row % 60
@@ -208,38 +212,38 @@ def test_none_is_a_level_in_text_and_missing_in_numbers(said: Said) -> None:
         target = ("none", "mild", "")[row % 3]
         rows.append(f"{age},{smear},{target}")
     Path("table.csv").write_text("\n".join(["age,smear,target", *rows]))
-    said("new", "loans", "--model", "logistic", "--from", "table.csv")
+    run_cli("new", "loans", "--model", "logistic", "--from", "table.csv")
     columns = read_federation(Path("loans/federation.toml")).table.columns
     assert [columns[name].levels for name in ("smear", "target")] == [("+", "-"), ("mild", "none")]
     assert columns["age"].kind == "numeric"
 
 
-def test_spreadsheet_artifacts_are_ignored(said: Said) -> None:
+def test_spreadsheet_artifacts_are_ignored(run_cli: RunCli) -> None:
     rows = [f"{row};{row % 7};{'yes' if row >= 300 else 'no'};" for row in range(600)]
     Path("table.csv").write_text("\n".join(["sep=;", ";months;relapse;", *rows]))
-    output = said("new", "loans", "--model", "logistic", "--from", "table.csv")
+    output = run_cli("new", "loans", "--model", "logistic", "--from", "table.csv")
     assert "Classification of 'relapse'" in output
     assert "Inputs   months\n" in output
     assert "'column 1': it is an identifier" in output
 
 
-def test_row_numbers_are_detected_across_files(said: Said) -> None:
+def test_row_numbers_are_detected_across_files(run_cli: RunCli) -> None:
     for name in ("north", "south"):
         rows = [f"{row},{row % 7},{row % 2}" for row in range(400)]
         Path(f"{name}.csv").write_text("\n".join(["place,months,relapse", *rows]))
-    output = said("new", "loans", "--from", "north.csv", "south.csv")
+    output = run_cli("new", "loans", "--from", "north.csv", "south.csv")
     assert "'place': it is an identifier: it counts the rows" in output
 
 
 @pytest.mark.parametrize(("largest", "is_identifier"), [(1500, True), (10**7, False)])
-def test_row_numbers_with_gaps_differ_from_amounts(said: Said, largest, is_identifier) -> None:
+def test_row_numbers_with_gaps_differ_from_amounts(run_cli: RunCli, largest, is_identifier) -> None:
     numbers = np.random.default_rng(0).choice(largest, 600, replace=False)
     rows = [f"{number},{row % 7},{row % 2}" for row, number in enumerate(numbers)]
     Path("north.csv").write_text("\n".join(["place,months,relapse", *rows]))
-    assert ("'place': it is an identifier" in said("new", "loans", "--from", "north.csv")) == is_identifier
+    assert ("'place': it is an identifier" in run_cli("new", "loans", "--from", "north.csv")) == is_identifier
 
 
-def test_decimal_commas_and_detection_limits_are_numbers(said: Said) -> None:
+def test_decimal_commas_and_detection_limits_are_numbers(run_cli: RunCli) -> None:
     values = ['"0,79"', '"1,530"', '"12,5"']
     rows = []
     for row in range(120):
@@ -247,7 +251,7 @@ def test_decimal_commas_and_detection_limits_are_numbers(said: Said) -> None:
         target = row % 2 if row % 4 else ""
         rows.append(f"{values[row % 3]},{crp},{target}")
     Path("table.csv").write_text("\n".join(["bili,crp,target", *rows]))
-    output = said("new", "loans", "--model", "logistic", "--from", "table.csv").replace("\xa0", " ")
+    output = run_cli("new", "loans", "--model", "logistic", "--from", "table.csv").replace("\xa0", " ")
     columns = read_federation(Path("loans/federation.toml")).table.columns
     assert columns["bili"].range == (0.79, 12.5)
     assert columns["crp"].kind == "numeric"
@@ -255,12 +259,12 @@ def test_decimal_commas_and_detection_limits_are_numbers(said: Said) -> None:
     assert "30 rows without a value in 'target'" in " ".join(output.split())
 
 
-def test_client_without_budget_is_left_out_of_the_counts(said: Said) -> None:
+def test_client_without_budget_is_left_out_of_the_counts(run_cli: RunCli) -> None:
     files = write("a", 100), write("b", 100, 1), write("c", 1000, 2)
-    said("new", "loans", "--model", "logistic", "--no-secure-aggregation", "--from", *files)
+    run_cli("new", "loans", "--model", "logistic", "--no-secure-aggregation", "--from", *files)
     client_c = Path("loans/clients/c.toml")
     client_c.write_text(client_c.read_text().replace("epsilon = 5.0 ", "epsilon = 0.5 "))
-    report = json.loads(said("statistics", "loans/federation.toml", "--json"))
+    report = json.loads(run_cli("statistics", "loans/federation.toml", "--json"))
     assert report["clients"] == ["a", "b"]
     assert report["not_counted"] == ["c"]
     counts = report["columns"]["outcome"]["counts"]
@@ -268,11 +272,11 @@ def test_client_without_budget_is_left_out_of_the_counts(said: Said) -> None:
     assert abs(counts["other"]) < 6 * report["error"], "no row is there: this is noise alone"
 
 
-def test_statistics_inherit_secure_aggregation(said: Said) -> None:
+def test_statistics_inherit_secure_aggregation(run_cli: RunCli) -> None:
     files = [write(name, 200, seed) for seed, name in enumerate(["a", "b", "c", "d"])]
-    said("new", "loans", "--model", "logistic", "--from", *files)
+    run_cli("new", "loans", "--model", "logistic", "--from", *files)
     path = Path("loans/federation.toml")
-    report = json.loads(said("statistics", path, "--json"))
+    report = json.loads(run_cli("statistics", path, "--json"))
     assert report["error"] < np.sqrt(4 * 4 * 2) * 3.73, "sites share the noise"
     assert report["columns"]["outcome"]["counts"]["good"] == pytest.approx(300, abs=200)
     (run,) = Path("runs/loans").glob("loans-counts-*")
@@ -306,45 +310,45 @@ ROWS = "".join(f"{row / 7:.3f},{'ab'[row % 2]},{'yes' if row % 3 else 'no'}\n" f
     ],
     ids=["no table", "a short row", "one class", "no rows", "free text", "identifiers only", "10,000 columns"],
 )
-def test_an_unfit_file_gets_one_sentence_and_leaves_nothing(content: bytes, expected: str, said: Said) -> None:
+def test_an_unfit_file_gets_one_sentence_and_leaves_nothing(content: bytes, expected: str, run_cli: RunCli) -> None:
     Path("table.csv").write_bytes(content)
-    output = said("new", "loans", "--model", "logistic", "--from", "table.csv", status=1)
+    output = run_cli("new", "loans", "--model", "logistic", "--from", "table.csv", status=1)
     assert expected in output
     assert re.match(r"Error: (--target: )?table\.csv[:,]", output)
     assert len(output.splitlines()) == 1
     assert not Path("loans").exists()
 
 
-def test_check_lists_missing_and_extra_columns(said: Said) -> None:
+def test_check_lists_missing_and_extra_columns(run_cli: RunCli) -> None:
     file = write("north", 300)
-    said("new", "loans", "--model", "logistic", "--from", file, write("south", 200, 1))
-    assert "north.csv fits what was agreed for loans; nothing was sent" in said("check", "loans/clients/north.toml")
+    run_cli("new", "loans", "--model", "logistic", "--from", file, write("south", 200, 1))
+    assert "north.csv fits what was agreed for loans; nothing was sent" in run_cli("check", "loans/clients/north.toml")
     rows = file.read_text().replace("months", "term").splitlines()
     file.write_text("\n".join([f"{rows[0]},race", *(f"{row},x" for row in rows[1:])]))
-    output = said("check", "loans/clients/north.toml", status=1)
+    output = run_cli("check", "loans/clients/north.toml", status=1)
     assert "lacks agreed columns: months" in output
     assert "not in the schema: term and race" in output
-    assert "'months' is missing" in said("run", "loans/federation.toml", status=1)
+    assert "'months' is missing" in run_cli("run", "loans/federation.toml", status=1)
     assert not Path("runs/loans/buckets").exists(), "nothing was begun"
 
 
-def test_declared_count_may_include_held_out_rows(said: Said) -> None:
+def test_declared_count_may_include_held_out_rows(run_cli: RunCli) -> None:
     file = write("north", 300)
-    said("new", "loans", "--model", "logistic", "--from", file)
+    run_cli("new", "loans", "--model", "logistic", "--from", file)
     settings = Path("loans/federation.toml")
     declared = re.search(r"examples = \d+", settings.read_text())[0]
     for rows, expected in ((300, False), (600, True)):
         replacement = f"examples = {rows}"
         settings.write_text(settings.read_text().replace(declared, replacement))
         declared = replacement
-        assert ("any new declaration is public" in said("check", "loans/clients/north.toml")) is expected
+        assert ("any new declaration is public" in run_cli("check", "loans/clients/north.toml")) is expected
 
 
-def test_check_counts_outliers_and_rows_per_person(said: Said) -> None:
+def test_check_counts_outliers_and_rows_per_person(run_cli: RunCli) -> None:
     file = write("north", 300)
-    said("new", "loans", "--model", "logistic", "--from", file, write("south", 200, 1))
+    run_cli("new", "loans", "--model", "logistic", "--from", file, write("south", 200, 1))
     file.write_text(file.read_text() + "100,999,boat,,-,good\n100,,car,,-,\n")
-    report: dict[str, Any] = json.loads(said("check", "loans/clients/north.toml", "--json"))
+    report: dict[str, Any] = json.loads(run_cli("check", "loans/clients/north.toml", "--json"))
     assert report["columns"]["months"] == {"missing": 1, "outside": 1, "unreadable": 0}
     assert report["columns"]["purpose"]["outside"] == 1
     assert report["without_target"] == 1
@@ -353,9 +357,9 @@ def test_check_counts_outliers_and_rows_per_person(said: Said) -> None:
     assert report["rows"] == report["trained"] + report["held_out"] + report["without_target"] == 302
 
 
-def test_a_column_in_another_unit_does_not_fit(said: Said) -> None:
+def test_a_column_in_another_unit_does_not_fit(run_cli: RunCli) -> None:
     """For example, months that a site recorded as days."""
-    said("new", "loans", "--model", "logistic", "--from", write("north", 200), write("south", 200, 1))
+    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 200), write("south", 200, 1))
     if Path("loans/data/north.csv").exists():
         table = Path("loans/data/north.csv")
     else:
@@ -364,19 +368,19 @@ def test_a_column_in_another_unit_does_not_fit(said: Said) -> None:
     cells = [row.split(",") for row in rows]
     rescaled = [",".join([patient, f"{months}000", *rest]) for patient, months, *rest in cells[1:]]
     table.write_text("\n".join([header, rows[0], *rescaled]))  # one row is still as it was
-    output = said("check", "loans/clients/north.toml", status=1)
+    output = run_cli("check", "loans/clients/north.toml", status=1)
     assert "do not match the schema in months:" in output
 
 
-def test_unknown_levels_fail_the_check(said: Said) -> None:
-    said("new", "loans", "--model", "logistic", "--from", write("north", 200), write("south", 200, 1))
+def test_unknown_levels_fail_the_check(run_cli: RunCli) -> None:
+    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 200), write("south", 200, 1))
     path = Path("loans/federation.toml")
     path.write_text(re.sub(r'levels = \["car".*?\]', 'levels = ["boat"]', path.read_text()))
-    assert "do not match the schema in purpose" in said("check", "loans/clients/north.toml", status=1)
+    assert "do not match the schema in purpose" in run_cli("check", "loans/clients/north.toml", status=1)
 
 
-def test_check_detects_dependence_between_rows(said: Said) -> None:
-    said("new", "loans", "--model", "logistic", "--from", write("north", 300), write("south", 200, 1))
+def test_check_detects_dependence_between_rows(run_cli: RunCli) -> None:
+    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 300), write("south", 200, 1))
     task = Path(__file__).parents[4] / "fedbucket/learners/neural/table_task.py"
     centring_task = task.read_text().replace(
         "rows.inputs[in_split])", "rows.inputs[in_split] - rows.inputs.mean(axis=0))"
@@ -385,14 +389,16 @@ def test_check_detects_dependence_between_rows(said: Said) -> None:
     Path("loans/task.py").write_text(centring_task)
     client_file = Path("loans/clients/north.toml")
     client_file.write_text(client_file.read_text().replace('task = "table"', 'task = "../task.py"'))
-    assert "changes the values of other rows" in said("check", client_file, status=1)
+    assert "changes the values of other rows" in run_cli("check", client_file, status=1)
 
 
-def test_private_study_refuses_learned_ranges(said: Said) -> None:
-    said("new", "loans", "--model", "logistic", "--from", write("north", 300), write("south", 200, 1))
+def test_private_study_refuses_learned_ranges(run_cli: RunCli) -> None:
+    run_cli("new", "loans", "--model", "logistic", "--from", write("north", 300), write("south", 200, 1))
     arguments = ("start", "loans/federation.toml", "--parent", f"file://{Path.cwd()}/parent", "--task", "table")
-    assert "table.learned: the ranges or levels of months, purpose, since come from data" in said(*arguments, status=1)
+    assert "table.learned: the ranges or levels of months, purpose, since come from data" in run_cli(
+        *arguments, status=1
+    )
     assert not Path("parent").exists()
     path = Path("loans/federation.toml")
     path.write_text(re.sub(r"^learned = .*$", "learned = []", path.read_text(), flags=re.MULTILINE))
-    assert "settings_sha256" in said(*arguments)
+    assert "settings_sha256" in run_cli(*arguments)
