@@ -19,9 +19,9 @@ NO_COLLUSION = Notice(
 )
 _SITE_FIGURES = "Site effects make each site's size, outcome rate and input means visible"
 _TO_HOLDERS = "Every holder of the model learns each site's rate, also under secure aggregation."
-_DECLINE = "To decline, create the study with --no-site-effects."
-NOISED_SITE_DISCLOSURE = Notice("noised-site-effects", f"{_SITE_FIGURES}, with noise.", _TO_HOLDERS, _DECLINE)
-EXACT_SITE_DISCLOSURE = Notice("site-effects", f"{_SITE_FIGURES}, without noise.", _TO_HOLDERS, _DECLINE)
+_HOW_TO_AVOID = "A study created with --no-site-effects avoids this."
+NOISED_SITE_DISCLOSURE = Notice("noised-site-effects", f"{_SITE_FIGURES}, with noise.", _TO_HOLDERS, _HOW_TO_AVOID)
+EXACT_SITE_DISCLOSURE = Notice("site-effects", f"{_SITE_FIGURES}, without noise.", _TO_HOLDERS, _HOW_TO_AVOID)
 _NOT_RECORDED = "not recorded: assume that there was none"
 
 

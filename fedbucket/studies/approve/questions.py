@@ -82,6 +82,6 @@ def check_fingerprint(review: Review, given: str | None) -> None:
     digits = re.sub(r"[\s-]", "", given).lower()
     if digits != review.members.fingerprint.replace("-", ""):
         raise ConsentRefused(
-            f"nothing was recorded: the member list here has the fingerprint {review.members.fingerprint}, not "
-            f"{given!r}. Unless that is a typo, members were shown different lists: use --decline members"
+            f"nothing was recorded: the member list here does not have the fingerprint {given!r}. Unless that is a "
+            "typo, members were shown different lists: use --decline members"
         )

@@ -7,6 +7,7 @@ from pathlib import Path
 from fedbucket._version import __version__
 from fedbucket.files import replacing
 from fedbucket.protocol.notices import FOLDED_ON_SHEET, Notice, without_repeats
+from fedbucket.protocol.privacy.statement import privacy_statement
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.reports.content.study_notices import list_study_notices
 from fedbucket.studies.approve.review import Review
@@ -73,12 +74,16 @@ def _write(path: Path, settings: FederationSettings, client: str | None, section
     from fedbucket.reports.render.html import fill  # imports Jinja
 
     complete = describe_study(settings, brief=False)
+    annex = {heading: complete[heading] for heading in _ANNEX if complete[heading]}
+    exceptions = privacy_statement(settings).outside
+    if exceptions:
+        annex["Outside the guarantee"] = [f"{subject}: {explanation}." for subject, explanation in exceptions]
     page = fill(
         "approval.html",
         study=settings.name,
         client=client,
         sections={heading: paragraphs for heading, paragraphs in sections.items() if paragraphs},
-        annex={heading: complete[heading] for heading in _ANNEX if complete[heading]},
+        annex=annex,
         points=_choose_font_size(sections),
         digest=settings.sha256,
         written=format_time(now),

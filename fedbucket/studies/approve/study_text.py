@@ -45,7 +45,7 @@ def _describe_model(settings: FederationSettings) -> Iterator[str]:
     digest = settings.study.task_sha256 if settings.study else None
     model = kind_of(settings).describe().model
     quorum = f"{settings.round.quorum} of {len(settings.client)} sites"
-    yield f"{model}. Rounds: {settings.total_rounds}. Quorum: {quorum}."
+    yield f"{model}. Rounds in total: {settings.total_rounds}. Quorum: {quorum}."
     if digest:
         yield f"It runs the custom task with SHA-256 {digest}."
     elif settings.is_external:
@@ -94,8 +94,8 @@ def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
         yield "Secure aggregation is off: the coordinator sees each site's own update."
     else:
         yield (
-            "Secure aggregation is on: the coordinator sees only sums of updates, provided that at most "
-            f"{secure.colluding} of the sites collude with it."
+            "Secure aggregation is on: the coordinator sees only sums of updates, provided that it colludes with "
+            f"at most {secure.colluding} of the sites."
         )
         if settings.guarantee is not None and not settings.shares_noise:
             yield "Each site adds all of its noise, so ε is the same if secure aggregation fails."
@@ -119,10 +119,10 @@ def _explain_epsilon(guarantee: Guarantee, has_both_totals: bool) -> str:
     else:
         change = f"replacing {unit}"
     if epsilon > _MAX_EXPLAINED_EPSILON:
-        return f"This ε is so large that {change} can make an outcome of the study almost certain."
+        return f"This ε is so large that {change} can make one result almost certain."
     factor = math.ceil(10 * math.exp(epsilon)) / 10
     return (
-        f"In plain words: {change} makes no outcome of the study more than {factor:,.1f} times as likely, apart from "
+        f"In plain words: {change} makes no possible result more than {factor:,.1f} times as likely, apart from "
         "a chance of δ; a smaller ε is stronger."
     )
 

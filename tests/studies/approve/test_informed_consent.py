@@ -119,6 +119,7 @@ def test_sheets_state_coordinator_epsilon_and_retention(parties):
         page = (parties.root / sheet).read_text()
         for fact in ("Heart &lt;Network&gt;", "Audit", "more than 54.6 times as likely", "until it deletes them"):
             assert fact in page, sheet
+        assert "declared counts are public" in page, sheet
 
 
 def test_grown_consortium_gets_a_remedy_for_its_fallback(parties):

@@ -25,7 +25,7 @@ SITE_DISCLOSURE = Notice(
     "Each site gets its own intercept.",
     "This reveals each site's size, outcome rate and input means, even under secure aggregation. Every holder of the "
     "model learns each site's rate.",
-    "To decline, create the study with --no-site-effects.",
+    "A study created with --no-site-effects avoids this.",
 )
 _DISPERSION_THRESHOLD = 1.2  # from this dispersion on, standard errors are about 10 % too small
 

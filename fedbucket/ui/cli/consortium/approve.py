@@ -73,7 +73,7 @@ def _parse_epsilon(value: str) -> float:
 @STUDY_ARGUMENT
 @click.option("--show", is_flag=True, help="Print the full review and write the sheet, without deciding.")
 @click.option(
-    "--decline", type=click.Choice(get_args(DeclineCode)), help="Refuse. The coordinator learns only this code."
+    "--decline", type=click.Choice(get_args(DeclineCode)), help="Refuse. The other parties learn only this code."
 )
 @click.option("--yes", is_flag=True, help="Skip the final confirmation, and the one about a study without DP.")
 @click.option("--fingerprint", help="The member list's fingerprint, as the other members see it.")
@@ -186,6 +186,8 @@ def _show_review(review: Review, sheet: Path | None, *, as_json: bool) -> None:
     paragraphs = [describe_decision(review)]
     if not review.approval:
         paragraphs += [f"It cannot be approved: {refusal}" for refusal in review.refusals]
+    if review.revocation is not None:
+        paragraphs.append("The sheet of the approval is kept unchanged. --sheet FILE writes one with the withdrawal.")
     _print_sections({"Decision": paragraphs})
 
 

@@ -25,6 +25,7 @@ from fedbucket.protocol.stores import Store
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.lookup import run_path
 from fedbucket.studies.budget.balances import list_grants, list_ledger_tables, list_studies_without_dp, read_balance
+from fedbucket.studies.budget.budget_text import format_left
 from fedbucket.studies.budget.restoration import describe_missing_charges
 from fedbucket.studies.check.agreed_settings import find_agreed_settings
 from fedbucket.studies.members.member_access import open_member
@@ -162,6 +163,9 @@ def _describe_ledger(ledger: dict[str, Any]) -> str:
     if reserved:
         lines.append(f"  reserved ε = {ledger['epsilon_with_reservations']:.4f}, including what is spent")
         lines += _describe_rounds(reserved)
+    committed_share = ledger["share_with_reservations"]
+    if committed_share:
+        lines.append(f"  left     {format_left(committed_share)} of the budget (shares add up, and ε values do not)")
 
     next_epsilon = ledger.get("epsilon_with_one_more_round")
     if next_epsilon is not None:

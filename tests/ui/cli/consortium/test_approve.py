@@ -167,6 +167,7 @@ def test_a_withdrawal_frees_the_reservation_and_reaches_the_parent(grove, client
     grove.sweep("birch")
     assert read_decisions(grove.bucket, settings).declined == {client: "withdrawn"}
     assert run("withdraw", grove.file(client), "first", "--yes").exit_code == 0
+    assert "writes one with the withdrawal" in text(run("approve", grove.file(client), "--study", "first", "--show"))
 
 
 def test_withdrawal_deletes_the_masking_key(tmp_path):

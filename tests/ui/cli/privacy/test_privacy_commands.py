@@ -98,11 +98,12 @@ def test_ledger_forecasts_the_cost_of_a_federation(tmp_path: Path, client: Path)
         f"  spent    ε = {gaussian_epsilon([Z] * 2):.4f} of 8 granted",
         "           2 rounds of readmission",
     ]
-    assert lines[4] == "  all 28   ε = 8.0000: within the budget"
+    assert "93 % of the budget" in " ".join(lines[3].split())  # two of 30 equal rounds are spent
+    assert lines[5] == "  all 28   ε = 8.0000: within the budget"
     other = write_settings(tmp_path, "other.toml", FEDERATION.replace("readmission", "triage"))
     lines = run_privacy("ledger", client, "--federation", other).splitlines()
-    assert lines[3].endswith("within the budget")
-    assert lines[4] == f"  all 30   ε = {gaussian_epsilon([Z] * 32):.4f}: beyond the budget: the site would skip rounds"
+    assert lines[4].endswith("within the budget")
+    assert lines[5] == f"  all 30   ε = {gaussian_epsilon([Z] * 32):.4f}: beyond the budget: the site would skip rounds"
     forecast = json.loads(run_privacy("ledger", client, "--federation", other, "--json"))
     assert forecast["rounds_left"] == 30
     assert forecast["epsilon_with_one_more_round"] < forecast["epsilon_budget"] < forecast["epsilon_with_all_rounds"]
