@@ -264,7 +264,8 @@ def _store_release(client: Client, release: keys.Release, data: bytes) -> tuple[
         client.state.create(str(release), data)
     except AlreadyExists:
         log.warning(
-            "%s: another process of %s answered first, and its answer is kept: two processes are doing the same work",
+            "%s: another process of %s answered first, and its answer is kept: two processes are doing the same "
+            "work. This is harmless, and happens when an event and a timer coincide",
             release,
             client.settings.id,
         )

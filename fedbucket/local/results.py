@@ -47,6 +47,16 @@ from fedbucket.reports.runs.site_notices import list_site_notices
 
 log = logging.getLogger(__name__)
 
+_TEMPLATE_SPLIT = "made-up rows; each hospital sees another part of the patients"  # as `fedbucket new` writes it
+_TEMPLATE_TEST_SET = Notice(
+    "data-remark",
+    "local.toml still describes the template's made-up rows.",
+    remedy="With your own data, replace or remove its `test` and `split`.",
+)
+_UNTUNED_BASELINES = Notice(
+    "task-remark", "The local-only and pooled models are not tuned, and may overfit. Yours may do better."
+)
+
 Announce = Callable[[RunFolder, dict[str, Any]], None]
 """Called with a finished run and its summary, before the report is rendered."""
 
@@ -166,6 +176,10 @@ def _add_local_notices(
     notices += _check_tasks(federation, pool)
     if comparison.alone and federation.settings.uses_sums:
         notices += pool.call("sample_notices")
+    if comparison.alone and not federation.settings.uses_sums:
+        notices.append(_UNTUNED_BASELINES)
+    if local.test is not None and local.split == _TEMPLATE_SPLIT:
+        notices.append(_TEMPLATE_TEST_SET)
     if notices:
         summary.add_notices(first=notices)
 

@@ -14,8 +14,8 @@ EXACT_SUMS = (
 )
 NOT_NOISED = "These results come from your own rows, without noise, and are not covered by ε: keep them private."
 SCRATCH_LEDGERS = (
-    "This was charged to scratch ledgers in its own folder, not to the sites' real budgets. All runs on the same "
-    "data add up."
+    "This was charged to scratch ledgers in its own folder, not to the sites' real budgets. The real privacy "
+    "loss still adds up over all runs whose results you share."
 )
 # The subjects are stored in model 0 and are JSON keys, so their wording is fixed.
 ALWAYS_OUTSIDE = (

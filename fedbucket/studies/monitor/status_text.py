@@ -23,7 +23,7 @@ def describe_blockers(found: inspection.Status) -> Iterator[str]:
         lacks_quorum = blocking.awaited == "update" and blocking.limit > found.deadline
         reason = ""
         if lacks_quorum:
-            reason = ", because the deadline applies only once there is a quorum"
+            reason = ". The deadline applies only once there is a quorum; without one, the round is void at that limit"
         yield (
             f"Waiting for the {_AWAITED[blocking.awaited]} of {join_first_few(blocking.clients, most=8)}: for "
             f"{format_wait(blocking.since)} so far, and at most {format_wait(blocking.limit)}{reason}."

@@ -85,7 +85,7 @@ def _describe_quorum(settings: FederationSettings, option: str) -> str:
     quorum = settings.round.quorum
     consequence = "or the round is void"
     if settings.guarantee is not None:
-        consequence += " and the others have paid for it"
+        consequence += " and still costs the others' budget"
     if quorum < sites:
         return f"{quorum} of {sites} sites must answer each round, {consequence}"
     text = f"all sites must answer each round, {consequence}"

@@ -178,7 +178,9 @@ def test_repackaging_without_libraries_causes_a_warning(tmp_path: Path) -> None:
     assert "azure-client.zip held libraries, and holds none now: add them again with --libraries" in run_package(
         tmp_path
     )
-    assert "libraries" not in run_package(tmp_path)
+    output = run_package(tmp_path)
+    assert "held libraries" not in output
+    assert "has no libraries" in " ".join(output.split())
 
 
 @pytest.mark.parametrize(

@@ -88,6 +88,9 @@ def command(
         click.echo(f"{parent} held libraries, and holds none now: add them again with --parent-libraries.", err=True)
     if client_loses_libraries:
         click.echo(f"{client} held libraries, and holds none now: add them again with --libraries.", err=True)
+    elif cloud == "azure" and builds_client and not libraries:
+        problem = f"{client} has no libraries, and Azure's one-minute build may be too short to install them."
+        echo_notice(Notice("cloud-setup", problem, remedy="Add --libraries, or deploy with `fedbucket join --cloud`."))
 
 
 def _has_libraries(path: Path) -> bool:

@@ -31,7 +31,7 @@ _LARGE_EPSILON = 10  # above, the guarantee says little: an attacker's odds may 
 @click.option(
     "--unit", type=click.Choice(["client", "example"]), default="client", show_default=True, help="What is protected."
 )
-@click.option("--examples", type=click.IntRange(min=1), help="Unit example: declared number of examples.")
+@click.option("--examples", type=click.IntRange(min=1), help="Unit example: one site's declared number of examples.")
 @click.option("--learning-rate", type=float, help="Unit example: learning rate.")
 @click.option("--theta", type=float, default=DEFAULT_THETA, show_default=True, help="θ, the rate of reversion.")
 @click.option("--time", type=float, default=DEFAULT_TIME, show_default=True, help="t, how long the process runs.")

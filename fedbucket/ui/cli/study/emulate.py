@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from fedbucket.local.emulators.local_cloud import LocalCloud
 
 _CLOUDS = {"gcp": "Google Cloud, under functions-framework", "azure": "Azure, under the Azure Functions runtime"}
-_UNFINISHED = "the study had not finished. Its folder keeps what was uploaded, but an emulated run cannot resume"
+_UNFINISHED = "the run's folder keeps what was uploaded. If the study was unfinished, it cannot resume"
 
 
 @click.command(name="emulate")

@@ -80,7 +80,8 @@ def check_weight_options(context: click.Context) -> None:
         if has_weights and name not in _ONLY_WITH_WEIGHTS:
             raise click.UsageError(f"{parameter.get_error_hint(context)} cannot be combined with --weights")
         if not has_weights and name in _ONLY_WITH_WEIGHTS:
-            raise click.UsageError(f"{parameter.get_error_hint(context)} needs --weights")
+            flag = parameter.get_error_hint(context)
+            raise click.UsageError(f"{flag} needs --weights. For another kind of study, edit its federation.toml")
 
 
 def create_from_weights(context: click.Context) -> None:

@@ -1,0 +1,20 @@
+"""A local run of a task says when its test set or its baselines could mislead."""
+
+import pytest
+
+from tests.support.ui.clinic_folder import change, clinic, run_cli  # noqa: F401
+
+
+def test_the_templates_test_set_is_named(clinic, run_cli):  # noqa: F811
+    output = run_cli("run", clinic / "federation.toml", status=0)
+    assert "the template's made-up rows" in output
+    assert "may overfit" not in output
+
+
+@pytest.mark.lengthy
+def test_baselines_are_called_untuned(clinic, run_cli):  # noqa: F811
+    change(clinic / "local.toml", "baselines = false", "")
+    change(clinic / "local.toml", "made-up rows", "admissions")
+    output = run_cli("run", clinic / "federation.toml", status=0)
+    assert "may overfit" in output
+    assert "made-up" not in output
