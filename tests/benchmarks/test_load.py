@@ -8,13 +8,16 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-ALLOWED_GROWTH = 16  # MiB, for garbage that has not been collected yet
+CACHE_CAPACITY = 16  # MiB of small objects, which a function keeps between calls
+ALLOWED_GROWTH = CACHE_CAPACITY + 16  # MiB; the rest is for garbage that has not been collected yet
+PARAMETERS = 200_000  # the 100 updates then have 76 MiB, so keeping them all would fail the test
 
 
 @pytest.mark.slow
 def test_event_flood_makes_one_model_in_constant_memory(tmp_path: Path) -> None:
     out = tmp_path / "figures.json"
-    subprocess.run([sys.executable, "-m", "benchmarks.clouds.load", "--json", str(out)], cwd=ROOT, check=True)
+    options = ["--parameters", str(PARAMETERS), "--json", str(out)]
+    subprocess.run([sys.executable, "-m", "benchmarks.clouds.load", *options], cwd=ROOT, check=True)
     figures = json.loads(out.read_text())
     assert figures["events"] == 1000
     assert figures["acknowledged"] == 1000
