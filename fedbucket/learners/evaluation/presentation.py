@@ -26,7 +26,7 @@ _EXACT_PLOTS_NOTE = (
     "These plots were computed from the held-out rows without noise, which only a local run can do. They are outside "
     "the privacy guarantee."
 )
-INCLUDES_SITE = "Performance across sites includes the effect of the site, and can be lower within one."
+INCLUDES_SITE = "Performance across sites includes the effect of the site, and can be much lower within one site."
 NO_BETTER_THAN_CONSTANT = Notice(
     "no-better-than-constant", "The model is not significantly better than a constant on held-out rows."
 )

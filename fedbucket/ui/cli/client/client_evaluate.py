@@ -105,6 +105,8 @@ def format_evaluation(found: ClientEvaluation) -> str:
     title = f"on {found.federated.rows} held-out rows"
     lines = [f"{found.federation}, model {found.round}:"]
     lines += results_table(title, constant, _compare_models(found))
+    if found.best_alone is not None:
+        lines.append("The better local model was chosen on your training rows, so the other one may score higher here.")
     lines += [escape_invisible(notice.line) for notice in found.notices]
     lines.append(f"privacy: {NOT_NOISED}")
     return "\n".join(lines)
