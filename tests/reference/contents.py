@@ -11,7 +11,7 @@ _IGNORED_FILES = re.compile(r"__pycache__/")
 _DIGEST = re.compile(r"\b[0-9a-f]{64}\b|\b[0-9a-f]{4}(?:-[0-9a-f]{4}){7}\b")
 _MEASURED_FIELDS = (".preflight.round_seconds", ".preflight.total_seconds")
 _SOURCE_DIGEST_FIELDS = (".task_sha256", ".summary.task_sha256")  # the product supplies the scenarios' task files
-_MEASURED_TEXT = re.compile(r"  \d+:\d\d left|about \S+\ss, and all rounds \S+\ss|\S+/scenarios\.py:\d+")
+_MEASURED_TEXT = re.compile(r"  \d+:\d\d left|about \S+\ss, and all rounds \S+\ss|(?<!\S)\S+/scenarios\.py:\d+")
 _FILE_VERSION = re.compile(r"\b\d+-\d{19}-\d{19}-")  # a folder store's inode and times
 
 
