@@ -53,6 +53,7 @@ def _find_holdup(store: Store, settings: FederationSettings, status: Status) -> 
 
 
 def _holdup_before_start(store: Store, settings: FederationSettings, status: Status) -> _Holdup:
+    """Find who holds up a study that has not started: clients that owe a decision or a heartbeat, or the parent."""
     decisions = read_decisions(store, settings)
     if status.stopping:
         return _Holdup(parent_due=_read_age(store, keys.Stop(settings.name)))
@@ -73,6 +74,7 @@ def _holdup_before_start(store: Store, settings: FederationSettings, status: Sta
 
 
 def _holdup_in_open_round(store: Store, settings: FederationSettings, status: Status) -> _Holdup:
+    """Find who holds up a round that still accepts updates: clients that have not answered, the parent, or both."""
     if status.stopping:
         return _Holdup(parent_due=_read_age(store, keys.Stop(settings.name)))
 
@@ -88,7 +90,8 @@ def _holdup_in_open_round(store: Store, settings: FederationSettings, status: St
     # Collect how long each step of the parent has been overdue. An upload without a receipt is such a step.
     delays = [answer.since or 0.0 for answer in answers if answer.state == "uploaded"]
 
-    if not awaited or num_usable + len(awaited) < status.quorum:
+    is_quorum_unreachable = num_usable + len(awaited) < status.quorum
+    if not awaited or is_quorum_unreachable:
         # The round has been ready to close since its newest answer or departure.
         departure_ages = _read_ages(store, [keys.Departure(settings.name, client) for client in departed])
         delays.append(min([status.age, *departure_ages, *answer_ages]))

@@ -13,17 +13,19 @@ from fedbucket.protocol.stores import Store, exists
 
 def make_responder(parent: Parent, clock: Callable[[], float], environment: Mapping[str, str]) -> ProbeResponder:
     """Return the responder that answers probes in the parent bucket."""
+    source_folder = Path(__file__).parent
     return ProbeResponder(
         home=parent.store,
         permissions=lambda: _permissions(parent),
         checks=lambda: (),
-        side=Path(__file__).parent,
+        side=source_folder,
         clock=clock,
         alerts=read_alerts_flag(environment),
     )
 
 
 def _permissions(parent: Parent) -> Iterator[Permission]:
+    """Yield the permissions to test in the inbox of every consortium member and every federation's client."""
     for federation in parent.store.folders():
         members = read_members(parent.store, federation)
         if members is not None:

@@ -244,6 +244,7 @@ def verify(store: Store, federation: str, workers: int = 1) -> Iterator[Verdict]
 
 
 def _verify_round(store: Store, settings: FederationSettings, round_: int, workers: int) -> Verdict:
+    """Check a round's cohort, model, optimizer state, summary and unmasking, and stop at the first that is wrong."""
     key = str(keys.Cohort(settings.name, round_))
     cohort = Cohort.from_bytes(store.read(key), key)
     problems = list(find_discrepancies(store, settings, cohort))
@@ -301,11 +302,16 @@ def _count_pruned(store: Store, cohort: Cohort) -> int:
         if as_recorded in removed_updates:  # regardless of what is at its key now
             num_pruned += 1
         else:
-            open_member(store, member, by_digest=True)
+            open_member(store, member, by_digest=True)  # raises if the update is missing or changed
     return num_pruned
 
 
 def _read_answer(store: Store, settings: FederationSettings, client: str, round_: int, overdue: float) -> AnswerStatus:
+    """Return a client's state in the open round.
+
+    Args:
+        overdue: seconds since the round's deadline. It is negative before the deadline.
+    """
     key = str(keys.Receipt(settings.name, round_, client))
     since = _read_age(store, key)
     if since is not None:

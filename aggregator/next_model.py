@@ -192,7 +192,8 @@ def plan(
     outcome = None
     if settings.secure_aggregation:
         outcome = read_outcome(store, settings.name, cohort.round)
-    if too_long or (outcome is not None and outcome.void):
+    has_unmasking_failed = outcome is not None and outcome.void
+    if too_long or has_unmasking_failed:
         members = []
     inputs = Inputs(settings, model, members, optimizer_state, workers, _masks(outcome))
 

@@ -39,6 +39,7 @@ from fedbucket.protocol.weights.layout import Tensor
 _BLOCK_ELEMENTS = 2**18  # read at a time: at most 2 MiB
 _MAX_OUT_OF_ORDER = 1000  # tensors that may be out of order: alternating dtypes produce many
 _HEADER_SLACK_BYTES = 2**16  # room for an update's own metadata
+_WIDEST_DTYPE_BYTES = 8
 _DETAIL_CHARACTERS = 300  # limits how much client-controlled text a receipt repeats
 
 
@@ -81,12 +82,16 @@ def validate_answer(
 def _validate_update(
     store: Store, settings: FederationSettings, entry: ClientEntry, key: keys.Answer, model: WeightFile, workers: int
 ) -> StoredUpdate:
+    """Check an update's header and data, and return its record for the receipt; raises UpdateRejected.
+
+    An update holds masked integers, a table learner's sum, or trained weights, depending on the settings.
+    """
     planned = planned_round(settings, key.round)
     masked = settings.secure_aggregation is not None
     if masked:
         expected = masked_tensors(settings, model, planned)
     elif planned:
-        expected = {SUM: Tensor(SUM, "F64", (planned.size,), 0, 0)}
+        expected = {SUM: Tensor(SUM, "F64", (planned.size,), 0, 0)}  # the two byte offsets are not compared
     else:
         expected = {tensor.name: tensor for tensor in model.layout.floating}
 
@@ -129,9 +134,9 @@ def _check_norm(norm: float, limit: float | None) -> None:
 
 def _open_update(store: Store, key: keys.Answer, model: WeightFile, expected: Mapping[str, Tensor]) -> WeightFile:
     info = store.stat(str(key))
-    # Twice the model's header leaves room for other dtypes and metadata. The widest dtype has 8 bytes per element.
+    # Twice the model's header leaves room for other dtypes and metadata.
     max_header = 2 * model.layout.data_begin + _HEADER_SLACK_BYTES
-    max_size = max_header + 8 * sum(tensor.count for tensor in expected.values())
+    max_size = max_header + _WIDEST_DTYPE_BYTES * sum(tensor.count for tensor in expected.values())
     if info.size > max_size:
         raise UpdateRejected(RejectionCode.TOO_LARGE, f"{info.size} bytes, expected at most {max_size}")
     try:
@@ -141,6 +146,7 @@ def _open_update(store: Store, key: keys.Answer, model: WeightFile, expected: Ma
 
 
 def _check_tensors(update: WeightFile, expected: Mapping[str, Tensor]) -> None:
+    """Reject an update with other tensor names, shapes or dtypes. Any floating dtype may replace another."""
     missing = sorted(expected.keys() - update.layout.tensors.keys())
     if missing:
         raise UpdateRejected(RejectionCode.MISSING_TENSOR, f"expected tensors {missing}, which are not there")
@@ -223,6 +229,7 @@ def _check_privacy(metadata: Mapping[str, str], settings: FederationSettings) ->
 
 
 def _shared_metrics(metadata: Mapping[str, str], settings: FederationSettings) -> Metrics:
+    """Return the metrics in an update's metadata; raises UpdateRejected if they are malformed or not to be shared."""
     text = metadata.get("metrics")
     if text is None:
         return {}

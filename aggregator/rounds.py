@@ -390,7 +390,8 @@ def _choose_cohort(
             receipts = _read_receipts(parent, settings, round_)
 
     cohort = close(settings, round_, asked, receipts, age, event_id)
-    if settings.study is not None and (cohort is None or cohort.void):
+    has_no_updates_to_average = cohort is None or cohort.void
+    if settings.study is not None and has_no_updates_to_average:
         overdue_clients: Sequence[str] = ()
         if cohort is not None and age >= settings.longest_wait:
             overdue_clients = cohort.absent

@@ -132,10 +132,12 @@ class StrayLog:
 
 
 def _list_uploads(store: Store, federation: str, roster: list[str]) -> Iterator[str]:
+    """Yield the keys in the clients' folders, as far as the caller may list them."""
     view = store
     if isinstance(store, CloudStore | FileStore):
         view = store.with_any_names()
     try:
+        # Finish the listing before yielding, so that the fallback below cannot yield a key twice.
         yield from [info.key for info in view.list(keys.all_updates(federation))]
     except (AccessDenied, PermissionError):  # a client may list only its own folder
         for client in roster:

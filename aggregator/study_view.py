@@ -72,6 +72,7 @@ def study_status(store: Store, settings: FederationSettings) -> Status:
 
 
 def _status_before_rounds(store: Store, settings: FederationSettings, opening: Opening | None) -> Status:
+    """Return the status of a study that waits for its first round, or that ended without starting."""
     assert settings.study is not None, "only a study waits for approvals"
     ending = None
     outcome = None
@@ -177,6 +178,7 @@ def _copied_outcome(
     own_decision: Decision | None,
     releases: dict[keys.Release, ObjectInfo],
 ) -> RunOutcome:
+    """Return a finished study's result from a member's copies. Only that member can be listed as never averaged."""
     rounds = finished.round
     if finished.reason in DISCARDING:
         rounds -= 1

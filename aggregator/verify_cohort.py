@@ -115,7 +115,8 @@ def _find_wrong_receipts(
         withdrawal = keys.Answer(settings.name, client, cohort.round, withdrawn=True)
         # Ignore any object that was put in the place of a pruned update.
         answers = [key for key in (update, withdrawal) if str(key) not in removed and exists(store, str(key))]
-        if not answers or (receipt.outcome == "withdrawn" and withdrawal not in answers):
+        is_withdrawal_missing = receipt.outcome == "withdrawn" and withdrawal not in answers
+        if not answers or is_withdrawal_missing:
             # A missing accepted update is reported when the mean is recomputed.
             if receipt.update is None and str(update) not in removed:
                 yield f"{client} has no answer in the bucket, but has a receipt with the outcome {receipt.outcome}"

@@ -44,6 +44,11 @@ def _unmask_stripe(
     pieces: Sequence[Piece],
     work: Workspace,
 ) -> Values:
+    """Return one stripe of the new weights, by the formula at the top of this module.
+
+    Args:
+        offsets: the start of each tensor in an update's flat array of masked integers.
+    """
     offset = offsets[pieces[0].name] + pieces[0].start
     count = sum(piece.count for piece in pieces)
     total = np.zeros(count, fixed_point.unsigned)

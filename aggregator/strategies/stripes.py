@@ -200,6 +200,7 @@ def run_in_order(jobs: Iterator[Callable[[], _T]], workers: int, caller_works: b
 def _compute_stripe(
     model: WeightFile, rule: Rule, pieces: list[Piece], dtype: str, workspaces: list[Workspace]
 ) -> _Stripe:
+    """Apply the rule to one stripe in a borrowed workspace, round the values to `dtype`, and measure their change."""
     work = workspaces.pop()  # never empty: the list has one workspace per worker
     try:
         new_values = rule.combine(pieces, work)
