@@ -124,6 +124,7 @@ def sha256(data: bytes) -> str:
 
 
 def _describe_problem(problem: Mapping[str, Any], content: Any) -> str:
+    """Return one of pydantic's errors as a line such as `rounds: expected a valid integer, got "ten"`."""
     location = problem["loc"]
     kind = problem["type"]
     value = problem["input"]
@@ -179,6 +180,7 @@ def _expectation(problem: Mapping[str, Any]) -> str:
 
 
 def _quote(value: Any) -> str:
+    """Return a value as JSON for a message, shortened to fit `_MAX_QUOTED` characters."""
     text = escape_invisible(json.dumps(value, default=str, ensure_ascii=False))
     if len(text) <= _MAX_QUOTED:
         return text

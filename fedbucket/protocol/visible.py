@@ -32,7 +32,9 @@ def _escape_formula(cell: Any) -> Any:
 
 def is_visible(text: str) -> bool:
     """Return whether `text` has no invisible or bidirectional control characters."""
-    return (text.isascii() and text.isprintable()) or _INVISIBLE.search(text) is None
+    if text.isascii() and text.isprintable():  # the common case needs no search
+        return True
+    return _INVISIBLE.search(text) is None
 
 
 def escape_invisible(text: str) -> str:

@@ -1,4 +1,8 @@
-"""The two files that people exchange to form a consortium: the parent's invitation and a member's card."""
+"""The two files that people exchange to form a consortium: the parent's invitation and a member's card.
+
+If the sender deploys in a cloud, either file also carries its *Terraform card*. That is an output of the sender's
+Terraform root, with the cloud identities and buckets that the other party's Terraform needs to grant access.
+"""
 
 import codecs
 import json
@@ -72,7 +76,11 @@ class Card(Message):
 
 
 def covered_bytes(data: bytes, seal: str) -> bytes:
-    """Return the canonical encoding of a JSON object without its field `seal`, for a checksum or a signature."""
+    """Return the canonical encoding of a JSON object, for a checksum or a signature.
+
+    Args:
+        seal: the name of the field that holds the checksum or signature itself. That field is left out.
+    """
     content = {name: value for name, value in json.loads(data).items() if name != seal}
     return json.dumps(content, sort_keys=True, separators=(",", ":")).encode()
 
@@ -100,6 +108,7 @@ def read_card(path: Path) -> Card:
 
 
 def _read(path: Path, kind: type[Document], expected: str, remedy: str) -> tuple[Any, bytes]:
+    """Return the document in a file, and its bytes. `expected` and `remedy` go into the InvalidDocument error."""
     with path.open("rb") as file:
         data = file.read(_LARGEST_FILE).removeprefix(codecs.BOM_UTF8)
     format_name = kind.model_fields["format"].default

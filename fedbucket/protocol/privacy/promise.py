@@ -63,10 +63,15 @@ def can_cost_both_totals(settings: FederationSettings) -> bool:
     depends on how many identical rows there are.
     """
     table = settings.table
-    if settings.guarantee is None or table is None or not table.uses_sums or table.holdout == "secret":
+    if settings.guarantee is None or table is None:
+        return False
+    if not table.uses_sums or table.holdout == "secret":
         return False
     is_evaluated = table.holds_out_rows and not table.entry.is_report
-    return is_evaluated and (table.method > 1 or table.divides_identical_rows)
+    if not is_evaluated:
+        return False
+    counts_left_out_rows = table.method > 1
+    return counts_left_out_rows or table.divides_identical_rows
 
 
 def epsilon_of_both_totals(guarantee: Guarantee) -> float:

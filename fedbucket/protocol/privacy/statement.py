@@ -96,6 +96,11 @@ def _list_exceptions(settings: FederationSettings) -> Iterator[tuple[str, str]]:
 
 
 def _list_table_exceptions(table: Table, guarantee: Guarantee, states_both_totals: bool) -> Iterator[tuple[str, str]]:
+    """Yield the subject and the explanation of everything in a table study that ε does not cover.
+
+    Args:
+        states_both_totals: whether the statement already gives the ε of a row that is both trained on and held out.
+    """
     names = table.learned
     if names:
         columns = ", ".join(names[:_MAX_NAMES])

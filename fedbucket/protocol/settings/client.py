@@ -178,6 +178,7 @@ class ClientSettings(Document):
 
     @model_validator(mode="after")
     def _check_tables(self) -> Self:
+        """Refuse a table named "default", two budgets for one ledger, and a membership that names an unknown table."""
         if DEFAULT_TABLE in self.tables:
             raise ValueError(f"tables.{DEFAULT_TABLE}: that name stands for `data`: choose another")
         tables = self.list_tables()

@@ -36,7 +36,8 @@ class DaskSettings(Document):
             _check_scheduler(self.scheduler)
         if self.uses_tls and not (self.tls_ca_file and self.tls_cert):
             raise ValueError("a scheduler at tls:// needs tls_ca_file and tls_cert")
-        if not self.uses_tls and (self.tls_ca_file or self.tls_cert or self.tls_key):
+        names_tls_file = bool(self.tls_ca_file or self.tls_cert or self.tls_key)
+        if names_tls_file and not self.uses_tls:
             raise ValueError("tls_ca_file, tls_cert and tls_key need a scheduler at tls://")
         return self
 

@@ -272,6 +272,7 @@ def with_default_learning_rate(content: Mapping[str, Any]) -> Mapping[str, Any]:
     table = content.get("table")
     train = content.get("train", {})
     uses_sums = isinstance(table, dict) and table.get("model") in SUM_MODELS
-    if isinstance(train, dict) and (uses_sums or content.get("trainer") == EXTERNAL):
+    is_rate_optional = uses_sums or content.get("trainer") == EXTERNAL
+    if isinstance(train, dict) and is_rate_optional:
         return {**content, "train": {"learning_rate": UNUSED_RATE} | train}
     return content

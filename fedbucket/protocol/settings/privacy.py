@@ -166,7 +166,10 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
     sampling_probability: Share | None = Field(None, exclude_if=absent_unless_used)
     """The probability that an example takes part in a round; None for all examples in every round."""
     noise_multiplier: Annotated[float, Field(ge=0.2, le=1e6)] | None = Field(None, exclude_if=absent_unless_used)
-    """With sampling: z of a round. The parent has no accountant, so the settings state it and each client checks it."""
+    """With sampling: the standard deviation of a round's noise, divided by the round's sensitivity.
+
+    The parent has no accountant, so the settings state this number and each client checks it.
+    """
     epsilon_if_masks_fail: Positive | None = Field(None, exclude_if=absent_unless_used)
     """With sampling and secure aggregation: ε under one client's share of the noise. Each client checks it too."""
 
@@ -218,6 +221,7 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
         return gaussian_epsilon(sqrt(share) * gaussian_mu(self.epsilon, self.delta), self.delta)
 
     def training_conflict(self, train: TrainSettings) -> str | None:
+        """Unit "client" needs replace-one adjacency. The other units need full-batch steps of plain SGD."""
         if self.unit == "client":
             if self.adjacency == "add-or-remove":
                 return 'privacy.adjacency: unit "client" replaces all of a site\'s data: expected "replace-one"'

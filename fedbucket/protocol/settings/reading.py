@@ -35,11 +35,12 @@ from fedbucket.protocol.settings.sampling import (
 from fedbucket.protocol.settings.tables.regression import resolve_site_effects
 
 _Settings = TypeVar("_Settings", bound=Document)
+_MAX_NAME_LENGTH = 63
 
 
 def check_identifier(name: str) -> None:
     """Raise SettingsError unless `name` can be the name of a federation."""
-    if len(name) > 63 or not re.fullmatch(FEDERATION, name, re.ASCII):
+    if len(name) > _MAX_NAME_LENGTH or not re.fullmatch(FEDERATION, name, re.ASCII):
         raise SettingsError(
             "name", [f"expected 1 to 63 lower-case letters, digits and inner hyphens, and not 'ledger', got {name!r}"]
         )

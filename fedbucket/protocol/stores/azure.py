@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from email.utils import formatdate, parsedate_to_datetime
 from functools import cache
+from http import HTTPStatus
 from typing import Any, BinaryIO
 
 from azure.core import MatchConditions
@@ -99,6 +100,7 @@ class AzureStore(CloudStore):
         self._pipeline = _make_pipeline(self._container.credential)
 
     def _fault(self, error: Exception) -> Fault:
+        """Translate an error of the SDK into the HTTP status and error code by which `CloudStore` handles it."""
         if not isinstance(error, HttpResponseError):
             if isinstance(error, ServiceRequestError | ServiceResponseError | HTTPError | OSError):
                 return Fault(NO_RESPONSE, type(error).__name__)
@@ -113,7 +115,7 @@ class AzureStore(CloudStore):
             return Fault(403, WRONG_CLOCK)
 
         status = error.status_code or NO_RESPONSE
-        if isinstance(error, ClientAuthenticationError) and status != 403:
+        if isinstance(error, ClientAuthenticationError) and status != HTTPStatus.FORBIDDEN:
             status = 401
         # Without a response or an error code (which our own identity errors have), no credentials were found.
         login = None
@@ -163,7 +165,7 @@ class AzureStore(CloudStore):
         request = HttpRequest("GET", self._container.get_blob_client(name).url, headers)
         sdk_response = self._pipeline.run(request, stream=True).http_response
         with sdk_response.internal_response as response:  # the underlying `requests` response
-            if sdk_response.status_code >= 400:
+            if sdk_response.status_code >= HTTPStatus.BAD_REQUEST:
                 raise HttpResponseError(response=sdk_response)
             yield Ranged(sdk_response.headers.get("Content-Range", ""), response.raw)
 
@@ -193,7 +195,7 @@ class AzureStore(CloudStore):
         def clear() -> None:
             headers = {"x-ms-version": self._container.api_version, "x-ms-date": formatdate(usegmt=True)}
             response = self._pipeline.run(HttpRequest("DELETE", f"{url}/messages", headers)).http_response
-            if response.status_code >= 400:
+            if response.status_code >= HTTPStatus.BAD_REQUEST:
                 raise HttpResponseError(response=response)
 
         self._retry("", clear)
@@ -204,7 +206,7 @@ class AzureStore(CloudStore):
             return "whoever has the account's key"
         token = self._call("", lambda: credential.get_token(_SCOPE).token, StoreError)
         payload = token.split(".")[1]  # a JWT is header.payload.signature
-        padding = "=" * (-len(payload) % 4)
+        padding = "=" * (-len(payload) % 4)  # base64 needs a multiple of four characters, and a JWT omits the padding
         claims = json.loads(base64.urlsafe_b64decode(payload + padding))
         return str(claims.get("upn") or claims.get("oid") or claims.get("sub"))
 
@@ -237,6 +239,7 @@ class _PutBlob:
         self._spool.append(part)
 
     def finish(self) -> None:
+        """Send the spooled bytes in one request that fails if the blob exists."""
         headers = {
             "Content-Length": str(self._spool.size),
             "Content-Type": "application/octet-stream",
@@ -249,12 +252,13 @@ class _PutBlob:
         request = HttpRequest("PUT", self._blob.url, headers)
         request.set_streamed_data_body(self._spool.rewind())
         response = self._pipeline.run(request).http_response
-        if response.status_code == 409 and not self._blob.exists():  # uncommitted blocks hold the name, as in `_put`
+        if response.status_code == HTTPStatus.CONFLICT and not self._blob.exists():
+            # A crashed writer's uncommitted blocks hold the name, as in `_put`.
             blocks = _Blocks(self._blob, self._write_token)
             for part in self._spool.read_parts(PART):
                 blocks.send(part)
             blocks.finish()
-        elif response.status_code != 201:
+        elif response.status_code != HTTPStatus.CREATED:
             with _report_denial_as_existing(self._blob):
                 raise HttpResponseError(response=response)
 
@@ -309,7 +313,7 @@ def _report_denial_as_existing(blob: Any, otherwise: str | None = None) -> Itera
         yield
     except HttpResponseError as error:
         denied: Any = error
-        if error.status_code == 403:
+        if error.status_code == HTTPStatus.FORBIDDEN:
             code = "BlobAlreadyExists" if blob.exists() else otherwise
             if code is not None:
                 denied.error_code = code
@@ -352,6 +356,7 @@ def _credential(identity: _Identity | None) -> TokenCredential | None:
 
 
 def _connect(account: str, credential: TokenCredential | None) -> BlobServiceClient:
+    """Return the SDK's client for an account, from the connection string if that names the same account."""
     text = os.environ.get("AZURE_STORAGE_CONNECTION_STRING", "")  # noqa: TID251 - read as the SDKs do
     settings = {}
     for part in text.split(";"):

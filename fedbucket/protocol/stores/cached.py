@@ -115,6 +115,7 @@ class StepView:
         return self.inner.writer(key, size)
 
     def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
+        """Return an object, from the cache if this step has confirmed its version or has already read it."""
         info = self._confirmed.get(key)
         if info is not None and version in (None, info.version):
             cached_as: Hashable = info.version

@@ -201,7 +201,7 @@ class CloudStore(ABC):
         if len(buffer):
             self._read_range(key, offset, buffer, version)
         else:
-            self._stat_version(key, version)
+            self._stat_version(key, version)  # there is nothing to read, but a missing or replaced object must raise
 
     @contextmanager
     def writer(self, key: str, size: int) -> Iterator[Writer]:
@@ -216,6 +216,7 @@ class CloudStore(ABC):
 
     @contextmanager
     def _writer_in_parts(self, key: str, size: int) -> Iterator[Writer]:
+        """Yield a writer that uploads each part as it fills. An error aborts the upload."""
         name = self._name(key)
         write_token = uuid.uuid4().hex
         upload = self._retry(key, lambda: self._upload(name, size, write_token), AlreadyExists)
@@ -362,6 +363,7 @@ class CloudStore(ABC):
             return None
 
     def _require_own_write(self, key: str, write_token: str) -> None:
+        """Raise unless the object exists and carries our write token, which shows that our upload has created it."""
         try:
             entry = self._read_entry(key)
         except NotFound:

@@ -86,6 +86,7 @@ class FileStore:
 
     @contextmanager
     def writer(self, key: str, size: int) -> Iterator[Writer]:
+        """Yield a temporary file, which gets the name `key` only after all `size` bytes are on disk."""
         path = self._path(key)
         temporary = self.root / TEMPORARY / f"{_temporary_prefix(key)}{uuid.uuid4().hex}"
         temporary.parent.mkdir(parents=True, exist_ok=True)
@@ -144,7 +145,9 @@ class FileStore:
             key = entry.path[root_length:]
             if entry.is_dir(follow_symlinks=False):
                 yield from self._keys(entry.path)
-            elif (self._lists_any_name or is_key(key)) and entry.is_file():
+                continue
+            is_listed_name = self._lists_any_name or is_key(key)
+            if is_listed_name and entry.is_file():
                 yield key
 
     def _entries(self, folder: str) -> "Iterator[os.DirEntry[str]]":
@@ -157,6 +160,7 @@ class FileStore:
 
     @contextmanager
     def _open(self, key: str, version: str | None) -> Iterator[FileIO]:
+        """Yield an object's open file; raises VersionMismatch if it lacks `version`, or changes during the block."""
         try:
             file = self._path(key).open("rb", buffering=0)
         except (FileNotFoundError, NotADirectoryError, IsADirectoryError) as error:
@@ -169,9 +173,8 @@ class FileStore:
             if version not in (None, current_version):
                 raise VersionMismatch(f"{key} in {self.url}: expected version {version}, found {current_version}")
             yield file
-            if current_version != _version(
-                _read_settled_status(read_status)
-            ):  # another tool, such as cp, may overwrite in place
+            version_afterwards = _version(_read_settled_status(read_status))
+            if version_afterwards != current_version:  # another tool, such as cp, may overwrite in place
                 raise VersionMismatch(f"{key} in {self.url}: overwritten while it was read")
 
     def _finish(self, file: BinaryIO) -> None:

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache, partial
+from http import HTTPStatus
 from typing import Any, BinaryIO
 
 from google.api_core.exceptions import GoogleAPIError
@@ -59,14 +60,15 @@ class GcsStore(CloudStore):
         self._last_response.headers = response.headers
 
     def _fault(self, error: Exception) -> Fault:
+        """Translate an error of the SDK into the HTTP status and error code by which `CloudStore` handles it."""
         response = getattr(error, "response", None)
         status = getattr(error, "code", None) or getattr(response, "status_code", None)
         # Keep only the code of a token service's error, and not its text.
         token_error = re.match(r"Error code (\w+)", _first_argument(error))
         if not status:
             status = _infer_status(error, has_error_code=token_error is not None)
-        if status == 403 and response is not None and _would_replace(response):
-            status = 412
+        if status == HTTPStatus.FORBIDDEN and response is not None and _would_replace(response):
+            status = HTTPStatus.PRECONDITION_FAILED
 
         code = token_error[1] if token_error else _error_code(error, response)
         login = None
@@ -190,7 +192,7 @@ def _error_code(error: Exception, response: Any) -> str:
         return WRONG_CLOCK  # "iat" is the time at which this machine signed its request for a token
     if isinstance(error, RefreshError) and _first_argument(error).startswith(("invalid_grant", "Reauthentication")):
         return "ExpiredLogin"  # a user's login
-    if response is not None and response.status_code == 403:
+    if response is not None and response.status_code == HTTPStatus.FORBIDDEN:
         for code in REMEDIES:
             if f'"{code}"'.encode() in response.content:
                 return code

@@ -8,6 +8,7 @@ import re
 import socket
 import ssl
 from collections.abc import Iterator, Mapping
+from http import HTTPStatus
 from typing import Any
 
 _PERIMETER_ID = re.compile(r"vpcServiceControlsUniqueIdentifier: ?([\w-]{1,200})", re.ASCII)
@@ -45,8 +46,9 @@ def reject_proxy_page(status: int, headers: Mapping[str, str]) -> None:
 
     An SDK would otherwise mistake that page for the store's answer.
     """
-    has_body = status != 204 and headers.get("content-length") != "0"  # some stores label empty answers as HTML
-    if status < 400 and has_body and _is_proxy_page(headers):
+    # Some stores label empty answers as HTML.
+    has_body = status != HTTPStatus.NO_CONTENT and headers.get("content-length") != "0"
+    if status < HTTPStatus.BAD_REQUEST and has_body and _is_proxy_page(headers):
         raise ConnectionError(_PROXY_BLOCK)
 
 
@@ -57,9 +59,9 @@ def explain_network_fault(error: BaseException, status: int, code: str) -> str |
         status: the HTTP status; 0 without a response.
         code: the store's error code.
     """
-    if status == 407:
+    if status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED:
         return _PROXY_LOGIN
-    if status == 403:
+    if status == HTTPStatus.FORBIDDEN:
         return _explain_denial(error, code)
     if status == 0:
         return _explain_connection(list(_list_causes(error)))
@@ -93,6 +95,7 @@ def _read_headers(error: BaseException) -> Mapping[str, str]:
 
 
 def _explain_connection(causes: list[BaseException]) -> str | None:
+    """Explain a request without a response from its chain of errors; None if no cause is recognised."""
     for cause in causes:
         if str(cause) == _PROXY_BLOCK:
             return _PROXY_BLOCK

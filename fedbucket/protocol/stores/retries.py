@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Set
 from contextlib import suppress
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
+from http import HTTPStatus
 from typing import TypeVar
 
 from fedbucket.protocol.errors import AccessDenied, NotFound, Refused, StoreError, StoreUnavailable
@@ -84,7 +85,7 @@ def to_store_error(what: str, fault: Fault, taken: type[StoreError], taken_words
         return StoreUnavailable(f"{what}: the store did not answer: {fault.code}")
     if fault.status in taken_words or fault.code in taken_words:
         return taken(what)
-    if fault.status == 404:
+    if fault.status == HTTPStatus.NOT_FOUND:
         return NotFound(f"{what}: there is no such object, or no such bucket")
     if fault.login is not None:
         remedy = f"run `{fault.login}`, or give this machine an identity with the IAM permissions"
@@ -94,9 +95,9 @@ def to_store_error(what: str, fault: Fault, taken: type[StoreError], taken_words
 
     message = f"{what}: refused with {fault.status} {fault.code}"
     remedy = "check the credentials and their IAM permissions"
-    if fault.status == 401:  # it concerns the caller, and not the object
+    if fault.status == HTTPStatus.UNAUTHORIZED:  # it concerns the caller, and not the object
         return StoreError(f"{message}; {remedy}")
-    if fault.status == 403:
+    if fault.status == HTTPStatus.FORBIDDEN:
         return AccessDenied(f"{message}; {remedy}")
     return Refused(message)
 

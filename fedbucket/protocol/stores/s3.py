@@ -110,6 +110,7 @@ class S3Store(CloudStore):
         self._uploader.upload_fileobj(file, self._bucket, name, Config=TransferConfig(use_threads=False))
 
     def _head(self, name: str) -> CloudObject:
+        """Read an object's metadata. A denial (403) becomes "not found" (404) if a listing lacks the object."""
         try:
             response = self._client.head_object(Bucket=self._bucket, Key=name)
         except ClientError as error:
@@ -211,10 +212,8 @@ class _Multipart:
         self._spool.close()
 
     def _begin(self) -> None:
-        upload = self._client.create_multipart_upload(**self._bucket_and_key, Metadata={"mark": self._write_token})[
-            "UploadId"
-        ]
-        self._upload_arguments = {**self._bucket_and_key, "UploadId": upload}
+        upload = self._client.create_multipart_upload(**self._bucket_and_key, Metadata={"mark": self._write_token})
+        self._upload_arguments = {**self._bucket_and_key, "UploadId": upload["UploadId"]}
         self._parts: list[dict[str, object]] = []
 
     def _send_part(self, part: bytes) -> None:

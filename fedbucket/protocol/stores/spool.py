@@ -5,6 +5,8 @@ from io import BytesIO
 from tempfile import TemporaryFile
 from typing import IO
 
+_COPY_BYTES = 2**20  # copied at a time from the file into memory
+
 
 class Spool:
     """Bytes in an unnamed temporary file, or in memory if the disk is full or read-only.
@@ -52,6 +54,6 @@ class Spool:
 
     def _move_to_memory(self) -> None:
         memory = BytesIO()
-        memory.writelines(self.read_parts(2**20))
+        memory.writelines(self.read_parts(_COPY_BYTES))
         self._file.close()
         self._file = memory

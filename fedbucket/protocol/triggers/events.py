@@ -123,6 +123,7 @@ def _from_notification(push: Mapping[str, Any]) -> list[ObjectCreated]:
 
 
 def _from_event_grid(events: Any) -> Iterator[ObjectCreated]:
+    """Yield the created blobs. The Event Grid schema and CloudEvents differ in the names of two fields."""
     for event in _require_list(events, "an Event Grid delivery"):
         is_cloud_event = isinstance(event, Mapping) and "specversion" in event
         type_field = "type" if is_cloud_event else "eventType"
@@ -196,6 +197,7 @@ def _unquote_key(key: str) -> str:
 
 
 def _quote(value: Any) -> str:
+    """Return a value's repr for a message, shortened to fit `_MAX_QUOTED` characters."""
     text = repr(value)
     if len(text) <= _MAX_QUOTED:
         return text

@@ -28,6 +28,7 @@ _LENGTH_BYTES = 8  # the header's length, at the start of a file
 _MAX_CACHED_HEADER = 16_384  # headers up to this many bytes are cached, which includes most table models'
 _METADATA_FIRST = f'{{"{METADATA}":'.encode()
 _MAX_DIMENSIONS = 32  # the limit of NumPy 1
+_SIZE_LIMIT = 2**63  # sizes and offsets must fit a signed 64-bit integer
 
 # NumPy has no BF16. Its bits, which are the upper half of a float32's, are carried as uint16.
 NUMPY_DTYPES: dict[str, np.dtype[Any]] = {
@@ -110,7 +111,7 @@ def read_layout(
         raise InvalidTensorFile(f"expected a safetensors file, at least 8 bytes; this one has {size}")
     length = int.from_bytes(read(0, _LENGTH_BYTES), "little")
     limit = min(max_header_bytes, size - _LENGTH_BYTES)
-    if not 2 <= length <= limit:
+    if not 2 <= length <= limit:  # the shortest header is {}
         raise InvalidTensorFile(f"header of {length} bytes, expected 2…{limit}: not a safetensors file, or truncated")
 
     header = read(_LENGTH_BYTES, length)
@@ -217,7 +218,8 @@ def decode(dtype: str, data: bytes | bytearray | memoryview) -> NDArray[Any]:
     """Return the elements in `data`, 1-D and without a copy. BF16 is converted to float32."""
     array = np.frombuffer(data, NUMPY_DTYPES[dtype])
     if dtype == "BF16":
-        return (array.astype("<u4") << 16).view("<f4")
+        float32_bits = array.astype("<u4") << 16  # a BF16 is the upper half of a float32
+        return float32_bits.view("<f4")
     return array
 
 
@@ -311,6 +313,7 @@ def _parse_metadata(metadata: Any) -> dict[str, str]:
 
 
 def _parse_tensor(name: str, entry: Any) -> Tensor:
+    """Return a header's entry; raises InvalidTensorFile unless its dtype, shape and offsets are valid and agree."""
     if not isinstance(entry, dict) or set(entry) != {"dtype", "shape", "data_offsets"}:
         raise InvalidTensorFile(f"tensor {name!r}: expected dtype, shape and data_offsets")
     dtype = entry["dtype"]
@@ -321,7 +324,8 @@ def _parse_tensor(name: str, entry: Any) -> Tensor:
     if not _is_list_of_sizes(shape) or not _is_list_of_sizes(offsets) or len(offsets) != 2:
         raise InvalidTensorFile(f"tensor {name!r}: shape and data_offsets must be lists of whole numbers ≥ 0")
     itemsize = NUMPY_DTYPES[dtype].itemsize
-    if len(shape) > _MAX_DIMENSIONS or prod(size or 1 for size in shape) * itemsize >= 2**63:
+    # A size of 0 counts as 1, so that it cannot hide an overflow in the other dimensions.
+    if len(shape) > _MAX_DIMENSIONS or prod(size or 1 for size in shape) * itemsize >= _SIZE_LIMIT:
         raise InvalidTensorFile(f"tensor {name!r}: a shape of {len(shape)} dimensions that no array can have")
     length = prod(shape) * itemsize
     begin, end = offsets
@@ -331,7 +335,7 @@ def _parse_tensor(name: str, entry: Any) -> Tensor:
 
 
 def _is_list_of_sizes(values: Any) -> bool:
-    return isinstance(values, list) and all(type(value) is int and 0 <= value < 2**63 for value in values)
+    return isinstance(values, list) and all(type(value) is int and 0 <= value < _SIZE_LIMIT for value in values)
 
 
 def _check_contiguous(tensors: Iterable[Tensor], size: int) -> None:

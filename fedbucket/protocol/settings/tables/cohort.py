@@ -56,6 +56,7 @@ class Criterion(Document):
             yield f"expected levels of the column ({', '.join(map(repr, levels))}), got {unknown[0]!r}"
 
     def _bound_conflicts(self, kind: str) -> Iterator[str]:
+        """Yield why the bounds of a number or a date have the wrong type, repeat a side, or admit no value."""
         bound_type = date if kind == "date" else float
         if self.one_of is not None or not all(isinstance(bound, bound_type) for bound in self.bounds.values()):
             values = 'dates such as "2026-12-31"' if kind == "date" else "numbers"
@@ -65,9 +66,12 @@ class Criterion(Document):
         elif len(self.bounds) == 2:
             low, high = map(bound_value, self.bounds.values())
             num_strict_bounds = len({"above", "below"} & self.bounds.keys())
-            is_empty = low > high or (low == high and num_strict_bounds > 0)
             if kind == "date":  # dates are whole days, so each strict bound excludes one
                 is_empty = high - low < num_strict_bounds
+            elif num_strict_bounds > 0:
+                is_empty = low >= high
+            else:
+                is_empty = low > high
             if is_empty:
                 yield f"no value meets {self.describe('it')}: expected the lower bound below the upper one"
 

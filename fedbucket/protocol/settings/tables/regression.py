@@ -134,8 +134,9 @@ def resolve_site_effects(content: Mapping[str, Any]) -> Mapping[str, Any]:
         is_fitted = table.get("model") == model and section.get("inputs") != []
         is_supported = section.get("version", 1) != 1
         is_stratified = model == "survival" and is_exact  # an exact Cox model is stratified by site instead
+        allows_site_effects = is_fitted and is_supported and not is_stratified
         sites: tuple[str, ...] = ()
-        if is_fitted and is_supported and not is_stratified and len(examples) > 1:
+        if allows_site_effects and len(examples) > 1:
             sites = order_sites(examples)
         table = table | {model: section | {"site_effects": sites}}
     return {**content, "table": table}

@@ -39,9 +39,10 @@ class RegressionEntry(ModelEntry):
     def find_study_conflicts(self, settings: FederationSettings, table: Table) -> Iterator[str]:
         sites = table.regression.site_effects
         setting = f"table.{table.model}.site_effects"
+        differs_from_roster = bool(sites) and sorted(sites) != settings.roster
         if sites and table.survival and settings.guarantee is None:
             yield f"{setting}: without privacy, Cox's model is stratified by site already: remove it"
-        elif sites == AUTO or (sites and sorted(sites) != settings.roster):
+        elif sites == AUTO or differs_from_roster:
             yield f"{setting}: expected the id of every site ({', '.join(settings.roster)}), the reference first"
         if settings.guarantee is not None:
             yield from _find_privacy_conflicts(settings, table)
@@ -71,6 +72,7 @@ class SurvivalEntry(RegressionEntry):
         return super().count_extra_rounds(table, is_private) + _CURVE_ROUNDS
 
     def find_section_conflicts(self, table: Table) -> Iterator[str]:
+        """Yield each mistake in `[table.survival]`: its inputs, time, event, grid, horizon and group."""
         survival = table.survival
         assert survival is not None, "the table has this section"
         if not table.features and survival.inputs is None:
@@ -87,7 +89,9 @@ class SurvivalEntry(RegressionEntry):
         if survival.horizon not in (None, *survival.grid):
             yield f"table.survival.horizon: expected one of the times of the grid, got {survival.horizon:g}"
         group = survival.group
-        if group is not None and (group == table.target or not isinstance(table.columns.get(group), Category)):
+        if group is None:
+            return
+        if group == table.target or not isinstance(table.columns.get(group), Category):
             yield f"table.survival.group: expected a category other than the target, got {group!r}"
 
 
@@ -98,6 +102,7 @@ def _list_inputs(table: Table, section: Regression) -> set[str]:
 
 
 def _find_term_conflicts(table: Table, section: Regression, model: str) -> Iterator[str]:
+    """Yield each mistake in a regression's inputs and interactions. `model` is "glm" or "survival"."""
     if table.version == 1:
         yield f'table.version: "{model}" needs version 2'
     yield from (f"table.{model}.{mistake}" for mistake in section.contradictions())
@@ -145,6 +150,7 @@ def _find_family_conflicts(table: Table, glm: Glm) -> Iterator[str]:
 
 
 def _find_privacy_conflicts(settings: FederationSettings, table: Table) -> Iterator[str]:
+    """Yield each setting that a regression cannot have under differential privacy."""
     if table.per_site:
         yield 'table.per_site: the estimates of a regression are per site only with privacy.mechanism = "none"'
     if settings.rounds < MIN_PRIVATE_ROUNDS and not table.has_only_curves:
@@ -154,8 +160,18 @@ def _find_privacy_conflicts(settings: FederationSettings, table: Table) -> Itera
     target = table.columns.get(table.target)
     if not isinstance(target, Numeric):
         return
-    if target.range is None or (table.family == "poisson" and target.range[1] <= 0):
+    if not _has_usable_range(target, table):
         yield (
             f"table.columns.{table.target}.range: differential privacy needs an agreed bound on the response, such as "
             "range = [0, 30]. Choose it wide enough: values beyond it are clipped, which biases the estimates"
         )
+
+
+def _has_usable_range(target: Numeric, table: Table) -> bool:
+    """Return whether the response has an agreed range. The range of a count must also extend above 0."""
+    if target.range is None:
+        return False
+    if table.family != "poisson":
+        return True
+    _, largest_count = target.range
+    return largest_count > 0
