@@ -51,7 +51,11 @@ class ClientBlocks:
     def list_studies(self) -> set[str]:
         """Return the studies that have blocks, after deleting the folders that crashed processes have left."""
         delete_abandoned(self._root)
-        return {folder.name.split("+")[1] for folder in list_folders(self._root, f"{self._owner}+")}
+        studies = set()
+        for folder in list_folders(self._root, f"{self._owner}+"):
+            _owner, study, *_version = folder.name.split("+")
+            studies.add(study)
+        return studies
 
     def delete(self, study: str, but: Path | None = None) -> None:
         """Delete a study's blocks, except the folder `but`. If a process is still summing them, its round fails."""
@@ -79,6 +83,7 @@ def close_clusters() -> None:
 def _map_on_dask(
     settings: ClientSettings, folder: Path, function: Callable[[Item], Result], items: Sequence[Item], /
 ) -> Iterator[Result]:
+    """Map `function` over the items on the shared cluster. After a ClusterError, the next call connects again."""
     from fedbucket.client.dask_cluster import Cluster  # needs the extra "dask"
 
     assert settings.dask is not None, "see choose_engine"

@@ -98,6 +98,7 @@ class BucketImages:
         self._after_download = after_download
 
     def stamp(self, path: str) -> bytes | None:
+        """Return a hash of an image's name, version and size, without a download; None if there is no such image."""
         info = self._objects.get(posixpath.normpath(path))
         if info is None:
             return None
@@ -105,6 +106,7 @@ class BucketImages:
         return hashlib.sha256(ascii(identity).encode()).digest()
 
     def read(self, path: str) -> bytes:
+        """Download an image and cache its digest; raises UnreadableInput if it is missing, changed or too large."""
         info = self._objects.get(posixpath.normpath(path))
         stamp = self.stamp(path)
         if info is None or stamp is None:
@@ -125,6 +127,10 @@ class BucketImages:
         return bytes(content)
 
     def digest(self, path: str) -> bytes:
+        """Return an image's SHA-256. The image is downloaded only if its digest is not cached.
+
+        A missing, empty or unreadable image gives b"".
+        """
         stamp = self.stamp(path)
         if stamp is None or not self._objects[posixpath.normpath(path)].size:
             return b""
@@ -154,7 +160,8 @@ def locate_images(
     objects = list_objects(store, name)
     is_single_object = any(info.key == name for info in objects.values())
     is_collection = any(is_image_name(path) or path in MANIFESTS for path in objects)
-    if is_single_object or (objects and not is_collection):
+    holds_other_data = bool(objects) and not is_collection
+    if is_single_object or holds_other_data:
         return client_source(folder, settings, cache)
 
     outline = mirror(store, name, objects, cache, only=MANIFESTS)

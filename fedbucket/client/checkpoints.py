@@ -135,7 +135,7 @@ NO_CHECKPOINTS: Checkpointer = _NoCheckpoints()  # for training that is never in
 
 
 class Checkpoints:
-    """The checkpoints of one client's training for one round.
+    """The checkpoints of one client's training for one round. `Checkpointer` documents the methods.
 
     Args:
         state: the client's private state.
@@ -216,6 +216,7 @@ class Checkpoints:
         self._saved_at = self._pace.clock()
 
     def _save(self, make_checkpoint: Callable[[], Checkpoint], *, is_shutting_down: bool) -> None:
+        """Store a checkpoint under the next free number; raises RoundClosed if the round has closed meanwhile."""
         if not self._is_open():
             raise RoundClosed(f"round {self._round} of {self._federation} closed; the unfinished update is discarded")
         arrays, progress = make_checkpoint()

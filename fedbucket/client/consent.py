@@ -95,6 +95,7 @@ def _encode_agreed(federation: str, settings_sha256: str) -> bytes:
 
 
 def _list_objections(client: ClientSettings, agreement: Agreement, settings: FederationSettings) -> list[str]:
+    """Return one message for each way in which the settings break the client's agreement."""
     objections = []
     if settings.name != agreement.federation:
         objections.append(f"the settings are for {settings.name!r}, but the agreement is for {agreement.federation!r}")
@@ -132,6 +133,7 @@ def _list_objections(client: ClientSettings, agreement: Agreement, settings: Fed
 
 
 def _privacy_objections(client: ClientSettings, agreement: Agreement, settings: FederationSettings) -> list[str]:
+    """Return the objections to the privacy mechanism, its ε, and the unit that it protects."""
     guarantee = settings.guarantee
     budget = client.budget
     objections = []

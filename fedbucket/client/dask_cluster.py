@@ -115,6 +115,7 @@ class Cluster:
         return workers
 
     def _wait_for_workers(self) -> dict[str, int]:
+        """Wait until the cluster has a worker, and return each worker's number of threads by its address."""
         if self.client.status != "running":
             raise ConnectionError("the scheduler is gone")
         while not (workers := self.client.nthreads()):
@@ -128,6 +129,7 @@ class Cluster:
         return dict(workers)
 
     def _wait_for(self, future: Any) -> Any:
+        """Return a task's result, however long it takes. Check after each timeout that the cluster still works."""
         while True:
             try:
                 return future.result(timeout=self._settings.timeout)
@@ -138,6 +140,7 @@ class Cluster:
 
     @contextmanager
     def _explaining_failures(self) -> Iterator[None]:
+        """Re-raise Dask's errors as a ClusterError that says what to do."""
         name = f"the Dask cluster at {self._settings.scheduler or _LOOPBACK}"
         try:
             yield

@@ -229,7 +229,8 @@ def _list_prefix(store: Store, prefix: str) -> dict[str, ObjectInfo]:
     objects = {}
     hidden = []
     for path, info in listing.items():
-        is_empty_marker = info.size == 0 and (path in folders or path.endswith("_$folder$"))
+        names_folder = path in folders or path.endswith("_$folder$")  # Hadoop's suffix for a directory marker
+        is_empty_marker = info.size == 0 and names_folder
         if not path or path.endswith("/") or is_empty_marker:
             continue
         _check_path(path)

@@ -35,6 +35,7 @@ def check_device(device: str, source: str) -> None:
 
 
 def _explain_unavailable(device: str) -> str | None:
+    """Return why torch cannot use this GPU, and what to do; None if it can."""
     import torch
 
     if device == "mps":

@@ -43,17 +43,19 @@ def make_responder(
         if client.settings.masking_keys is not None:
             yield from check_final_deletion(open_store(client.settings.masking_keys, client.settings.identity))
 
+    source_folder = Path(__file__).parent
     return ProbeResponder(
         home=client.state,
         permissions=lambda: _permissions(client),
         checks=checks,
-        side=Path(__file__).parent,
+        side=source_folder,
         clock=clock,
         alerts=read_alerts_flag(environment),
     )
 
 
 def _permissions(client: Client) -> Iterator[Permission]:
+    """Yield the permissions that the client needs and, with `granted=False`, the permissions that it must lack."""
     for agreement in client.settings.agreement:
         if client.inbox is not None:
             yield Permission(client.inbox, "list", keys.tickets(agreement.federation))

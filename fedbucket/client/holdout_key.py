@@ -61,6 +61,7 @@ def derive_partition_key(
 
 
 def _derive_key(settings: FederationSettings, client: ClientSettings, state: Store | None) -> bytes:
+    """Return the secret key from the ledger's nonce, or the public key if the study has no privacy or no ledger."""
     guarantee = settings.guarantee
     public_key = public_holdout_key(client.id, settings.train.seed)
     if guarantee is None:

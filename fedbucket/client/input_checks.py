@@ -58,7 +58,9 @@ def _has_content(settings: ClientSettings, folder: Path) -> bool | None:
         return _has_nonempty_object(store, name)
 
     is_table = any(agreement.task in ("table", "statistics") for agreement in settings.agreement)
-    is_path = "://" not in settings.data and (Path(settings.data).is_absolute() or path.suffix in _DATA_SUFFIXES)
+    is_url = "://" in settings.data
+    looks_like_path = Path(settings.data).is_absolute() or path.suffix in _DATA_SUFFIXES
+    is_path = looks_like_path and not is_url
     if not (is_table or is_path or os.path.exists(path)):  # noqa: PTH110 - False, not OSError, for a long text
         return None
 
@@ -94,6 +96,7 @@ def _read_published_settings(client: Client, agreement: Agreement) -> Federation
 
 
 def _check_key(client: Client, agreement: Agreement, published: FederationSettings | None) -> Finding:
+    """Check that an agreement's private masking key is readable, and matches the public key in `published`."""
     check = f"masking key for {agreement.federation}"
     try:
         from fedbucket.client.masking.private_key import public_line  # only secure aggregation needs its library

@@ -188,7 +188,9 @@ def prepare_study(
         on_decided()
     if _send_departure(member, federation, approval):
         return None
-    if approval is None or approval.answer != "ready" or opening is None or not is_ready:
+    if approval is None or approval.answer != "ready":
+        return None
+    if opening is None or not is_ready:  # the study has not started, or has started without this member
         return None
     return study_client(member, settings, approval, opening)
 
@@ -336,6 +338,7 @@ def _decide(member: Member, settings: FederationSettings, approval: Approval) ->
 def _sign_decision(
     member: Member, approval: Approval, answer: Literal["ready"] | DeclineCode, masking_key: str | None = None
 ) -> Decision:
+    """Return the member's signed decision. `masking_key` is the public half of its key for secure aggregation."""
     decision = Decision(
         federation=approval.federation,
         client=member.id,

@@ -96,7 +96,8 @@ def find_task(installed: Installed, settings: FederationSettings) -> str:
         needs_torch = digest not in installed.array_tasks
     else:
         needs_torch = find_kind(settings).needs_torch
-    if runs_encoder(settings) and (installed.lacks_encoders or not installed.has_torch):
+    can_run_encoders = installed.has_torch and not installed.lacks_encoders
+    if runs_encoder(settings) and not can_run_encoders:
         raise ConsentRefused(
             f"{settings.name} runs a pretrained encoder with PyTorch and transformers, which this site lacks: "
             "install 'fedbucket[encoders]', or add them to a deployment with --encoders of `join` or `package`"

@@ -22,6 +22,8 @@ from fedbucket.protocol.privacy.checks import count, require_probability
 PADDING_SLOT = -1  # marks a slot that is padding
 # Vectorised kernels process this many rows together. A remainder could take another code path, with other rounding.
 LANES = 16
+_BASE_MARGIN = 2.0**-40  # the part of the rounding margin that does not grow with the slots or the dimension
+_FLOAT64_EPSILON = 2.0**-52  # twice the relative rounding error of one operation
 
 Slots = NDArray[np.int64]
 """The index of the row in each slot, or `PADDING_SLOT` for padding; shape (slots,)."""
@@ -91,7 +93,7 @@ def rounding_margin(slots: int, dimension: int) -> float:
     Raises:
         ValueError: the margin exceeds half of C, which happens from about 47 million slots.
     """
-    margin: float = 2.0**-40 + ((slots + 8) ** 2 + dimension) * 2.0**-52
+    margin: float = _BASE_MARGIN + ((slots + 8) ** 2 + dimension) * _FLOAT64_EPSILON
     if margin > 1 / 2:
         raise ValueError(
             f"slots: expected at most 47 million, got {slots}: float64 rounding would exceed the effect of one example"

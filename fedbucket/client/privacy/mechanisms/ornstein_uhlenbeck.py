@@ -40,7 +40,7 @@ def make_ornstein_uhlenbeck(
 
 @dataclass(frozen=True)
 class OrnsteinUhlenbeckMechanism(Mechanism):
-    """A round that adds noise once, to the whole update."""
+    """A round that adds noise once, to the whole update. `Mechanism` documents the methods."""
 
     privacy: OrnsteinUhlenbeckPrivacy
 
@@ -50,10 +50,9 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         process = self._calibrate_process(dimension)
         own_noise_sd = process.debiased_sd / math.sqrt(self.event.shared_by)
         check_fits_lattice(self.update_bound, own_noise_sd)
-        largest_release = self._debias_factor(process, dimension) * (
-            self.update_bound + LARGEST_NORMAL * process.debiased_sd
-        )
-        if not largest_release < largest:
+        largest_noised_value = self.update_bound + LARGEST_NORMAL * process.debiased_sd
+        largest_release = self._debias_factor(process, dimension) * largest_noised_value
+        if not largest_release < largest:  # also true for NaN
             raise ValueError(
                 f"noise: expected less than {largest:g}, the largest weight, got up to {largest_release:g}"
             )
