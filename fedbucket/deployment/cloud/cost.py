@@ -141,7 +141,8 @@ class Prices(Document):
     def price_job(self, where: CloudName, job: Job) -> tuple[JobPrices, float]:
         """Return a cloud's job prices and this job's dollars per second; raises SettingsError if one is missing."""
         prices: JobPrices | None = getattr(self, where).job
-        if prices is None or (job.gpu and prices.gpu_second is None):
+        is_gpu_unpriced = job.gpu and prices is not None and prices.gpu_second is None
+        if prices is None or is_gpu_unpriced:
             missing = f"{where}.job" if prices is None else f"{where}.job.gpu_second"
             raise SettingsError("prices", [f"{missing}: is missing: add it to a copy of {PRICES}, and use --prices"])
         per_second = prices.vcpu * prices.vcpu_second + prices.gib * prices.gib_second
@@ -243,6 +244,7 @@ class _CostTotals:
         self._clouds = clouds
         self._timed = timed
         self._prices: Mapping[str, Cloud] = {"gcp": prices.gcp, "azure": prices.azure}
+        # (payer, resource, unit) → (quantity, dollars)
         self._sums: dict[tuple[str, str, str], tuple[float, float]] = {}
 
     def add(self, line: Mapping[str, Any]) -> None:
@@ -291,6 +293,7 @@ class _CostTotals:
             self._add_item("clients", "waiting", "job-seconds", seconds, seconds * per_second)
 
     def _add_compute_time(self, spans: Sequence[Any], parent_prices: Cloud) -> None:
+        """Add the running time of each step. A span is (step, client, start, end), with times in seconds."""
         for step, client, start, end in spans:
             if step in _STEPS["parent"]:
                 memory = parent_prices.parent.gib

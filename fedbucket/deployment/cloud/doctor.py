@@ -112,6 +112,7 @@ def diagnose(path: Path | None, *, here: bool, wait: int, announce: Callable[[st
 
 
 def _open_parent(content: dict[str, Any], path: Path) -> tuple[ProbeResponder, Callable[[], TriggerLocations]]:
+    """Return the parent's probe responder, and a function that lists where a new object triggers its functions."""
     from fedbucket.aggregator.doctor_probe import make_responder
     from fedbucket.deployment.runtime.parent_side import deployed
 
@@ -130,6 +131,7 @@ def _open_parent(content: dict[str, Any], path: Path) -> tuple[ProbeResponder, C
 
 
 def _open_client(content: dict[str, Any], path: Path) -> tuple[ProbeResponder, Callable[[], TriggerLocations]]:
+    """Return a client's probe responder, and a function that lists where a new object triggers its functions."""
     from fedbucket.client.doctor_probe import make_responder
     from fedbucket.deployment.runtime.client_side import deployed
 
@@ -149,7 +151,7 @@ def _open_client(content: dict[str, Any], path: Path) -> tuple[ProbeResponder, C
 def _check_deployed(home: Store) -> None:
     """Raise SettingsError unless the bucket exists, and the caller may list it."""
     try:
-        next(iter(home.list(keys.PROBES)), None)
+        next(iter(home.list(keys.PROBES)), None)  # a listing sends its request only when it is iterated
     except NotFound:
         raise SettingsError(
             home.url, ["there is no such bucket: deploy these settings with `terraform apply`"]
@@ -219,6 +221,7 @@ def _check_clocks(visit: Visit) -> Iterator[Finding]:
 
 
 def _check_versioning(visit: Visit) -> Iterator[Finding]:
+    """Check that versioning or a retention policy protects the objects in the party's own cloud bucket."""
     if not isinstance(visit.home, CloudStore):
         return
     check = f"versioning in {visit.home.url}"

@@ -103,27 +103,29 @@ def build_package(
         SettingsError: the zip is too large for Azure. The earlier zip stays.
     """
     tasks = sorted(filter(is_task, folder.glob("tasks/*")))
-    declared = list_requirements(tasks)
-    imported = None
+    all_requirements = list_requirements(tasks)
+    requirements_file = None
     if (folder / "requirements.txt").exists():
-        imported = folder / "requirements.txt"
-        declared.insert(0, imported)
+        requirements_file = folder / "requirements.txt"
+        all_requirements.insert(0, requirements_file)
     variant = choose_variant(tasks, encoders=has_encoders(folder))
-    # The Dockerfile uses this file, in the checkout in which a job is built.
+    # A job's image is built with the checkout's constraints.txt, so check for conflicts against that file.
     constraints = folder.with_name("constraints.txt")
     if not (has_job and constraints.is_file()):
         constraints = pin_file(cloud, variant)
-    refuse_conflicts(cloud, constraints, declared)
+    refuse_conflicts(cloud, constraints, all_requirements)
 
     if has_job and cloud == "azure":
         tasks = []
-        declared = []
+        all_requirements = []
         variant = "tables"
     if cloud == "azure":
-        imported = None
+        requirements_file = None
         if libraries is None:
             pins = pin_file(cloud, variant)
-            libraries = install_libraries(folder / "libraries", pins, announce, declared, has_torch=variant != "tables")
+            libraries = install_libraries(
+                folder / "libraries", pins, announce, all_requirements, has_torch=variant != "tables"
+            )
 
     (folder / "dist").mkdir(parents=True, exist_ok=True)
     with staging_folder(folder / "dist") as staging:
@@ -132,10 +134,10 @@ def build_package(
             staging,
             tasks,
             brought=libraries,
-            imported=imported,
+            imported=requirements_file,
             tables=variant == "tables",
             encoders=variant == "encoders",
-            is_idle=has_job,
+            is_idle=has_job,  # the job does the training, so the functions need no training libraries
         )
         excess = describe_excess(client_zip) if cloud == "azure" else None
         if excess is not None:

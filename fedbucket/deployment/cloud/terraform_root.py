@@ -76,9 +76,11 @@ class Root:
         """Raise SettingsError if the folder holds anything but a root for the same cloud, side and consortium."""
         existing = self.read_record(record.side)
         other_files = {path.name for path in self.folder.glob("*.tf*")} - {"backend.tf", "override.tf"}
-        if existing is None and (other_files or (self.folder / _RECORD).exists()):
-            raise SettingsError(str(self.folder), ["holds another Terraform configuration: work in an empty folder"])
-        if existing is not None and (existing.cloud, existing.consortium) != (record.cloud, record.consortium):
+        if existing is None:
+            if other_files or (self.folder / _RECORD).exists():
+                problem = "holds another Terraform configuration: work in an empty folder"
+                raise SettingsError(str(self.folder), [problem])
+        elif (existing.cloud, existing.consortium) != (record.cloud, record.consortium):
             problem = (
                 f"is the deployment for {existing.consortium} in {existing.cloud}, not for {record.consortium} in "
                 f"{record.cloud}. A generated root serves one consortium; for several, call the Terraform modules "

@@ -95,10 +95,10 @@ def merge_variables(
     if record.cloud == "azure":
         stem = party.replace("-", "").lstrip("0123456789")[:_STEM_LENGTH] or "fedbucket"
         variables.setdefault("name", stem + random_bytes(4).hex())
-        added = [
+        new_operators = [
             _validate_option("--operator", operator.lower(), *_APPROVER["azure"]) for operator in placement.operators
         ]
-        variables["operators"] = sorted({*(existing.get("operators") or ()), *added})
+        variables["operators"] = sorted({*(existing.get("operators") or ()), *new_operators})
         variables.setdefault("applier_is_operator", True)
     return variables | _timer_variables(record, existing, placement)
 
@@ -154,7 +154,8 @@ def job_variables(
         image: "" removes the job, and None keeps it as it is.
         registry: in Azure, the resource id of the image's registry.
     """
-    if registry is not None and (not image or record.cloud != "azure"):
+    sets_azure_job = bool(image) and record.cloud == "azure"
+    if registry is not None and not sets_azure_job:
         raise SettingsError("--registry", ["applies only to --job in Azure"])
     if image is None:
         return {}

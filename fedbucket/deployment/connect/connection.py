@@ -87,7 +87,7 @@ class Connection:
         self._warnings: set[str] = set()
         self.trainer = ModuleTrainer()
         self._rejected_rounds: set[int] = set()
-        self._participant.find_settings(self.study)
+        self._participant.find_settings(self.study)  # raises if the study takes no weights from a script
 
     def __enter__(self) -> Self:
         return self
@@ -134,7 +134,7 @@ class Connection:
             for round in client.rounds():
                 round.train(model, dataset, loss)
         """
-        number = self._wait_for_round(-1, timeout)
+        number = self._wait_for_round(after=-1, timeout=timeout)
         while number is not None:
             yield Round(number, self._read_model(number), self.settings.total_rounds, self)
             if number != self._missed_round and not has_answered(
@@ -301,6 +301,7 @@ class Connection:
             return None
 
     def _sweep(self, client: Client) -> int | None:
+        """Send any answer that needs no training, and return the open round if it waits for this client's update."""
         # Find the round before the sweep, so that the sweep has checked the consent and budget of any round returned.
         number = client.models.find_newest(self._parent, self.study)
         answer = rounds.sweep_federation(client, require_agreement(client.settings, self.study))
@@ -317,6 +318,7 @@ class Connection:
         return None
 
     def _owes_shares(self) -> bool:
+        """Return whether the parent may still need this client's shares to unmask its last round."""
         if self._submitted_round is None or self._finished is not None or self.settings.secure_aggregation is None:
             return False
         unmask_answer = keys.UnmaskAnswer(self.study, self.id, self._submitted_round)
@@ -335,6 +337,7 @@ class Connection:
         return None
 
     def _read_model(self, number: int) -> bytes:
+        """Download a global model and keep it for the upload; raises InvalidTensorFile if a weight is not finite."""
         key = str(keys.Model(self.study, number))
         version = self._parent.stat(key).version
         content = self._parent.read(key, limit=ANY_SIZE)

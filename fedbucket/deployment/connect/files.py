@@ -79,6 +79,11 @@ def submit_file(
 def _refuse_stale_file(
     path: Path, metadata: Mapping[str, str], fetched: FetchedModel, records: list[ObjectInfo]
 ) -> None:
+    """Raise RoundClosed if the weight file seems to be left over from an earlier round.
+
+    Args:
+        records: the stored record of each fetch, oldest first.
+    """
     names_study = metadata.get("federation") == fetched.federation
     names_other_round = names_study and metadata.get("round") not in (None, str(fetched.round))
     if names_other_round:

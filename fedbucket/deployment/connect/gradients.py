@@ -26,6 +26,7 @@ from fedbucket.protocol.weights import layout
 log = logging.getLogger(__name__)
 
 DEFAULT_BATCH_SIZE = 64
+_NUM_SEEDS = 2.0**32  # each slot gets a random unsigned 32-bit seed
 
 
 def take_step(
@@ -56,11 +57,11 @@ def take_step(
     trained = list_trained(settings, weights)
     tied = map_tied_names(settings, weights)
     function = GradientFunction(gradients, like, examples, trained, tied, batch_size)
-    share = mechanism.privacy.round_share
-    slots = draw_round_slots(count, declared, share, uniforms)
+    sampling_probability = mechanism.privacy.round_share
+    slots = draw_round_slots(count, declared, sampling_probability, uniforms)
     with probing(function, weights, columns):
         total = sum_clipped(function, weights, columns, slots, mechanism.privacy.clip_norm, uniforms)
-    total *= -settings.train.learning_rate / (share * declared)
+    total *= -settings.train.learning_rate / (sampling_probability * declared)
 
     ends = np.cumsum([weights[name].size for name in trained])
     parts = np.split(total, ends[:-1])
@@ -104,7 +105,7 @@ def sum_clipped(
     total = np.zeros(dimension)
     non_finite = 0
     for rows in slots.reshape(-1, batch_size):
-        seeds = (uniforms(batch_size) * 2.0**32).astype(np.uint32)
+        seeds = (uniforms(batch_size) * _NUM_SEEDS).astype(np.uint32)
         gradients = function(weights, _fill_batch(columns, rows), seeds)
         with np.errstate(all="ignore"):
             norms = np.sqrt(np.einsum("ij,ij->i", gradients, gradients))

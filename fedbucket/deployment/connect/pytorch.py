@@ -35,7 +35,7 @@ class ModuleTrainer:
 
         # A Keras model is trained from the function that builds it.
         if self._model is None and not has_keras_layers(model):
-            self._get_script_model(model)
+            self._get_script_model(model)  # the first call makes the copy
 
     def train(self, model: Any, dataset: Any, loss: Any, collate: Any, assignment: Assignment) -> Learned:
         """Return the round's update of the tensors that the study trains. See `Round.train`."""

@@ -188,6 +188,11 @@ def _build_handlers(
     observe: rounds.Observer,
     on_ready: Callable[[], None] = lambda: None,
 ) -> Side:
+    """Return the handlers of a consortium's member, or of a client with only stand-alone federations.
+
+    Args:
+        timer_client: the client for sweeps, whose function may have a different time limit from the event handler's.
+    """
     if client.settings.consortium:
         from fedbucket.client.consortium import relay  # stand-alone federations may lack the extra "secure"
 

@@ -48,6 +48,7 @@ def check_header(
 def _check_table(
     client: ClientSettings, folder: Path, cache: Path, settings: FederationSettings, table: Table, is_function: bool
 ) -> None:
+    """Locate the table, and raise if it lacks a column that the study reads or is too large to sum."""
     if table.encoder is not None and table.encoder.reads == "image":
         source = locate_images(folder, client, cache, DigestCache(None, settings.name), after_download=lambda *_: None)
         if Path(source).is_dir() and find_manifest(Path(source)) is None:

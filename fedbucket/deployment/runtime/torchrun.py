@@ -7,6 +7,7 @@ their addresses in a private file.
 
 import logging
 import os
+import stat
 import sys
 from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass
@@ -77,11 +78,13 @@ def choose_rendezvous(launch: Launch, settings: Torchrun, environment: Mapping[s
         if not settings.trusted_network:
             raise SettingsError("FEDBUCKET_CLIENT", [_SEVERAL_MACHINES])
         return None
-    folders = Path(environment.get("TORCHELASTIC_ERROR_FILE", "")).parents  # RUN/attempt_N/RANK/error.json
-    if len(folders) < 3 or not _is_private(folders[2]):
+    # The variable holds RUN/attempt_N/RANK/error.json, and RUN must be private.
+    attempt_folder = Path(environment.get("TORCHELASTIC_ERROR_FILE", "")).parent.parent
+    run_folder = attempt_folder.parent
+    is_path_too_short = run_folder == attempt_folder
+    if is_path_too_short or not _is_private(run_folder):
         problem = "expected torchrun's private log folder: start the ranks with torchrun, without --log-dir /dev/null"
         raise SettingsError("TORCHELASTIC_ERROR_FILE", [problem])
-    attempt_folder = folders[1]
     return attempt_folder / "fedbucket-ranks"
 
 
@@ -89,7 +92,7 @@ def _is_private(folder: Path) -> bool:
     if not folder.is_dir():
         return False
     status = folder.stat()
-    is_open_to_others = bool(status.st_mode & 0o077)
+    is_open_to_others = bool(status.st_mode & (stat.S_IRWXG | stat.S_IRWXO))
     return status.st_uid == os.geteuid() and not is_open_to_others
 
 

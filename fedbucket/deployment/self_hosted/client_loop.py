@@ -78,15 +78,15 @@ class Participation:
         self._check_libraries = check_libraries
         self._libraries_checked: set[str] = set()
         self._active = {agreement.federation: agreement for agreement in client.settings.agreement}
-        self._failed: set[str] = set()
-        self._refused: set[str] = set()
-        self._table_errors: dict[str, str] = {}
+        self._failed: set[str] = set()  # federations that are retried after the time limit
+        self._refused: set[str] = set()  # federations that wait for a person to fix an error
+        self._table_errors: dict[str, str] = {}  # the last message by federation, so that it is logged once
         self._problems: dict[str, Problem] = {}
         self._idle_reported: set[str] = set()
         self._status = AS_INTENDED
         self._has_ledger = False
         self._ended: list[str] = []
-        self._rejected: dict[str, set[int]] = {}
+        self._rejected: dict[str, set[int]] = {}  # by federation, the rounds whose rejection was logged
         self._outcome_status = AS_INTENDED
         self._newest_rounds: dict[str, int | None] = {}
         self._has_progressed = False
@@ -102,10 +102,10 @@ class Participation:
         """Poll until each federation is finished or refused; return whether all are finished.
 
         Args:
-            every: seconds between two polls; None polls quickly while rounds close.
+            every: seconds between two polls. None adapts the interval, and polls faster after progress.
             is_outdated: returns whether the client's settings have changed. It is called before each further poll. If
                 they have changed, polling stops with the result False.
-            pauses: report the client's health between polls.
+            pauses: waits between polls, reports the client's health, and notices when a retry may help.
         """
         pacing = Pacing(every)
         self.poll()
@@ -113,8 +113,10 @@ class Participation:
             pause = pacing.next_pause(self.take_progress())
             if pauses is None:
                 time.sleep(pause)
-            elif pauses.wait(self.problems, pause):
-                self.retry()
+            else:
+                should_retry = pauses.wait(self.problems, pause)
+                if should_retry:
+                    self.retry()
             if is_outdated():
                 return False
             self.poll()
@@ -189,7 +191,7 @@ class Participation:
                 if self._answer_newest(agreement):
                     del self._active[name]
                 self._clear_solved_problem(name)
-            except TableChanged as error:  # not permanent: restoring an extract needs no restart
+            except TableChanged as error:  # not permanent: the study resumes once the approved table is restored
                 succeeded = False
                 self._note_problem(name, error, delay=0)
                 if self._table_errors.get(name) != str(error):
@@ -291,6 +293,7 @@ class Participation:
         return self._client
 
     def _report_answer(self, parent: Store, name: str, answer: keys.Answer | keys.UnmaskAnswer) -> None:
+        """Log an upload, or why the round was skipped, with the privacy budget that is spent so far."""
         round_label = _format_round(parent, name, answer.round)
         if isinstance(answer, keys.UnmaskAnswer):
             log.info("%s: %s: shares of the masks uploaded", name, round_label)
@@ -366,7 +369,10 @@ class Participation:
             if recent_rounds & rejected_rounds:
                 return True
         ticket = self._read_newest_ticket(name)
-        return ticket is not None and ticket.last not in {None, "averaged"}
+        if ticket is None:
+            return False
+        previous_outcome = ticket.last
+        return previous_outcome not in {None, "averaged"}
 
     def _read_newest_ticket(self, name: str) -> Ticket | None:
         inbox = self._client.inbox
@@ -408,7 +414,7 @@ def describe_spending(client: Client, settings: FederationSettings, *, after_upd
     snapshot = LedgerSnapshot(client.entries)
     if not after_update:
         snapshot.refresh()
-        list_newest_headers(client.state, client.entries)
+        list_newest_headers(client.state, client.entries)  # refreshes the cache that `describe_caveats` reads
     chain = Ledger(client.state, dataset, client.entries, snapshot).chain()
     events = count_events(chain.costs.values())
     spent = epsilon_of_repeated(events, budget.delta)

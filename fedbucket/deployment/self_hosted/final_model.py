@@ -19,6 +19,8 @@ from fedbucket.reports.render.text import one_line
 
 log = logging.getLogger(__name__)
 
+_FOLDER_DIGITS = 12  # of a model's digest, to name a subfolder that keeps it apart from an earlier model
+
 
 def save_final_model(client: ClientSettings, folder: Path, parent: Store, finished: Finished, federation: str) -> None:
     """Save the model and its settings in `folder`/FEDERATION, and log where, with its evaluation and warnings.
@@ -57,7 +59,7 @@ def _choose_folder(folder: Path, finished: Finished) -> Path:
     """Return `folder`, or a subfolder if it has the model of an earlier federation with the same name."""
     path = folder / "model.safetensors"
     if path.is_file() and sha256(path.read_bytes()) != finished.sha256:
-        return folder / finished.sha256[:12]
+        return folder / finished.sha256[:_FOLDER_DIGITS]
     return folder
 
 
@@ -65,7 +67,7 @@ def _save_best(folder: Path, parent: Store, federation: str, best: Best) -> None
     data = parent.read(str(keys.Model(federation, best.round)), limit=ANY_SIZE)
     path = folder / "best.safetensors"
     if path.is_file() and path.read_bytes() != data:  # keep the model of an earlier federation with this name
-        path = folder / sha256(data)[:12] / path.name
+        path = folder / sha256(data)[:_FOLDER_DIGITS] / path.name
     path.parent.mkdir(parents=True, exist_ok=True)
     with replacing(path) as draft:
         draft.write_bytes(data)
@@ -73,6 +75,7 @@ def _save_best(folder: Path, parent: Store, federation: str, best: Best) -> None
 
 
 def _save_final(settings: FederationSettings, folder: Path, parent: Store, finished: Finished) -> None:
+    """Verify the final model's digest, save the model and its settings unless it is there, and log its findings."""
     kind = kind_of(settings)
     digest = finished.sha256
     key = str(keys.Model(settings.name, finished.round))

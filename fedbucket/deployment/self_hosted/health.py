@@ -158,6 +158,7 @@ class Pauses:
         return should_retry
 
     def _await_fix(self, seconds: float) -> bool:
+        """Wait up to `seconds`, and return True as soon as a retry is requested or a watched file has changed."""
         while seconds > 0:
             time.sleep(min(seconds, SHORTEST_PAUSE))
             seconds -= SHORTEST_PAUSE
@@ -165,7 +166,8 @@ class Pauses:
             self._latest_stamps = self._read_stamps()
             has_settled = earlier == self._latest_stamps  # a table that is still being copied must not be read
             has_changed = self._latest_stamps != self._stamps_at_last_attempt
-            if self._folder.is_retry_requested() or (has_changed and has_settled):
+            may_be_fixed = has_changed and has_settled
+            if self._folder.is_retry_requested() or may_be_fixed:
                 return True
         return False
 

@@ -87,7 +87,7 @@ def run_parent(
     consortium is polled without end, for further studies, or until the study `until` has finished.
 
     Args:
-        every: seconds between polls; None polls quickly while rounds close.
+        every: seconds between polls. None adapts the interval, and polls faster after progress.
 
     Raises:
         FedbucketError: every unfinished federation is blocked by an error that a retry cannot fix.
@@ -133,7 +133,11 @@ def find_study(store: Store, study: str) -> str | None:
     names = list_federations(store)
     if study in names:
         return study
-    matches = [name for name in names if name.partition(".")[2] == study]
+    matches = []
+    for name in names:
+        _consortium, _, short_name = name.partition(".")
+        if short_name == study:
+            matches.append(name)
     if len(matches) > 1:
         raise SettingsError(study, [f"expected one study, got {' and '.join(matches)}: give its full name"])
     return matches[0] if matches else None
@@ -215,6 +219,7 @@ def _describe_progress(name: str, newest: int | None) -> str:
 
 
 def _list_unfinished(store: Store, cache: _PollCache) -> list[str]:
+    """Return the federations and studies that are not known to have finished, and cache the kind of each folder."""
     names = []
     for folder in store.folders():
         if folder not in cache.is_consortium:
