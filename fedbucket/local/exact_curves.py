@@ -78,7 +78,8 @@ def _compute_calibration(predicted: Floats, is_event: NDArray[np.bool_]) -> tupl
 
 def _summarize_bin(predicted: Floats, is_event: NDArray[np.bool_]) -> CalibrationBin:
     rows = len(predicted)
-    # The Agresti-Coull adjustment keeps the error positive at a share of 0.
-    adjusted = (is_event.sum() + 2) / (rows + 4)
-    error = float(np.sqrt(adjusted * (1 - adjusted) / (rows + 4)))
+    # The Agresti-Coull adjustment adds two events and two non-events. It keeps the error positive at a share of 0.
+    adjusted_rows = rows + 4
+    adjusted_share = (is_event.sum() + 2) / adjusted_rows
+    error = float(np.sqrt(adjusted_share * (1 - adjusted_share) / adjusted_rows))
     return CalibrationBin(predicted=float(predicted.mean()), observed=float(is_event.mean()), error=error, rows=rows)

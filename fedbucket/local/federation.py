@@ -120,6 +120,7 @@ class LocalFederation:
             ) from error
 
     def _start(self, init: bytes | None) -> None:
+        """Check the clients, the noise and the disk space, size the worker pool, and publish global model 0."""
         settings = self._settings
         weight_bytes = check_clients(self._pool, settings.roster)
         if self._has_test:
@@ -154,7 +155,7 @@ class LocalFederation:
         """Open the scratch ledgers. A client's real ledger must exist already: a new one would reset its budget."""
         if self._settings.guarantee:
             for client in self._run.named_state:
-                Ledger(self._run.state(client.id), client.dataset).read()
+                Ledger(self._run.state(client.id), client.dataset).read()  # raises if it is missing or damaged
         with_real_ledger = {client.id for client in self._run.named_state}
         others = {name: client for name, client in self._clients.items() if name not in with_real_ledger}
         create_ledgers(others, self._run.state)

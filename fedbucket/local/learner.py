@@ -211,6 +211,7 @@ class LocalSites:
         return self._run.parent.read(str(keys.Model(self._federation.settings.name, round_)), limit=ANY_SIZE)
 
     def _open_site(self, client: str) -> Site[Any]:
+        """Open a client's site with the run's private state, and an equal share of the memory for cached examples."""
         federation = self._federation
         cache_bytes = _CACHE_BYTES // len(federation.clients)
         access = SiteAccess(

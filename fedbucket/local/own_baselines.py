@@ -50,7 +50,7 @@ def score_pooled_boosting(sites: Sequence[Site[Any]], test: str | None) -> dict[
         return {}
     by_set = {site.id: site.score_predictor(model) for site, model in zip(sites, models, strict=True)}
     if test is not None:
-        model_without_site = fit_pooled_boosting(table, training, knows_site=False)[0]
+        model_without_site, *_ = fit_pooled_boosting(table, training, knows_site=False)  # the same for every site
         by_set[""] = sites[0].score_predictor(model_without_site, test)
     return {name: scores for name, scores in by_set.items() if scores is not None}
 

@@ -287,6 +287,7 @@ def read_ledgers(federation: FederationFolder, run: RunFolder) -> dict[str, Any]
 
 
 def _read_totals(state: Store, dataset: str, budget: Budget) -> LedgerTotals:
+    """Return the ε that a data set's ledger has spent at the budget's δ, with the caveats on that figure."""
     chain = Ledger(state, dataset).chain()
     events = events_of(chain.charges.values())
     caveats = (

@@ -168,6 +168,12 @@ def _deleting_blocks(folder: FederationFolder, run: RunFolder) -> Iterator[None]
 def _print_launch_notes(
     folder: FederationFolder, run: RunFolder, progress: Progress, *, has_started: bool, is_charged: bool
 ) -> None:
+    """Print the notices that precede the first round.
+
+    Args:
+        has_started: whether the run resumes, and so has printed most notices before.
+        is_charged: whether the run charges the clients' real ledgers.
+    """
     settings = folder.settings
     for notice in folder.notices:
         progress.note(notice.line)
@@ -182,7 +188,8 @@ def _print_launch_notes(
             progress.note(notice.line)
 
     is_variant = run.path != Path("runs", settings.name).resolve()
-    if settings.guarantee is not None and is_variant and not has_started and not is_charged:
+    opens_scratch_ledgers = settings.guarantee is not None and not has_started and not is_charged
+    if opens_scratch_ledgers and is_variant:
         progress.note("this run has its own privacy ledgers: the ε of all runs on the same data adds up")
 
 
@@ -209,13 +216,15 @@ def composed_guarantee(settings: FederationSettings, runs: int) -> tuple[float, 
 
 def _require_usable_folder(run: RunFolder, has_started: bool) -> None:
     """Raise RunStopped if the folder holds a simulation or unrelated results, or if a simulation would reuse it."""
-    on_disk = (run.path / "buckets").exists()
-    if not run.is_lasting and (has_started or on_disk):
+    has_buckets = (run.path / "buckets").exists()
+    holds_run = has_started or has_buckets
+    is_simulation = not run.is_lasting
+    if is_simulation and holds_run:
         raise RunStopped(f"{run.path} already exists, and a simulation cannot resume: choose another folder with --out")
-    if has_started and not on_disk:
+    if has_started and not has_buckets:
         raise RunStopped(f"{run.path} holds a simulation, which cannot resume: choose another folder with --out")
     existing = [file.name for file in run.results if file.exists()]
-    if existing and not has_started and not on_disk:
+    if existing and not holds_run:
         raise RunStopped(
             f"{run.path} holds {series(existing)}, and no run that made them: choose another folder with --out"
         )

@@ -69,6 +69,7 @@ class Simulator(Executor):
         return future
 
     def work(self) -> None:
+        """Run the clients' queued jobs, divided between this process and its forks, and wait for all of them."""
         if self._forkable_run is None or not self._jobs:
             return
         jobs = self._jobs

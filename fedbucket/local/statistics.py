@@ -257,6 +257,7 @@ def _build_content(parent: Store, study: Counting, table: Table) -> dict[str, An
 
 
 def _read_figures(parent: Store, study: Counting) -> dict[str, Any]:
+    """Return the figures of a finished study. A study that only counts rows has no columns."""
     kind = sum_kind_of(study.settings)
     last = study.settings.total_rounds
     if kind.table.model == "counts":

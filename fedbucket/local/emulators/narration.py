@@ -16,6 +16,7 @@ from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.wording import join_first_few
 
 _REJECTION = ": rejected, "  # marks a rejected upload in the parent's log, which its receipt already reports
+_MAX_NAMED_SITES = 6
 
 
 class Narrator:
@@ -51,10 +52,11 @@ class Narrator:
         return f"model {key.round} written: {consequence}"
 
     def _describe_step(self, key: keys.Key) -> str | None:
+        """Describe a new object of a round, or return None. Only a round's first ticket and request get a line."""
         match key:
             case keys.Ticket() if self._increment("ticket", key.round) == 1:
                 clients = participants(self._parent, self._settings, key.round)
-                return f"sites triggered: {join_first_few(clients, 6)}"
+                return f"sites triggered: {join_first_few(clients, _MAX_NAMED_SITES)}"
             case keys.UnmaskRequest() if self._increment("request", key.round) == 1:
                 return "sites asked to unmask the sum"
             case keys.Answer():

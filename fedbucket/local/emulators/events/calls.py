@@ -40,7 +40,7 @@ class Caller:
                 connection.request("POST", request.path, json.dumps(request.body).encode(), dict(request.headers))
                 with connection.getresponse() as response:
                     response.read()
-                if response.status >= 300:
+                if response.status >= 300:  # only 2xx acknowledges an event
                     return response.status, "raised"
                 return response.status, None
         except ConnectionRefusedError:

@@ -116,6 +116,7 @@ class Process:
         return "\n".join([f"{message}; the end of {self._log}:", *lines[-_QUOTED_LOG_LINES:]])
 
     def _popen(self) -> "subprocess.Popen[bytes]":
+        """Launch the command. Its standard input is a pipe from this process, so it ends when this process does."""
         output = self._log.open("ab") if self._log is not None else None
         try:
             return subprocess.Popen(

@@ -140,6 +140,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
             self._answer_object_request(serve, url.path, query, body)
 
     def _answer_object_request(self, serve: Any, path: str, query: dict[str, str], body: bytes) -> None:
+        """Check a request's object name, preconditions and range, and pass it to the emulator's handler `serve`."""
         target = target_of(path, query, body)
         if target is None:
             serve()
@@ -189,6 +190,10 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
             self._receive_chunk(serve, session, received, body)
 
     def _receive_chunk(self, serve: Any, session: str, received: int, body: bytes) -> None:
+        """Accept the next chunk of a resumable upload, of which `received` bytes have arrived.
+
+        A chunk that leaves a gap, or holds no new bytes, is answered with the range that has arrived.
+        """
         content_range = self.headers.get("Content-Range", "")
         match = re.match(r"bytes (\d+)-", content_range)
         start = int(match[1]) if match else received
@@ -282,6 +287,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         return None
 
     def _list(self, bucket: str, query: dict[str, str]) -> None:
+        """Respond with one page of a bucket's objects and prefixes. A page token is the last name of its page."""
         if bucket not in self.storage.buckets:
             self._refuse(HTTPStatus.NOT_FOUND)
             return
