@@ -23,6 +23,7 @@ from fedbucket.wording import SPACE, capitalize_first, count, format_gain, label
 _SITE_MODELS = ("constant", "alone", "federated", "personalized", "pooled")
 _SITE_MODELS_WITH_BOOSTING = (BEST_ALONE, "federated", "personalized", "pooled_boosting")
 _BASELINES_WITH_BOOSTING = ("constant", "alone", "alone_boosting", "pooled", "pooled_boosting")
+_MEAN_MODELS = tuple(model for model in MODEL_ORDER if model != "personalized")
 _MEAN_MODELS_WITH_BOOSTING = ("federated", "personalized", BEST_ALONE, *reversed(_BASELINES_WITH_BOOSTING))
 
 _BOOSTING = (
@@ -53,7 +54,7 @@ def tabulate_means(run: RunFacts, name: str) -> Table:
             rows.append(Row(capitalize_first(model_label(model, "constant prediction")), cells))
         notes.append(_BOOSTING)
     else:
-        models = _list_models(results.values(), MODEL_ORDER[:-1])
+        models = _list_models(results.values(), _MEAN_MODELS)
         head = (_metric_heading(name), *_model_headings(run, models))
         for evaluation_set, result in results.items():
             rows.append(Row(evaluation_set, _format_values(result, models)))
@@ -86,6 +87,7 @@ def list_test_tables(run: RunFacts) -> Iterator[Table]:
 
 
 def _tabulate_test_gains(run: RunFacts, headings: Mapping[str, str]) -> Iterator[Table]:
+    """Yield the table of the federated model's gains on the test set, if there are any. `headings` is by model."""
     with_gain = {model for result in run.results.values() for model in result.gains}
     baselines = [model for model in headings if model in with_gain]
     if BEST_ALONE in baselines:
@@ -146,6 +148,7 @@ def tabulate_sites(run: RunFacts, name: str) -> Table:
 
 
 def _list_site_notes(run: RunFacts, name: str, models: list[str], *, has_gains: bool) -> Iterator[str]:
+    """Yield the notes below the table of the metric `name` at each site."""
     losses = who_loses(run.by_client, name)
     if losses:
         yield losses
@@ -165,18 +168,18 @@ def _list_site_notes(run: RunFacts, name: str, models: list[str], *, has_gains: 
 
 def tabulate_baselines(run: RunFacts) -> Table:
     """Return the leading metric of every baseline at each site, with the local model that was chosen."""
-    name = list_site_metrics(run)[0]
+    leading_metric = list_site_metrics(run)[0]
     rows = []
     for client in run.by_client:
-        if name in client.results:
-            values = _format_values(client.results[name], _BASELINES_WITH_BOOSTING)
+        if leading_metric in client.results:
+            values = _format_values(client.results[leading_metric], _BASELINES_WITH_BOOSTING)
             choice = client.best_alone_model or "too few rows to choose"
             rows.append(Row(client.client, (*values, choice)))
     head = ("Site", *_model_headings(run, [*_BASELINES_WITH_BOOSTING, BEST_ALONE]))
     notes = [_BOOSTING]
     if run.private:
         notes.append(_OUTSIDE_EPSILON)
-    caption = f"{_metric_heading(name)} of the baselines at each site"
+    caption = f"{_metric_heading(leading_metric)} of the baselines at each site"
     return Table("baselines-by-site", caption, head, tuple(rows), tuple(notes))
 
 

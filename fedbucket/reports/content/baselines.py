@@ -163,8 +163,8 @@ def _answer_from_leading_metric(run: RunFacts) -> Answer | None:
         return _compare_with_baselines(f"On average over {OWN_ROWS}", names[0], average_sites(run, names[0]), run)
     for round_ in reversed(run.rounds):
         if round_.shared_mean:
-            name = metric_order(round_.shared_mean)[0]
-            figure = f"a mean {label(name)} of {metric(name, round_.shared_mean[name])}"
+            leading_metric = metric_order(round_.shared_mean)[0]
+            figure = f"a mean {label(leading_metric)} of {metric(leading_metric, round_.shared_mean[leading_metric])}"
             return Answer("In the last round, the sites reported ", figure, ".")
     return None
 
@@ -210,6 +210,7 @@ def _count_significant(gains: Iterable[Difference]) -> str:
 
 
 def _describe_methods(run: RunFacts) -> Iterator[str]:
+    """Yield the sentences of the methods paragraph on the evaluation sets and the baselines."""
     evaluation_sets = []
     if run.results:
         evaluation_sets.append(f"{describe_test_set(run)} that no site trained on")

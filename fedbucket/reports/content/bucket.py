@@ -54,7 +54,8 @@ def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dic
         rounds = [_read_round(store, settings, round_, objects) for round_ in range(newest)]
 
     finished = None
-    if keys.Finished(federation) in objects and (study is None or study.finished):
+    is_running_study = study is not None and not study.finished
+    if keys.Finished(federation) in objects and not is_running_study:
         key = str(keys.Finished(federation))
         finished = Finished.from_bytes(store.read(key), key)
 

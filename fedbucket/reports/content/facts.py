@@ -205,6 +205,7 @@ def read(summary: Mapping[str, Any], rounds: Iterable[Mapping[str, Any]]) -> Run
 
 
 def _parse_round(index: int, line: Mapping[str, Any]) -> ReportedRound:
+    """Parse one line of rounds.jsonl. A line without a round number gets its `index` in the file."""
     stored_number = as_number(line.get("round"))
     return ReportedRound(
         number=index if stored_number is None else int(stored_number),

@@ -50,7 +50,8 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
         findings = _read_own_findings(settings, summary, is_fitted=not run.is_unfitted)
     comparison = present_comparison(run, summary)
     has_two_answers = findings.answer and comparison.answer
-    if run.finished and run.by_client and has_two_answers and parse_run_summary(summary).evaluation:
+    is_finished_local_run = run.finished and run.by_client
+    if is_finished_local_run and has_two_answers and parse_run_summary(summary).evaluation:
         findings, comparison = _reconcile_answers(run, findings, comparison)
     privacy = _qualify_guarantee(state_privacy(run.privacy, settings), findings.notices)
     clipped = kind_of(settings).list_clipped_columns() if settings else []
@@ -106,6 +107,7 @@ def read_findings(settings: FederationSettings, fields: Mapping[str, Any], is_fi
 
 
 def _read_own_findings(settings: FederationSettings, fields: Mapping[str, Any], is_fitted: bool) -> StudyResult:
+    """Return the model kind's result with the flow of rows, the stored tables and the stored notices added."""
     result = kind_of(settings).present(fields)
     stored = tables_in(fields)
     if not is_fitted:
@@ -177,7 +179,9 @@ def _reconcile_answers(
 
 
 def _choose_answer(run: RunFacts, findings: StudyResult, comparison: StudyResult) -> Answer | None:
-    if not run.finished or run.is_unfitted or (run.rounds and not run.trained):
+    """Return the sentence that leads the report. An unfinished run or an untrained model has none."""
+    are_all_rounds_void = bool(run.rounds) and not run.trained
+    if not run.finished or run.is_unfitted or are_all_rounds_void:
         return None
     answer = findings.answer or comparison.answer
     if answer:
@@ -203,7 +207,7 @@ def _list_comparison_context(run: RunFacts, findings: StudyResult, comparison: S
 def _list_run_warnings(run: RunFacts, has_flow: bool) -> Iterator[Notice]:
     if run.warning:
         yield Notice("abnormal-ending", run.warning)
-    if run.rounds and run.trained and not has_flow and is_incomplete(run):
+    if run.trained and not has_flow and is_incomplete(run):  # a flow of rows has its own warning of missing sites
         yield Notice("missing-sites", describe_participation(run))
     if run.not_taking_part:
         yield Notice("missing-sites", f"{capitalize_first('; '.join(run.not_taking_part))}.")

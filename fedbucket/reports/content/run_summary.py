@@ -232,9 +232,11 @@ def parse_run_summary(content: Mapping[str, Any], source: str = "summary.json") 
     try:
         return RunSummary.model_validate(content)
     except ValidationError as error:
-        mistake = error.errors()[0]
-        field = ".".join(str(part) for part in mistake["loc"]) or "the content"
-        raise InvalidDocument(f"{source}: {field}: {mistake['msg']}; `fedbucket run` recreates the file") from error
+        first_mistake = error.errors()[0]
+        field = ".".join(str(part) for part in first_mistake["loc"]) or "the content"
+        raise InvalidDocument(
+            f"{source}: {field}: {first_mistake['msg']}; `fedbucket run` recreates the file"
+        ) from error
 
 
 def read_run_file(path: Path) -> dict[str, Any]:

@@ -8,11 +8,25 @@ from datetime import date
 from markupsafe import Markup
 
 from fedbucket.learners.results.exhibits import Axis, Mark
-from fedbucket.reports.figures.svg import SMALLEST, Scale, clamp, crowding_class, room_around, tag, text, ticks
+from fedbucket.reports.figures.svg import (
+    SMALLEST,
+    TEXT_DROP,
+    TICK_BASELINE,
+    Scale,
+    clamp,
+    crowding_class,
+    room_around,
+    tag,
+    text,
+    ticks,
+)
 from fedbucket.wording import SPACE
 
 _MARGIN = 0.04  # the share of the data's span that is added on each side
 _MAX_TICKS = 6
+_TITLE_BASELINE = 38  # px from the bottom of a plot to the baseline of the axis's title
+_SMALLEST_RELATIVE_SPAN = 1e-9  # data that differ by less, relative to their size, are drawn as one value
+_SINGLE_VALUE_LOG_MARGIN = 0.1  # on each side of a logarithmic axis with one value: about 10 %
 _SMALLEST_RATIO = 0.01  # a logarithmic axis cuts off intervals beyond these two
 _LARGEST_RATIO = 100.0
 # Sets of ticks for a logarithmic axis, from the narrowest to the widest.
@@ -78,12 +92,12 @@ class FittedAxis:
             x = self.across(value)
             crowded = crowding_class(index, len(labelled))
             parts.append(tag("line", x1=x, x2=x, y1=0, y2=height, class_="grid"))
-            parts.append(text(label, x=x, y=height + 18, class_=f"tick middle{crowded}"))
+            parts.append(text(label, x=x, y=height + TICK_BASELINE, class_=f"tick middle{crowded}"))
         if self.axis.reference is not None:
             x = self.across(self.axis.reference)
             parts.append(tag("line", x1=x, x2=x, y1=0, y2=height, class_="zero"))
         if self.axis.label:
-            parts.append(text(self.axis.label, x="50%", y=height + 38, class_="name middle"))
+            parts.append(text(self.axis.label, x="50%", y=height + _TITLE_BASELINE, class_="name middle"))
         return parts
 
     def draw_beside(self, height: float) -> list[Markup]:
@@ -92,7 +106,7 @@ class FittedAxis:
         for value, label in self.list_ticks():
             y = self.down(value, height)
             parts.append(tag("line", x1="0%", x2="100%", y1=y, y2=y, class_="grid"))
-            parts.append(text(label, x=-8, y=y + 4, class_="tick end"))
+            parts.append(text(label, x=-8, y=y + TEXT_DROP, class_="tick end"))
         if self.axis.reference is not None:
             y = self.down(self.axis.reference, height)
             parts.append(tag("line", x1="0%", x2="100%", y1=y, y2=y, class_="zero"))
@@ -108,7 +122,7 @@ def fit_axis(axis: Axis, values: Iterable[float | None]) -> FittedAxis:
 
     low = min(finite, default=0.0)
     high = max(finite, default=1.0)
-    is_one_value = high - low <= max(10 * SMALLEST, 1e-9 * abs(high))
+    is_one_value = high - low <= max(10 * SMALLEST, _SMALLEST_RELATIVE_SPAN * abs(high))
     if is_one_value:
         margin = room_around(high)
         return FittedAxis(axis, low - margin, high + margin)
@@ -134,7 +148,7 @@ def _fit_log_axis(axis: Axis, values: list[float]) -> FittedAxis:
     log_high = math.log(max(ratios, default=1.0))
     margin = _MARGIN * (log_high - log_low)
     if margin == 0:
-        margin = 0.1
+        margin = _SINGLE_VALUE_LOG_MARGIN
     return FittedAxis(axis, math.exp(log_low - margin), math.exp(log_high + margin))
 
 
@@ -160,7 +174,7 @@ def _ratio_ticks(low: float, high: float) -> list[float]:
             if len(inside) > 2:
                 return inside
             break
-    return [value for value in ticks(low, high, 5) if value > 0]
+    return [value for value in ticks(low, high, most=5) if value > 0]
 
 
 def _date_ticks(low: float, high: float) -> list[tuple[float, str]]:
@@ -169,7 +183,7 @@ def _date_ticks(low: float, high: float) -> list[tuple[float, str]]:
     last_year = _to_date(high).year
     years = []
     if last_year > first_year:
-        years = [int(year) for year in ticks(first_year, last_year, 5) if year == int(year)]
+        years = [int(year) for year in ticks(first_year, last_year, most=5) if year == int(year)]
     if len(years) > 1:
         return [(float(date(year, 1, 1).toordinal()), str(year)) for year in years]
     inset = (high - low) / 6  # whole dates are too wide for the ends

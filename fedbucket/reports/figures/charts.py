@@ -12,6 +12,8 @@ from fedbucket.learners.results.comparison import BEST_ALONE, MetricComparison
 from fedbucket.learners.results.scores import is_error
 from fedbucket.reports.figures.svg import (
     SMALLEST,
+    STEP_TOLERANCE,
+    TEXT_DROP,
     Chart,
     Scale,
     Write,
@@ -32,6 +34,10 @@ from fedbucket.wording import format_compact, metric, model_label, shorten_name
 Scores = Sequence[tuple[int, float | None]]  # pairs of a round and its model's metric
 RUN_COLOURS = 6  # the number of curve colours that compared.html defines
 _LABEL_GAP = 16  # px between the labels at the curves' ends
+_BAR_GAP = 6  # px between the plot and an interval's bar, and between two bars
+_ROUND_AXIS_HEIGHT = 30  # px below the plot, for the round numbers
+_SMALLEST_RELATIVE_SPAN = 1e-4  # values that differ by less, relative to their size, are drawn as one value
+_WHOLE_PERCENT_SPAN = 0.05  # a longer axis of accuracy is labelled without decimals
 
 
 def choose_axis(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
@@ -53,17 +59,17 @@ def choose_axis(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
         low = low - room / 2
         high = high + room / 2
     for _ in range(2):  # twice, since a longer axis can have a larger step
-        marks = ticks(low, high, 6)
+        marks = ticks(low, high, most=6)
         spacing = marks[1] - marks[0] if len(marks) > 1 else high - low
         step = float(f"{spacing:.3g}")
-        low = round_tick(step * floor(low / step + 1e-9))
-        high = round_tick(step * ceil(high / step - 1e-9))
+        low = round_tick(step * floor(low / step + STEP_TOLERANCE))
+        high = round_tick(step * ceil(high / step - STEP_TOLERANCE))
     return Scale(low, high)
 
 
 def _is_one_value(low: float, high: float) -> bool:
     """Return whether two values are too close for an axis to label differently."""
-    return high - low <= max(10 * SMALLEST, 1e-4 * max(abs(low), abs(high)))
+    return high - low <= max(10 * SMALLEST, _SMALLEST_RELATIVE_SPAN * max(abs(low), abs(high)))
 
 
 def _blank_nonfinite(scored: Scores) -> Scores:
@@ -114,7 +120,8 @@ def curve_chart(result: MetricComparison, scored: Scores, void: Sequence[int], c
     parts += _draw_end_labels(result.metric, final_values | baselines, y_scale, height)
     values = {model_label(model, constant): value for model, value in result.values.items()}
     description = ", ".join(f"{model} {metric(result.metric, value)}" for model, value in values.items())
-    return Chart(canvas(f"{result.metric} by round", f"{description}.", height + 30, parts), left=48, right=132)
+    drawing = canvas(f"{result.metric} by round", f"{description}.", height + _ROUND_AXIS_HEIGHT, parts)
+    return Chart(drawing, left=48, right=132)
 
 
 def _choose_baselines(result: MetricComparison) -> tuple[str, str]:
@@ -150,21 +157,23 @@ def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
         parts.append(tag("svg", *curve, class_=f"clip {colour}", height=height))
         value = tag("tspan", metric(name, final[run]), class_="strong")
         label = f"label federated {colour}"
-        parts.append(text(value, f" {shorten_name(run)}", x="100%", dx=8, y=round(y + 4, 1), class_=label))
+        parts.append(text(value, f" {shorten_name(run)}", x="100%", dx=8, y=round(y + TEXT_DROP, 1), class_=label))
     description = ", ".join(f"{run} {metric(name, value)}" for run, value in final.items())
     # A placeholder value reserves the width of each label.
     right = gutter_width([f"{metric(name, 0.999)} {shorten_name(run)}" for run in runs])
-    return Chart(canvas(f"{name} by round", f"{description}.", height + 30, parts), left=48, right=right)
+    drawing = canvas(f"{name} by round", f"{description}.", height + _ROUND_AXIS_HEIGHT, parts)
+    return Chart(drawing, left=48, right=right)
 
 
 def _choose_tick_format(name: str, scale: Scale) -> Write:
-    digits = 0 if scale.high - scale.low > 0.05 else 1
+    digits = 0 if scale.high - scale.low > _WHOLE_PERCENT_SPAN else 1
     if name == "accuracy":
         return lambda share: f"{100 * share:.{digits}f} %"
     return format_compact
 
 
 def _draw_void_bands(void: Sequence[int], x_scale: Scale, height: int) -> list[Markup]:
+    """Return a shaded band, one round wide, around each void round. Positions are percentages of the width."""
     width = 100 / max(1.0, x_scale.high - x_scale.low)
     bands = []
     for round_ in void:
@@ -202,7 +211,7 @@ def _draw_intervals(result: MetricComparison, y_scale: Scale, height: int) -> li
             ends = [result.values["federated"] + sign * end for end in (gain.low, gain.high)]
             top = min(height, max(0, y_scale.down(max(ends), height)))
             bottom = min(height, max(0, y_scale.down(min(ends), height)))
-            move = f"translate({6 + 6 * place} 0)"
+            move = f"translate({_BAR_GAP * (place + 1)} 0)"
             bars.append(
                 tag(
                     "line",
@@ -224,5 +233,5 @@ def _draw_end_labels(name: str, ends: Mapping[str, float], y_scale: Scale, heigh
     for (model, value), y in zip(ends.items(), label_heights, strict=True):
         figure = tag("tspan", metric(name, value), class_="strong")
         style = f"label {_css_class(model)}"
-        labels.append(text(figure, f" {model_label(model)}", x="100%", dx=20, y=round(y + 4, 1), class_=style))
+        labels.append(text(figure, f" {model_label(model)}", x="100%", dx=20, y=round(y + TEXT_DROP, 1), class_=style))
     return labels

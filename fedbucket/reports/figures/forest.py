@@ -8,12 +8,14 @@ from markupsafe import Markup
 from fedbucket.learners.results.exhibits import Row, Table
 from fedbucket.reports.figures.axes import FittedAxis, fit_axis_to_marks
 from fedbucket.reports.figures.plots import draw_mark
-from fedbucket.reports.figures.svg import LETTER, Chart, canvas, gutter_width, tag, text
+from fedbucket.reports.figures.svg import AXIS_HEIGHT, LETTER, TEXT_DROP, Chart, canvas, gutter_width, tag, text
 from fedbucket.wording import shorten_name
 
 _ROW_HEIGHT = 24  # px
 _INDENT = 14  # px
 _LONGEST_LABEL = 70  # characters
+_NUMBERS_GAP = 24  # px between the plot and its column of numbers
+_MAX_COLUMNS_BESIDE_WIDE_PLOT = 4  # a table with more columns leaves room for fewer ticks
 
 
 @dataclass(frozen=True)
@@ -30,8 +32,8 @@ class ForestPlot:
 
     def draw_head(self) -> Markup:
         """Return the axis's labels, for the head of the plot's column."""
-        is_narrow = len(self.table.head) > 4
-        ticks = self.axis.list_ticks(3 if is_narrow else 5)
+        is_narrow = len(self.table.head) > _MAX_COLUMNS_BESIDE_WIDE_PLOT
+        ticks = self.axis.list_ticks(most=3 if is_narrow else 5)
         # On a phone, every other label is hidden. Count from the reference line, so that its label stays.
         values = [value for value, _ in ticks]
         reference = self.axis.axis.reference
@@ -60,16 +62,16 @@ class ForestPlot:
         labels = [shorten_name(row.label, _LONGEST_LABEL) for row in rows]
         numbers = [row.cells[table.plotted] if row.cells else "" for row in rows]
         left = gutter_width(labels) + _INDENT
-        right = round(max(map(len, numbers)) * LETTER) + 24
+        right = round(max(map(len, numbers)) * LETTER) + _NUMBERS_GAP
         height = _ROW_HEIGHT * len(table.rows)
         parts = self.axis.draw_below(height)
         for index, (row, label, number) in enumerate(zip(rows, labels, numbers, strict=True)):
             y = _ROW_HEIGHT * (index - 0.5)  # the heading lies above the plot
             style = "name strong" if row.is_strong else "name"
             indent = _INDENT if row.is_indented else 0
-            parts.append(text(label, x=indent - left, y=y + 4, class_=style))
-            parts.append(text(number, x="100%", dx=right, y=y + 4, class_=f"{style} end"))
+            parts.append(text(label, x=indent - left, y=y + TEXT_DROP, class_=style))
+            parts.append(text(number, x="100%", dx=right, y=y + TEXT_DROP, class_=f"{style} end"))
             if row.mark is not None:
                 parts += draw_mark(row.mark, self.axis, y)
-        drawing = canvas(table.caption, "A forest plot with its numbers.", height + 46, parts)
+        drawing = canvas(table.caption, "A forest plot with its numbers.", height + AXIS_HEIGHT, parts)
         return Chart(drawing, left=left, right=right, top=_ROW_HEIGHT)

@@ -4,7 +4,7 @@ from markupsafe import Markup
 
 from fedbucket.learners.results.exhibits import HeatMap
 from fedbucket.learners.results.rounding import format_significant
-from fedbucket.reports.figures.svg import LETTER, Chart, canvas, gutter_width, tag, text
+from fedbucket.reports.figures.svg import LETTER, TEXT_DROP, TITLE_INSET, Chart, canvas, gutter_width, tag, text
 from fedbucket.wording import shorten_name
 
 _HEIGHT = 160  # px, if the rows' limits allow it
@@ -13,6 +13,7 @@ _MAX_ROW_HEIGHT = 40  # px
 _LONGEST_LABEL = 16  # characters
 _MIN_WIDTH = 230  # px: the plot's width on a phone
 _LINE_HEIGHT = 14  # px, between staggered labels
+_KEY_STEPS = 4  # swatches on each side of zero
 
 
 def draw_heat_map(plot: HeatMap) -> Chart:
@@ -26,23 +27,27 @@ def draw_heat_map(plot: HeatMap) -> Chart:
     cells = []
     for row_index, (row, label, values) in enumerate(zip(plot.rows, labels, plot.values, strict=True)):
         y = height - row_height * (row_index + 1)
-        parts.append(text(label, x=-8, y=y + row_height / 2 + 4, class_="tick end"))
+        parts.append(text(label, x=-8, y=y + row_height / 2 + TEXT_DROP, class_="tick end"))
         for index, (column, value) in enumerate(zip(plot.columns, values, strict=True)):
             tooltip = f"{row}, {column}: {_format_signed(value)}"
             cells.append((value, tooltip))
             box = {"x": f"{index * width:.2f}%", "y": y, "width": f"{width:.2f}%", "height": row_height}
             parts.append(_draw_cell(value / plot.limit, tag("title", tooltip), **box))
 
-    column_labels, lines = _label_columns(plot, height + 16)
-    below = height + 20 + _LINE_HEIGHT * lines
+    # Below the cells come the columns' labels, the axis's title and the key. Distances are in px.
+    column_labels, lines = _label_columns(plot, top=height + 16)
+    title_baseline = height + 20 + _LINE_HEIGHT * lines
+    key_top = title_baseline + 10
+    total_height = title_baseline + 26
     parts += column_labels
-    parts.append(text(plot.y_label, x=8 - left, y=-8, class_="name"))
-    parts.append(text(plot.x_label, x="50%", y=below, class_="name middle"))
-    parts += _draw_key(plot.limit, below + 10)
+    parts.append(text(plot.y_label, x=TITLE_INSET - left, y=-8, class_="name"))
+    parts.append(text(plot.x_label, x="50%", y=title_baseline, class_="name middle"))
+    parts += _draw_key(plot.limit, key_top)
+
     _, highest = max(cells)
     _, lowest = min(cells)
     description = f"Highest at {highest}. Lowest at {lowest}."
-    return Chart(canvas(plot.title, description, below + 26, parts), left=left, right=28, top=24)
+    return Chart(canvas(plot.title, description, total_height, parts), left=left, right=28, top=24)
 
 
 def _draw_cell(share: float, *inside: Markup, **box: object) -> Markup:
@@ -64,10 +69,16 @@ def _label_columns(plot: HeatMap, top: int) -> tuple[list[Markup], int]:
     return ticks, lines
 
 
-def _draw_key(limit: float, y: int) -> list[Markup]:
-    steps = [_draw_cell(step / 4, x=f"{48 + 4 * step}%", y=y, width="4%", height=10) for step in range(-4, 5)]
-    low = text(_format_signed(-limit), x="30%", y=y + 9, class_="tick end")
-    return [low, *steps, text(_format_signed(limit), x="70%", y=y + 9, class_="tick")]
+def _draw_key(limit: float, top: int) -> list[Markup]:
+    """Return a centred row of swatches from −`limit` to `limit`, with a label at each end."""
+    swatches = []
+    for step in range(-_KEY_STEPS, _KEY_STEPS + 1):
+        left_percent = 48 + 4 * step  # each swatch is 4 % wide, and the swatch of zero is centred at 50 %
+        swatches.append(_draw_cell(step / _KEY_STEPS, x=f"{left_percent}%", y=top, width="4%", height=10))
+    baseline = top + 9
+    low_label = text(_format_signed(-limit), x="30%", y=baseline, class_="tick end")
+    high_label = text(_format_signed(limit), x="70%", y=baseline, class_="tick")
+    return [low_label, *swatches, high_label]
 
 
 def _format_signed(value: float) -> str:

@@ -8,19 +8,35 @@ from fedbucket.learners.results.exhibits import DotPlot, Figure, HeatMap, LinePl
 from fedbucket.reports.figures.axes import FittedAxis, fit_axis, fit_axis_to_marks
 from fedbucket.reports.figures.charts import curve_chart
 from fedbucket.reports.figures.heat_maps import draw_heat_map
-from fedbucket.reports.figures.svg import Chart, canvas, crowding_class, gutter_width, tag, text
+from fedbucket.reports.figures.svg import (
+    AXIS_HEIGHT,
+    TEXT_DROP,
+    TICKS_HEIGHT,
+    TITLE_INSET,
+    Chart,
+    canvas,
+    crowding_class,
+    gutter_width,
+    tag,
+    text,
+)
 from fedbucket.wording import shorten_name
 
 COLOURS = 6  # the classes series-0 to series-5 of report.css
 _LINE_HEIGHT = 18  # px
 _SERIES_GAP = 7  # px between the marks in one row of a dot plot
+_ROW_PADDING = 16  # px in each row of a dot plot, besides the room for its marks
+_TOP_PADDING = 8  # px above a plot and its legend
+_BAR_HEIGHT = 14  # px
+_HEIGHT_BY_NUM_PLOTS = {1: 280, 2: 240}  # px
+_SMALLEST_HEIGHT = 160  # px, in a figure with more plots
 _LONGEST_LABEL = 24  # characters
 _LONGEST_LEGEND = 40  # characters
 
 
 def draw_figure(figure: Figure) -> list[tuple[str, Chart]]:
     """Return the title and the drawing of each plot. The more plots there are, the lower each is."""
-    height = {1: 280, 2: 240}.get(len(figure.plots), 160)
+    height = _HEIGHT_BY_NUM_PLOTS.get(len(figure.plots), _SMALLEST_HEIGHT)
     return [(plot.title, draw_plot(plot, height)) for plot in figure.plots]
 
 
@@ -51,6 +67,7 @@ def draw_mark(mark: Mark, axis: FittedAxis, y: float | str, series: int = 0) -> 
 
 
 def _draw_lines(plot: LinePlot, height: int) -> Chart:
+    """Draw each series as a curve or as points, with the legend above the plot and the footer below it."""
     points = [point for series in plot.series for point in series.points]
     x = fit_axis(plot.x, (point.x for point in points))
     y_values: list[float | None] = []
@@ -71,13 +88,13 @@ def _draw_lines(plot: LinePlot, height: int) -> Chart:
     left = gutter_width([label for _, label in y.list_ticks()])
     label_height = 0
     if plot.y.label:
-        parts.append(text(plot.y.label, x=8 - left, y=-12, class_="name"))
+        parts.append(text(plot.y.label, x=TITLE_INSET - left, y=-12, class_="name"))
         label_height = _LINE_HEIGHT
     legend = _draw_legend([series.name for series in plot.series], has_lines=True, above=label_height)
-    top = _LINE_HEIGHT * len(legend) + 8 + label_height
+    top = _LINE_HEIGHT * len(legend) + _TOP_PADDING + label_height
 
-    footer = _draw_footer(plot, x, height + 64, left)
-    bottom = 46
+    footer = _draw_footer(plot, x, height + AXIS_HEIGHT + _LINE_HEIGHT, left)
+    bottom = AXIS_HEIGHT
     if plot.footer:
         bottom += _LINE_HEIGHT * (1 + 2 * len(plot.footer))  # a title, and two lines per series
     drawing = canvas(plot.title, _describe_lines(plot, x, y), height + bottom, [*parts, *legend, *footer])
@@ -85,6 +102,11 @@ def _draw_lines(plot: LinePlot, height: int) -> Chart:
 
 
 def _draw_curve(series: Series, x: FittedAxis, y: FittedAxis, height: int) -> list[Markup]:
+    """Draw a series with its confidence band.
+
+    The points of a polyline cannot be percentages, so a nested SVG stretches 100 units to the plot's width.
+    """
+
     def join(corners: Sequence[tuple[float, float | None]]) -> str:
         return " ".join(f"{100 * x.share(at):.2f},{y.down(value or 0.0, height)}" for at, value in corners)
 
@@ -126,21 +148,23 @@ def _draw_legend(names: Sequence[str], has_lines: bool, above: int = 0) -> list[
         else:
             shape = "hollow" if index % 2 else "point"
             sample = tag("circle", cx=18, cy=y, r=4, class_=shape)
-        label = text(shorten_name(name, _LONGEST_LEGEND), x=30, y=y + 4, class_="name")
+        label = text(shorten_name(name, _LONGEST_LEGEND), x=30, y=y + TEXT_DROP, class_="name")
         entries.append(tag("g", sample, label, class_=f"series-{index % COLOURS}"))
     return entries
 
 
 def _draw_footer(plot: LinePlot, x: FittedAxis, top: int, left: int) -> list[Markup]:
+    """Draw a table below the plot, such as the numbers at risk: for each series, its name and then its cells."""
     if not plot.footer:
         return []
-    parts = [text(plot.footer_title, x=8 - left, y=top, class_="name strong")]
+    parts = [text(plot.footer_title, x=TITLE_INSET - left, y=top, class_="name strong")]
     for index, (name, cells) in enumerate(plot.footer):
         y = top + _LINE_HEIGHT * (2 * index + 1)
-        row = [text(shorten_name(name, _LONGEST_LEGEND), x=8 - left, y=y, class_="key")]
+        cells_y = y + _LINE_HEIGHT - 3  # a little closer to their own series' name than to the next
+        row = [text(shorten_name(name, _LONGEST_LEGEND), x=TITLE_INSET - left, y=y, class_="key")]
         for column, (x_value, cell) in enumerate(cells):
             crowded = crowding_class(column, len(cells))
-            row.append(text(cell, x=x.across(x_value), y=y + _LINE_HEIGHT - 3, class_=f"name middle{crowded}"))
+            row.append(text(cell, x=x.across(x_value), y=cells_y, class_=f"name middle{crowded}"))
         parts.append(tag("g", *row, class_=f"series-{index % COLOURS}"))
     return parts
 
@@ -159,15 +183,16 @@ def _describe_lines(plot: LinePlot, x: FittedAxis, y: FittedAxis) -> str:
 
 
 def _draw_dots(plot: DotPlot) -> Chart:
+    """Draw one labelled row per entry, with a mark or a bar for each series."""
     marks = [mark for _, row in plot.rows for mark in row]
     axis = fit_axis_to_marks(plot.axis, marks)
-    row_height = 16 + _SERIES_GAP * len(plot.series)
+    row_height = _ROW_PADDING + _SERIES_GAP * len(plot.series)
     height = row_height * len(plot.rows)
     parts = axis.draw_below(height)
     labels = [shorten_name(label, _LONGEST_LABEL) for label, _ in plot.rows]
     for row_index, ((label, row), short_label) in enumerate(zip(plot.rows, labels, strict=True)):
         middle = row_height * (row_index + 0.5)
-        parts.append(text(tag("title", label), short_label, x=-10, y=middle + 4, class_="name end"))
+        parts.append(text(tag("title", label), short_label, x=-10, y=middle + TEXT_DROP, class_="name end"))
         for index, mark in enumerate(row):
             if mark is not None:
                 y = middle + _SERIES_GAP * (index - (len(row) - 1) / 2)
@@ -178,9 +203,9 @@ def _draw_dots(plot: DotPlot) -> Chart:
                 hover = tag("title", f"{label}, {plot.series[index]}: {axis.write(mark.value)}")
                 parts.append(tag("g", hover, *shapes, class_=f"series-{index % COLOURS}"))
     legend = _draw_legend(plot.series, has_lines=False)
-    bottom = 46 if plot.axis.label else 26
+    bottom = AXIS_HEIGHT if plot.axis.label else TICKS_HEIGHT
     drawing = canvas(plot.title, _describe_dots(plot, axis), height + bottom, [*parts, *legend])
-    return Chart(drawing, left=gutter_width(labels), right=28, top=_LINE_HEIGHT * len(legend) + 8)
+    return Chart(drawing, left=gutter_width(labels), right=28, top=_LINE_HEIGHT * len(legend) + _TOP_PADDING)
 
 
 def _describe_dots(plot: DotPlot, axis: FittedAxis) -> str:
@@ -193,4 +218,4 @@ def _describe_dots(plot: DotPlot, axis: FittedAxis) -> str:
 
 
 def _draw_bar(mark: Mark, axis: FittedAxis, y: float) -> Markup:
-    return tag("rect", x=0, y=y - 7, width=axis.across(mark.value), height=14, class_="point")
+    return tag("rect", x=0, y=y - _BAR_HEIGHT // 2, width=axis.across(mark.value), height=_BAR_HEIGHT, class_="point")

@@ -19,6 +19,17 @@ LARGEST = 1e300
 SMALLEST = 1e-300
 _MAX_OVERSHOOT = 1000  # a value is placed at most this many axis lengths outside its axis
 _SPREAD_PASSES = 20
+_SMALLEST_RELATIVE_SPAN = 1e-12  # an axis that is shorter, relative to its values, gets a single tick
+_MAX_LABELS_ON_PHONE = 4
+STEP_TOLERANCE = 1e-9  # in steps between ticks: a value this close to a tick counts as lying on it
+
+# Distances in px, which all charts share. The y of an SVG text is its baseline.
+TEXT_DROP = 4  # from the middle of a label down to its baseline
+TICK_BASELINE = 18  # from the bottom of a plot to the baseline of its tick labels
+TICKS_HEIGHT = 26  # the room below a plot for tick labels alone
+AXIS_HEIGHT = 46  # the room below a plot for tick labels and the axis's title
+TITLE_INSET = 8  # from the left edge of a chart's padding to a title
+_GUTTER_PADDING = 12  # beside the longest label
 
 Write = Callable[[float], str]
 """A function that formats the value of a tick."""
@@ -68,7 +79,7 @@ def room_around(value: float) -> float:
 
 def crowding_class(index: int, labels: int) -> str:
     """Return " crowded" for every second label of an axis with many labels. That CSS class hides them on a phone."""
-    if labels > 4 and index % 2 == 1:
+    if labels > _MAX_LABELS_ON_PHONE and index % 2 == 1:
         return " crowded"
     return ""
 
@@ -101,14 +112,14 @@ def ticks(low: float, high: float, most: int, steps: Sequence[float] = (1, 2, 5)
     """Return at most `most` round values within [low, high], a step of 1, 2 or 5 times a power of ten apart."""
     low = clamp(low)
     high = clamp(high)
-    if high - low <= max(SMALLEST, 1e-12 * max(abs(low), abs(high))):
+    if high - low <= max(SMALLEST, _SMALLEST_RELATIVE_SPAN * max(abs(low), abs(high))):
         return [low]
     exponent = floor(log10((high - low) / most)) - 1
     while True:
         for factor in steps:
             step = factor * 10.0**exponent
-            first = ceil(low / step - 1e-9)
-            last = floor(high / step + 1e-9)
+            first = ceil(low / step - STEP_TOLERANCE)
+            last = floor(high / step + STEP_TOLERANCE)
             if last - first < most:
                 return [round_tick(index * step) for index in range(first, last + 1)]
         exponent += 1
@@ -122,7 +133,7 @@ def round_tick(value: float) -> float:
 def gutter_width(names: Sequence[str], least: int = 40) -> int:
     """Return the width in pixels that the longest label needs."""
     characters = max((len(name) for name in names), default=0)
-    return max(least, round(characters * LETTER) + 12)
+    return max(least, round(characters * LETTER) + _GUTTER_PADDING)
 
 
 def spread_labels(positions: Sequence[float], gap: float) -> list[float]:
@@ -142,7 +153,7 @@ def round_axis(scale: Scale, height: float, first: int, last: int) -> list[Marku
     """Return the x axis that counts the federation's rounds."""
     y = height + 22  # below the lowest label of the y axis
     parts = [text("round", x=-12, y=y, class_="tick end")]
-    for value in ticks(first, last, 11):
+    for value in ticks(first, last, most=11):
         if value == int(value):
             parts.append(text(f"{value:.0f}", x=scale.across(value), y=y, class_="tick middle"))
     return parts
@@ -155,7 +166,7 @@ def across_axis(scale: Scale, at: Sequence[float], write: Write, bottom: float, 
         x = scale.across(value)
         crowded = crowding_class(index, len(at))
         parts.append(tag("line", x1=x, x2=x, y1=top, y2=bottom, class_="grid"))
-        parts.append(text(write(value), x=x, y=bottom + 18, class_=f"tick middle{crowded}"))
+        parts.append(text(write(value), x=x, y=bottom + TICK_BASELINE, class_=f"tick middle{crowded}"))
     return parts
 
 
@@ -169,5 +180,5 @@ def level_axis(scale: Scale, height: float, write: Write, most: int = 6) -> list
     for value in ticks(scale.low, scale.high, most):
         y = scale.down(value, height)
         parts.append(tag("line", x1="0%", x2="100%", y1=y, y2=y, class_="grid"))
-        parts.append(text(write(value), x=-8, y=y + 4, class_="tick end"))
+        parts.append(text(write(value), x=-8, y=y + TEXT_DROP, class_="tick end"))
     return parts

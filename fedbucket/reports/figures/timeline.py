@@ -8,7 +8,18 @@ from statistics import median_low
 from markupsafe import Markup
 
 from fedbucket.reports.content.facts import ReportedRound, Span
-from fedbucket.reports.figures.svg import Chart, Scale, across_axis, canvas, gutter_width, tag, text, ticks
+from fedbucket.reports.figures.svg import (
+    TEXT_DROP,
+    TICKS_HEIGHT,
+    Chart,
+    Scale,
+    across_axis,
+    canvas,
+    gutter_width,
+    tag,
+    text,
+    ticks,
+)
 from fedbucket.wording import duration, shorten_name
 
 PARENT_STEPS = ("publish", "record", "aggregate", "evaluate", "sweep")
@@ -59,18 +70,19 @@ def timeline_chart(each: ReportedRound, clients: Sequence[str]) -> Chart:
         height = THIN
         if is_parent or len(rows) <= _MAX_LABELLED_ROWS:
             height = THICK
-            parts.append(text(shorten_name(name), x=-10, y=y + height / 2 + 4, class_="name end"))
+            parts.append(text(shorten_name(name), x=-10, y=y + height / 2 + TEXT_DROP, class_="name end"))
         style = "parents" if is_parent else "clients"
         for span in spans:
             percent = 100 * (span.end - span.start) / (total_seconds or 1)
             width = f"{max(_MIN_BAR_PERCENT, percent):.2f}%"
             x = scale.across(span.start - start)
+            # A bar fills the middle two thirds of its row.
             parts.append(tag("rect", class_=style, x=x, width=width, y=y + height / 6, height=height * 2 / 3))
         y += height
 
     grid = _draw_time_axis(scale, bottom=y)
     description = f"Round {each.number}, of median length, took {duration(total_seconds)}."
-    drawing = canvas("Timeline of one round", description, y + 26, [*grid, *parts])
+    drawing = canvas("Timeline of one round", description, y + TICKS_HEIGHT, [*grid, *parts])
     return Chart(drawing, left=gutter_width([shorten_name(name) for _, name in rows]), right=16)
 
 
@@ -92,7 +104,7 @@ def _draw_time_axis(scale: Scale, bottom: int) -> list[Markup]:
     """Return grid lines at round numbers of seconds, minutes or hours."""
     unit_seconds, symbol = _choose_time_unit(scale.high)
     steps = (1, 2, 5) if symbol == "s" else (1, 2, 3, 5)
-    positions = [unit_seconds * value for value in ticks(0, scale.high / unit_seconds, 6, steps)]
+    positions = [unit_seconds * value for value in ticks(0, scale.high / unit_seconds, most=6, steps=steps)]
 
     def format_tick(seconds: float) -> str:
         return f"{seconds / unit_seconds:g} {symbol}" if seconds else "0"
@@ -101,6 +113,7 @@ def _draw_time_axis(scale: Scale, bottom: int) -> list[Markup]:
 
 
 def _choose_time_unit(seconds: float) -> tuple[int, str]:
+    """Return the seconds and the symbol of the largest unit that fits into a duration three times."""
     if seconds >= 3 * HOUR:
         return HOUR, "h"
     if seconds >= 3 * MINUTE:

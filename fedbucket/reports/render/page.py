@@ -64,10 +64,12 @@ def keep_whole(text: str) -> Markup:
 
 
 def _describe_protocol(run: RunFacts, summary: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the template's values on how the study ran: its privacy, its rounds and a typical round's timeline."""
     settings = read_settings(summary)
     kind = None if settings is None else kind_of(settings)
     metrics = metric_order({name for round_ in run.rounds for name in run.measured(round_)})
     median_round = find_typical_round(run.rounds)
+    uses_sums = settings is not None and settings.uses_sums
     return {
         "privacy": describe_privacy(run),
         "findings": round_findings,
@@ -80,5 +82,5 @@ def _describe_protocol(run: RunFacts, summary: Mapping[str, Any]) -> dict[str, A
         "facts": list_facts(summary),
         "long_list": LONG_LIST,
         "schedule": kind.describe_rounds() if kind else None,
-        "predicts_tables": bool(settings and settings.uses_sums and kind and kind.can_predict),
+        "predicts_tables": bool(uses_sums and kind and kind.can_predict),
     }

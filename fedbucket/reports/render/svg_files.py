@@ -21,7 +21,15 @@ from fedbucket.reports.render.text import plain_text
 _MARGIN = 16  # px
 _LINE_HEIGHT = 18  # px
 _TITLE_LETTER_WIDTH = 7  # px
-_STAGE_HEIGHT = 48  # px, for a box of the flow diagram
+_TITLE_BASELINE = 12  # px from the top of a title's line
+# The flow diagram, in px. An arrow leads down from each stage's box, and a side box lists the rows that leave.
+_STAGE_HEIGHT = 48
+_LABEL_BASELINE = 20  # from the top of a stage's box
+_COUNT_BASELINE = 38
+_SHORTEST_ARROW = 44  # each line of the side box makes the arrow longer
+_ARROWHEAD_LENGTH = 8
+_SIDE_BOX_MARGIN = 16  # above and below
+_REASON_BASELINE = 35  # of the side box's first line, from the top of the arrow
 _REASON_LENGTH = 60  # characters in a line of the flow diagram
 _INK = "#1b1f24"
 _SOFT = "#565d66"
@@ -97,7 +105,7 @@ def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int)
         for column, (lines, (_, chart)) in enumerate(zip(titles, row, strict=True)):
             x = _MARGIN + column * column_width
             for number, line in enumerate(lines):
-                y = top + 12 + _LINE_HEIGHT * number
+                y = top + _TITLE_BASELINE + _LINE_HEIGHT * number
                 title_line = SubElement(root, "text", {"x": str(x), "y": str(y), "font-weight": "bold"})
                 title_line.text = line
             drawing = fromstring(plain_text(str(chart.svg)))
@@ -157,8 +165,8 @@ def _draw_flow(flow: Flow) -> Chart:
     y = 0
     for number, stage in enumerate(flow.stages, start=1):
         parts.append(tag("rect", x=0, y=y, width=260, height=_STAGE_HEIGHT, class_="box"))
-        parts.append(text(stage.label, x=12, y=y + 20))
-        parts.append(text(stage.count, x=12, y=y + 38, class_="strong"))
+        parts.append(text(stage.label, x=12, y=y + _LABEL_BASELINE))
+        parts.append(text(stage.count, x=12, y=y + _COUNT_BASELINE, class_="strong"))
         y += _STAGE_HEIGHT
         if number == len(flow.stages):
             break
@@ -166,13 +174,17 @@ def _draw_flow(flow: Flow) -> Chart:
         reasons = []
         for reason, count in stage.leaving:
             reasons += wrap(f"{reason}: {count}", _REASON_LENGTH)
-        gap = _LINE_HEIGHT * len(reasons) + 44
-        parts.append(tag("line", x1=60, x2=60, y1=y, y2=y + gap, class_="box"))
-        parts.append(tag("polygon", points=f"55,{y + gap - 8} 65,{y + gap - 8} 60,{y + gap}"))
+        arrow_length = _LINE_HEIGHT * len(reasons) + _SHORTEST_ARROW
+        tip = y + arrow_length
+        head_top = tip - _ARROWHEAD_LENGTH
+        parts.append(tag("line", x1=60, x2=60, y1=y, y2=tip, class_="box"))
+        parts.append(tag("polygon", points=f"55,{head_top} 65,{head_top} 60,{tip}"))
         if stage.leaving:
-            parts.append(tag("line", x1=60, x2=180, y1=y + gap / 2, y2=y + gap / 2, class_="box"))
-            parts.append(tag("rect", x=180, y=y + 16, width=400, height=gap - 32, class_="box"))
+            middle = y + arrow_length / 2
+            box_height = arrow_length - 2 * _SIDE_BOX_MARGIN
+            parts.append(tag("line", x1=60, x2=180, y1=middle, y2=middle, class_="box"))
+            parts.append(tag("rect", x=180, y=y + _SIDE_BOX_MARGIN, width=400, height=box_height, class_="box"))
         for line, reason in enumerate(reasons):
-            parts.append(text(reason, x=192, y=y + 35 + _LINE_HEIGHT * line))
-        y += gap
+            parts.append(text(reason, x=192, y=y + _REASON_BASELINE + _LINE_HEIGHT * line))
+        y = tip
     return Chart(canvas(flow.title, "A flow diagram with its counts.", y, parts), left=0, right=0)

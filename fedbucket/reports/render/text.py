@@ -16,6 +16,7 @@ COLUMNS = 100
 _NOT_IN_XML = re.compile("[\ud800-\udfff\ufffe\uffff]")
 _NARROWEST_LABEL = 28  # columns
 _GAP = 2  # spaces before each column
+_SHORTEST_TABLE = 3  # lines: the heading, one row, and the remark on the other rows
 
 
 def plain_text(text: str) -> str:
@@ -102,7 +103,7 @@ def _divide_columns(rows: Sequence[Sequence[str]]) -> Iterator[slice]:
 def abridge_table(table: Table, most: int) -> list[str]:
     """Return the first rows and columns of a table, in at most `most` lines of `COLUMNS` columns."""
     rows = [row for row in table.rows if row.cells and not (row.mark and row.mark.is_reference)]
-    if most < 3 or not rows:
+    if most < _SHORTEST_TABLE or not rows:
         return []
     visible_rows = rows
     if len(rows) >= most:

@@ -29,6 +29,7 @@ _CHARACTER_WIDTH = Cm(0.22)  # the width of a bold character in a cell, generous
 _MAX_PORTRAIT_COLUMNS = 5
 _MAX_UNBROKEN_ROWS = 25  # a table up to this length stays on one page with its notes
 _MAX_VALUE_COLUMNS = 7  # a wider table is continued in another
+_MAX_PROPERTY_LENGTH = 255  # characters; python-docx refuses a longer document property
 # Longer words and lines wrap, and do not widen their column.
 _MAX_WORD_LENGTH = 20
 _MAX_LINE_LENGTH = 36
@@ -63,9 +64,10 @@ def write_document(result: StudyResult, title: str) -> bytes:
 
 
 def _create_document(title: str, is_wide: bool) -> WordDocument:
+    """Return an empty A4 document with black headings and no author, in landscape if `is_wide`."""
     document = Document()
     properties = document.core_properties
-    properties.title = plain_text(title)[:255]
+    properties.title = plain_text(title)[:_MAX_PROPERTY_LENGTH]
     properties.author = ""
     properties.comments = ""
     (section,) = document.sections
@@ -93,6 +95,7 @@ def _add_table(document: WordDocument, table: Table, number: int) -> None:
 
 
 def _add_figures(document: WordDocument, result: StudyResult) -> None:
+    """Add each main figure with its numbered caption and its notes, scaled to fit a page."""
     if find_spec("resvg_py") is None:  # the extra was installed before 0.4.0
         document.add_paragraph("For the figures, install fedbucket's extra “docx” again, and repeat the export.")
         return
@@ -117,6 +120,7 @@ def _add_notes(document: WordDocument, notes: Sequence[str]) -> None:
 
 
 def _add_grid(document: WordDocument, table: Table, columns: slice) -> None:
+    """Add a Word table with the rows' labels and the value columns in the slice `columns`."""
     head = [table.head[0], *table.head[1:][columns]]
     grid = document.add_table(0, len(head), "Table Grid")
     lines = [head]

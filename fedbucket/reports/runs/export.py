@@ -161,9 +161,9 @@ def to_mlflow(recorded: Recorded, folder: Path, server: str | None) -> str:
                 status = "FAILED" if recorded.run.finished == "void" else "FINISHED"
                 client.set_terminated(run.info.run_id, status, ended)
     except MlflowException as error:
-        reason = str(error).strip().splitlines()[0]
+        first_line = str(error).strip().splitlines()[0]
         raise RunStopped(
-            f"MLflow at {tracking_uri}: {reason}; name a server with --out or MLFLOW_TRACKING_URI"
+            f"MLflow at {tracking_uri}: {first_line}; name a server with --out or MLFLOW_TRACKING_URI"
         ) from error
     return f"{tracking_uri}: experiment {recorded.run.name}, run {run.info.run_id}"
 

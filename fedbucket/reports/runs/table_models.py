@@ -86,7 +86,8 @@ def read_bucket_model(store: Store, federation: str, round_: int | None = None) 
         number = require_newest_model(store, federation)
     else:
         number = round_
-    if settings.table is None or (settings.study is not None and settings.study.task_sha256):
+    has_custom_task = settings.study is not None and bool(settings.study.task_sha256)
+    if settings.table is None or has_custom_task:
         raise TaskError(f"{source} {_CUSTOM_TASK}")
     data = store.read(str(keys.Model(federation, number)), limit=ANY_SIZE)
     return _build_model(data, source, settings, has_moved=kind_of(settings).is_fitted(store, number))
