@@ -292,6 +292,7 @@ def _list_refusals(
     checks: LocalChecks | None,
     payment: Payment | None,
 ) -> list[str]:
+    """Return each reason why the study cannot be approved: its terms, the ledger, the task, the data or the budget."""
     refusals = []
     try:
         _check_terms(member, settings, members, payment)

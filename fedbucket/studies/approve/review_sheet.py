@@ -71,6 +71,7 @@ def _choose_font_size(sections: Sections) -> float:
 
 
 def _write(path: Path, settings: FederationSettings, client: str | None, sections: Sections, now: float) -> None:
+    """Write the sections and an annex with the complete settings. `client` is None for a draft."""
     from fedbucket.reports.render.html import fill  # imports Jinja
 
     complete = describe_study(settings, brief=False)

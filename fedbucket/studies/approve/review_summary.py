@@ -159,6 +159,7 @@ def _count_columns(settings: FederationSettings) -> str:
 
 
 def _describe_updates(settings: FederationSettings) -> SummaryLine:
+    """Return the line on what leaves the member, how often, and how much of it the coordinator sees."""
     rounds = settings.total_rounds
     times = {1: "once", 2: "twice"}.get(rounds, f"{rounds} times")
     notes = (f"The coordinator sees {_describe_visible_updates(settings)}.",)
@@ -206,6 +207,7 @@ def _describe_table(review: Review) -> SummaryLine:
 
 
 def _describe_cost(review: Review, payment: Payment, guarantee: str) -> SummaryLine:
+    """Return the line on the study's cost: its share of the budget or, if no share is known, the new total ε."""
     cost = payment.cost
     ledger_title = repr(payment.dataset)
     notes: tuple[str, ...] = (guarantee,)
@@ -237,6 +239,7 @@ def _list_caveats(balance: Balance) -> Iterator[str]:
 
 
 def _describe_fit(review: Review) -> SummaryLine:
+    """Return the line on whether the member's data fit the study, or why they were not checked."""
     checks = review.checks
     assert checks is not None, "the caller has checked that"
     if review.settings.is_external:

@@ -163,6 +163,7 @@ def review_json(review: Review) -> dict[str, Any]:
 
 
 def _describe_parties(review: Review, brief: bool) -> Iterator[str]:
+    """Yield the sites with their declared sizes, the coordinator, and whether the member list is confirmed."""
     settings = review.settings
     members = review.members
     if settings.protects_persons:

@@ -13,6 +13,7 @@ from fedbucket.protocol.settings.tables.cohort import describe_criteria
 from fedbucket.wording import join_first_few
 
 SHEET_NAMES = 30  # the most names in one list that still let the sheet fit one page
+_SHEET_TIMES = SHEET_NAMES // 3  # the most times of a survival model's grid that the sheet lists
 _MAX_EXPLAINED_EPSILON = 20  # beyond this, the factor e^ε is too large to mean anything to a reader
 _UNITS = {"example": "one row", "person": "one person's rows", "client": "one organisation's data"}
 _ONLY_FOR_TASKS = ("train", "strategy", "stop", "metrics")
@@ -55,6 +56,7 @@ def _describe_model(settings: FederationSettings) -> Iterator[str]:
 
 
 def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str]:
+    """Yield which columns the study reads, and in which role. `brief` shortens the lists for the one-page sheet."""
     table = settings.table
     if table is None:
         code = "each member's" if settings.is_external else "the task's"
@@ -72,7 +74,7 @@ def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str
         yield f"Inclusion criteria: {describe_criteria(table.include)}. Other rows are not used."
     survival = table.survival
     if survival is not None:
-        most_times = SHEET_NAMES // 3 if brief else len(survival.grid)
+        most_times = _SHEET_TIMES if brief else len(survival.grid)
         grid = join_first_few([f"{time:g}" for time in survival.grid], most_times)
         groups = f", by {survival.group!r}" if survival.group else ""
         yield f"Events are counted over the time {survival.time!r}, up to {grid}{groups}."
@@ -83,6 +85,7 @@ def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str
 
 
 def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
+    """Yield the guarantee, the use of secure aggregation, what the results disclose, and what ε does not cover."""
     statement = privacy_statement(settings)
     secure = settings.secure_aggregation
     if settings.guarantee is None:
@@ -108,6 +111,11 @@ def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
 
 
 def _explain_epsilon(guarantee: Guarantee, has_both_totals: bool) -> str:
+    """Explain ε to a lay reader, by the factor e^ε.
+
+    Args:
+        has_both_totals: whether a row may be both trained on and held out, so that a larger ε applies.
+    """
     if has_both_totals:
         epsilon = epsilon_of_both_totals(guarantee)
     else:
@@ -120,7 +128,7 @@ def _explain_epsilon(guarantee: Guarantee, has_both_totals: bool) -> str:
         change = f"replacing {unit}"
     if epsilon > _MAX_EXPLAINED_EPSILON:
         return f"This ε is so large that {change} can make one result almost certain."
-    factor = math.ceil(10 * math.exp(epsilon)) / 10
+    factor = math.ceil(10 * math.exp(epsilon)) / 10  # rounded up to one decimal
     return (
         f"In plain words: {change} makes no possible result more than {factor:,.1f} times as likely, apart from "
         "a chance of δ; a smaller ε is stronger."

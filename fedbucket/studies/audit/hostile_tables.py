@@ -15,6 +15,7 @@ _EXTREMES = np.array([0.0, -0.0, 5e-324, 1e-300, 1e-9, 1e9, -1e15, 1e300, -1e300
 _HOSTILE_VALUES = np.array([np.nan, np.inf, -np.inf, *_EXTREMES])
 _RECENT_DAY = 738_000.0  # the ordinal of a date in 2021
 _EXPONENTS = [-300, -12, -2, 1, 2, 4, 8, 17, 150, 300]  # a hostile tensor is scaled by 10 to one of these powers
+_REPLACED_SHARE = 0.3  # of a tensor's elements, where only some get hostile values; a heuristic
 
 
 def generate_rows(table: Table, count: int, generator: np.random.Generator, extreme: float = 0.0) -> Columns:
@@ -70,6 +71,7 @@ def hostile_state(state: State, generator: np.random.Generator) -> State:
 
 
 def _spoil(tensor: Floats, generator: np.random.Generator) -> Floats:
+    """Return a random one of five variants: scaled, shuffled, random, all hostile values, or some hostile values."""
     sign = generator.choice([-1.0, 1.0])
     scale = sign * 10.0 ** generator.choice(_EXPONENTS)
     with np.errstate(over="ignore"):
@@ -78,7 +80,12 @@ def _spoil(tensor: Floats, generator: np.random.Generator) -> Floats:
             generator.permutation(tensor.ravel()).reshape(tensor.shape),
             generator.normal(size=tensor.shape) * scale,
             np.full(tensor.shape, generator.choice(_HOSTILE_VALUES)),
-            np.where(generator.random(tensor.shape) < 0.3, generator.choice(_HOSTILE_VALUES, tensor.shape), tensor),
+            _replace_some(tensor, generator),
         ]
     spoiled: Floats = variants[generator.integers(len(variants))]
     return spoiled
+
+
+def _replace_some(tensor: Floats, generator: np.random.Generator) -> Floats:
+    is_replaced = generator.random(tensor.shape) < _REPLACED_SHARE
+    return np.where(is_replaced, generator.choice(_HOSTILE_VALUES, tensor.shape), tensor)

@@ -126,6 +126,7 @@ def audit_round(
 
 
 def _canary_game(mechanism: Mechanism, client: str, normals: NoiseSource) -> Callable[[bool], float]:
+    """Return the game that releases the canary or its neighbour, and scores the upload along the canary."""
     assert mechanism.canary_norm is not None, "there is a single release to try"
     canary = np.zeros(_CANARY_DIMENSION)
     canary[0] = _canary_length(mechanism, mechanism.canary_norm)

@@ -38,7 +38,8 @@ class Audited:
     @property
     def kept(self) -> bool:
         """Whether the audit is consistent with the claim."""
-        if self.largest_move is not None and (self.largest_move > 1 or math.isnan(self.largest_move)):
+        relative_effect = self.largest_move or 0.0
+        if relative_effect > 1 or math.isnan(relative_effect):
             return False
         results = (self.found, self.trained, self.trained_general)
         return all(result is None or result.epsilon <= self.claimed for result in results)

@@ -94,6 +94,12 @@ def _audit_round(
     confidence_per_bound: float,
     normals: NoiseSource,
 ) -> Audited:
+    """Bound one round's ε from below twice: with canaries, and with releases of the two neighbouring sums.
+
+    Args:
+        confidence: the probability that the bounds of all rounds hold together. It is only reported.
+        confidence_per_bound: the confidence at which each of the two bounds is computed.
+    """
     privacy = mechanism.privacy
     size = mechanism.planned.size
     difference = sums.with_unit - sums.without_unit

@@ -103,6 +103,7 @@ def run_preflight(
 
 
 def _check_and_time(site: Site[Any]) -> Preflight:
+    """Run the site's checks and estimate a round's time. If ε protects an example, refuse dependent rows."""
     notes = list(site.check().notes)
     guarantee = site.settings.guarantee
     dependence = None

@@ -110,8 +110,8 @@ def _declares_persons(entry: ClientEntry | None, checked: Checked, settings: Fed
 def _describe_copies(checked: Checked, table: Table) -> Iterator[str]:
     if table.encoder is None or not checked.copies:
         return
-    is_split_by_content = table.person is None and (table.holdout == "secret" or table.encoder.reads == "text")
-    if is_split_by_content:
+    is_split_by_content = table.holdout == "secret" or table.encoder.reads == "text"
+    if table.person is None and is_split_by_content:  # copies then fall on the same side of the split
         effect = "narrow the intervals"
     else:
         effect = "can be both trained on and held out"
@@ -182,6 +182,7 @@ def describe_counts(findings: TableFindings, source: str) -> Iterator[str]:
 
 
 def _describe_minimum(findings: TableFindings) -> Iterator[str]:
+    """Yield how many rows the exact sums would cover, and how that compares with the site's `min_rows`."""
     settings = findings.settings
     min_rows = findings.min_rows
     if min_rows and settings.guarantee is None and not settings.uses_sums:
@@ -204,6 +205,7 @@ def _describe_minimum(findings: TableFindings) -> Iterator[str]:
 
 
 def _describe_rows(findings: TableFindings) -> Iterator[str]:
+    """Yield which rows are left out, the invalid cells, the classes, and how the size compares with the declaration."""
     checked = findings.checked
     guarantee = findings.settings.guarantee
     included = checked.rows - checked.excluded

@@ -103,8 +103,12 @@ class TableFindings:
             return False
         if self.declared is not None and not settings.may_train_on(self.client, counts.trained):
             return False
-        sends_empty_sums = settings.uses_sums and (counts.rows > 0 or settings.guarantee is not None)
-        return counts.trained > 0 or is_private_check or sends_empty_sums
+        if counts.trained > 0 or is_private_check:
+            return True
+        # No row is left to train on, but a model that is fitted from sums can still send empty sums.
+        if not settings.uses_sums:
+            return False
+        return counts.rows > 0 or settings.guarantee is not None
 
     @property
     def epsilon_of_most_rows(self) -> float | None:
@@ -126,12 +130,18 @@ class TableFindings:
         if self.usable_rows is not None:
             incomplete_rows = max(self.checked.trained - self.usable_rows, 0)
         notices += warn_of_many(self.table, [self.checked], incomplete_rows)
-        if self.usable_rows == 0 or (self.fits and not self.checked.trained):
+        if self._adds_no_rows():
             notices.append(NO_USABLE_ROWS)
 
         notices += _warn_of_growth(self)
         notices += _warn_of_crossed_cells(self)
         return notices
+
+    def _adds_no_rows(self) -> bool:
+        """Return whether no row enters a sum, or the table fits without any row to train on."""
+        if self.usable_rows == 0:
+            return True
+        return self.fits and not self.checked.trained
 
     def to_json(self) -> dict[str, Any]:
         """Return the output of `check --json`."""

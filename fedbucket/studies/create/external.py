@@ -183,6 +183,7 @@ def _format_training(request: ExternalRequest) -> list[str]:
 
 
 def _format_federation(name: str, request: ExternalRequest, public_keys: Mapping[str, str]) -> str:
+    """Return the text of federation.toml. It has secure aggregation if the clients' `public_keys` are given."""
     quorum = request.quorum
     if quorum is None:
         if public_keys:
@@ -207,6 +208,7 @@ def _format_federation(name: str, request: ExternalRequest, public_keys: Mapping
 
 
 def _format_client(settings: FederationSettings, client: str) -> str:
+    """Return the text of a client.toml whose budget and agreement allow this one study."""
     guarantee = settings.guarantee
     unmasked_epsilon = epsilon_if_masks_fail(settings)
     budget = _BUDGET.format(**guarantee.model_dump()) if guarantee else ""

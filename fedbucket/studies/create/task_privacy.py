@@ -80,6 +80,7 @@ def protect_task(
 
 
 def _protect_federation(text: str, epsilon: float, private: PrivateSettings, public_keys: Mapping[str, str]) -> str:
+    """Return a template's federation.toml with private training in place of everything from [train] to the roster."""
     privacy = format_privacy(epsilon, "example", private.mechanism)
     if private.mechanism == DP_SGD:
         rounds = private.rounds

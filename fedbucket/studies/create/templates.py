@@ -14,6 +14,8 @@ DP_SGD = "dp-sgd"
 TEST_SET = -1  # in place of a client's number
 
 _IMAGE_SIZE = 28  # pixels
+_STRIPE_PERIOD = 3  # rows of pixels from one stripe to the next
+_SHAPE_BRIGHTNESS = 150  # grey levels above the noisy background
 _FEATURES = 8
 
 Make = Callable[[np.random.Generator, int, int], bytes]  # (random, examples, the client's number) → a file
@@ -69,6 +71,7 @@ def make_images(random: np.random.Generator, count: int, client: int) -> bytes:
 
 
 def _draw_shape(random: np.random.Generator, label: int) -> NDArray[np.uint8]:
+    """Return a grey image of a disc, a square, a cross or stripes, with a random position and size."""
     centre = random.integers(9, 19, (2, 1, 1))
     y, x = np.mgrid[:_IMAGE_SIZE, :_IMAGE_SIZE] - centre
     radius = random.integers(4, 9)
@@ -76,11 +79,11 @@ def _draw_shape(random: np.random.Generator, label: int) -> NDArray[np.uint8]:
     disc = y**2 + x**2 <= radius**2
     square = np.maximum(abs(y), abs(x)) <= radius
     cross = square & (np.minimum(abs(y), abs(x)) <= 1)
-    stripes = square & (y % 3 == 0)
+    stripes = square & (y % _STRIPE_PERIOD == 0)
     mask = (disc, square, cross, stripes)[label]
 
-    background = random.normal(60, 30, mask.shape)
-    image: NDArray[np.uint8] = np.clip(150 * mask + background, 0, 255).astype(np.uint8)
+    background = random.normal(loc=60, scale=30, size=mask.shape)
+    image: NDArray[np.uint8] = np.clip(_SHAPE_BRIGHTNESS * mask + background, 0, 255).astype(np.uint8)
     return image
 
 

@@ -234,7 +234,8 @@ def _list_private_mechanisms() -> list[str]:
     names = []
     for settings_class in MECHANISMS:
         literal_type = settings_class.model_fields["mechanism"].annotation
-        names.append(get_args(literal_type)[0])
+        (name,) = get_args(literal_type)
+        names.append(name)
     return sorted(names)
 
 
@@ -256,8 +257,9 @@ def offers_to_require_privacy(draft: Draft, consortium: str) -> bool:
 def offers_min_rows(draft: Draft, consortium: str) -> bool:
     """Return whether to ask `ASK_FOR_MIN_ROWS`: the member has no minimum, and accepts studies without privacy."""
     membership = draft.settings.membership_of(consortium)
-    accepted = membership.mechanisms if membership else None
-    return draft.settings.min_rows is None and (accepted is None or "none" in accepted)
+    mechanisms = membership.mechanisms if membership else None
+    accepts_no_privacy = mechanisms is None or "none" in mechanisms
+    return draft.settings.min_rows is None and accepts_no_privacy
 
 
 def check_data(draft: Draft, table: Table, is_private: bool = False) -> tuple[Draft, Fitness]:
@@ -371,6 +373,11 @@ def sign_card(
 
 
 def _refuse_second_budget(state: Store, indexed: list[IndexedLedger]) -> None:
+    """Raise LedgerError if the user's index or the private state shows an earlier ledger or release.
+
+    Args:
+        indexed: the ledgers that the user's index lists for the same data.
+    """
     if indexed:
         problem = (
             f"these data already have a privacy ledger in {indexed[0].state}. Keep it: join with --client "

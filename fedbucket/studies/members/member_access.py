@@ -104,9 +104,9 @@ def read_own_decision(member: Member, study: str) -> str:
             reason = find_departure(member.open_parent(study), study, member.id)
     if approval is None:
         return reason or "undecided"
-    if reason is None or (reason == "expired" and has_finished(member, study)):
+    if reason == "expired" and has_finished(member, study):  # an expiry no longer matters once the study has ended
         return "approved"
-    return reason
+    return reason or "approved"
 
 
 def is_deployed(member: Member, study: str) -> bool:

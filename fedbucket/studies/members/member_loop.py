@@ -131,6 +131,7 @@ class MemberLoop:
         return AS_INTENDED
 
     def _poll_study(self, federation: str) -> int:
+        """Take part in a study, close it if it has finished, and return the exit status."""
         finished = find(self._member.open_parent(federation), str(keys.Finished(federation)), Finished)
         if finished is None:
             return self._take_part(federation)

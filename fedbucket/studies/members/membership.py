@@ -128,6 +128,7 @@ def _describe_change(before: MemberEntry | None, after: MemberEntry | None) -> s
 
 
 def _find_card_problem(current: Members, card: Card, replaced: Collection[str]) -> str | None:
+    """Return why a card is refused: it is for another consortium, or has an unconfirmed new key. Otherwise None."""
     client = card.member.id
     key = card.member.signing_key
     if (card.consortium, card.id) != (current.consortium, current.id):

@@ -127,6 +127,7 @@ def table_json(review: TableReview) -> dict[str, Any]:
 
 
 def _name_table(review: TableReview, table: BoundTable) -> str:
+    """Return a line that identifies the table: its name, source, query, person column and ledger."""
     if table.name == DEFAULT_TABLE:
         title = "Your default table"
     else:

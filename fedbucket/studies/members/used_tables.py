@@ -45,7 +45,8 @@ def refuse_ledger_change(member: Member, draft: Draft, index: LedgerIndex) -> No
         old_file = member.folder / use.source
         is_copy = old_file.is_file() and new_file.is_file() and filecmp.cmp(old_file, new_file, shallow=False)
         is_moved = not old_file.exists() and use.ledger in indexed_ledgers
-        if use.table == draft.table or is_same_source(member.folder, use.source, table.data) or is_copy or is_moved:
+        is_same_table = use.table == draft.table or is_same_source(member.folder, use.source, table.data)
+        if is_same_table or is_copy or is_moved:
             raise LedgerError(
                 f"the table {use.table!r} ({use.source}) has answered {use.federation}, so these data keep the ledger "
                 f"{use.ledger!r}: {table.dataset!r} would forget what they have spent. Leave out --new-ledger and "
@@ -54,6 +55,7 @@ def refuse_ledger_change(member: Member, draft: Draft, index: LedgerIndex) -> No
 
 
 def _list_uses(member: Member) -> Iterator[_Use]:
+    """Yield the table and the ledger of every federation that the member has answered, with or without DP."""
     client = member.client.settings
     releases = set()  # pairs of a federation and its ledger
     for chain in read_chains(member.state, member.client.entries):

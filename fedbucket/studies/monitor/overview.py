@@ -280,6 +280,7 @@ def _may_include_client(details: StudyDetails, client: str) -> bool:
 
 
 def _add_own_part(member: Member, store: Store, details: StudyDetails, balances: Sequence[Balance]) -> StudyOverview:
+    """Return a study's entry with the member's decision, charged rounds, table and warnings filled in."""
     study = details.study
     name = details.study.federation
     if details.upgrade is not None:

@@ -98,6 +98,7 @@ def format_wait(seconds: float) -> str:
 
 
 def _format_round(status: inspection.Status, by_state: bool) -> Iterator[str]:
+    """Yield how the federation ended or, while it runs, its open round and the clients' answers."""
     outcome = status.outcome
     if outcome:
         if outcome.warning:

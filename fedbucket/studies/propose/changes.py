@@ -124,7 +124,9 @@ def _describe_analysis(earlier: Table | None, later: Table | None) -> Iterator[t
     switch = _describe_switch(earlier, later, "validation")
     if switch:
         yield "table.validation", f"It {switch} validates given predictions"
-    if earlier and later and earlier.model not in REPORTS and later.model in REPORTS:
+    was_fitted = earlier is not None and earlier.model not in REPORTS
+    is_report = later is not None and later.model in REPORTS
+    if was_fitted and is_report:
         yield "rounds", "Nothing is fitted"
     if _describe_switch(earlier, later, "per_site") == "now":
         yield "table.per_site", "Each site's own figures are now published"
@@ -181,6 +183,8 @@ def _name_setting(path: str) -> str:
 
 
 def _describe_value_change(old: Any, new: Any, longest: int | None) -> str:
+    """Return a phrase such as "rises from 5 to 10". Values are cut after `longest` characters."""
+
     def show(value: Any) -> str:
         text = _as_json(value).removesuffix(".0")
         if longest and len(text) > longest:

@@ -83,8 +83,10 @@ def derive_study(store: Store, members: Members, study: str, request: StudyReque
     earlier = read_study(store, members, study)
     digest = earlier.study.members_sha256 if earlier.study else None
     earlier_members = read_members(store, members.consortium, digest) or members
-    names_table = request.table or (earlier.study is not None and earlier.study.table)
-    offers = read_offers(store, members) if names_table else []
+    earlier_table = earlier.study.table if earlier.study else None
+    offers = []
+    if request.table or earlier_table:
+        offers = read_offers(store, members)
     return Derivation(earlier, plan_next_study(earlier, earlier_members, members, request, offers))
 
 
@@ -106,7 +108,7 @@ def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettin
         yield "To keep the earlier fallback, lower privacy.epsilon or raise privacy.sampling_probability with --set."
     else:
         mu = gaussian_mu(before, guarantee.delta) / math.sqrt(count_honest_clients(derived))
-        epsilon = math.floor(100 * gaussian_epsilon(mu, guarantee.delta)) / 100
+        epsilon = math.floor(100 * gaussian_epsilon(mu, guarantee.delta)) / 100  # rounded down to two decimals
         if epsilon:
             yield f"To keep the earlier fallback, at the cost of more noise, add --set privacy.epsilon={epsilon:g}."
     added = [client for client in derived.roster if client not in earlier.roster]

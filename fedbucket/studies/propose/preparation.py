@@ -196,6 +196,7 @@ def _list_site_notices(trial: Trial) -> Iterator[Notice]:
 
 
 def _list_file_notices(settings: FederationSettings, proposal: SchemaProposal) -> Iterator[Notice]:
+    """Yield warnings from reading the tables: unprotected persons, sites without usable rows, doubtful columns."""
     if settings.guarantee is not None and proposal.table.person and not settings.protects_persons:
         yield Notice(
             "repeated-identifier",
@@ -213,6 +214,7 @@ def _list_file_notices(settings: FederationSettings, proposal: SchemaProposal) -
 
 
 def _prepare_for_members(basis: FromDraft | FromStudy, request: StudyRequest) -> PreparedStudy:
+    """Plan a consortium's study, adapt it to the parties' versions, and add its notices and its initial model."""
     if request.task is not None and request.task not in BUILT_IN.values():
         request = replace(request, task_sha256=read_task_files(request.task).sha256)
     derivation: Derivation | None

@@ -74,6 +74,11 @@ def _reveals_sites(earlier: FederationSettings, derived: FederationSettings) -> 
 
 
 def _weaker_guarantee(before: Guarantee, after: Guarantee | None, accepted_epsilon: float) -> Iterator[str]:
+    """Yield a line if the new guarantee is missing, has a larger ε or δ, a smaller unit or another adjacency.
+
+    Args:
+        accepted_epsilon: the largest new ε that does not count as weaker.
+    """
     if after is None:
         yield "differential privacy is off"
         return
@@ -81,7 +86,8 @@ def _weaker_guarantee(before: Guarantee, after: Guarantee | None, accepted_epsil
     is_weaker_adjacency = (before.adjacency, after.adjacency) == ("replace-one", "add-or-remove")
     # Replace-one does not hide whether a unit is present, so neither adjacency implies the other at the same ε.
     is_other_adjacency = is_weaker_adjacency or (before.adjacency != after.adjacency and after.unit != "client")
-    if after.epsilon > accepted_epsilon or after.delta > before.delta or is_narrower or is_other_adjacency:
+    has_larger_loss = after.epsilon > accepted_epsilon or after.delta > before.delta
+    if has_larger_loss or is_narrower or is_other_adjacency:
         yield f"ε = {after.epsilon:g} ({after.in_words}) instead of ε = {before.epsilon:g} ({before.in_words})"
 
 

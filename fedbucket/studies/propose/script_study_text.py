@@ -81,6 +81,7 @@ def _list_normalisation_notices(weights: Weights) -> Iterator[Notice]:
 
 
 def _describe_quorum(settings: FederationSettings, option: str) -> str:
+    """Describe the quorum. If it needs all sites and one fewer would be valid, suggest that with `option`."""
     sites = len(settings.client)
     quorum = settings.round.quorum
     consequence = "or the round is void"
