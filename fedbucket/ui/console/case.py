@@ -175,11 +175,12 @@ def _format_cell(names: Names, column: str, cell: str) -> str:
 
 
 def _format_effect(effect: float, explanation: Explanation) -> str:
+    """Return an effect as a signed difference or, if it is on a logarithmic scale, as a factor such as "× 1.25"."""
     if explanation.scale == "value":
         sign = "+" if effect > 0 else ""
         return sign + format_significant(effect)
     factor = math.exp(min(effect, _LARGEST_EXPONENT))
-    if 0.1 <= factor < 100:
+    if 0.1 <= factor < 100:  # outside this range, two decimals show too few or too many digits
         return f"×{SPACE}{factor:.2f}"
     return f"×{SPACE}{format_significant(factor, 2)}"
 

@@ -125,6 +125,7 @@ def _list_open_rounds(studies: Sequence[StudyDetails]) -> list[tuple[str, int]]:
 
 
 def _format_span(seconds: float) -> str:
+    """Format a duration in whole seconds or, from a minute and a half on, in whole minutes."""
     if seconds < 90:
         return f"{max(0, round(seconds))}{SPACE}s"
     return duration(60 * round(seconds / 60))

@@ -97,12 +97,14 @@ def _list_awaited(client: str, studies: Sequence[StudyDetails]) -> list[str]:
 
 
 def _choose_next_step(url: str, members: Members, parent: Presence, studies: Sequence[StudyDetails]) -> NextStep:
+    """Return the most urgent step: admit members, run the aggregator, remind a member, wait, or propose a study."""
     if not members.members:
         reason = "Send each organisation the invitation. It runs `fedbucket join`, and sends back its card."
         return NextStep("admit the members", reason, f"fedbucket admit CARD… --parent {url}")
 
     statuses = [details.status for details in studies if details.status is not None and not details.status.finished]
-    is_overdue = any((status.parent_due or 0) >= OVERDUE for status in statuses)
+    parent_delays = [status.parent_due or 0 for status in statuses]  # seconds since its next step became possible
+    is_overdue = any(delay >= OVERDUE for delay in parent_delays)
     has_never_run = parent.last_seen is None and not studies
     if is_overdue or parent.is_silent or has_never_run:
         reason = "No study advances without it. If it is deployed as cloud functions, check those."
@@ -110,7 +112,9 @@ def _choose_next_step(url: str, members: Members, parent: Presence, studies: Seq
 
     for status in sorted(statuses, key=lambda status: status.waiting):  # running studies before proposed ones
         blocking = status.blocking
-        if blocking is None or not (status.waiting or is_held_up(status)):
+        is_proposed = status.waiting
+        needs_reminder = is_proposed or is_held_up(status)
+        if blocking is None or not needs_reminder:
             continue
         if blocking.awaited == "decision":
             action = "to decide"

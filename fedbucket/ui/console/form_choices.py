@@ -98,7 +98,8 @@ def fill_defaults(source: DraftSource) -> MultiDict[str, str]:
             form.update({"column": positions[name], "condition": sign, "value": value})
 
     _fill_labels(form, schema)
-    if schema.model == DEFAULT_MODEL and (source.is_whole_study or source.earlier is not None):
+    is_from_study = source.is_whole_study or source.earlier is not None  # and not from an invitation
+    if schema.model == DEFAULT_MODEL and is_from_study:
         form.update({f"no_{name}": "yes" for name in ADDITIONS if not getattr(schema, name)})
     if source.earlier is None and schema.is_regression:
         _fill_terms(form, schema, positions)
@@ -117,6 +118,8 @@ def _fill_labels(form: MultiDict[str, str], schema: Table) -> None:
 
 
 def _fill_terms(form: MultiDict[str, str], schema: Table, positions: Mapping[str, str]) -> None:
+    """Fill in a regression's logarithms, interactions, main input and site effects, and a survival model's fields."""
+
     def locate(term: str) -> str:
         return positions[source_column(term, schema.columns)]
 

@@ -57,6 +57,10 @@ class Guard:
         app.after_request(_add_headers)
 
     def _check_request(self) -> Response | None:
+        """Abort with 403 unless the Host, the cookie, the Origin and, for a change, the CSRF token are right.
+
+        Return None to let Flask serve the request. The console's link instead gets a redirect that sets the cookie.
+        """
         origins = self._list_origins()
         if not origins:
             abort(403, "The console does not answer under this host name. Behind a proxy, start it with --origin.")
@@ -93,7 +97,8 @@ class Guard:
         elif not _is_equal(candidate, self.secret):
             abort(403, _USE_LINK)
         response = redirect(f"{self.prefix}/", 303)
-        is_secure = self._list_origins()[0].startswith("https:")
+        (origin,) = self._list_origins()
+        is_secure = origin.startswith("https:")
         response.set_cookie(COOKIE, self._session, path=self.prefix, httponly=True, samesite="Lax", secure=is_secure)
         return response
 

@@ -36,7 +36,7 @@ from fedbucket.ui.console.surveys import survey_member
 
 pages = Blueprint("member", __name__)
 
-_REFUSAL_LIFETIME = decisions.DEFAULT_DAYS * 86400
+_REFUSAL_LIFETIME = decisions.DEFAULT_DAYS * 24 * 3600  # seconds
 
 
 @pages.get("/")
@@ -216,6 +216,7 @@ def _build_review(member: Member, settings: FederationSettings) -> Review:
 
 
 def _render_review(member: Member, study_review: Review, error: str | None = None) -> str:
+    """Return the review page. `error` says why the last attempt to decide was refused."""
     name = study_review.settings.name
     sections = list_sections(study_review)
     is_open = study_review.approval is None and is_waiting(member.state, name)

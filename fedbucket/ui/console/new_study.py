@@ -126,6 +126,7 @@ def _render_form(
     form: MultiDict[str, str] | None = None,
     error: str | None = None,
 ) -> str:
+    """Return the form's page, with the values in `form` or else the defaults. Without a source, it asks for one."""
     values = {"members": consortium.members, "schemas": study_source.list_schemas(consortium.studies), "error": error}
     if source is None:
         return render("new_study.html", source=None, **values)

@@ -68,7 +68,7 @@ class Reading:
             known_entries=None,
         )
         cached_member = replace(member, client=client, approvals=self.view(member.approvals, ""))
-        _list_uploads(cached_member)
+        _snapshot_uploads(cached_member)
         return cached_member
 
     def read_details(self, store: Store, name: str, client: str | None) -> StudyDetails:
@@ -88,8 +88,8 @@ class Reading:
         return details
 
 
-def _list_uploads(member: Member) -> None:
-    """List a member's uploads now, before its private state is listed.
+def _snapshot_uploads(member: Member) -> None:
+    """Put the listing of a member's uploads into its snapshot now, before its private state is listed.
 
     A round is charged before it is uploaded, so every upload in this listing has its charge in the later one. In the
     other order, a round that is answered in between would look uncharged.

@@ -103,6 +103,7 @@ def _read_suffixes(file_name: str) -> str:
 
 
 def _open_model(name: str) -> TableModel:
+    """Return a study's global or personalised model at this site, with a warning if the study ended early."""
     party = current_party()
     store = party.open_study(name)
     settings = read_settings(store, name)
@@ -206,9 +207,10 @@ def _score(model: TableModel, rows: Source, keep: list[str]) -> tuple[str, Input
 
 def _render_case(name: str, model: TableModel, case: dict[str, str], source: Source) -> str:
     predictions, check = _score(model, source, [])
-    ((block, _),) = read_blocks_to_score(source, model.table, [])
+    ((block, _),) = read_blocks_to_score(source, model.table, [])  # one block, with the case as its only row
     row = parse_block(model.table.features, block)
-    outputs = model.order_outputs(model.predictor.outputs(row))[0].tolist()
+    outputs_by_row = model.order_outputs(model.predictor.outputs(row))
+    outputs = outputs_by_row[0].tolist()
     case_result = present_case(model, _read_names(name), case, outputs, model.explain_row(row))
     encoded = b64encode(predictions.encode()).decode()
     return _render_forms(name, model, case_result=case_result, warnings=check.list_notes(), encoded=encoded)
@@ -254,6 +256,7 @@ def _render_forms(
 
 
 def _render_scores(name: str, model: TableModel, predictions: str, check: InputCheck, notes: list[str]) -> str:
+    """Return a page with the first rows of the CSV text `predictions`, and all of it embedded as a download."""
     reader = csv.reader(io.StringIO(predictions, newline=""))
     head = next(reader)
     number_columns = len(model.classes) or 1  # at the end of each row

@@ -39,7 +39,8 @@ pages = Blueprint("study", __name__)
 def explain_no_scoring(settings: FederationSettings) -> str | None:
     """Return why the console cannot score with a study's result; None if it can."""
     table = settings.table
-    if not kind_of(settings).has_model or (table is not None and table.has_only_curves):
+    has_only_curves = table is not None and table.has_only_curves
+    if not kind_of(settings).has_model or has_only_curves:
         return "This study has results, but no model to score with."
     if settings.is_external:
         return "This model needs your own code: download its weights, and open them with the safetensors library."
@@ -70,6 +71,7 @@ def read_recorded(name: str) -> Recorded:
 
 
 def _show(name: str, prefers_report: bool) -> str | tuple[str, int]:
+    """Return a study's report or progress. An unreadable study gets a page on which a member can still leave it."""
     party = current_party()
     is_member_study = party.is_member and consortium_of(name)
     decision = None

@@ -210,6 +210,7 @@ class StudyForm:
             if f"reference-{position}" in self.fields:
                 levels = {str(index): level for index, level in enumerate(column.get("levels", ()))}
                 column["reference"] = levels.get(self._read(f"reference-{position}"))
+        # The table is built only to validate it. The mapping gives the field that an error names for each setting.
         build_table(table, {"label": "labels", "unit": "units", "reference": "reference_levels"})
 
     def _list_kept_columns(self) -> list[str] | None:
@@ -275,6 +276,7 @@ class StudyForm:
         return self._read_terms() | times | {"event": event, "group": group}
 
     def _read_terms(self) -> dict[str, Any]:
+        """Return the options that both kinds of regression have: inputs, interactions and the treatment of sites."""
         terms = self._read_inputs()
         main = self._read_column("main")
         if main is not None and not _is_input(main, terms):
@@ -427,5 +429,5 @@ def _parse_score(text: str, schema: Table) -> Score:
     except SettingsError as error:
         raise RequestError("score", "; ".join(error.problems)) from error
     for name in score.kinds:
-        find_column(schema, "score", name)
+        find_column(schema, "score", name)  # raises if the schema lacks the column
     return score

@@ -40,8 +40,10 @@ class StudyRow:
     @property
     def has_warning(self) -> bool:
         """Whether the study has warnings. The first of `notes` then gives their number."""
+        if self.details.study.terms_warning:
+            return True
         findings = self.details.findings
-        return bool(self.details.study.terms_warning or (findings and findings.warnings))
+        return bool(findings and findings.warnings)
 
     @property
     def name(self) -> str:
@@ -119,6 +121,7 @@ def _describe_state(details: StudyDetails) -> SummaryLine:
 
 
 def _find_answer(details: StudyDetails) -> Answer:
+    """Return a study's answer or, if it has none, how it ended or how far it has come."""
     status = details.status
     if details.findings is not None and details.findings.answer is not None:
         return details.findings.answer
@@ -136,6 +139,7 @@ def _find_answer(details: StudyDetails) -> Answer:
 
 
 def _list_notes(details: StudyDetails) -> Iterable[str | None]:
+    """Yield the remarks below a study's answer. The caller drops those that are None or empty."""
     study = details.study
     status = details.status
     findings = details.findings

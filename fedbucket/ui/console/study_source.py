@@ -45,7 +45,8 @@ class DraftSource:
 
     def is_about(self, label: str) -> bool:
         """Return whether the source describes the table `label`. An uploaded draft that names no table suits any."""
-        return label == self.table_label or (self.is_whole_study and not self.table_label)
+        suits_any_table = self.is_whole_study and not self.table_label
+        return suits_any_table or label == self.table_label
 
     @property
     def table_label(self) -> str:

@@ -118,7 +118,10 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         return y.astype(np.float64)
 
     def _fit(self, X: Any, y: Any, sites: Any, persons: Any, task: Literal["classification", "regression"]) -> None:
-        if (sites is None) == (self.n_sites is None):
+        """Run a local study on one frame of the inputs, the target, the sites and the persons, and keep its model."""
+        has_neither = sites is None and self.n_sites is None
+        has_both = sites is not None and self.n_sites is not None
+        if has_neither or has_both:
             raise UnusableInput("expected either fit(X, y, sites=…) with each row's site, or n_sites for random sites")
         frame = self._read_inputs(X, reset=True)
         check_consistent_length(frame, y, sites, persons)

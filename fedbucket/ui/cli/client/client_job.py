@@ -50,10 +50,11 @@ def command() -> None:
 
 
 def _run_rank(launch: Launch) -> None:
+    """Run one process under torchrun. Rank 0 answers the rounds, and the other ranks compute sums for it."""
     try:
         settings = client_from_environment(os.environ)
         group = join_ranks(launch, settings, os.environ)
-        if launch.rank:
+        if launch.rank != 0:
             # torchrun signals all ranks at once, and rank 0 needs the others until its next checkpoint.
             for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
                 handle_signal(number, lambda *_: None)
@@ -72,6 +73,7 @@ def _run_rank(launch: Launch) -> None:
 
 
 def _answer_rounds(is_shutting_down: Callable[[], bool], ranks: Ranks | None = None) -> None:
+    """Poll and answer for as long as the job should run. A pause or a failure raises SystemExit with its status."""
     with plain_errors():
         polling = JobPolling(os.environ, time.monotonic, time.sleep)
     with _open_downloads() as data:

@@ -97,6 +97,7 @@ def _open_model(path: Path, federation: str | None, run: str | None) -> _ModelTo
 
 
 def _open_run(client: ClientSettings, run: str, federation: str | None) -> _ModelToAdapt:
+    """Return a local run's newest model, with the key by which that run held out the client's rows."""
     folder = RunFolder(run_path(run))
     if (folder.path / "buckets").is_dir():
         store, name = parent_bucket(str(folder.path), federation)
@@ -116,6 +117,7 @@ def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Mode
 
 
 def _to_json(federation: str, personalized: Personalization, out: Path) -> dict[str, Any]:
+    """Return the output of --json."""
     scores = personalized.scores
     over_global = {}
     if scores:
@@ -140,6 +142,7 @@ def _to_json(federation: str, personalized: Personalization, out: Path) -> dict[
 
 
 def _describe(federation: str, personalized: Personalization, out: Path) -> str:
+    """Return the output for a terminal: the comparison on held-out rows, the notices, and the model's path."""
     model = personalized.model
     lines = wrap(f"{federation}, personalised on {model.rows:,} training rows: {model.strength}")
     if personalized.scores:

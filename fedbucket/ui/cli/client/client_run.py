@@ -79,7 +79,8 @@ def command(
     """
     if console and once:
         raise click.UsageError("expected --once or --console: the console stops when this command exits")
-    if (console_port or console_origin) and not console:
+    has_console_options = bool(console_port or console_origin)
+    if has_console_options and not console:
         raise click.UsageError("--console-port and --console-origin need --console")
     logging.basicConfig(format="%(asctime)s %(message)s")
     logging.getLogger("fedbucket").setLevel(logging.INFO)

@@ -168,10 +168,13 @@ def command(
 
 
 def _check_options(options: Mapping[str, Any]) -> None:
-    if options["show"] and (options["decline"] or options["yes"]):
+    has_decision_flag = options["decline"] or options["yes"]
+    if options["show"] and has_decision_flag:
         raise click.UsageError("--show decides nothing: leave out --yes and --decline")
-    if options["confirm_table"] and (options["show"] or options["decline"] or options["study"] is None):
-        raise click.UsageError("--confirm-table needs --study, and goes with neither --show nor --decline")
+    if options["confirm_table"]:
+        has_other_action = options["show"] or options["decline"]
+        if has_other_action or options["study"] is None:
+            raise click.UsageError("--confirm-table needs --study, and goes with neither --show nor --decline")
     sheet = options["sheet"]
     if sheet is not None and sheet.suffix not in {".html", ".htm"}:
         raise click.UsageError(f"--sheet: expected a file name that ends in .html, got {str(sheet)!r}")
@@ -280,7 +283,7 @@ def _ask_questions(review: Review, answers: _Answers) -> list[questions.Topic]:
 
 def _require_typed_name(question: str, study: str) -> None:
     """Raise ConsentRefused unless the person types the study's name. A mere "yes" could be typed out of habit."""
-    short_name = study.partition(".")[2]
+    _consortium, _, short_name = study.partition(".")
     typed = click.prompt(f"{question} If so, type its name, {short_name}", default="", show_default=False)
     if typed.strip() not in (study, short_name):
         raise ConsentRefused(f"nothing was recorded: expected the study's name, {short_name}")
@@ -321,7 +324,7 @@ def _print_review(review: Review, sheet: Path | None, is_full: bool) -> None:
     proposer = f", from {summary.coordinator}" if summary.coordinator else ""
     heading = f"{summary.kind} {review.settings.name}{proposer}, for {review.client}"
     for name, fact in {"Study": heading, **summary.facts}.items():
-        _print_wrapped(str(fact), f"  {name:<{_MARGIN}} ", 3 + _MARGIN)
+        _print_wrapped(str(fact), f"  {name:<{_MARGIN}} ", indent=_MARGIN + 3)  # the prefix has three more spaces
     for notice in summary.warnings:
         _print_wrapped(notice.line, "")
         echo_lines(notice.snippet_lines)

@@ -84,11 +84,17 @@ class CloudOptions:
             self.account, self.region, self.alert_emails, self.approvers, self.operators, self.timer_region
         )
 
+    @property
+    def has_any_option(self) -> bool:
+        """Whether the user has given any cloud option."""
+        return self != CloudOptions()
+
     def choose_record(self, root: Root, side: Side, consortium: str) -> Record | None:
         """Return the record of the Terraform root to work on. Return None if no root exists and none was asked for."""
         existing = root.read_record(side)
-        if existing is None and (self.finish or self.cloud is None):
-            if self != CloudOptions():
+        can_write_new_root = self.cloud is not None and not self.finish
+        if existing is None and not can_write_new_root:
+            if self.has_any_option:
                 raise click.UsageError(f"there is no Terraform root in {root.folder} yet: write one with --cloud")
             return None
         if self.finish and self not in (CloudOptions(finish=True), CloudOptions(finish=True, cloud=self.cloud)):
@@ -114,7 +120,8 @@ class CloudOptions:
             root.apply(auto_approve=self.auto_approve)
         elif not self.finish:
             if root.is_in_azure():
-                click.echo(f"Check `az version` first: before {AZURE_CLI[0]}.{AZURE_CLI[1]}, the apply never ends.")
+                major, minor = AZURE_CLI
+                click.echo(f"Check `az version` first: before {major}.{minor}, the apply never ends.")
             steps = [*root.list_commands(), f"{finishing} --finish"]
             click.echo("\n  ".join([f"Wrote {root.folder}. It is not applied yet. Review it, then run:", *steps]))
             return False

@@ -25,7 +25,7 @@ def find_root(parent: str | None, consortium: str | None, options: CloudOptions)
             return record.bucket, record.consortium, root
     if parent is None:
         raise click.UsageError("give --parent, or work in the folder in which `fedbucket invite --cloud` has finished")
-    if options != CloudOptions():
+    if options.has_any_option:
         raise click.UsageError(f"{root.folder} is not a Terraform root that `fedbucket invite` wrote for {parent}")
     return parent, consortium, None
 
@@ -42,7 +42,9 @@ def update_root(root: Root, cards: Mapping[str, dict[str, Any] | None], removed:
         else:
             root.write_card(client, card)
             click.echo(f"{client}: the next apply grants its permissions to the {describe_identity(card)}.")
-            if root.is_in_azure() and card["azure"] and card["inbox"] is None:
+            # A member in Azure gets no inbox if it is in another Entra tenant than the parent.
+            may_be_other_tenant = root.is_in_azure() and card["azure"] and card["inbox"] is None
+            if may_be_other_tenant:
                 click.echo(
                     f"If that is not your tenant, its application {card['azure']['audience']} gets them instead, and "
                     "applying needs the Entra role Cloud Application Administrator."

@@ -276,6 +276,7 @@ def write_card(card: Card, path: Path) -> Path:
 
 
 def _next_steps(draft: Draft, invitation: Invitation, card: Card, out: Path) -> Iterator[str]:
+    """Yield what a member on its own hardware does next: send the card, get access, and run the client."""
     client = shlex.quote(str(draft.path))
     yield f"Wrote {draft.path}. Back up the private state, but never the masking keys."
     for agreement in draft.settings.agreement:

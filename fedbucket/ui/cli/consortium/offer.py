@@ -81,7 +81,8 @@ def command(
     still needs your approval. Run the command again to declare another size. Without options, it lists your tables.
     """
     has_table_options = any([data, person, same_persons, examples, persons, new_ledger, budget, dataset])
-    if label is None and (has_table_options or retract):
+    changes_offer = has_table_options or retract
+    if label is None and changes_offer:
         raise click.UsageError("--table is missing: the name by which studies ask for the table")
     if retract and has_table_options:
         raise click.UsageError("--retract takes only --table, --consortium and --yes")

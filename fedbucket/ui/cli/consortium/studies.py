@@ -31,6 +31,9 @@ from fedbucket.studies.monitor.overview import (
 from fedbucket.ui.cli.naming import NamingCommand
 from fedbucket.ui.cli.terminal import plain_errors
 
+_STATE_WIDTH = 11  # characters of the longest state, "not started"
+_ROUNDS_WIDTH = 9
+
 
 @dataclass(frozen=True)
 class _Overview:
@@ -121,13 +124,14 @@ def _describe_budget(balance: Balance, further_studies: FurtherStudies | None) -
 
 
 def _format_table(studies: Sequence[StudyOverview]) -> Iterator[str]:
+    """Yield a heading and one line per study. The column of decisions appears only for a member."""
     names = [study.federation for study in studies]
     name_width = max(len(text) for text in ["study", *names])
     decisions = [study.decision for study in studies if study.decision]
     decision_width = max(len(text) for text in ["your decision", *decisions])
 
     def format_row(name: str, state: str, rounds: str, decision: str, outcome: str) -> str:
-        cells = [name.ljust(name_width), state.ljust(11), rounds.ljust(9)]
+        cells = [name.ljust(name_width), state.ljust(_STATE_WIDTH), rounds.ljust(_ROUNDS_WIDTH)]
         if decisions:
             cells.append(decision.ljust(decision_width))
         return "  ".join([*cells, outcome]).rstrip()

@@ -20,6 +20,6 @@ SAME_PERSONS = click.option(
 def confirm_same_persons(draft: Draft, is_confirmed: bool) -> None:
     """Ask a person to confirm that two tables identify the same persons, if the draft newly declares that."""
     saved_settings = read_client(draft.path) if draft.path.exists() else None
-    question = ask_about_persons(saved_settings, draft)
-    if question is not None:
-        confirm(escape_invisible(question), "--same-persons", is_confirmed, is_interactive())
+    question_text = ask_about_persons(saved_settings, draft)
+    if question_text is not None:
+        confirm(escape_invisible(question_text), "--same-persons", is_confirmed, is_interactive())

@@ -35,6 +35,7 @@ def command(source: str, port: int, no_browser: bool, origin: str | None, until_
     with plain_errors("console"):
         from fedbucket.ui.console.server import serve_console  # imports Flask
 
+        # Report an invalid URL or invalid settings before the server starts.
         if "://" in source:
             open_store(source)
         else:
@@ -62,8 +63,8 @@ def run_beside(client: Path, port: int, origin: str | None) -> Iterator[None]:
     options = ["--port", str(port), "--until-eof"]
     if origin:
         options += ["--origin", origin]
-    words = [sys.executable, "-P", "-m", "fedbucket", "console", str(client.absolute()), *options]
-    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
+    command_line = [sys.executable, "-P", "-m", "fedbucket", "console", str(client.absolute()), *options]
+    with subprocess.Popen(command_line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
         assert child.stdout is not None, "it is a pipe"
         announcement = child.stdout.readline()
         if not announcement:

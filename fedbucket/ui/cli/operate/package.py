@@ -58,14 +58,18 @@ def command(
     by its file or folder name. The task's own modules are included, and PyTorch is left out if all tasks use NumPy.
     Builds are reproducible. An Azure site needs --libraries, because Azure's remote build is limited to one minute.
     """
-    if tables and (tasks or requirements or encoders):
+    has_tasks_or_encoders = bool(tasks or encoders)
+    conflicts_with_tables = has_tasks_or_encoders or requirements is not None
+    if tables and conflicts_with_tables:
         raise click.UsageError(
             "--tables builds a package without PyTorch: leave out --task, --requirements and --encoders"
         )
-    builds_client = bool(tasks or tables or encoders)
-    if libraries and (cloud != "azure" or not builds_client):
+    builds_client = has_tasks_or_encoders or tables
+    builds_azure_client = cloud == "azure" and builds_client
+    if libraries and not builds_azure_client:
         raise click.UsageError("--libraries are for a site in Azure: expected azure, and a --task or --tables")
-    if requirements and (cloud != "gcp" or not (tasks or encoders)):
+    accepts_requirements = cloud == "gcp" and has_tasks_or_encoders
+    if requirements and not accepts_requirements:
         raise click.UsageError(
             "--requirements are for a site in Google Cloud: expected gcp, and a --task; for Azure hand them to "
             "deploy/azure-libraries.sh"
@@ -88,7 +92,7 @@ def command(
         click.echo(f"{parent} held libraries, and holds none now: add them again with --parent-libraries.", err=True)
     if client_loses_libraries:
         click.echo(f"{client} held libraries, and holds none now: add them again with --libraries.", err=True)
-    elif cloud == "azure" and builds_client and not libraries:
+    elif builds_azure_client and not libraries:
         problem = f"{client} has no libraries, and Azure's one-minute build may be too short to install them."
         echo_notice(Notice("cloud-setup", problem, remedy="Add --libraries, or deploy with `fedbucket join --cloud`."))
 

@@ -36,7 +36,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
     """
     with plain_errors():
         store, name = parent_bucket(run, federation)
-        if not can_read_rounds(store, name) or (is_client_file(run) and is_copy(store, name)):
+        if not _can_verify(run, store, name):
             raise AccessDenied(
                 f"{name} cannot be verified from here: only the coordinator can read all updates and rounds/"
             )
@@ -59,6 +59,14 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
             click.echo(f"{round_count} rounds, {bad_count} bad{pruned_note}")
         if bad_count:
             raise SystemExit(1)
+
+
+def _can_verify(run: str, store: Store, federation: str) -> bool:
+    """Return whether `store` is the parent bucket itself, and the caller may read its rounds."""
+    if not can_read_rounds(store, federation):
+        return False
+    is_members_copy = is_client_file(run) and is_copy(store, federation)
+    return not is_members_copy
 
 
 def _verify_model_file(run: str, store: Store, federation: str) -> Iterator[inspection.Verdict]:

@@ -95,6 +95,7 @@ def _to_json(audit: "Audited") -> dict[str, Any]:
 
 
 def _describe_audit(audit: "Audited", trials: int) -> str:
+    """Return one round's claimed ε, and the lower bound from each attack, for a terminal."""
     unit = format_guarantee(audit.unit, audit.adjacency, audit.delta)
     if audit.round:
         number, kind = audit.round

@@ -144,6 +144,7 @@ def _check_dp_sgd_options(unit: str) -> None:
 def _describe_dp_sgd(
     noise: StepNoise, target: float, delta: float, examples: int, weights: int | None, as_json: bool
 ) -> str:
+    """Return the noise of DP-SGD with its warnings, as JSON or as text. `target` is the ε of all steps."""
     warnings = noise.list_warnings(weights)
     if as_json:
         guarantee = {"unit": "example", "adjacency": "add-or-remove", "delta": delta, "epsilon": target}
@@ -194,6 +195,7 @@ def _list_noise_shares(
 
 
 def _describe_calibration(calibration: dict[str, Any]) -> str:
+    """Return the fields of the --json output as text, with warnings of a weak guarantee."""
     unit = format_guarantee(calibration["unit"], calibration["adjacency"], calibration["delta"])
     rounds = calibration["epsilon_by_round"]
     lines = [

@@ -132,6 +132,7 @@ def _summarize_member_ledgers(member: Member, planned: FederationSettings | None
 def _summarize_ledger(
     settings: ClientSettings, state: Store, federation: FederationSettings | None, without_dp: list[str]
 ) -> dict[str, Any]:
+    """Return a ledger's balance and charges as JSON fields, with a forecast for `federation` if that is given."""
     chain = Ledger(state, settings.dataset).chain()
     budget = settings.budget
     if budget is None:
@@ -150,6 +151,7 @@ def _summarize_ledger(
 
 
 def _describe_ledger(ledger: dict[str, Any]) -> str:
+    """Return the result of `_summarize_ledger` as text."""
     unit = format_guarantee(ledger["unit"], ledger["adjacency"], ledger["delta"])
     charged_rounds = Counter(charge["federation"] for charge in ledger["charges"])
     lines = [f"data set {ledger['dataset']!r} of {ledger['client']} ({unit})"]

@@ -113,6 +113,7 @@ def _check_federation(path: Path, fix: bool) -> tuple[dict[str, Any], list[str]]
 def _check_client(
     path: Path, federation: str | None, fix: bool, table: str | None = None
 ) -> tuple[dict[str, Any], list[str]]:
+    """Check the table or the task of the client.toml at `path`; return the findings for JSON and for the terminal."""
     client = read_client(path)
     settings = find_agreed_settings(path, client, federation)
     _refuse_script_study(settings)

@@ -98,6 +98,7 @@ def _describe_start(local: "LocalCloud", run: EmulatedRun) -> Iterator[str]:
 
 
 def _describe_end(local: "LocalCloud", run: EmulatedRun, summary: dict[str, Any]) -> Iterator[str]:
+    """Yield a finished run's results or, for a study that scripts trained, its ending and its files."""
     settings = local.federation.settings
     if settings.is_external:
         fields = parse_run_summary(summary)

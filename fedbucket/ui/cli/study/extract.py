@@ -92,6 +92,7 @@ def _choose_target(sql: Path, out: str | None) -> str:
 
 
 def _ask_for_database() -> "Database":
+    """Return the database that the environment names, or else prompt for it; raises FedbucketError in a script."""
     from fedbucket.tables.sql.database import Database
 
     url = os.environ.get(_URL_VARIABLE)

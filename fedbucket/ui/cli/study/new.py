@@ -186,7 +186,9 @@ def command(
     statistics`.
     """
     choice = _KINDS.choose(options, model)
-    if epsilon is not None and (no_privacy or not math.isfinite(epsilon)):
+    is_epsilon_invalid = epsilon is not None and not math.isfinite(epsilon)
+    has_both_privacy_options = epsilon is not None and no_privacy
+    if is_epsilon_invalid or has_both_privacy_options:
         raise click.UsageError("expected either --epsilon with a number, or --no-privacy")
     check_weight_options(click.get_current_context())
     if options.get("weights") is not None:
@@ -194,7 +196,8 @@ def command(
         return
 
     has_table_options = any([others, site_column, target, task, person, include, labels, units, noun])
-    has_privacy_for_cards = cards is not None and (epsilon or no_privacy)
+    has_privacy_option = bool(epsilon or no_privacy)
+    has_privacy_for_cards = cards is not None and has_privacy_option
     needs_tables = has_table_options or has_privacy_for_cards or not choice.is_default
     if first is None and needs_tables:
         raise click.UsageError("expected tables behind --from: fedbucket new NAME --from a.csv b.csv")
@@ -233,18 +236,20 @@ def command(
 
 def _check_source_options(options: dict[str, Any]) -> None:
     """Raise UsageError for an option that does not apply to tables, a template or cards, whichever were given."""
-    first = options["first"]
+    first_table = options["first"]
     cards = options["cards"]
     mechanism = options["mechanism"]
-    if sum(source is not None for source in (first, cards, options["template"])) > 1:
+    if sum(source is not None for source in (first_table, cards, options["template"])) > 1:
         raise click.UsageError("expected one of --from, --template and --deployed")
-    if mechanism and (first is not None or cards is not None):
+    creates_task = first_table is None and cards is None
+    if mechanism and not creates_task:
         raise click.UsageError("--mechanism applies to a task: leave out --from and --deployed")
     if options["sites"] and cards is not None:
         raise click.UsageError("the cards of --deployed name the sites: leave out --sites")
-    if options["masked"] is not None and first is None:
+    if options["masked"] is not None and first_table is None:
         raise click.UsageError("--secure-aggregation and --no-secure-aggregation need --from or --weights")
-    if options["sampling_probability"] is not None and (first is not None or options["epsilon"] is None):
+    can_sample = first_table is None and options["epsilon"] is not None
+    if options["sampling_probability"] is not None and not can_sample:
         raise click.UsageError("--sampling-probability needs --epsilon, and a task or --weights instead of --from")
     if mechanism and options["epsilon"] is None:
         raise click.UsageError("--mechanism needs --epsilon")

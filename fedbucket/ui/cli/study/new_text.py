@@ -65,7 +65,7 @@ def format_task_study(file: Path, template: TaskTemplate | None) -> Iterator[str
     yield from format_summary(headline, {name: value for name, value in fields.items() if value})
     if settings.guarantee is not None:
         yield from format_notices(list_study_notices(settings))
-    if settings.guarantee is None and (template is None or template.private):
+    elif template is None or template.private:  # the task also has settings for differential privacy
         yield "For differential privacy, create it with --epsilon 4."
     if template is not None and template.needs:
         yield f"The task needs more packages: {template.needs}"

@@ -77,10 +77,11 @@ def command(
     Exits with 0 if the run finished and every site contributed to some round, with 4 if some site never did, and with 1
     after an error or three void rounds in a row.
     """
-    if charge_ledgers and (simulate or seeds or emulators):
+    if charge_ledgers and any([simulate, seeds, emulators]):
         raise click.UsageError("--charge-ledgers cannot be combined with --simulate, --seeds or --emulators")
     if emulators:
-        if simulate or no_baselines or changed or rounds or seeds or verbose:
+        has_unsupported_option = any([simulate, no_baselines, changed, rounds, seeds, verbose])
+        if has_unsupported_option:
             raise click.UsageError("--emulators can be combined only with --out, --init, --chaos and --json")
         run_on_emulators(federation, emulators, out, init, chaos, as_json)
         return

@@ -132,7 +132,8 @@ def command(
         raise click.UsageError("--from needs --name for the new study")
     if choice.earlier_study is not None:
         earlier, model = choice.earlier_study
-        name = name or f"{earlier.rpartition('.')[2]}-{model}"
+        _consortium, _, earlier_name = earlier.rpartition(".")
+        name = name or f"{earlier_name}-{model}"
         purpose = purpose or choice.request_class.suggest_purpose(earlier)
     request = StudyRequest(
         name=name,

@@ -96,19 +96,23 @@ def command(
 
 
 def _check_options(options: Mapping[str, Any]) -> None:
+    """Raise UsageError for options that contradict each other."""
     parent = options["parent"]
     only_counts = options["only_counts"]
     asks_for_means = options["means"] or options["by"]
-    has_one_source = (options["federation"] is None) != (parent is None)
-    if not has_one_source or (options["study"] and not parent):
+    num_sources = sum(source is not None for source in (options["federation"], parent))
+    has_study_without_parent = options["study"] and not parent
+    if num_sources != 1 or has_study_without_parent:
         raise click.UsageError("expected either FEDERATION, or --parent URL with an optional --study")
-    if parent and (asks_for_means or options["per_site"] or only_counts):
+    chooses_figures = asks_for_means or options["per_site"] or only_counts
+    if parent and chooses_figures:
         raise click.UsageError(
             "a finished study cannot be regrouped: propose one with `start --statistics --by COLUMN`"
         )
     if only_counts and asks_for_means:
         raise click.UsageError("--counts takes neither --means nor --by")
-    if options["only_forecast"] and (parent or only_counts or options["as_json"]):
+    conflicts_with_forecast = parent or only_counts or options["as_json"]
+    if options["only_forecast"] and conflicts_with_forecast:
         raise click.UsageError("--forecast takes none of --parent, --counts and --json")
 
 
