@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedbucket.protocol.errors import BlockLost
-from fedbucket.tables.blocks.plan import RowPlan
+from fedbucket.tables.blocks.plan import WORD_BYTES, RowPlan
 from fedbucket.tables.blocks.scratch import open_private
 from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.left_out import LeftOut
@@ -62,7 +62,7 @@ class BlockFile(NamedTuple):
         def next_column(dtype: type[Any]) -> NDArray[Any]:
             nonlocal words
             array: NDArray[Any] = words.view(dtype)[:count]
-            used_words = math.ceil(array.nbytes / 8)  # each column is padded to whole words
+            used_words = math.ceil(array.nbytes / WORD_BYTES)  # each column is padded to whole words
             words = words[used_words:]
             return array
 
@@ -87,7 +87,7 @@ def write_block(path: Path, rows: Columns, training: int) -> BlockInfo:
     checksum = 0
     with open_private(unfinished) as file:
         for array in arrays:
-            padding = bytes(-array.nbytes % 8)  # to whole words
+            padding = bytes(-array.nbytes % WORD_BYTES)
             data = array.tobytes() + padding
             size += file.write(data)
             checksum += int(np.frombuffer(data, np.uint64).sum())
@@ -99,7 +99,7 @@ def write_block(path: Path, rows: Columns, training: int) -> BlockInfo:
         training_units=float(rows.weights[:training].sum()),
         held_out_units=float(rows.weights[training:].sum()),
         size=size,
-        checksum=checksum % 2**64,
+        checksum=checksum % 2**64,  # wraps around like the reader's sum in uint64
     )
 
 

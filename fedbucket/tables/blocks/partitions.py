@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from fedbucket.tables.blocks.files import BlockInfo, describe_loss, write_block
-from fedbucket.tables.blocks.plan import FIRST_CELL, IS_HELD_OUT, OWN_PERSON, PERSON, STATUS, RowPlan
+from fedbucket.tables.blocks.plan import FIRST_CELL, IS_HELD_OUT, OWN_PERSON, PERSON, STATUS, WORD_BYTES, RowPlan
 from fedbucket.tables.blocks.scratch import open_private
 from fedbucket.tables.formats.reading import Block
 from fedbucket.tables.rows.columns import Columns, code_persons, person_weights
@@ -36,11 +36,12 @@ class Partition(NamedTuple):
     def read(self, size: int) -> Iterator[Words]:
         """Yield the records in their order, `size` at a time; raises BlockLost."""
         width = self.plan.record_width
-        if not self.path.is_file() or self.path.stat().st_size != 8 * width * self.rows:
+        record_bytes = WORD_BYTES * width
+        if not self.path.is_file() or self.path.stat().st_size != record_bytes * self.rows:
             raise describe_loss(self.path, "it is missing or incomplete")
         for start in range(0, self.rows, size):
             count = min(size, self.rows - start)
-            yield np.fromfile(self.path, np.uint64, count * width, offset=8 * width * start).reshape(count, width)
+            yield np.fromfile(self.path, np.uint64, count * width, offset=record_bytes * start).reshape(count, width)
 
     def read_pieces(self) -> Iterator[Words]:
         """Yield the records of a partition that groups identical rows, after deciding which are held out."""

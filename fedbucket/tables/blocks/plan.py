@@ -18,6 +18,7 @@ PERSON = 2
 OWN_PERSON = 3
 FIRST_CELL = 4
 
+WORD_BYTES = 8
 _FORMAT_VERSION = 1  # the version of the block files; a change makes every client rebuild them
 
 
@@ -95,4 +96,4 @@ class RowPlan:
     @property
     def disk_per_row(self) -> int:
         """The most bytes that a row takes during a build, when it may be in both a partition and a block."""
-        return 2 * 8 * self.record_width
+        return 2 * WORD_BYTES * self.record_width

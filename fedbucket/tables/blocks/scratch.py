@@ -214,7 +214,8 @@ def _delete_if_own(folder: Path) -> None:
 
 def _is_private(root: Path) -> bool:
     status = root.lstat()
-    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not status.st_mode & 0o077
+    is_open_to_others = status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not is_open_to_others
 
 
 def _lock_for_use(folder: Path) -> BinaryIO:

@@ -40,6 +40,7 @@ def _count_in_steps(source: str | Path) -> Iterator[int]:
 
 
 def _count_shard(shard: Path, declared: FileFormat) -> Iterator[int]:
+    """Yield a file's number of rows or lines piece by piece, so that the caller can stop early."""
     kind = detect_kind(shard)
     if kind == "text":
         with open_bytes(shard) as file:

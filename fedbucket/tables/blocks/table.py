@@ -220,7 +220,7 @@ def _draw_persons(rows: Columns, share: float, first_row: int) -> Columns:
         units = first_row + np.arange(len(rows))
         if rows.own_persons is not None:  # negative row numbers cannot collide with the persons' codes
             units = np.where(rows.own_persons == 0, -units, rows.own_persons)
-    uniform = hash_rows_by_key([units], b"sample") / 2.0**64
+    uniform = hash_rows_by_key([units], b"sample") / 2.0**64  # scales a 64-bit hash to 0…1
     return rows.take(np.flatnonzero(uniform <= share))
 
 

@@ -81,7 +81,8 @@ class OutcomeLosses:
         detail = f"{_percent(loss)} of the rows with {outcome} are left out, and {_percent(other_loss)} of the others"
         table = self._table
         remedy = _REMEDY
-        if table.survival or (table.validation and table.validation.time):
+        has_follow_up_time = table.survival or (table.validation and table.validation.time)
+        if has_follow_up_time:
             remedy += " A censored row needs the time of its last follow-up."
         sentence = f"Which rows are left out{where} depends strongly on the outcome, which biases the result."
         yield Notice("biased-exclusion", sentence, f"{detail}{_name_causes(self._gaps, self.lost)}.", remedy)

@@ -2,6 +2,9 @@
 
 The result can depend on a single cell, so it must stay at the site. A deployed client never computes it. The parent
 sees the outcome of `join` and `approve`, so under differential privacy these commands use the module `verdict` instead.
+
+A *loss* is a description of how a column's cells would be unusable. A *stray* is a text that is not an agreed level, a
+number or a date.
 """
 
 from collections import Counter
@@ -24,6 +27,7 @@ from fedbucket.wording import capitalize_first, count
 FREQUENT = 20  # a value or a fault no longer counts as rare from this many rows
 # An unknown class with this many times the rows of an agreed class is probably a different spelling of that class.
 _MISSPELLING_RATIO = 10
+_MIN_CLASS_ROWS = 5  # a stray outcome may be a misspelled class if it has this many rows, or a tenth of all outcomes
 
 
 @dataclass(frozen=True)
@@ -165,6 +169,7 @@ def list_losses(checked: Checked, table: Table) -> Iterator[tuple[str, str]]:
 
 
 def _describe_loss(checked: Checked, table: Table, name: str) -> str | None:
+    """Return why many or essential values of a column are unusable, with the remedy; None if there is no such loss."""
     column = table.columns[name]
     counts = checked.columns[name]
     strays = checked.strays.get(name, {})
@@ -172,7 +177,8 @@ def _describe_loss(checked: Checked, table: Table, name: str) -> str | None:
     invalid = counts.outside + counts.unreadable
     if name in table.non_negative and invalid:
         return f"{invalid} values are negative or not numbers: correct them, or declare `missing` codes"
-    if name == table.risk_column and (counts.outside >= FREQUENT or 2 * counts.outside > present):
+    has_many_outside = counts.outside >= FREQUENT or 2 * counts.outside > present
+    if name == table.risk_column and has_many_outside:
         return f"{counts.outside} values are no risks from 0 to 1: for percentages, declare `factor = 0.01`"
     if table.survival is not None and name == table.outcome and strays:
         return f"has unknown event codes, such as {_quote_strays(strays)}: correct them, or declare their `levels`"
@@ -201,7 +207,7 @@ def _describe_lost_levels(checked: Checked, table: Table, name: str, column: Cat
         if name in table.include:  # a class that the criteria exclude is not lost
             included = table.include[name].one_of or ()
             empty_classes = [level for level in empty_classes if level in included]
-        could_be_a_class = max(strays.values()) >= min(5, present / 10)
+        could_be_a_class = max(strays.values()) >= min(_MIN_CLASS_ROWS, present / 10)
         if empty_classes and could_be_a_class:
             return f"no row has the class {empty_classes[0]!r}, and rows with {examples} would be left out: {advice}"
         lost_rows = sum(strays.values())
@@ -239,6 +245,7 @@ def _find_broad_losses(checked: Checked, table: Table, losses: dict[str, str]) -
 
 
 def _loses_many_rows(checked: Checked, table: Table, name: str) -> bool:
+    """Return whether a column's loss is serious, and affects at least `FREQUENT` rows."""
     column = table.columns[name]
     counts = checked.columns[name]
     strays = checked.strays.get(name, {})
@@ -256,7 +263,8 @@ def _loses_many_rows(checked: Checked, table: Table, name: str) -> bool:
     class_sizes = [checked.classes[column.levels[index]] for index in table.included_levels(name)]
     lacks_class = max(strays.values(), default=0) > _MISSPELLING_RATIO * min(class_sizes)
     loses_most = counts.is_mostly_unfit(checked.rows) and name not in table.include
-    return counts.outside >= FREQUENT and (lacks_class or loses_most or table.survival is not None)
+    is_serious = lacks_class or loses_most or table.survival is not None  # an unknown event code is never harmless
+    return counts.outside >= FREQUENT and is_serious
 
 
 def _describe_unfit(column: Numeric | Date, unreadable: str) -> str:

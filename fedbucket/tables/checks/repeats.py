@@ -2,6 +2,8 @@
 
 ε protects one unit, so a person who spans several units has weaker protection. The columns are guessed from their names
 and values. The result only informs the person who reviews a study, and stays at the site.
+
+All thresholds in this module are heuristics.
 """
 
 import re
@@ -42,6 +44,11 @@ _ATTRIBUTE_COLUMNS = 50  # a person's fixed attributes are sought among this man
 _MAX_IDENTIFIER_LENGTH = 128  # characters
 _MAX_SERIAL_DIGITS = 29
 _MIN_LONG_SERIAL = 1000  # serial numbers that do not count from 1 are expected to have at least four digits
+# Whole numbers that all lie within these limits are taken for years.
+_FIRST_YEAR = 1850
+_LAST_YEAR = 2100
+_EVEN_DISPERSION = 0.25  # values repeat evenly if the variance of their repeats is below this share of the mean
+_MIN_RETURN_SHARE = 0.25  # how often an attribute must return to an earlier value, per step to the next identifier
 
 Codes = NDArray[np.integer]  # a column of the first block, with a number for each distinct value
 
@@ -165,7 +172,7 @@ def _read_candidates(
 ) -> dict[str, list[str]]:
     """Read the column `unit`, and the columns that may be identifiers by their first block. Missing cells are "".
 
-    Unless `is_whole`, only the first rows are read.
+    Unless `is_whole`, only the first rows are read, up to a third of the values that a sample may have.
     """
     candidates = [name for name in names if _may_identify(name, _list_keys(first.columns[name], source))]
     if not candidates:
@@ -201,6 +208,13 @@ def _may_identify(name: str, cells: Sequence[str]) -> bool:
 
 
 def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
+    """Return whether a column holds identifiers, judging by its name and then by the form of its values.
+
+    Args:
+        counts: how many protected units have each value.
+        cells: the values in the file's order, once per unit.
+        attributes: the leading columns, in which the rows of one person may agree.
+    """
     if names_person(name) and len(counts) > 2:
         return True
     is_plain_category = len(counts) < _MANY_VALUES and len(counts) ** 2 < counts.total()
@@ -216,7 +230,9 @@ def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attr
     prefixes = {re.sub(r"\d+", "", text) for text in sample}  # identifiers have few prefixes, and diagnosis codes many
     max_prefixes = 4 if _repeat_evenly(counts) else 2
     is_series = len(prefixes) <= max_prefixes
-    return _are_mostly(sample, _TOKEN.fullmatch) or (is_series and _are_mostly(sample, _CODE.fullmatch))
+    if _are_mostly(sample, _TOKEN.fullmatch):
+        return True
+    return is_series and _are_mostly(sample, _CODE.fullmatch)
 
 
 def _are_mostly(texts: Sequence[str], has_form: Callable[[str], object]) -> bool:
@@ -228,23 +244,25 @@ def _are_serial_numbers(counts: Counter[str], cells: Sequence[str], attributes: 
     numbers = sorted(map(int, counts))
     low = numbers[0]
     high = numbers[-1]
-    are_years = low >= 1850 and high <= 2100
+    are_years = low >= _FIRST_YEAR and high <= _LAST_YEAR
     are_mostly_round = 2 * sum(number % 10 == 0 for number in numbers) > len(numbers)
     if are_years or are_mostly_round:
         return False
     if len(counts) >= _MANY_VALUES and _determine_an_attribute(cells, attributes):
         return True
+
     is_consecutive = len(numbers) >= _MIN_FORM_SHARE * (high - low + 1)
     present = [cell for cell in cells if cell]
     runs = 1 + sum(before != after for before, after in pairwise(present))
-    is_grouped = len(counts) >= _MIN_FORM_SHARE * runs
+    is_grouped = len(counts) >= _MIN_FORM_SHARE * runs  # equal values are mostly in adjacent rows
     is_balanced = len(set(counts.values())) == 1 or _repeat_evenly(counts)
     if is_consecutive:
         counts_from_one = low <= 1 and (is_grouped or is_balanced)
         return low >= _MIN_LONG_SERIAL or counts_from_one
     repeats_often = len(counts) <= _MIN_FORM_SHARE * counts.total()
     is_sparse = high - low > max(20 * counts.total(), 10_000)  # so that values would rarely repeat by chance
-    return repeats_often and (is_sparse or _repeat_evenly(counts) or (is_grouped and low >= _MIN_LONG_SERIAL))
+    is_grouped_serial = is_grouped and low >= _MIN_LONG_SERIAL
+    return repeats_often and (is_sparse or _repeat_evenly(counts) or is_grouped_serial)
 
 
 def _repeat_evenly(counts: Counter[str]) -> bool:
@@ -253,7 +271,7 @@ def _repeat_evenly(counts: Counter[str]) -> bool:
     Repeats that arise by chance have a variance of about their mean, or more.
     """
     repeats = np.array(list(counts.values())) - 1
-    return bool(repeats.sum() >= _MANY_VALUES and repeats.var() < repeats.mean() / 4)
+    return bool(repeats.sum() >= _MANY_VALUES and repeats.var() < _EVEN_DISPERSION * repeats.mean())
 
 
 def _determine_an_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
@@ -276,6 +294,6 @@ def _determine_an_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -
         if changes[is_repeat].any():
             continue
         returns = changes.sum() - len(np.unique(values))
-        if returns >= (~is_repeat).sum() / 4:
+        if returns >= _MIN_RETURN_SHARE * (~is_repeat).sum():
             return True
     return False

@@ -83,7 +83,8 @@ def skipping_malformed(source: str | Path) -> Source:
 
 def has_too_many_malformed(malformed: int, rows: int) -> bool:
     """Return whether so many lines, more than a quarter, are malformed that the file is not what was declared."""
-    return malformed >= FREQUENT and 3 * malformed > rows
+    lines = rows + malformed
+    return malformed >= FREQUENT and 4 * malformed > lines
 
 
 def _assess_strictly(source: str | Path, table: Table, checked: Checked) -> Fitness:

@@ -148,6 +148,7 @@ def _resolve_ambiguous_numbers(
         return
     separator = detection.survey.separator
     proven_marks = evidence.keys() & {".", ","}
+    # Only a file with semicolons casts doubt on the point in 1.234. The comma in 1,234 is doubtful in any file.
     is_unclear = has_no_clue and (separator == ";" or "," in ambiguous)
     if len(proven_marks) == 2 or is_unclear:
         guess = "," if separator == ";" and "," in ambiguous else "."
@@ -164,7 +165,8 @@ def _resolve_ambiguous_numbers(
 
     old_mark = thousands_mark(original, name, separator)
     new_mark = thousands_mark(detection.declared, name, separator)
-    if old_mark != new_mark and (old_mark in ambiguous or new_mark in ambiguous):
+    affects_ambiguous_cells = old_mark in ambiguous or new_mark in ambiguous
+    if old_mark != new_mark and affects_ambiguous_cells:
         detection.is_needed = True
 
 

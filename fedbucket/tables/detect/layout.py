@@ -23,14 +23,14 @@ _MAX_FOOTER_LINES = 3
 
 def detect_header(source: Source, agreed: Sequence[str] = ()) -> Source:
     """Return the source with its sheet, title lines and row names declared. Existing declarations are kept."""
-    path = list_shards(Path(source))[0]
+    first_shard = list_shards(Path(source))[0]
     declared = source.declared
-    kind = detect_kind(path)
+    kind = detect_kind(first_shard)
     detected = dict[str, Any]()
     if kind == "workbook":
-        detected = _find_sheet(path, declared, agreed)
+        detected = _find_sheet(first_shard, declared, agreed)
     elif kind == "text":
-        detected = _find_header(_split_first_lines(path, declared))
+        detected = _find_header(_split_first_lines(first_shard, declared))
     changes = {name: value for name, value in detected.items() if name not in declared.model_fields_set}
     return Source.of(source, declared.model_copy(update=changes))
 
@@ -162,7 +162,8 @@ def _list_alternatives(source: Source) -> Iterator[Source]:
 
     `quoting = false` is tried before `multiline = true`, under which a stray quotation mark can swallow whole rows.
     """
-    if detect_kind(list_shards(Path(source))[0]) != "text":
+    first_shard = list_shards(Path(source))[0]
+    if detect_kind(first_shard) != "text":
         return
     footer = {"skip_malformed": True}
     for change in ({"quoting": False}, {"multiline": True}, footer, {"multiline": True} | footer):

@@ -17,6 +17,7 @@ from fedbucket.tables.formats.raw import BLOCK_ROWS, Indices, RawColumn, RawTabl
 
 _BLOCK_BYTES = 2**25  # bytes of Parquet that are decoded at a time
 _CACHED_BYTES = 2**17  # bytes of CSV that are parsed at a time, so that they stay in the CPU cache
+_MIN_PARSED_LINES = 256  # for wide rows, those bytes are increased to about this many lines
 _BUFFER_BYTES = 2**16  # per column of Parquet; without a buffer, a whole row group is read at once
 _TICKS_PER_DAY = {"s": 86_400, "ms": 86_400e3, "us": 86_400e6, "ns": 86_400e9}
 _MAX_DECLARED_LEVELS = 10_000
@@ -48,6 +49,7 @@ class ArrowText(ArrowColumn):
         return texts, encoded.indices.to_numpy().astype(np.intp)
 
     def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
+        """Return the numbers that Arrow can parse, NaN elsewhere, and the indices of the other non-empty cells."""
         cells = self._without_oversized()
         values = None
         if thousands != ".":
@@ -136,7 +138,7 @@ def split_lines(text: str, separator: str, quoting: bool, width: int, places: Se
     used = [names[place] for place in dict.fromkeys(places)]
     # Arrow refuses a row that is longer than a block. The caller then splits the lines itself.
     first_line_bytes = data.find(b"\n")
-    block_size = max(_CACHED_BYTES, min(256 * first_line_bytes, len(data) + 1))
+    block_size = max(_CACHED_BYTES, min(_MIN_PARSED_LINES * first_line_bytes, len(data) + 1))
     quote = '"' if quoting else False
     try:
         table = csv.read_csv(
@@ -177,6 +179,7 @@ def open_parquet(path: Path) -> RawTable:
     from pyarrow import parquet
 
     def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
+        """Yield the columns at the indices `places`, block by block, and report the progress to `advance`."""
         wanted = [names[place] for place in places]
         rows_read = 0
         try:
@@ -242,6 +245,7 @@ def _choose_block_rows(metadata: Any, wanted: set[str]) -> int:
 
 
 def _wrap_column(cells: Any) -> RawColumn:
+    """Wrap an Arrow array as numbers, durations or text. A nested value becomes the name of its type."""
     if pa.types.is_dictionary(cells.type):
         cells = cells.dictionary_decode()
     kind = cells.type

@@ -73,7 +73,7 @@ def _parse_formatted_number(text: str) -> float:
         return math.nan
 
 
-@lru_cache(2**16)
+@lru_cache(maxsize=2**16)
 def _parse_day(text: str, form: str | None) -> float:
     try:
         if form:

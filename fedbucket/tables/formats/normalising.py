@@ -130,6 +130,7 @@ def parse_number(cell: str, thousands: str = ",") -> float:
     sign, digits, exponent = _split_number(cell)
     ambiguous = _AMBIGUOUS.fullmatch(digits)
     grouped = _GROUPED.fullmatch(digits)
+    # The mark in 1,234 is a decimal mark if an exponent follows, or if the file groups digits with another mark.
     is_decimal = ambiguous is not None and (bool(exponent) or ambiguous["mark"] != thousands)
     if grouped and not is_decimal:
         whole = grouped["whole"].replace(grouped["mark"], "")
@@ -195,6 +196,7 @@ def parse_day(cell: str, form: str | None = None) -> float:
 
 
 def _parse_date(cell: str, form: str | None) -> date | None:
+    """Try an ISO date, Excel's day number, three parts in a known order, and `strptime`; may raise ValueError."""
     text = fold_text(cell)
     iso = _ISO.match(text)
     if iso and (iso["mark"] or not form):  # a declared format decides what eight bare digits mean
@@ -221,13 +223,15 @@ def _arrange_date(parts: re.Match[str], form: str | None) -> date | None:
     """Decide which of three parts are the day, the month and the year; None if their order is unknown."""
     first, mark, second, third = parts.groups()
     declared = _read_field_order(form or "")
-    if len(first) == 4 and first.isdigit():
+    starts_with_year = len(first) == 4 and first.isdigit()
+    is_dotted_with_year = mark.startswith(".") and len(third) == 4  # such as 31.12.2026
+    if starts_with_year:
         order = "ymd"
     elif first in _MONTHS:
         order = "mdy"
-    elif len(declared) == 3:
+    elif len(declared) == len("dmy"):
         order = declared
-    elif second in _MONTHS or (mark.startswith(".") and len(third) == 4):
+    elif second in _MONTHS or is_dotted_with_year:
         order = "dmy"
     else:
         return None

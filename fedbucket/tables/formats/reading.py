@@ -104,6 +104,7 @@ def read_text_blocks_to_score(
 def _read_blocks(
     path: Path, table: _OpenTable, size: int, wanted: Sequence[str] | None, kept: Sequence[str] = ()
 ) -> Iterator[tuple[Block, Block]]:
+    """Yield `size` rows at a time: the `wanted` columns with decimal points, and the `kept` columns as written."""
     names, rows, has_decimal_commas = table
     positions = {name: index for index, name in enumerate(names)}
     wanted = names if wanted is None else wanted
@@ -150,12 +151,14 @@ def _open_table(path: Path, wanted: Sequence[str] | None = None, every_row: bool
     other_format = match_signature(head, _OTHER_FORMATS)
     if head.lstrip().startswith((b"{", b"[")):
         other_format = "JSON"
-    if other_format or (b"\0" in head and encoding != "utf-16"):
+    is_binary = b"\0" in head and encoding != "utf-16"
+    if other_format or is_binary:
         raise TaskError(f"{path}: expected a CSV or Parquet file, got {other_format or 'binary data'}: save it as CSV")
     return _open_text(path, encoding, every_row)
 
 
 def _open_text(path: Path, encoding: str, every_row: bool) -> _OpenTable:
+    """Open a CSV file with the separator that splits its header into the most names, and check those names."""
     headers = {separator: _read_header(path, encoding, separator) for separator in _SEPARATORS}
     separator = max(_SEPARATORS, key=lambda candidate: len(headers[candidate]))
     names = [name.strip() or default_column_name(place) for place, name in enumerate(headers[separator], start=1)]

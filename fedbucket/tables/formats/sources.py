@@ -122,6 +122,7 @@ def detect_kind(path: Path) -> str:
         raise TaskError(f"{path}: expected a table file: {error.strerror or error}") from error
     if head.startswith(b"SQLite format 3"):
         raise TaskError(f"{path}: expected a table file, got a database: export the table as Parquet or CSV")
+    # A CSV header may start with PAR1 too, so a .csv file must also have the first byte of a Parquet page header.
     if head.startswith(b"PAR1\x15") or (head.startswith(b"PAR1") and path.suffix.lower() != ".csv"):
         return "parquet"
     if path.suffix.lower() in workbooks.STATISTICAL:
@@ -175,9 +176,9 @@ def _read_partitions(folder: Path, shard: Path) -> dict[str, str]:
 def read_names(source: str | Path) -> list[str]:
     """Return the column names of a table, followed by the names of its Hive partitions."""
     path = Path(source)
-    shard = list_shards(path)[0]
-    names = open_file(shard, declaration_of(source)).names
-    return names + [name for name in _read_partitions(path, shard) if name not in names]
+    first_shard = list_shards(path)[0]
+    names = open_file(first_shard, declaration_of(source)).names
+    return names + [name for name in _read_partitions(path, first_shard) if name not in names]
 
 
 def require_header(source: str | Path, wanted: Sequence[str]) -> None:
@@ -247,6 +248,7 @@ def _read_shard(
     skipped: list[Skipped] | None,
     advance: Advance,
 ) -> Iterator[RawBlock]:
+    """Yield the wanted columns of one file of the table at `path`. A Hive partition becomes a constant column."""
     table = open_file(shard, declared)
     partitions = {name: value for name, value in _read_partitions(path, shard).items() if name not in table.names}
     header = [*table.names, *partitions]

@@ -84,6 +84,7 @@ def read_rows(path: str | Path, table: Table) -> Rows:
 
 @lru_cache(_CACHED_FILES)
 def _read_rows(path: str, cache_key: object, table_json: bytes, format_json: bytes) -> Rows:
+    """Read and encode a file. The settings are JSON, so that they can be hashed; `cache_key` changes with the file."""
     table = Table.from_bytes(table_json, "[table]")
     source = Source.of(path, FileFormat.from_bytes(format_json, "[file]"))
     splitter = Splitter(table, source)

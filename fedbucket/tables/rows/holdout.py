@@ -81,7 +81,8 @@ def _pack_rows(columns: Sequence[NDArray[Any]], indices: Words | None = None) ->
         if indices is not None:
             words.append(indices[part])
         rows = np.ascontiguousarray(np.column_stack(words), "<u8")
-        one_value_per_row = rows.view(f"V{8 * len(words)}")
+        row_bytes = rows.itemsize * len(words)
+        one_value_per_row = rows.view(f"V{row_bytes}")
         yield from one_value_per_row.ravel().tolist()
 
 

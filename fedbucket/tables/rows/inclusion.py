@@ -92,6 +92,7 @@ def _parse_condition(table: Table, condition: str) -> tuple[str, dict[str, Any]]
 
 
 def _parse_levels(column: Category, sign: str, text: str) -> tuple[str, ...]:
+    """Return the levels that a condition admits. A negated condition never admits the empty level."""
     if sign not in ("=", "!=", "in", "not in"):
         raise ValueError("the column is a category: expected =, !=, in or not in")
     entries = [text]

@@ -167,6 +167,7 @@ def parse_identifiers(raw: RawColumn, codes: Set[str] = frozenset()) -> ParsedCe
 
 
 def _parse_numbers(raw: RawColumn, thousands: str, codes: set[str]) -> ParsedCells:
+    """Parse the plain numbers all at once, and the other texts one by one. `codes` are the missing-value codes."""
     values, unparsed_rows = raw.plain_numbers(thousands)
     missing = np.isnan(values)
     if len(unparsed_rows):

@@ -63,7 +63,8 @@ def propose_target(file: Path, name: str, counts: ValueCounts, task: str | None 
         )
     numbers = find_number_range(counts)
     is_continuous = distinct > _MAX_INTEGER_CLASSES or any(cell_to_number(text) % 1 for text in counts.words)
-    if numbers and (task == "regression" or (task is None and is_continuous)):
+    is_regression = task == "regression" or (task is None and is_continuous)
+    if numbers and is_regression:
         return {"kind": "numeric", "range": numbers}
     if distinct > MAX_CLASSES:
         raise RequestError(
@@ -103,8 +104,10 @@ def propose_input(
     if distinct < 2:
         return "has one value only" if distinct else "is empty"
     is_measured = are_measurements(counts.words) or is_measurement(name, counts, files)
-    is_named = (is_identifier_name(name) and not is_measured) or name == default_column_name(1)
-    if distinct > counts.present / 10 and distinct > MIN_EVIDENCE and is_named:
+    is_unnamed_first_column = name == default_column_name(1)  # as an exported index is
+    has_identifier_name = is_identifier_name(name) and not is_measured
+    has_many_values = distinct > counts.present / 10 and distinct > MIN_EVIDENCE
+    if has_many_values and (has_identifier_name or is_unnamed_first_column):
         return "is an identifier, by its name"
     if not is_measured and holds_identifiers(name, list(counts.words)):
         return "is an identifier"
@@ -122,6 +125,7 @@ def propose_input(
 
 
 def _propose_category(counts: ValueCounts, *, is_requested: bool) -> dict[str, Any] | str:
+    """Return a category's settings with the levels that may be published, or the reason to ignore the column."""
     distinct = len(counts.words)
     if distinct == counts.present and distinct > MIN_EVIDENCE:
         return "is an identifier, or free text: it has another value in each row"
@@ -133,8 +137,9 @@ def _propose_category(counts: ValueCounts, *, is_requested: bool) -> dict[str, A
     max_levels = None if is_requested else MAX_LEVELS
     frequent = dict(counts.words.most_common(max_levels))
     common = [text for text in counts.common() if not text or text in frequent]
-    others = sum(counts.holders(text) for text in counts.words.keys() - common)
-    if not any(common) or (len(common) == 1 and others < MIN_PERSONS):
+    other_holders = sum(counts.holders(text) for text in counts.words.keys() - common)
+    is_nearly_constant = len(common) == 1 and other_holders < MIN_PERSONS
+    if not any(common) or is_nearly_constant:
         return f"has fewer than two values that {MIN_PERSONS} persons share"
     return {"kind": "category", "levels": common}
 

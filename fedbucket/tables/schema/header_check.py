@@ -53,6 +53,7 @@ def _is_frequent_level(text: str, counts: ValueCounts) -> bool:
 
 
 def _looks_like_cell(name: str, counts: ValueCounts) -> bool:
+    """Return whether a name resembles its column's cells: as a frequent level, a nearby number or a digit pattern."""
     if _is_frequent_level(name, counts):
         return True
     value = cell_to_number(name)

@@ -118,6 +118,7 @@ def propose(
     persons = None
     if person != "":
         persons = find_persons(sites, [name for name in names if name != target], person)
+    # Use a person column if the user named it, or if some person has several rows.
     person_column = None
     if persons is not None and (person or persons.most_rows > 1):
         person_column = persons.column
@@ -144,7 +145,8 @@ def propose(
     if is_prediction:
         event = _find_unnamed_event(sites, target, classes, target_counts)
     if event is not None:
-        content["event_first"] = event == columns[target]["levels"][0]
+        first_level = columns[target]["levels"][0]
+        content["event_first"] = event == first_level
         columns[target]["levels"] = put_last(classes, event)
 
     doubtful = _list_doubts(sites, input_counts, columns)
@@ -301,6 +303,7 @@ def _list_doubts(
 def _propose_input(
     sites: Sites, name: str, counts: ValueCounts, is_coded: bool, is_requested: bool
 ) -> dict[str, Any] | str:
+    """Return an input's settings, or the reason to ignore it. A type that the files declare takes precedence."""
     if sites.is_category(name) and (is_requested or len(counts.words) <= MAX_LEVELS):
         is_coded = True
     duration = propose_duration(sites, name, counts)

@@ -1,4 +1,7 @@
-"""Divide one table among sites for a local trial: by a column that names them, or at random."""
+"""Divide one table among sites for a local trial: by a column that names them, or at random.
+
+The argument `whole` is that table, as a `Sites` with a single file.
+"""
 
 import csv
 import io

@@ -180,6 +180,7 @@ class Sites:
                 return
 
     def _compare_numbers(self, name: str) -> Iterator[str]:
+        """Yield a doubt if a column's numbers have leading zeros, or if two files' usual ranges do not overlap."""
         all_texts = chain.from_iterable(self.values(name))
         zero_padded = [text for text in all_texts if re.fullmatch(r"0\d{2,}", text)]
         if zero_padded:
@@ -203,6 +204,7 @@ class Sites:
             )
 
     def _compare_levels(self, name: str) -> Iterator[str]:
+        """Yield a doubt if a column mixes 0/1 with yes/no, or if two files have no level in common."""
         keys_by_file = [set(map(level_key, texts)) - {""} for texts in self.values(name)]
         merged = _merge_booleans(sorted(set().union(*keys_by_file)))
         if merged.keys() & _DIGITS and merged.keys() & _YES_NO:  # a questionnaire may use 1 for no

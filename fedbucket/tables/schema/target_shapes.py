@@ -14,6 +14,7 @@ from fedbucket.tables.schema.value_counts import ValueCounts
 _CLASS_NAME = re.compile(r"(?i)(^|[\W_])(stage|grade|class|digit|category|type|ecog)$")
 _LARGEST_COUNT = 50  # beside a few small integers, a larger one is a code such as 99
 _TAIL_SHARE = 0.04  # at most this share of the rows has the last of a count's consecutive values
+_MIN_TAIL_VALUES = 3  # a count has at least this many values from its peak on
 _STRAY_SHARE = 0.01  # at most this share of the rows lies beyond a gap in a count's values
 _MAX_PLATEAU = 0.6  # a count's second-last value has at most this share of the peak's frequency
 _RARE_EVENT = 1 / 3  # of two classes, one with a smaller share of the rows is taken as the event
@@ -48,7 +49,7 @@ def is_count(name: str, counts: ValueCounts) -> bool:
 def _falls_away(frequencies: Sequence[int], total: int) -> bool:
     """Return whether the frequencies fall from their peak to a small share of `total` rows."""
     tail = frequencies[int(np.argmax(frequencies)) :]
-    if len(tail) < 3 or tail[-1] > _TAIL_SHARE * total:
+    if len(tail) < _MIN_TAIL_VALUES or tail[-1] > _TAIL_SHARE * total:
         return False
     if tail[-2] > _MAX_PLATEAU * tail[0]:  # not a tail, but classes of similar size followed by one rare class
         return False
@@ -79,7 +80,9 @@ def explain_log_link(by_site: Sequence[Counter[float]]) -> str | None:
     mean = np.average(values, weights=rows)
     deviation = math.sqrt(np.average((values - mean) ** 2, weights=rows))
     third_moment = np.average((values - mean) ** 3, weights=rows)
-    if deviation > _VARIATION_THRESHOLD * mean and third_moment > _SKEWNESS_THRESHOLD * deviation**3:
+    varies_widely = deviation > _VARIATION_THRESHOLD * mean
+    is_skewed = third_moment > _SKEWNESS_THRESHOLD * deviation**3  # skewness = third moment / deviation³
+    if varies_widely and is_skewed:
         return "is skewed"
     large_sites = [site for site in by_site if site.total() >= _MIN_SITE_ROWS]
     means = [np.average(list(site), weights=list(site.values())) for site in large_sites]

@@ -20,6 +20,7 @@ from fedbucket.tables.schema.sites import Sites
 MAX_CLASSES = 50
 MAX_LEVELS = 100
 MIN_PERSONS = 20  # a level is published only if this many persons share it, since its name could identify fewer
+_SAMPLED_IDENTIFIERS = 4 * MIN_PERSONS  # per text and block; several spellings of an identifier can be one person
 MIN_EVIDENCE = 5  # the number of values that establish a pattern, and of persons in each of the two largest classes
 _DATE_FORMATS = ("%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%Y/%m/%d", "%d-%m-%Y")
 _TIME_FORMATS = ("%d.%m.%Y %H:%M", "%d.%m.%Y %H:%M:%S", "%m/%d/%Y %H:%M", "%m/%d/%Y %H:%M:%S")
@@ -169,7 +170,7 @@ def _group_persons(cells: RawColumn, identifiers: ParsedCells) -> Iterator[tuple
     pairs = np.unique(pair_codes[~identifiers.missing])
     starts = np.searchsorted(pairs, np.arange(len(texts) + 1) * person_count).tolist()
     for text, start, end in zip(texts, starts, starts[1:], strict=False):
-        sample = pairs[start : min(end, start + 4 * MIN_PERSONS)] % person_count
+        sample = pairs[start : min(end, start + _SAMPLED_IDENTIFIERS)] % person_count
         yield text, [identifiers.keys[index] for index in sample.tolist()]
 
 

@@ -51,7 +51,8 @@ def build_schema(dialect: str, description: Sequence[Sequence[Any]]) -> Any:
 
 def _choose_postgresql_type(column: Sequence[Any]) -> Any:
     _name, code, _display_size, _internal_size, precision, scale, *_ = column
-    if code == _POSTGRESQL_NUMERIC and precision and scale is not None and 0 <= scale <= precision <= _MAX_PRECISION:
+    is_fixed_point = code == _POSTGRESQL_NUMERIC and precision and scale is not None
+    if is_fixed_point and 0 <= scale <= precision <= _MAX_PRECISION:
         return pa.decimal128(precision, scale)
     return _POSTGRESQL_TYPES.get(code, pa.string())
 

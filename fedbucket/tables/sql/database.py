@@ -85,6 +85,7 @@ class Database:
             engine.dispose()
 
     def _create_engine(self) -> Engine:
+        """Return an engine without connecting; raise FedbucketError for a missing file or driver, or a bad URL."""
         name = self.url.database or ""
         if self.url.get_backend_name() == "sqlite" and "uri" not in self.url.query and not Path(name).is_file():
             raise FedbucketError(f"{name!r}: no such SQLite file. An absolute path follows four slashes: sqlite:////…")

@@ -1,5 +1,6 @@
 """Values that a driver would fail on or misread: infinite and zero dates, and MySQL's bit columns."""
 
+import math
 import re
 from collections.abc import Callable, Sequence
 from datetime import date, datetime
@@ -69,7 +70,9 @@ def _read_bits(width: int, value: Any) -> Any:
     stored = int.from_bytes(value, "big")
     if not value.isdigit():
         return stored
-    if stored < 2**width and len(value) == (width + 7) // 8:
+    stored_bytes = math.ceil(width / 8)
+    is_also_valid_as_stored = stored < 2**width and len(value) == stored_bytes
+    if is_also_valid_as_stored:
         raise ValueError(
             f"the driver cannot tell a stored BIT({width}) from a computed one, which needs CAST(… AS UNSIGNED)"
         )
@@ -98,6 +101,7 @@ def keep_unreadable_times(connection: Connection) -> None:
 
 
 def _register_with_psycopg(connection: Any, oid: int) -> None:
+    """Make psycopg 3 return the text of a value of the type `oid`, if it is infinite or cannot be loaded."""
     from psycopg import DataError, adapt, pq
 
     standard = connection.adapters.get_loader(oid, pq.Format.TEXT)(oid, connection)
@@ -123,7 +127,10 @@ def _register_with_psycopg2(connection: Any, oid: int) -> None:
 
 
 def _cast_tolerantly(standard: Any, text: str | None, cursor: Any) -> Any:
-    is_one_day = text == "24:00:00" and standard.name == "INTERVAL"
-    if text is None or (_BEYOND_PYTHON.fullmatch(text) and not is_one_day):
+    """Apply psycopg2's `standard` cast, but keep the text of a value that Python cannot hold."""
+    if text is None:
+        return None
+    is_one_day = text == "24:00:00" and standard.name == "INTERVAL"  # valid as an interval, but not as a time
+    if _BEYOND_PYTHON.fullmatch(text) and not is_one_day:
         return text
     return standard(text, cursor)

@@ -119,6 +119,7 @@ def _refuse(line: int, actual: str) -> NoReturn:
 
 
 def _tokenize(text: str, backend: str, quoting: Mapping[str, list[str]]) -> Iterator[_Word]:
+    """Yield a query's tokens; raise FedbucketError for an unclosed quote or comment, or an executable comment."""
     name = _SQLGLOT_NAMES.get(backend, backend)
     dialect = Dialect.get(name) or Dialect
     # With COMMANDS, the rest of a statement that SQLGlot cannot parse would become one token.
@@ -239,8 +240,8 @@ def _list_quoted_queries(words: Sequence[_Word]) -> Iterator[str]:
                 break
             arguments.append(inner.text)
         closing = index + 2 + len(arguments)
-        after = [later.text for later in words[closing + 1 : closing + 3]]
-        if after in (["AS", "("], ["AS", "NOT"]) or word.previous in ("WITH", "RECURSIVE"):
+        next_two_words = [later.text for later in words[closing + 1 : closing + 3]]
+        if next_two_words in (["AS", "("], ["AS", "NOT"]) or word.previous in ("WITH", "RECURSIVE"):
             continue  # a WITH clause names its table "query"
         string = None
         if len(arguments) == 1:
