@@ -28,7 +28,7 @@ def limit_norms(rows: Floats, shortest: float) -> Floats:
 
 def normalize(rows: Floats) -> Floats:
     """Return finite rows scaled to length 1, on the grid. A row of zeros stays zero."""
-    largest = np.maximum(np.abs(rows).max(axis=1, keepdims=True), 1e-300)
+    largest = np.maximum(np.abs(rows).max(axis=1, keepdims=True), 1e-300)  # the floor prevents a division by 0
     return limit_norms(rows / largest, shortest=1.0)
 
 

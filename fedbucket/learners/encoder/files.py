@@ -38,7 +38,8 @@ _FULL_POSITIONS = ("bert", "distilbert", "albert", "electra")
 _DEFAULT_TOKENS = 256
 _MAX_TOKENS = 2048
 _DEFAULT_PIXELS = 224
-_SMALL_SIDES = (84, 112, 168)  # DINOv2 takes any multiple of 14 pixels, and its time grows with the area
+_DINOV2_PATCH = 14  # pixels
+_SMALL_SIDES = (84, 112, 168)  # DINOv2 takes any multiple of its patch, and its time grows with the area
 
 
 def pin_encoder(name: str, reads: Literal["image", "text"], column: str, image_side: int | None = None) -> Encoder:
@@ -57,7 +58,7 @@ def pin_encoder(name: str, reads: Literal["image", "text"], column: str, image_s
     elif is_hub_name(name):
         # Check the configuration before the weights are downloaded.
         folder = _download(name, revision=None, files=(CONFIG,))
-        _read_config(name, reads, _read_files(folder, (CONFIG,), name))
+        _read_config(name, reads, _read_files(folder, (CONFIG,), name))  # raises for an unsupported encoder
         folder = _download(name, None, (*ENCODER_FILES[reads], *_INSTRUCTIONS))
         revision = folder.name
     else:
@@ -270,7 +271,7 @@ def _choose_pixels(config: Mapping[str, Any], preprocessor: Mapping[str, Any], i
         size = max((side for side in size.values() if side), default=_DEFAULT_PIXELS)
     native_side = int(size)
 
-    takes_small_sides = config["model_type"].startswith("dinov2") and config.get("patch_size") == 14
+    takes_small_sides = config["model_type"].startswith("dinov2") and config.get("patch_size") == _DINOV2_PATCH
     if image_side is None or not takes_small_sides:
         return native_side
     sufficient_sides = [side for side in _SMALL_SIDES if side >= 2 * image_side]

@@ -74,6 +74,7 @@ class EncoderKind(SumKind):
         return Description(model, (cache_disclosure, *common.disclosures), common.notices)
 
     def describe_fit(self, names: Names) -> str:
+        """Return the sentences of the methods paragraph on the encoder and the classifier."""
         encoder = encoder_of(self.table)
         if encoder.is_on_hub:
             name = encoder.name

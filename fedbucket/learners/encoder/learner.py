@@ -5,6 +5,8 @@ centre → whiten → fit × rounds → calibrate × 3 → evaluation × 2
 In every round a row adds a vector of norm at most 1: a unit vector, or the outer product of two such vectors. Users
 tune nothing: the step size follows from the noise and the number of rows, and stopping after few steps is the only
 regularisation.
+
+A class's *misfit* is the sum of its rows' squared clipped residuals. Only a study without noise releases it.
 """
 
 import math
@@ -50,6 +52,7 @@ _SAMPLING_NOISE = 0.7  # counts like privacy noise, so that a fit without privac
 _LARGEST_STEP = 150.0  # the largest learning rate, as a factor on the mean gradient
 _USUAL_MISFIT = 0.7  # without noise, steps are lengthened when the mean squared clipped residual is below this
 _LARGEST_BOOST = 8.0  # the largest factor by which such steps are lengthened
+_NEGLIGIBLE = 1e-3  # a smaller row count is taken for 0, and a smaller mean misfit is raised to this
 _CHUNK_ROWS = 256  # few enough rows for their intermediate arrays to stay in the CPU cache
 
 
@@ -76,6 +79,7 @@ class HeadLearner(SumLearner):
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
+        """All rounds, in the order that the module's docstring gives. A very wide encoder is not whitened."""
         width = self._width
         rounds = self.study.rounds
         plan = [SumRound("centre", width + 1, _CENTRE_SHARE)]
@@ -113,6 +117,7 @@ class HeadLearner(SumLearner):
         return rows.chunks(_CHUNK_ROWS)
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
+        """Return a site's sum for a round, over the rows that have an embedding."""
         table = self.study.table
         kind = self.plan[round_].kind
         rows = embedded_rows(table, rows)
@@ -187,7 +192,7 @@ class HeadLearner(SumLearner):
         rows = max(declared + correction, 1.0)
 
         sums = total.values[:-1]
-        squared_norm = max(float(sums @ sums), 1e-12)
+        squared_norm = max(float(sums @ sums), 1e-12)  # the floor prevents a division by 0
         signal_share = max(0.0, 1 - len(sums) * total.noise_sd**2 / squared_norm)
         centre = signal_share * sums / _EMBEDDING_WEIGHT / rows
         return {"model.centre": centre, "fit.rows": np.array([rows])}
@@ -229,11 +234,11 @@ def _choose_boost(misfits: Floats, counts: Floats) -> float:
 
     Curvature and sampling noise come from the rows that do not fit yet, so well separated classes allow longer steps.
     """
-    is_present = counts > 1e-3
+    is_present = counts > _NEGLIGIBLE
     misfit = 1.0
     if is_present.any():
         misfit = float(np.mean(misfits[is_present] / counts[is_present]))
-    return float(np.clip(_USUAL_MISFIT / max(misfit, 1e-3), 1, _LARGEST_BOOST))
+    return float(np.clip(_USUAL_MISFIT / max(misfit, _NEGLIGIBLE), 1, _LARGEST_BOOST))
 
 
 def _pack_triangle(matrix: Floats) -> Floats:

@@ -31,6 +31,7 @@ _MAX_STRING = 512  # characters of a token or a pattern, and of a word that Word
 _MAX_SPECIAL_TOKENS = 8
 _MAX_EXPANSION = 1024  # the factor by which a tokenizer may lengthen a text; ALBERT's bound is 648
 _MAX_EXPANDED = 750_000  # characters of a text after normalisation
+_WORD_BYTES = 4  # in SentencePiece's table, the trie's size and each of its entries are 32-bit words
 _UNICODE_STEPS = {"NFC", "NFD", "NFKC", "NFKD", "Lowercase", "StripAccents", "Strip", "Nmt"}
 # Consecutive Unicode steps together lengthen a text by at most this factor, which U+FDFA reaches under NFKC (Unicode
 # Standard Annex 15).
@@ -141,8 +142,9 @@ def _bound_expansion(step: Mapping[str, Any]) -> int:
         return 1 + len(step["prepend"])
     if kind == "Precompiled":  # SentencePiece's table: the size of a trie, the trie, and NUL-terminated replacements
         table = base64.b64decode(step["precompiled_charsmap"] or "")
-        trie_bytes = int.from_bytes(table[:4], "little") // 4 * 4
-        replacements = table[4 + trie_bytes :].decode(errors="replace")
+        trie_words = int.from_bytes(table[:_WORD_BYTES], "little") // _WORD_BYTES
+        trie_end = _WORD_BYTES + trie_words * _WORD_BYTES
+        replacements = table[trie_end:].decode(errors="replace")
         return max(1, *map(len, replacements.split("\0")))
     if kind not in _FIXED_EXPANSIONS:
         raise ValueError(f"its tokenizer has the step {kind!r:.40}, whose work has no known bound")

@@ -75,6 +75,7 @@ class Network:
         return {"input_ids": torch.tensor([ids[: self._encoder.size]], device=self._device)}
 
     def _standardize(self, pixels: NDArray[np.uint8]) -> dict[str, torch.Tensor]:
+        """Rescale and normalise 8-bit pixels, shape (side, side, 3), as the encoder's preprocessor settings say."""
         settings = self._preprocessor
         values = pixels.astype(np.float64)
         if settings.get("do_rescale", True):
@@ -97,6 +98,7 @@ class Network:
 
 
 def _build_model(files: Mapping[str, bytes]) -> Any:
+    """Build the model in float32 and evaluation mode from its files' bytes; raise ValueError if it lacks a weight."""
     settings = {}
     for name, value in json.loads(files[CONFIG]).items():
         is_ignored = name.startswith("_") or any(word in name for word in _IGNORED_SETTINGS)

@@ -112,6 +112,7 @@ def propose_encoder(
     if person != "":  # an empty name states that there is no person column
         candidates = [name for name in other_columns if name != target]
         persons = find_persons(sites, candidates, person)
+    # Use a person column if the user named it, or if some person has several rows.
     if persons and (person or persons.most_rows > 1):
         person = persons.column
     else:
@@ -175,18 +176,18 @@ def _find_image_column(sites: Sites) -> str:
     return columns[0]
 
 
-def _choose_classes(sites: Sites, target: str, seen: ValueCounts) -> list[str]:
+def _choose_classes(sites: Sites, target: str, counts: ValueCounts) -> list[str]:
     """Return the classes that enough persons share to be published."""
-    largest = {text for text, _ in seen.words.most_common(2) if seen.holders(text) >= _MIN_CLASS_PERSONS}
-    levels = sorted({*seen.common(), *largest} - {""})
-    covers_most_rows = 2 * sum(seen.words[level] for level in levels) >= seen.words.total()
+    largest = {text for text, _ in counts.words.most_common(2) if counts.holders(text) >= _MIN_CLASS_PERSONS}
+    levels = sorted({*counts.common(), *largest} - {""})
+    covers_most_rows = 2 * sum(counts.words[level] for level in levels) >= counts.words.total()
     # A few small classes are accepted. The warning about noise then explains that there are too few rows.
-    is_small = len(seen.words) <= _LISTED_CLASSES
-    are_usable = 2 <= len(levels) <= MAX_CLASSES and (covers_most_rows or is_small)
-    if not are_usable or are_measurements(seen.words):
+    has_few_classes = len(counts.words) <= _LISTED_CLASSES
+    are_usable = 2 <= len(levels) <= MAX_CLASSES and (covers_most_rows or has_few_classes)
+    if not are_usable or are_measurements(counts.words):
         raise TaskError(
             f"{sites.files[0]}: expected 2 to {MAX_CLASSES:,} classes in {target!r} that have {MIN_PERSONS} rows "
-            f"each and most rows together, got {len(levels)} among {len(seen.words):,} values. Images need a folder "
+            f"each and most rows together, got {len(levels)} among {len(counts.words):,} values. Images need a folder "
             "per class, and a table needs a target with class names"
         )
     return levels

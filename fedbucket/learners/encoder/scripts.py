@@ -52,8 +52,11 @@ def list_known_scripts(tokenizer: Mapping[str, Any]) -> set[str]:
     words: Counter[str] = Counter()
     for token in set(_list_tokens(tokenizer)):
         scripts = [script for script in map(_find_script, token) if script]
-        if len(set(scripts)) == 1 and (len(scripts) >= _SHORTEST_WORD or scripts[0] == _HAN):
-            words[scripts[0]] += 1
+        if len(set(scripts)) != 1:  # the token has no letters, or mixes scripts
+            continue
+        token_script = scripts[0]
+        if len(scripts) >= _SHORTEST_WORD or token_script == _HAN:
+            words[token_script] += 1
     known_scripts = set()
     for script, number in words.items():
         enough = _ENOUGH_CHARACTERS if script == _HAN else _ENOUGH_WORDS
@@ -106,6 +109,7 @@ def _list_tokens(tokenizer: Mapping[str, Any]) -> Iterator[str]:
 @cache
 def _map_bytes() -> dict[str, int]:
     """Return the byte for which each character of a byte-level vocabulary stands (Radford et al. 2019)."""
+    # A printable Latin-1 byte stands for itself. The other bytes get the code points from 256 on, in order.
     printable = [*range(33, 127), *range(161, 173), *range(174, 256)]
     others = [byte for byte in range(256) if byte not in printable]
     return {chr(byte): byte for byte in printable} | {chr(256 + index): byte for index, byte in enumerate(others)}

@@ -99,7 +99,7 @@ class EncoderSite(SumSite):
         if missing:
             return [f"the rounds need {missing[0]}, which is not installed here: pip install 'fedbucket[encoders]'"]
         try:
-            read_pinned(self._encoder, self._folder)
+            read_pinned(self._encoder, self._folder)  # raises if a file is missing or has another digest
         except (TaskError, StoreError) as error:
             folder = self._folder or Path(self._encoder.name)
             if isinstance(folder, Path) and folder.is_dir():

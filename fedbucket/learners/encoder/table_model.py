@@ -29,6 +29,8 @@ from fedbucket.tables.formats.reading import Block
 from fedbucket.tables.formats.sources import Source, declaration_of, list_shards
 from fedbucket.tables.rows.encoding import Floats, read_contents
 
+_CHANCE_AUC = 0.5
+
 
 @dataclass(frozen=True, eq=False, repr=False)
 class EncoderTableModel(TableModel):
@@ -56,7 +58,9 @@ class EncoderTableModel(TableModel):
         """
         column = encoder_of(self.table).column
         model = replace(self, image_folder=folder_of(path))
-        if not list_shards(Path(path))[0].is_dir():
+        first_shard = list_shards(Path(path))[0]
+        is_image_folder = first_shard.is_dir()  # the shards of a table are files
+        if not is_image_folder:
             return model, path, keep
         declared = declaration_of(path)
         renamed = {column: declared.column(column).model_copy(update={"name": IMAGE})}
@@ -83,6 +87,7 @@ class EncoderTableModel(TableModel):
 def load_head(file: TableModelFile, source: str) -> EncoderTableModel:
     """Return the model in a file; raises InvalidTensorFile if it is damaged."""
     try:
+        # The numbers are placeholders: only the shapes of the initial tensors are used.
         initial = HeadLearner(StudyParameters(file.table, rounds=1, rows=1, noise_sd=0.0)).initial_state()
     except SettingsError as error:
         raise InvalidTensorFile(f"{source}: {error}") from error
@@ -92,11 +97,18 @@ def load_head(file: TableModelFile, source: str) -> EncoderTableModel:
         evaluation = _read_evaluation(file.state)
     except (LookupError, ValueError, TypeError) as error:
         raise InvalidTensorFile(f"{source}: its evaluation is damaged: {error}") from error
-    is_chance = "auc" in evaluation.metrics and evaluation.metrics["auc"].ends[0] <= 0.5
-    notices = (NO_BETTER_THAN_CONSTANT,) if is_chance else ()
+    notices = (NO_BETTER_THAN_CONSTANT,) if _may_be_chance(evaluation) else ()
     is_fitted = HeadState(file.state).fitted_rounds > 0
     head = Head.from_state(file.table, file.state)
     return EncoderTableModel(head, file.privacy, is_fitted, evaluation=evaluation, notices=notices)
+
+
+def _may_be_chance(evaluation: Evaluation) -> bool:
+    """Return whether the evaluation has an AUC that is not significantly better than guessing."""
+    if "auc" not in evaluation.metrics:
+        return False
+    auc_low, _ = evaluation.metrics["auc"].ends
+    return auc_low <= _CHANCE_AUC
 
 
 def _read_evaluation(state: State) -> Evaluation:

@@ -102,6 +102,7 @@ def first_model_of(task: Task, settings: FederationSettings, given: Path | None 
 
 
 def _build_first_model(task: Task, settings: FederationSettings, given: Path | None) -> bytes:
+    """Build model 0 from the weight file or PEFT adapter at `given`, or from the seed if `given` is None."""
     if given is None:
         return initial_model(task, settings)
     adapter = find_adapter(given)

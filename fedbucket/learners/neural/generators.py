@@ -15,6 +15,7 @@ GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, rando
 # Viewed as int64, the state of torch's CPU generator holds the Mersenne Twister's 624 words at these indices.
 TWISTER_WORDS = slice(3, 627)
 
+_BYTES_PER_WORD = 4
 _FRESH_STATE = torch.Generator().get_state().numpy().view(np.int64)
 
 
@@ -49,7 +50,7 @@ def seed_generators(key: bytes, own: Sequence[Any] = ()) -> None:
 
 def seed_numpy_and_python(key: bytes) -> None:
     """Seed the global generators of NumPy and Python from a secret key."""
-    np.random.seed(_derive_words(key + b"/numpy", 8))
+    np.random.seed(_derive_words(key + b"/numpy", words=8))
     random.seed(key + b"/python")
 
 
@@ -67,14 +68,14 @@ def _seed_generator(generator: Any, key: bytes) -> None:
         seeded = type(generator.bit_generator)(_derive_words(key, words=8))
         generator.bit_generator.state = seeded.state
     elif isinstance(generator, np.random.RandomState):
-        generator.seed(_derive_words(key, 8))
+        generator.seed(_derive_words(key, words=8))
     else:
         generator.seed(key)
 
 
 def _seed_torch(generator: torch.Generator, key: bytes) -> None:
     if generator.device.type != "cpu":
-        generator.manual_seed(int.from_bytes(_derive_words(key, 2).tobytes()))
+        generator.manual_seed(int.from_bytes(_derive_words(key, words=2).tobytes()))
         return
     state = _FRESH_STATE.copy()  # set the whole state, because manual_seed() uses only 32 bits
     state[TWISTER_WORDS] = _derive_words(key, TWISTER_WORDS.stop - TWISTER_WORDS.start)
@@ -83,7 +84,7 @@ def _seed_torch(generator: torch.Generator, key: bytes) -> None:
 
 def _derive_words(key: bytes, words: int) -> Any:
     """Derive 32-bit words from a key."""
-    return np.frombuffer(hashlib.shake_128(key).digest(4 * words), np.uint32)
+    return np.frombuffer(hashlib.shake_128(key).digest(_BYTES_PER_WORD * words), np.uint32)
 
 
 def _uses_gpu() -> bool:

@@ -41,7 +41,7 @@ def new_keras_session(seed: int) -> Iterator[None]:
     keras.backend.clear_session(free_memory=False)
     keras.config.set_dtype_policy(policy)
     with keep_generators():
-        keras.utils.set_random_seed(seed % 2**32)
+        keras.utils.set_random_seed(seed % 2**32)  # this also seeds NumPy, which takes only 32 bits
         yield
 
 
@@ -84,7 +84,7 @@ def _prepare_call(model: Module, takes_mode: bool, layer: Any, args: Any, kwargs
         return args, kwargs
     for variable in layer.variables:
         if variable.name == SEED_NAME:
-            variable.value.random_(2**30)
+            variable.value.random_(2**30)  # random integers below this bound fit the state's 32 bits
     if takes_mode and kwargs.get("training") is None:
         return args, kwargs | {"training": True}
     return args, kwargs

@@ -111,6 +111,7 @@ class LocalTraining:
         return check_site(task, source, examples, settings, self._client)
 
     def _learn_from_examples(self, task: Task, source: str, assignment: Assignment) -> Learned:
+        """Load the examples and train on them. If training fails, add a diagnosis of the data to the error."""
         examples = self._data.load_examples(task, source, assignment.settings)
         declared = assignment.settings.declared(self._client.id)
         refuse_undeclared_rows(task, len(cast(Sized, examples)), assignment.settings, self._client.id)

@@ -65,6 +65,7 @@ class LocalOptimizer:
             self._step_adam(trained, gradients)
 
     def _step_sgd(self, trained: dict[int, Tensor], gradients: list[Tensor]) -> None:
+        """Take a step of SGD. `trained` maps each parameter's index to the parameter."""
         buffers = [self.state.get(index, {}).get("momentum_buffer") for index in trained]
         sgd(
             list(trained.values()),
@@ -77,12 +78,13 @@ class LocalOptimizer:
             nesterov=False,
             maximize=False,
         )
-        if self._momentum:
+        if self._momentum:  # `sgd` has put any new buffers into the list
             for index, buffer in zip(trained, buffers, strict=True):
                 if buffer is not None:
                     self.state[index] = {"momentum_buffer": buffer}
 
     def _step_adam(self, trained: dict[int, Tensor], gradients: list[Tensor]) -> None:
+        """Take a step of Adam or AdamW, which updates the parameters' moment estimates in place."""
         for index, parameter in trained.items():
             if index not in self.state:
                 zeros = {name: torch.zeros_like(parameter) for name in ("exp_avg", "exp_avg_sq")}

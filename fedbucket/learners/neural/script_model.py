@@ -144,12 +144,14 @@ def _build_task(functions: dict[str, Any], name: str) -> Task:
 
 
 def _to_dataset(dataset: Any) -> Any:
+    """Return a script's Dataset, or a Dataset of its tuple (inputs, targets); raise TaskError for anything else."""
     if hasattr(dataset, "to_numpy"):
         raise TaskError(
             "round.train(): expected a tuple (inputs, targets), such as (frame[columns], frame[target]), got one "
             f"{type(dataset).__name__}. Nothing was charged or sent"
         )
-    if isinstance(dataset, tuple) and dataset and all(getattr(part, "shape", ()) for part in dataset):
+    is_array_tuple = isinstance(dataset, tuple) and dataset and all(getattr(part, "shape", ()) for part in dataset)
+    if is_array_tuple:
         if len({len(part) for part in dataset}) > 1:
             raise TaskError("round.train(): expected inputs and targets of one length. Nothing was charged or sent")
         dataset = TensorDataset(*map(_to_tensor, dataset))

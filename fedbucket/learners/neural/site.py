@@ -141,6 +141,7 @@ class NeuralSite(Site[Module]):
         return score(self._task, model, rows, self._device)
 
     def score_predictor(self, model: Predictor, test: str | None = None) -> Scores | None:
+        """Score a table model by the task's metrics, after converting its outputs to the network's scale."""
         dataset = self._evaluation_rows(test)
         table = self.schema
         if dataset is None or table is None:
@@ -155,7 +156,7 @@ class NeuralSite(Site[Module]):
             log_probabilities = np.log(np.maximum(outputs, np.finfo(np.float64).tiny))
             return score_output(self._task, dataset, log_probabilities)
         low, high = range_ends(table.columns[table.target])
-        scaled = np.clip(2 * (outputs - low) / (high - low) - 1, -1, 1)
+        scaled = np.clip(2 * (outputs - low) / (high - low) - 1, -1, 1)  # map the agreed range to [−1, 1]
         return score_output(self._task, dataset, scaled)
 
     def measure(self, model: Module, test: str) -> Metrics:
@@ -223,6 +224,7 @@ class NeuralSite(Site[Module]):
         return inf if isnan(loss) else loss
 
     def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, Module]:
+        """Adapt the global model in `data` to this site's training rows. Return the result and its module."""
         module = self._task.model(0)
         half_time = self.access.clock() + seconds / 2
         train = limit_micro_batch(self.settings.train, self.access.client.micro_batch)

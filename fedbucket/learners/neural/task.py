@@ -106,6 +106,7 @@ class Task:
             return self.module.model()
 
     def _refuse_unsupported_state(self, model: Module) -> None:
+        """Raise TaskError if the state holds anything but tensors, or a trained weight of an unsupported type."""
         with self.blamed("the state_dict() of model()"):
             state = model.state_dict(keep_vars=True)
         for name, value in state.items():

@@ -119,7 +119,7 @@ def seed_secretly(uniforms: NoiseSource) -> None:
     # A float64 has 53 random bits, and the generators of GPUs use all of them.
     seed_torch(int(uniforms(1)[0] * 2.0**53))
     state = torch.get_rng_state().view(torch.int64)
-    words = uniforms(len(state[TWISTER_WORDS])) * 2.0**32
+    words = uniforms(len(state[TWISTER_WORDS])) * 2.0**32  # each word has 32 bits
     state[TWISTER_WORDS] = torch.from_numpy(words.astype(np.int64))
     torch.set_rng_state(state.view(torch.uint8))
     seed_numpy_and_python(hashlib.sha256(state.numpy().data).digest())  # a task may have seeded them publicly

@@ -148,7 +148,8 @@ def describe_non_finite(tensors: tuple[Tensor, ...]) -> str | None:
     for name, tensor in zip(("inputs", "targets"), tensors, strict=False):
         is_invalid = ~tensor.isfinite()
         if is_invalid.any():
-            example, *position = (int(index) for index in is_invalid.nonzero()[0])
+            first_invalid = is_invalid.nonzero()[0]
+            example, *position = (int(index) for index in first_invalid)
             if len(position) == 1:
                 column = f", column {position[0]}"
             elif position:

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 EXTRACT_ROWS = 200
 _HEAD_BYTES = 2**20  # the rows of a text file are taken from this much of its beginning
 _MAX_BYTES = 2**28  # an archive cannot be read in part, and a larger one would take minutes
+_MIN_LINES = 3  # a text file with fewer lines after its header is not taken for a table
 _MIN_FILES = 20  # with this many files of one type, a folder is taken to have one file per example
 _NUMBER = re.compile(rb"[-+]?\d+(?:\.\d+)?(?:[eE][-+]?\d+)?")
 
@@ -46,6 +47,7 @@ def open_table_extract(source: Path, size: int = EXTRACT_ROWS) -> tuple[Extract,
 
 
 def _extract_text(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
+    """Treat the lines after a text file's header as the rows, and rank them by the numbers that they contain."""
     with source.open("rb") as file:
         head = file.read(_HEAD_BYTES)
     all_lines = head.splitlines(keepends=True)
@@ -53,7 +55,8 @@ def _extract_text(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
         all_lines.pop()  # the last line may be cut off
     header, *lines = all_lines
     lines = lines[:size]
-    if b"\0" in head or len(lines) < 3:
+    is_binary = b"\0" in head
+    if is_binary or len(lines) < _MIN_LINES:
         raise ValueError(f"{source} is not a table with one row per line")
 
     def write(path: Path, without: Collection[int]) -> None:

@@ -194,6 +194,7 @@ def _depends_on_order(trial: _Trial) -> bool:
 
 @lru_cache(maxsize=4)
 def _check_shapes(trial: _Trial) -> tuple[str, ...]:
+    """Run the checks that need only a synthetic row of the data's shapes, and return their notes."""
     task = trial.task
     guarantee = trial.settings.guarantee
     module, task_model = build_trial_model(task, trial.settings, trial.device)
@@ -209,7 +210,8 @@ def _check_shapes(trial: _Trial) -> tuple[str, ...]:
         with task.blamed("training"):
             _raise_programming_error(PathChooser(general, task_model).find_constant_error(trial.synthetic_row))
     can_stack = has_only_tensors((inputs, targets)) and all(tensor.ndim > 0 for tensor in list_tensors(row))
-    if (is_per_example or list_frozen(module)) and can_stack:
+    needs_trial_batch = is_per_example or bool(list_frozen(module))
+    if needs_trial_batch and can_stack:
         # Among the several rows of one example, a loss may compare rows and weigh classes.
         check_synthetic_rows(task, module, row, per_example=is_per_example and is_single_row(row))
     return tuple(notes)

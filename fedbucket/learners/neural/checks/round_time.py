@@ -53,7 +53,7 @@ class RoundTimer:
         start = self.clock()
         rows = load_rows()
         module, task_model = build_trial_model(self.task, self.settings, self.client.device)
-        digest_of(list_frozen(module))
+        digest_of(list_frozen(module))  # only to time it: a real round also computes this digest
         setup_seconds = self.clock() - start
 
         privacy = self.settings.guarantee
@@ -67,14 +67,14 @@ class RoundTimer:
         # The vectorised path computes empty slots too, but the general path computes only real rows.
         is_general = sum_rows(_sample_evenly(rows, min(_FIRST_ROWS, declared)))
         if isinstance(privacy, DpSgdPrivacy) or self.settings.samples_rounds:
-            share = privacy.round_share
+            sampling_probability = privacy.round_share
             steps = 1
             if isinstance(privacy, DpSgdPrivacy):
-                share = privacy.sampling_probability
-                steps = count_steps(train.local_epochs, share)
-            slots = count_slots(declared, share)
+                sampling_probability = privacy.sampling_probability
+                steps = count_steps(train.local_epochs, sampling_probability)
+            slots = count_slots(declared, sampling_probability)
             if is_general:
-                slots = ceil(share * _count_rows(rows))
+                slots = ceil(sampling_probability * _count_rows(rows))
             step_seconds = slots * self._time_per_row(sum_rows, rows, slots) + self._time_noise(module)
             return RoundTime(setup_seconds + steps * step_seconds, [])
 
@@ -86,6 +86,7 @@ class RoundTimer:
         return RoundTime(setup_seconds + training_seconds, notes)
 
     def _list_full_batch_notes(self, rows: Dataset[Any], read_seconds: float, step_seconds: float) -> list[str]:
+        """Return notes if a round over all rows could not resume from a checkpoint, or if sampling would save hours."""
         notes = []
         sample = _sample_evenly(rows, _FIRST_ROWS)
         if self._digest(sample) != self._digest(sample):

@@ -41,8 +41,15 @@ POSITIONAL_SPLIT = Notice(
 )
 
 Rows = Counter[bytes]
+"""A data set as a multiset of its rows' bytes."""
 Moved = Literal["values", "split", "several"] | None
-"""The effect of removing one row: other rows change their values or their split, or several examples disappear."""
+"""The effect of removing a row from the source.
+
+- "values": other rows change their values.
+- "split": other rows move into or out of the training split.
+- "several": several training examples disappear with the row.
+- None: no such effect was seen.
+"""
 
 
 def find_dependence(task: Task, source: str) -> Notice | None:
@@ -52,7 +59,7 @@ def find_dependence(task: Task, source: str) -> Notice | None:
         None if no dependence is found, or if the check cannot run because the data have an unknown format or the task
         cannot read an extract.
     """
-    return _describe(task, source, _try_extracts(task, source))
+    return _describe(task, source, _find_removal_effect(task, source))
 
 
 def refuse_dependent_rows(task: Task, source: str) -> str | None:
@@ -63,7 +70,7 @@ def refuse_dependent_rows(task: Task, source: str) -> str | None:
     Raises:
         UnsupportedModel: one row changes the values of others, in a text or `.npz` table.
     """
-    effect = _try_extracts(task, source)
+    effect = _find_removal_effect(task, source)
     notice = _describe(task, source, effect)
     if effect == "values" and Path(source).suffix in _WARNED_FORMATS:
         return str(notice)
@@ -88,16 +95,22 @@ def _describe(task: Task, source: str, effect: Moved) -> Notice | None:
     )
 
 
-def _try_extracts(task: Task, source: str) -> Moved:
+def _find_removal_effect(task: Task, source: str) -> Moved:
+    """Remove single rows from an extract, and then many rows. Return the most serious effect on the other rows.
+
+    If the task holds out no rows of a small extract, but does hold out rows of the source, a larger extract is tried.
+    """
     effect: Moved = None
-    with _trial_folder(source) as folder:
+    with private_scratch(scratch_of(source)) as folder, _skipping_on_error():
         effect = _remove_single_rows(task, Path(source), folder)
     if effect in ("values", "split"):
         return effect
+
     for size in (EXTRACT_ROWS, _LARGE_EXTRACT_ROWS):
-        with _trial_folder(source) as folder:
+        with private_scratch(scratch_of(source)) as folder, _skipping_on_error():
             has_moved = _moves_split(task, Path(source), folder, size)
-            if has_moved is not None:
+            is_conclusive = has_moved is not None
+            if is_conclusive:
                 return "split" if has_moved else effect
         if not _has_validation(task, source):
             break
@@ -111,20 +124,23 @@ def _has_validation(task: Task, source: str) -> bool:
 
 
 @contextmanager
-def _trial_folder(source: str) -> Iterator[Path]:
-    """Yield a folder for extracts. If they cannot be written or read, log the error and skip the rest of the block."""
-    with private_scratch(scratch_of(source)) as folder:
-        try:
-            yield folder
-        except (FedbucketError, ImportError, OSError, TypeError, ValueError) as error:
-            log.info("row independence was not checked: %s", error)
+def _skipping_on_error() -> Iterator[None]:
+    """Log the error and skip the rest of the block, if an extract cannot be written or read."""
+    try:
+        yield
+    except (FedbucketError, ImportError, OSError, TypeError, ValueError) as error:
+        log.info("row independence was not checked: %s", error)
 
 
 def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | None:
     """Return whether removing many rows moves other rows between the training and validation splits.
 
     Two thirds of the first half are removed, and the last row. A single row would not do, because it can leave a cut
-    such as "the first 80 %" in place. None is returned if the task does not split this extract in two.
+    such as "the first 80 %" in place.
+
+    Returns:
+        None if the task holds out no rows of this extract, so that the trial shows nothing. False also if two loads of
+        the same extract differ, so that no comparison is possible.
     """
     write, row_count = open_extract(source, size)
     splits = _load_if_repeatable(task, write, folder, source.name)
@@ -132,14 +148,22 @@ def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | No
         return False
     train, held_out = splits
 
-    removed = {row for row in range(row_count // 2) if row % 3 != 0} | {row_count - 1}
+    removed = {row for row in range(row_count // 2) if row % 3 != 0}
+    removed.add(row_count - 1)
     reduced_train, reduced_held_out = _load(task, write, folder / "fewer" / source.name, removed)
     new_train = reduced_train - train
     new_held_out = reduced_held_out - held_out
-    if held_out and train and held_out != train:
-        return bool(new_train & held_out or new_held_out & train)
-    if 0 < train.total() < row_count:  # the task holds rows out, but returns them in no split
-        return 0 < new_train.total() <= reduced_train.total() / 2
+    has_two_splits = held_out and train and held_out != train
+    if has_two_splits:
+        moved_to_training = new_train & held_out
+        moved_to_validation = new_held_out & train
+        return bool(moved_to_training or moved_to_validation)
+
+    has_hidden_rows = 0 < train.total() < row_count  # held out, but returned in no split
+    if has_hidden_rows:
+        # A few new training rows were hidden before. If most are new, their values have changed instead.
+        are_most_new = new_train.total() > reduced_train.total() / 2
+        return bool(new_train) and not are_most_new
     return None
 
 
@@ -159,7 +183,8 @@ def _remove_single_rows(task: Task, source: Path, folder: Path) -> Moved:
         unknown_rows = new_rows - held_out
         # A few unknown rows may just have been hidden before. A changed mean alters more than half of all rows.
         are_most_new = new_rows.total() > reduced_train.total() / 2
-        if unknown_rows and (are_most_new or not has_hidden_rows):
+        could_have_been_hidden = has_hidden_rows and not are_most_new
+        if unknown_rows and not could_have_been_hidden:
             return "values"
         if new_rows:
             effect = "split"

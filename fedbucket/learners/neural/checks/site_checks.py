@@ -69,6 +69,7 @@ def _check_examples(
     settings: FederationSettings,
     client: ClientSettings,
 ) -> list[str]:
+    """Return warnings about the examples; raise TaskError if they, the model and the study do not suit each other."""
     mismatch = describe_mismatch(task, module, examples, client.device)
     if mismatch:
         raise TaskError(mismatch)

@@ -32,6 +32,7 @@ def align_classes(output: Any, target: Any, predicts_next: bool = False) -> tupl
     if not isinstance(scores, Tensor) or not isinstance(target, Tensor) or scores.ndim < 2:
         return None
 
+    # Hugging Face puts the classes last, and PyTorch second. If both layouts fit, "logits" indicates Hugging Face.
     has_classes_last = target.shape == scores.shape[:-1] and not target.is_floating_point()
     if has_classes_last and (has_logits or not _has_classes_second(scores, target)):
         scores = scores.movedim(-1, 1)

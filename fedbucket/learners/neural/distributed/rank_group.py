@@ -67,8 +67,8 @@ class RankGroup:
         """End `serve` at the other ranks. If one is lost, the rest end with this process."""
         with suppress(RankLost):
             for rank in range(1, self.size):
-                self.request(rank, [])
-                self.read_reply(rank)
+                self.request(rank, [])  # an empty request means "stop"
+                self.read_reply(rank)  # wait for the acknowledgement
 
     def serve(self, answer: Callable[[Frames], Frames]) -> None:
         """Reply to the requests of rank 0 until it dismisses this rank; raises RankLost if it ends otherwise."""

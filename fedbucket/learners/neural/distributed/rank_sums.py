@@ -132,6 +132,7 @@ class DividedSums:
         return ClippedSum(sums, progress["non_finite"])
 
     def _sum_spans(self, rows: Slots, spans: list[slice], weights: list[Tensor]) -> tuple[Tensor, int]:
+        """Let each rank sum its span. Return the flat total, and how many examples count as 0."""
         request = RankRequest(step="sum", all_slots=len(rows))
         busy_ranks = [rank for rank, span in enumerate(spans) if rank != 0 and span.stop > span.start]
         for rank in busy_ranks:
@@ -148,6 +149,7 @@ class DividedSums:
         return total, non_finite
 
     def _compare_setups(self) -> None:
+        """On the first call, read the ranks' replies to `open_round`; raise TaskError if a rank's setup differs."""
         if self._has_compared:
             return
         for rank in range(1, self._ranks.size):

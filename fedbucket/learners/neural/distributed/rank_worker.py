@@ -76,6 +76,7 @@ class RankWorker:
             return pack(RankReply(failure=str(error)))
 
     def _open_round(self, request: RankRequest, settings: FederationSettings, model: bytes) -> Frames:
+        """Load the task, the rows and the global model. Reply with a description that rank 0 compares with its own."""
         assert settings.guarantee is not None, "only private rounds are divided"
         client = self._client.with_table(request.table)
         check_device(client.device, client.id)

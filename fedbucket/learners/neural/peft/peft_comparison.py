@@ -10,8 +10,9 @@ from torch import Tensor, nn
 from fedbucket.learners.neural.peft.peft_models import Adapted
 from fedbucket.protocol.visible import escape_invisible
 
-_TOKENS = 12
-_TOLERANCE = 1e-4  # relative L2 error; half precision is allowed four times its resolution
+_TOKENS = 12  # the length of a synthetic text
+_TOLERANCE = 1e-4  # the allowed relative L2 error
+_ROUNDING_STEPS = 4  # half precision is instead allowed this multiple of its resolution
 
 
 def find_difference(trained: Adapted, base: nn.Module, folder: Path) -> str | None:
@@ -34,8 +35,9 @@ def find_difference(trained: Adapted, base: nn.Module, folder: Path) -> str | No
 
 
 def _list_differences(trained: Adapted, loaded: Adapted) -> Iterator[str]:
+    """Yield the differences between the two models' outputs, weights and adapted layers, in that order."""
     resolution = max(torch.finfo(dtype).eps for dtype in _list_dtypes(trained.model))
-    tolerance = max(_TOLERANCE, 4 * resolution)
+    tolerance = max(_TOLERANCE, _ROUNDING_STEPS * resolution)
     expected = _try_model(trained)
     if expected is not None:
         actual = _try_model(loaded, must_run=True) or {}

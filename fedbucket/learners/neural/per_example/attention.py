@@ -30,7 +30,8 @@ def multi_head_attention(taps: "Taps", *args: Any, **kwargs: Any) -> tuple[Tenso
     heads = call.num_heads
     mask = _combine_masks(call)
     dropout = call.dropout_p if call.training else 0.0
-    parts = projected.chunk(3 * heads, dim=2)  # head by head, so that nothing is copied into another order
+    # Slice Q, K and V head by head, so that nothing is copied into another order.
+    parts = projected.chunk(3 * heads, dim=2)
     attended = torch.cat([_attend(parts[head::heads], mask, dropout) for head in range(heads)], dim=2)
     output = taps.linear(attended, call.out_proj_weight, call.out_proj_bias)
     return output.transpose(0, 1).contiguous(), None
@@ -52,7 +53,8 @@ def _attend(parts: tuple[Tensor, ...], mask: Tensor | None, dropout: float) -> T
 
 def _is_plain_self_attention(call: SimpleNamespace) -> bool:
     """Return whether a call is plain self-attention on (time, batch, width), with masks that are added to scores."""
-    if not (call.query is call.key is call.value) or call.query.ndim != 3:
+    is_self_attention = call.query is call.key is call.value
+    if not is_self_attention or call.query.ndim != 3:
         return False
     if call.need_weights or call.add_zero_attn or call.use_separate_proj_weight:
         return False

@@ -185,7 +185,7 @@ class ClippedGradients:
         progress = resume(saves, checkpointed, optimizer=None)  # after the trial, which may draw random numbers
         non_finite: int = progress.get("non_finite", 0)
         slots_done = progress.get("slots", 0)
-        if progress.get("general"):
+        if progress.get("general"):  # the interrupted sum tapped no layer
             self._layers = {}
 
         while slots_done < len(slots):
@@ -357,7 +357,8 @@ def _lay_out(parameter: Tensor) -> Tensor:
     The order is explicit even for one channel. PyTorch then lays out all activations in the same way, which makes its
     CPU kernels, especially pooling, up to ten times faster.
     """
-    if parameter.ndim != 4:
+    is_kernel = parameter.ndim == 4  # (output channels, input channels, height, width)
+    if not is_kernel:
         return aligned(parameter)
     channels_last = parameter.permute(0, 2, 3, 1).clone(memory_format=torch.contiguous_format)
     return channels_last.permute(0, 3, 1, 2)

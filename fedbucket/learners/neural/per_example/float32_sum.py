@@ -104,6 +104,7 @@ class _GroupSum:
             other_square: the example's squared gradient norm in all other parameters.
         """
         for layer, deltas, inputs in self._layers:
+            # The weight's gradient is δᵀ·inputs. `rows` takes a batch, which here holds a single example.
             torch.mm(deltas[slot], layer.rows(inputs[slot])[0], out=self._gradient_parts[layer.weight])
             if layer.bias is not None:
                 torch.sum(deltas[slot], 1, out=self._gradient_parts[layer.bias])

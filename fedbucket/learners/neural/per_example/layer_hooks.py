@@ -191,6 +191,7 @@ class Taps(TorchFunctionMode):
         dilation: int | tuple[int, ...] = 1,
         groups: int = 1,
     ) -> Tensor:
+        """Compute `torch.nn.functional.conv2d`, with a tap if the convolution is supported."""
         if isinstance(padding, str) or groups != 1 or input.ndim != 4:  # `unfold` cannot express these convolutions
             return functional.conv2d(input, weight, bias, stride, padding, dilation, groups)
         output = functional.conv2d(input, *self.cut(weight, bias), stride, padding, dilation)
@@ -209,6 +210,7 @@ class Taps(TorchFunctionMode):
         scale_grad_by_freq: bool = False,
         sparse: bool = False,
     ) -> Tensor:
+        """Compute `torch.nn.functional.embedding`, with a tap. `refuse_coupling_call` has ruled out `max_norm`."""
         if scale_grad_by_freq:  # `embedding_gradient` does not compute this gradient
             return functional.embedding(input, weight, padding_idx, scale_grad_by_freq=True)
         table, _ = self.cut(weight, None)
@@ -306,7 +308,8 @@ def find_layers(model: nn.Module, loss: Loss, parameters: Mapping[str, Tensor], 
     tappable = called_once - used_elsewhere - taps.overwritten()
     layers = {}
     for name, layer in taps.layers.items():
-        if name in tappable and (layer.bias is None or layer.bias in tappable):
+        is_bias_tappable = layer.bias is None or layer.bias in tappable
+        if name in tappable and is_bias_tappable:
             layers[name] = layer
     return layers
 

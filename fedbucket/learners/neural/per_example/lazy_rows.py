@@ -160,7 +160,8 @@ class LazyClippedGradients:
     """Sums the clipped gradients of `LazyRows`, with each row on the vectorised or the general path.
 
     Args:
-        own: the task's own weights, at which each example's path is chosen. None uses the model's current weights.
+        own: the model before the global weights are loaded. Trials on it decide which shapes are vectorised. None uses
+            the model's current weights.
 
     Attributes:
         singles: how many rows of the last sum took the general path.
@@ -174,7 +175,7 @@ class LazyClippedGradients:
         self._model = model
         self._loss = loss
         self._clip_norm = require_positive("clip_norm", clip_norm)
-        self._own = own or copy_trained(model)
+        self._task_model = own or copy_trained(model)
         self._by_shape: dict[tuple[Hashable, int], ClippedGradients] = {}
         self.singles = 0
         self.error: BaseException | None = None
@@ -207,8 +208,8 @@ class LazyClippedGradients:
         progress |= resume(saves, checkpointed, optimizer=None)
         secret_key = bytes.fromhex(progress["key"])
 
-        general = GeneralPath(self._model, self._loss, self._own.load_base)
-        is_vectorised = choose_paths(general, self._own, rows)
+        general = GeneralPath(self._model, self._loss, self._task_model.load_base)
+        is_vectorised = choose_paths(general, self._task_model, rows)
         self.singles = 0
         self.error = None
         for work in rows.plan_work(checkpointed[SLOTS].numpy(), is_vectorised, progress["slots"]):

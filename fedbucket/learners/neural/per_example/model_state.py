@@ -128,6 +128,7 @@ class _TensorState:
             self._values = self._writable.clone()
 
     def restore(self) -> None:
+        """Undo changes to the tensor's values, storage and role in autograd, and remove hooks that were added."""
         tensor = self._tensor
         if self._values is not None:
             self._writable.copy_(self._values)  # copy unconditionally, because a write through .data is not counted

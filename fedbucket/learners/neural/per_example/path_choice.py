@@ -66,7 +66,7 @@ def is_typical_length(length: int) -> bool:
 
 
 def is_padded_length(length: int) -> bool:
-    """Return whether a collate() may have padded to a length."""
+    """Return whether a collate() may have padded to a length: a multiple of 8, or a typical length."""
     return length % 8 == 0 or is_typical_length(length)
 
 
@@ -134,7 +134,7 @@ class PathChooser:
         bag, targets = row
         if self._is_common is None or not isinstance(bag, Tensor) or not bag.is_floating_point():
             return False
-        if bag.ndim != 3 or bag.shape[1] <= _SHORT_AXIS:
+        if bag.ndim != 3 or bag.shape[1] <= _SHORT_AXIS:  # a bag has the shape (1, vectors, width)
             return False
         return self.passes("order", self._ignores_order, (bag[:, :_SHORT_AXIS], targets))
 
@@ -175,6 +175,7 @@ class PathChooser:
         if describe_numpy_and_python() != others_before:  # the examples of a pass would share these draws
             return False
         has_drawn = not torch.equal(torch.get_rng_state(), torch_before)
+        # A GPU has its own generator, whose draws this comparison does not detect.
         may_be_random = has_drawn or not list_tensors(row)[0].is_cpu
         torch.set_rng_state(torch_before)
 

@@ -87,7 +87,7 @@ def refuse_coupling_call(function: Callable[..., Any], args: Sequence[Any], kwar
         if tensor.ndim == 0:
             raise UnsupportedModel(f"the model calls torch's roll on a single number, which {_MIXES}; leave it out")
     if name in _EMBEDDINGS:
-        positional_max_norm = args[3] if len(args) > 3 else None
+        positional_max_norm = args[3] if len(args) > 3 else None  # the fourth argument of both functions
         if kwargs.get("max_norm", positional_max_norm) is not None:
             raise UnsupportedModel(f"the model calls torch's {name} with max_norm, which {_SCALES}")
 

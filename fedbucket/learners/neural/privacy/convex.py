@@ -102,7 +102,9 @@ def full_batch_steps(
 
 
 def _max_initial_norm(shape: tuple[int, ...], learning_rate: float, steps: int, declared: int) -> float:
-    """Return the largest L2 norm of the initial weights that keeps rounding below the share ROUNDED of a row's effect.
+    """Return the largest L2 norm of the initial weights at which rounding stays negligible.
+
+    Rounding may then add at most the share `ROUNDING_ALLOWANCE` to a row's effect.
 
     Take weights of norm R for k classes and d inputs, n gradients of norm at most L, and the unit roundoff u = 2⁻⁵³.
     A step has three rounding errors (Higham, "Accuracy and Stability of Numerical Algorithms", 2002, chapter 3):

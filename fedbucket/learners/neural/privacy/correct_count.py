@@ -54,7 +54,8 @@ def count_correct(
 
     Args:
         slots: the example in each slot; from `random_slots` in production.
-        own: the task's own weights, at which each example's path is chosen. None uses the module's current weights.
+        own: the model before the global weights are loaded. Trials on it decide which shapes are vectorised. None uses
+            the module's current weights.
 
     Raises:
         TaskError: the split is empty, or the task's code failed.
@@ -149,7 +150,8 @@ def _are_correct(task: Task, outputs: torch.Tensor, targets: Any) -> torch.Tenso
             f'{tuple(list_tensors(labels)[0].shape[1:])} for one example; set metrics.share = "none"'
         )
     is_correct = (outputs.argmax(dim=2) == labels) & outputs.isfinite().all(dim=2)
-    return 2 * is_correct.sum(dim=1) > is_correct.shape[1]
+    rows_per_example = is_correct.shape[1]
+    return 2 * is_correct.sum(dim=1) > rows_per_example
 
 
 def _score_pass(general: GeneralPath, taps: Taps, inputs: Any) -> torch.Tensor:

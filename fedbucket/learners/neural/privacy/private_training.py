@@ -43,7 +43,7 @@ from fedbucket.protocol.settings import FederationSettings
 
 @dataclass(frozen=True)
 class Examples:
-    """The training examples and the sources of randomness for private training.
+    """The inputs of private training other than the model: the examples, the loss, randomness and checkpoints.
 
     Attributes:
         inputs, targets: shapes (n, …), on the model's device; or lazy rows and None.
@@ -53,7 +53,7 @@ class Examples:
         uniforms: uniforms on [0, 1) for secret samples.
         saves: the checkpoints that training resumes from.
         round: the round's number, which sets the learning rate.
-        own: the task's own weights, at which each example's path is chosen.
+        own: the model before the global weights are loaded. Trials on it choose how per-example gradients are computed.
         divide: spreads each clipped sum over ranks; None in a single process.
         sha256: the result of `digest_rows`, if it is already known.
     """
@@ -104,13 +104,13 @@ def private_rows(
 
 
 def refuse_unfit_model(task: Task, module: Module, mechanism: Mechanism) -> None:
-    """Raise UnsupportedModel for a model that the mechanism has no proof for."""
+    """Raise UnsupportedModel for a model that the mechanism's privacy proof does not cover."""
     with task.blamed("model()"):
         start_training(module, private=True)
         refuse_batch_statistics(module)
         if mechanism.privacy.unit != "example":
             return
-        if _find_method(mechanism) is _train_full_batch and mechanism.settings.train.local_epochs > 1:
+        if _find_method(mechanism) is _train_ornstein_uhlenbeck and mechanism.settings.train.local_epochs > 1:
             refuse_unknown_convexity(module, task.has_own_loss)
 
 
@@ -125,6 +125,7 @@ def _find_method(mechanism: Mechanism) -> Method:
 
 
 def _train_dp_sgd(mechanism: DpSgdMechanism, module: Module, examples: Examples) -> Difference:
+    """Take a round's steps of DP-SGD, each with its own secret sample and noise."""
     train = mechanism.settings.train.for_round(examples.round, mechanism.settings.rounds)
     hyperparameters = DpSgd(
         clip_norm=mechanism.privacy.clip_norm,
@@ -153,7 +154,12 @@ def _train_dp_sgd(mechanism: DpSgdMechanism, module: Module, examples: Examples)
     )
 
 
-def _train_full_batch(mechanism: OrnsteinUhlenbeckMechanism, module: Module, examples: Examples) -> Difference:
+def _train_ornstein_uhlenbeck(mechanism: OrnsteinUhlenbeckMechanism, module: Module, examples: Examples) -> Difference:
+    """Return an update without noise, which the mechanism adds on release.
+
+    With one local epoch, this is a single clipped step on all rows, or on a secret sample of them. More epochs are
+    full-batch steps, which need a convex model.
+    """
     train = mechanism.settings.train
     declared = mechanism.entry.examples
     if train.local_epochs > 1:
@@ -168,19 +174,20 @@ def _train_full_batch(mechanism: OrnsteinUhlenbeckMechanism, module: Module, exa
             saves=examples.saves,
         )
 
-    share = mechanism.privacy.round_share
-    slots = draw_round_slots(len(examples.inputs), declared, share, examples.uniforms)
+    sampling_probability = mechanism.privacy.round_share
+    slots = draw_round_slots(len(examples.inputs), declared, sampling_probability, examples.uniforms)
     return one_step(
         module,
         examples.loss,
         examples.inputs,
         examples.targets,
-        learning_rate=train.learning_rate / share,  # divides by the expected size of the sample, never by the real one
+        # Divide by the expected size of the sample, never by its real size.
+        learning_rate=train.learning_rate / sampling_probability,
         clip_norm=mechanism.privacy.clip_norm,
         declared_examples=declared,
         slots=slots,
         micro_batch=examples.micro_batch,
-        saves=_bind_checkpoints_to_rows(examples, is_sampled=share < 1),
+        saves=_bind_checkpoints_to_rows(examples, is_sampled=sampling_probability < 1),
         own=examples.own,
         divide=examples.divide,
     )
@@ -261,5 +268,5 @@ def _stack_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> tuple[Tens
 
 METHODS: Mapping[type[Mechanism], Method] = {
     DpSgdMechanism: _train_dp_sgd,
-    OrnsteinUhlenbeckMechanism: _train_full_batch,
+    OrnsteinUhlenbeckMechanism: _train_ornstein_uhlenbeck,
 }
