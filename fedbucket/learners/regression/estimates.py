@@ -112,7 +112,7 @@ def _list_coefficients(model: RegressionModel) -> Iterator[Coefficient]:
     fit = RegressionState(model.state)
     design = model.design
     transform = fit.target_scale * design.to_own_units(model.state)
-    intercept_indicator = np.eye(len(transform))[0]
+    intercept_indicator = np.eye(len(transform))[0]  # (1, 0, …, 0): the target's centre shifts only the intercept
     estimates = transform @ fit.coefficients + fit.target_centre * intercept_indicator
     variances = np.einsum("ij,jk,ik->i", transform, fit.covariance, transform)  # the diagonal of T·Σ·Tᵀ
     errors = np.sqrt(np.maximum(variances, 0))
@@ -161,6 +161,7 @@ def _exp_or_none(value: float | None) -> float | None:
 
 
 def _describe_model(model: RegressionModel) -> str:
+    """Return the model's title, such as "Logistic regression of died = yes"."""
     table = model.table
     survival = table.survival
     if survival is not None:

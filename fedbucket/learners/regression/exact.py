@@ -2,7 +2,8 @@
 
     moments × 2 → fit × rounds (→ curves)
 
-The sums are exact and not bounded, so they can disclose individuals.
+The two rounds of moments give the means and standard deviations that standardise the numbers. A term is *aliased* if it
+is a linear combination of other terms. The sums are exact and not bounded, so they can disclose individuals.
 """
 
 from collections.abc import Iterable
@@ -38,6 +39,7 @@ _GOODNESS_SIZE = 3  # from version 2 on, that sum ends with the elements of `mod
 _CONVERGED_STEP = 1e-6
 # A smaller eigenvalue of the information matrix, scaled to a unit diagonal, counts as 0.
 _SINGULAR_EIGENVALUE = 1e-11
+_ALIASED_SHARE = 1e-6  # a term is aliased if its squared projection on the information's null space exceeds this
 # Under separation, a coefficient grows without limit and the steps stop shrinking. This is diagnosed if a step…
 _EARLY_ROUNDS = 5  # …comes after this many rounds, in which any fit may take large steps,
 _DIVERGING_STEP = 0.3  # …is larger than this, in standardised units,
@@ -287,6 +289,7 @@ class ExactLearner(SumLearner):
         if self._goodness_size:
             updates["model.goodness"] = sums.goodness
 
+        # Terms that are aliased from the start are collinear. If they become aliased later, the cause is separation.
         if aliased.any() and (not fit.fitted_rounds or fit.status == FitStatus.COLLINEAR):
             return updates | _status_tensor(FitStatus.COLLINEAR) | {"model.flagged": aliased.astype(np.float64)}
         return updates | self._newton_step(fit, sums, inverse, aliased, parameters)
@@ -307,7 +310,8 @@ class ExactLearner(SumLearner):
         size = float(np.abs(step).max())
         is_diverging = fit.fitted_rounds >= _EARLY_ROUNDS and size > max(_DIVERGING_STEP, _SLOW_DECAY * last.size)
         if aliased.any() or is_diverging:
-            flagged = aliased | (np.abs(step) > size / 4)
+            is_growing = np.abs(step) > size / 4  # the terms that move about as fast as the fastest term
+            flagged = aliased | is_growing
             updates = _status_tensor(FitStatus.SEPARATED) | {"model.flagged": flagged.astype(np.float64)}
         elif size < _CONVERGED_STEP and not is_first:
             updates = _status_tensor(FitStatus.CONVERGED)
@@ -352,11 +356,11 @@ class ExactLearner(SumLearner):
 
         directions = scales[:, None] * eigenvectors[:, is_regular]
         inverse = np.zeros_like(information)
-        inverse[self._fitted_terms, self._fitted_terms] = directions / eigenvalues[is_regular] @ directions.T
+        inverse[self._fitted_terms, self._fitted_terms] = (directions / eigenvalues[is_regular]) @ directions.T
 
         null_space = eigenvectors[:, ~is_regular]
         aliased = np.zeros(self._terms, np.bool_)
-        aliased[self._fitted_terms] = np.square(null_space).sum(axis=1) > 1e-6
+        aliased[self._fitted_terms] = np.square(null_space).sum(axis=1) > _ALIASED_SHARE
         return inverse, aliased, int(is_regular.sum())
 
     def _covariance(self, inverse: Floats, sums: _LikelihoodSums, parameters: int) -> Floats:

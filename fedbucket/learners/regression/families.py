@@ -12,6 +12,8 @@ from fedbucket.tables.rows.columns import Parsed
 from fedbucket.tables.rows.encoding import Floats
 
 LARGEST_LOG = 40.0  # limits the logarithm of a mean or a hazard
+_MIN_VARIANCE = 1e-15  # keeps Pearson's χ² finite where a fitted mean has no variance
+_LARGEST_COUNT = 1e300  # keeps `math.lgamma` from overflowing
 
 
 def response_of(design: Design, state: State, parsed: Parsed) -> Floats:
@@ -75,10 +77,11 @@ def sum_goodness(family: Family, response: Floats, linear: Floats) -> Floats:
     """
     mean = mean_of(family, linear)
     likelihood = log_likelihood(family, response, linear)
-    pearson = (np.square(response - mean) / np.maximum(variance_of(family, mean), 1e-15)).sum()
+    variances = np.maximum(variance_of(family, mean), _MIN_VARIANCE)
+    pearson = (np.square(response - mean) / variances).sum()
     if family != "poisson":
         return np.array([likelihood, -2 * likelihood, pearson])
     counts, repeats = np.unique(response[response > 0], return_counts=True)
-    log_factorials = repeats @ np.array([math.lgamma(min(count, 1e300) + 1) for count in counts.tolist()])
+    log_factorials = repeats @ np.array([math.lgamma(min(count, _LARGEST_COUNT) + 1) for count in counts.tolist()])
     saturated_likelihood = repeats @ (counts * np.log(counts) - counts)
     return np.array([likelihood - log_factorials, 2 * (saturated_likelihood - likelihood), pearson])

@@ -114,7 +114,8 @@ class RegressionModel:
 
         site_basis, _ = np.linalg.qr(errors[is_site].T)
         explained_variances = np.square(errors @ site_basis).sum(axis=1)
-        shares = explained_variances / np.maximum(np.square(errors).sum(axis=1), 1e-100)
+        variances = np.maximum(np.square(errors).sum(axis=1), 1e-100)  # the floor prevents a division by 0
+        shares = explained_variances / variances
         return np.append(0.0, np.where(is_site, 0.0, shares))
 
     @property
@@ -172,7 +173,8 @@ class RegressionModel:
         """Return the terms of one row's linear predictor, without the intercept, keyed by the columns they read."""
         design = self.design
         parts = defaultdict[tuple[str, ...], float](float)
-        effects = design.matrix(self.state, self._add_site_column(row))[0] * self.tensors.coefficients
+        term_values = design.matrix(self.state, self._add_site_column(row))[0]  # the matrix has a single row
+        effects = term_values * self.tensors.coefficients
         for term, effect in zip(design.terms[1:], effects[1:].tolist(), strict=True):
             columns = dict.fromkeys(design.source(factor.column) for factor in term if factor.column != SITE)
             parts[tuple(columns)] += effect
@@ -185,6 +187,7 @@ class RegressionModel:
         return {**parsed, SITE: np.full(count_parsed_rows(parsed), site_index)}
 
     def _apply_inverse_link(self, linear: Floats, parsed: Parsed) -> Floats:
+        """Convert linear predictors, shape (n,), to the values that `outputs` returns."""
         family = self.table.family
         if family is None:  # a survival model
             intercept = self.tensors.coefficients[0]

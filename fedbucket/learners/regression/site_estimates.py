@@ -14,6 +14,8 @@ from fedbucket.learners.sums.per_site import list_sites, read_sites
 _LARGEST_STEP = 1e-3
 _LARGEST_ERROR = 5.0  # a larger error means that separation has left no information on the term
 
+_MIN_VARIANCE = 1e-20  # a smaller variance of a coefficient counts as 0
+
 
 def estimate_by_site(model: RegressionModel) -> Iterator[SiteEstimate]:
     """Yield one `SiteEstimate` per term of the main input and site. A site without an estimate has a `problem`."""
@@ -55,7 +57,8 @@ def _find_problem(site_model: RegressionModel, index: int) -> str | None:
         return "constant or collinear"
 
     variance = fit.covariance[index, index]
-    if site_model.status == FitStatus.TOO_FEW_ROWS or not variance > 1e-20:
+    has_variance = variance > _MIN_VARIANCE
+    if site_model.status == FitStatus.TOO_FEW_ROWS or not has_variance:
         return "too few rows"
     step = abs(fit.coefficients[index] - fit.accepted_coefficients[index])
     has_settled = step < _LARGEST_STEP and variance < _LARGEST_ERROR**2 and not fit.flagged[index]

@@ -42,6 +42,7 @@ def _describe_adjustment(terms: TermTable, inputs: int = 0) -> str:
 
 
 def _count_associations(terms: TermTable) -> Answer:
+    """Return the answer of a study without a main input: how many of its effects are statistically significant."""
     no_effect = 1.0 if terms.estimates.ratio else 0.0
     effects = [terms.effect(term) for term in terms.coefficients if not terms.design.is_site_effect(term)]
     reported = [effect for effect in effects if effect is not None]
@@ -62,6 +63,7 @@ def _count_associations(terms: TermTable) -> Answer:
 
 
 def _describe_main_effect(terms: TermTable, main: str) -> Answer:
+    """Return the answer for the main input: its effect, the range of its levels' effects, or why there is neither."""
     design = terms.design
     names = terms.names
     subject = names.phrase(design.source(main))
@@ -82,15 +84,15 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
         return Answer("", f"No {terms.measure} can be given", f" for {subject}.")
 
     adjusted = _describe_adjustment(terms, len(design.inputs) - 1)
-    order = sorted(effects, key=lambda term: effects[term].value)
-    if len(order) > 1:
-        lowest, *_, highest = order
+    terms_by_effect = sorted(effects, key=lambda term: effects[term].value)
+    if len(terms_by_effect) > 1:
+        lowest, *_, highest = terms_by_effect
         first = f"{terms.format_effect(effects[lowest], CI)} for {terms.level(lowest[0])}"
         last = f"{terms.format_effect(effects[highest])} for {terms.level(highest[0])}"
         before = f"Against {subject} = {terms.reference(main)}, the {terms.measure}s for {outcome} ranged "
         return Answer(before, f"from {first} to {last}", adjusted)
 
-    (term,) = order
+    (term,) = terms_by_effect
     value, interval = terms.format_effect(effects[term], CI).split(" ", 1)
     contrast = _describe_contrast(terms, term, subject)
     if not terms.estimates.ratio:

@@ -46,6 +46,7 @@ def describe_methods(settings: FederationSettings) -> Iterator[str]:
 
 
 def _describe_curves(table: Table, names: Names, is_private: bool) -> str:
+    """Return the sentence on how the survival curves and their intervals were estimated."""
     assert table.survival is not None, "only a survival model has curves"
     survival = table.survival
     by = f", by {names.phrase(survival.group)}" if survival.group else ""
@@ -65,6 +66,7 @@ def _describe_curves(table: Table, names: Names, is_private: bool) -> str:
 
 
 def _describe_model(design: Design, names: Names, is_private: bool) -> str:
+    """Return the sentence that names the model, its terms and its adjustment for site."""
     table = design.table
 
     def name_input(name: str) -> str:
@@ -105,7 +107,7 @@ def _describe_missing(design: Design, names: Names) -> Iterator[str]:
             yield f"A missing value of {label} had a term of its own."
         elif column.missing is not None:
             yield f"A missing value of {label} counted as {column.missing:g}."
-        if name not in design.table.columns:
+        if name not in design.table.columns:  # the input is the logarithm of a column
             yield f"Rows with 0 or less in {label} were excluded."
 
 

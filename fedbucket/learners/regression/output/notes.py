@@ -57,6 +57,7 @@ def list_warnings(model: RegressionModel) -> Iterator[Notice]:
 
 
 def _warn_of_overdispersion(model: RegressionModel) -> Iterator[Notice]:
+    """Warn if the counts vary more than a Poisson model assumes, or if the study did not measure their dispersion."""
     remedy = "Pass --robust to `fedbucket new`, or set robust = true."
     if model.table.regression.version == 1:
         yield Notice(
@@ -105,6 +106,7 @@ def list_notes(model: RegressionModel) -> Iterator[str]:
 
 
 def _describe_terms(model: RegressionModel) -> Iterator[str]:
+    """Yield the notes on reference levels, missing values, logarithms, agreed ranges and the ridge penalty."""
     table = model.table
     design = model.design
     categories = {name: column for name, column in design.inputs.items() if isinstance(column, Category)}
@@ -123,6 +125,7 @@ def _describe_terms(model: RegressionModel) -> Iterator[str]:
 
 
 def _describe_missing(model: RegressionModel) -> Iterator[str]:
+    """Yield the note on rows with missing values, and a note on each input that keeps such rows."""
     left_out = ""
     if not model.is_noised:
         flow = read_flow(model.state)
@@ -160,6 +163,7 @@ def _describe_sites(model: RegressionModel) -> Iterator[str]:
 
 
 def _describe_exact(model: RegressionModel) -> Iterator[str]:
+    """Yield the notes on an exact fit: its goodness, its standard errors and what its sums disclose."""
     table = model.table
     goodness = model.goodness
     if goodness is not None:
@@ -182,6 +186,7 @@ def _describe_exact(model: RegressionModel) -> Iterator[str]:
 
 
 def _describe_private(model: RegressionModel) -> Iterator[str]:
+    """Yield the notes on a private fit: how it counts persons, what it assumes and what its intervals include."""
     table = model.table
     has_pooled_fit = table.regression.version > 1 and not table.has_only_curves
     if table.person and has_pooled_fit:

@@ -74,6 +74,7 @@ def present_regression(settings: FederationSettings, summary: Mapping[str, Any])
 
 
 def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a sentence on how many rows were used, and how many of them had the outcome."""
     estimates = terms.estimates
     table = terms.design.table
     names = terms.names
@@ -119,7 +120,8 @@ def _describe_uninformative_sites(terms: TermTable) -> Iterator[str]:
     estimates = terms.estimates
     uninformative = []
     for estimate in estimates.by_site:
-        if estimate.rows == 0 or (terms.is_stratified and estimate.problem == "no events"):
+        is_stratum_without_events = terms.is_stratified and estimate.problem == "no events"
+        if estimate.rows == 0 or is_stratum_without_events:
             uninformative.append(estimate.site)
     if design.sites and terms.coefficients and design.table.survival is None:
         if estimates.coefficients[0].term == _INTERCEPT:
@@ -145,6 +147,7 @@ def _format_cases(cases: float, settings: FederationSettings) -> str:
 
 
 def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:
+    """Yield the warnings of a biased method, a failed fit, withheld intervals and missing or doubtful curves."""
     estimates = terms.estimates
     table = terms.design.table
     names = terms.names
@@ -173,9 +176,10 @@ def _group_withheld_terms(terms: TermTable) -> dict[str, list[str]]:
         if coefficient.withheld and coefficient.term not in site_terms:
             withheld[coefficient.withheld].append(coefficient.term)
 
-    # Any withheld term also withholds the intercept. The main table omits the intercept, so it needs no further
-    # warning.
-    if len(withheld) > 1 or site_terms:
+    # Any withheld term also withholds the intercept, which the main table omits. A reason that concerns only the
+    # intercept is therefore dropped if another term may be its cause: a term listed here, or any site effect.
+    other_term_may_be_cause = len(withheld) > 1 or bool(site_terms)
+    if other_term_may_be_cause:
         return {reason: names for reason, names in withheld.items() if names != [_INTERCEPT]}
     return withheld
 
@@ -197,6 +201,7 @@ def _list_missing_curves(table: Table, curves: Curves | None, names: Names) -> I
 
 
 def _list_exhibits(terms: TermTable, curves: Curves | None, remarks: tuple[str, ...]) -> Iterator[Exhibit]:
+    """Yield the survival figure, the table of effects, the per-site estimates and the survival table, if present."""
     table = terms.design.table
     names = terms.names
     outcome = describe_outcome(table, names)

@@ -91,6 +91,7 @@ class SiteForest:
             yield DataTable("random-effects", columns, rows)
 
     def _list_rows(self, term: Term) -> Iterator[Row]:
+        """Yield a term's heading, a row per site, the random-effects summary and the joint model's estimate."""
         yield Row(self.terms.name_factor(term[0]))
         for site in self.by_term[term]:
             estimate = _to_estimate(site)

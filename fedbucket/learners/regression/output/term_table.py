@@ -28,6 +28,7 @@ from fedbucket.protocol.settings import Category, Date
 from fedbucket.wording import capitalize_first
 
 _DAYS_PER_YEAR = 365.25
+_DAYS_PER_QUARTER = _DAYS_PER_YEAR / 4
 _LARGEST_LOG = 700.0  # its exponential is still a finite float
 
 
@@ -72,7 +73,7 @@ class TermTable:
         for term in self.design.terms:
             if remaining and remaining[0].term == self.design.name_term(term):
                 by_term[term] = remaining.pop(0)
-        by_term.pop((), None)
+        by_term.pop((), None)  # the intercept is the term without factors
         return by_term
 
     def main_effects(self, name: str) -> list[Term]:
@@ -102,11 +103,11 @@ class TermTable:
 
     def step(self, name: str) -> EffectUnit:
         """Return a round step for a numeric input: 1 unless its values typically differ by much more or much less."""
-        if name != self.design.source(name):
+        if name != self.design.source(name):  # the input is the logarithm of a column
             return EffectUnit(math.log(2), "per doubling")
         spread = self.estimates.spreads.get(name, 1.0)
         if isinstance(self.design.inputs[name], Date):
-            if spread > _DAYS_PER_YEAR / 4:
+            if spread > _DAYS_PER_QUARTER:
                 return EffectUnit(_DAYS_PER_YEAR, "per year")
             return EffectUnit(7.0, "per week")
         # Report per unit, unless the input's spread calls for another power of ten.

@@ -52,7 +52,8 @@ class PlannedFit:
     def expects_intervals(self) -> bool:
         """Whether a typical term gets an interval."""
         size = self.sums.parameters
-        if self.rows < _ROWS_PER_NOISE * self.noise_sd * size**1.5:
+        min_rows = _ROWS_PER_NOISE * self.noise_sd * size**1.5
+        if self.rows < min_rows:
             return False
         if self.sums.design.table.family == "gaussian":
             return True
@@ -156,7 +157,8 @@ def _list_remedies(settings: FederationSettings, fit: PlannedFit, unit: str) -> 
     yield f"about {needed_rows:,.0f} {unit}s"
 
     clients = len(settings.client)
-    if clients > 2 and (settings.secure_aggregation is None or settings.round.quorum < clients):
+    could_share_more_noise = settings.secure_aggregation is None or settings.round.quorum < clients
+    if clients > 2 and could_share_more_noise:
         yield "secure aggregation with all sites required"
     if fit.sums.slopes > 1:
         yield "fewer terms"

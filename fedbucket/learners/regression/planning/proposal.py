@@ -77,6 +77,7 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
         return bool(self.event)
 
     def check(self, scope: Scope) -> None:
+        """Raise RequestError for an option that is out of range, or that does not apply to the requested model."""
         if bool(self.time) != bool(self.event):
             missing = "event" if self.time else "time"
             raise RequestError(missing, "is missing: a survival model needs both a time and an event")
@@ -110,6 +111,7 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
         )
 
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:
+        """Return the regression's table on the columns of an agreed schema, without reading any data."""
         request = self._resolve(scope, schema.columns)
         content = _adapt_schema(schema, scope.target, request)
         if request.time and not request.grid:
@@ -296,7 +298,8 @@ def _adjust_for_site(
     table: Table, sites: list[StoredRows], request: RegressionSpecification
 ) -> tuple[Table, list[Notice]]:
     """Return the table with the default site effects, unless the files show that an input is inseparable from site."""
-    is_required = bool(request.site_effects) or (table.survival is not None and not request.private)
+    is_stratified = table.survival is not None and not request.private  # Cox's model
+    is_required = bool(request.site_effects) or is_stratified
     if request.site_effects is False and not is_required:
         return table, []
     inseparable = site_adjustment.find_inseparable_inputs(table, sites)
@@ -320,7 +323,8 @@ def _adapt_grid(
     longest = [np.nanmax(part.values[table.survival.time], initial=0.0) for part in rows]
     time_grid.check_horizon(np.array(longest), request.horizon)
     grid = request.grid
-    if not is_given and (request.steps or not request.private):
+    may_refine_grid = request.steps or not request.private
+    if not is_given and may_refine_grid:
         grid = time_grid.choose_grid(table, rows.sample(), _find_unit(table, unit), request.steps, request.horizon)
     return _set_grid(table, grid, request, is_chosen=is_given)
 

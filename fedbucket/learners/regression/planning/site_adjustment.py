@@ -21,6 +21,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 # A smaller eigenvalue of the terms' covariance, scaled by their variances over all sites, counts as 0.
 _SINGULAR_EIGENVALUE = 1e-10
+_ALIASED_SHARE = 1e-6  # a term is aliased if its squared projection on the covariance's null space exceeds this
 _UNADJUSTED = "The model is not adjusted for site, so differences between sites can confound its estimates."
 
 
@@ -87,10 +88,11 @@ def _has_varying_outcome(design: Design, state: State, site: StoredRows, rows: i
 
 
 def _find_aliased(scatter: Floats, variances: Floats) -> NDArray[np.bool_]:
+    """Mark the terms that are constant, or linear combinations of other terms, according to a scatter matrix."""
     scales = np.sqrt(np.where(variances > 0, variances, 1.0))
     eigenvalues, eigenvectors = np.linalg.eigh(scatter / np.outer(scales, scales))
     null_space = eigenvectors[:, eigenvalues < _SINGULAR_EIGENVALUE]
-    return np.asarray(np.square(null_space).sum(axis=1) > 1e-6)
+    return np.asarray(np.square(null_space).sum(axis=1) > _ALIASED_SHARE)
 
 
 def warn_of_inseparable(inputs: Sequence[str], is_adjusted: bool) -> Notice:
@@ -108,7 +110,7 @@ def find_obstacle(settings: FederationSettings, event_rate: float | None) -> Not
     if table is None or not table.regression.site_effects:
         return None
     try:
-        _ = Design(table).terms
+        _ = Design(table).terms  # raises SettingsError if there are too many terms
     except SettingsError:
         cause = f"With an intercept per site, it would have more than {MAX_TERMS} terms."
         return Notice("site-confounding", _UNADJUSTED, cause, "Choose fewer inputs.")

@@ -95,7 +95,8 @@ def warn_of_event_times(settings: FederationSettings) -> Iterator[Notice]:
         return
     steps = len(table.survival.grid)
     rows = sum(entry.examples for entry in settings.client)
-    if table.survival.fine_grid or (steps > _COARSE_STEPS and rows < _EVENTS_PER_STEP * steps):
+    is_fine_for_rows = steps > _COARSE_STEPS and rows < _EVENTS_PER_STEP * steps
+    if table.survival.fine_grid or is_fine_for_rows:
         yield Notice(
             "event-times",
             f"With {steps} exact steps, the curves can show single patients' event times.",

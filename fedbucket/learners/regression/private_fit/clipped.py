@@ -151,8 +151,10 @@ class ClippedLearner(SumLearner):
             return {}
 
     def _list_stages(self) -> Iterator[tuple[Stage, SumRound]]:
+        """Yield each round's stage, with the length of its sum and its share of the privacy budget."""
         sums = self._sums
         totals_share = self._fit_share * _TOTALS_SHARE / sums.totals_share
+        # The totals round costs more if it also counts outliers. The later shares shrink to fill the remaining budget.
         rest = (self._fit_share - totals_share) / (1 - _TOTALS_SHARE)
         for share in self._ranges.shares[: self._table.range_rounds]:
             yield "ranges", SumRound("ranges", self._ranges.size, share)
@@ -179,12 +181,15 @@ class ClippedLearner(SumLearner):
             if distribution is None:
                 continue
             quantiles = distribution.quantiles(_QUANTILES)
-            if name not in distributions:  # a logarithm. Noise may have put the lower quantiles below 0
-                quantiles = np.log(np.maximum(quantiles, max(quantiles[-2], 1e-100) / 100))
+            if name not in distributions:  # the input is the logarithm of a column
+                # Noise may have put the lower quantiles below 0, so raise them to a hundredth of the 84 % quantile.
+                floor = max(quantiles[-2], 1e-100) / 100
+                quantiles = np.log(np.maximum(quantiles, floor))
             centres[index], scales[index] = _choose_centre_and_scale(quantiles)
         return {**state, "design.centres": centres, "design.scales": scales}
 
     def _fit(self, round_: int, state: State, total: Total) -> State:
+        """Extrapolate a total to all sites, and pass it to the method of `ClippedNewton` for the round's stage."""
         stage, planned = self._stages[round_]
         fit = ClippedState(state)
         extrapolated = total.extrapolated
@@ -232,7 +237,7 @@ def _choose_centre_and_scale(quantiles: Floats) -> tuple[float, float]:
     central_spread = max((high - low) / 2, _MIN_SPREAD * abs(median))
     if central_spread > _NO_SPREAD:
         return median, central_spread
-    outer_spread = min((most - least) / 6, 1.0)
+    outer_spread = min((most - least) / 6, 1.0)  # deliberately small: these quantiles of a normal are 4 SD apart
     if outer_spread > _NO_SPREAD:
         return median, outer_spread
     return median, 1.0

@@ -1,6 +1,20 @@
 """The parent's steps in a private regression from version 2 on. They cost no further privacy budget.
 
-The whitening W is learned so that the whitened information is about `rows` times the identity.
+A fit has four kinds of rounds:
+
+- The first round gives the totals of rows and responses (`start`).
+- *Histogram* rounds count the norms of the scores, to choose the clipping threshold (`choose_caps`).
+- *Early* rounds take damped Newton steps (`approach`).
+- *Late* rounds (`measure`) are averaged into the estimate and its covariance (`solve`).
+
+A *unit* is a row, or all rows of a person. Its *score* is the gradient of its log-likelihood. The *meat* is
+Σ score·scoreᵀ, the middle of the sandwich estimator. The *caps* bound a unit's score, information and meat; the cap on
+the score is the clipping threshold. A *piece* is a time interval with its own intercept, and a GLM has a single piece.
+
+The *whitening* is a linear map, learned so that the whitened information is about `rows` times the identity.
+*Squeezing* scales the whitened scores down along heavy-tailed terms before clipping, and is undone after summing.
+
+The constants are heuristics. They affect the fit's accuracy, but not its privacy.
 """
 
 import math
@@ -29,11 +43,18 @@ _CHEAP_NOISE = 0.7
 
 MEASUREMENTS_SHARE = 0.62  # the late rounds' share of the fit's budget
 _MEAT_CAP = 0.35  # the cap on a unit's squared score, over the squared threshold
+_INITIAL_CAP_FACTOR = 4.0  # the caps before any histogram, over the typical size of a whitened unit
+_RARE_EVENT_TAIL = 1.5  # a large score norm among rows with a rare event, over their typical norm
+_TINY = 1e-9  # keeps a divisor, or the argument of a logarithm, above 0
 # Curvature that is added to steady the time intervals with few events, in events per standard deviation of noise.
 _PIECE_DAMPING = 8.0
 _LONGEST_PIECE_STEP = 1.5
 
-# The steps before the late rounds.
+# A histogram's bin is plausibly or clearly occupied if its count exceeds this many standard deviations of noise.
+_PLAUSIBLE_SDS = 2
+_CLEAR_SDS = 3
+
+# The steps of the early rounds.
 _STEP_SIZE = 0.8
 _MIN_SIGNAL_SHARE = 0.3  # a score that is mostly noise still gives this share of its step
 _MIN_EIGENVALUE = 0.1  # limits how far one round stretches the whitening
@@ -48,8 +69,9 @@ _SHRUNK_RIDGE = 0.5  # the penalty of such a fit, per parameter and standard dev
 # linear model, whose outliers have large residuals too.
 _USUAL_REACH = 11.0
 _USUAL_GAUSSIAN_REACH = 6.0
-_LARGEST_BLUR = 0.2  # the most noise that squeezing may cause in a linear predictor; more would disturb other terms
-_LARGEST_SQUEEZE = 30.0
+# The most noise that squeezing may cause in a linear predictor. More would disturb the other terms.
+_LARGEST_SQUEEZE_NOISE = 0.2
+_LARGEST_SQUEEZE = 30.0  # the largest factor by which the scores are scaled down along a term
 
 
 class Solution(NamedTuple):
@@ -92,6 +114,12 @@ class ClippedNewton:
     def initial_state(self, declared_rows: int) -> dict[str, Floats]:
         """Return the tensors from which a fit starts if its first round is void. `ClippedState` describes them."""
         size = self.sums.parameters
+        # A typical whitened unit has a score of norm √size, and an information of trace `size`.
+        caps = Caps(
+            score=_INITIAL_CAP_FACTOR * np.sqrt(size),
+            information=_INITIAL_CAP_FACTOR * size,
+            meat=_INITIAL_CAP_FACTOR**2 * size,  # the square of the cap on the score
+        )
         tail_tensors = {}
         if self.sums.allows_for_tail:
             tail_tensors["fit.excess"] = np.zeros(self.sums.slopes)
@@ -102,7 +130,7 @@ class ClippedNewton:
             "fit.squeeze": np.eye(size),
             "fit.reach": np.zeros(self.sums.slopes),
             "fit.scale": np.array(FitScale(rows=max(declared_rows, 1.0), variance=1.0)),
-            "fit.caps": np.array(Caps(score=4 * np.sqrt(size), information=4.0 * size, meat=16.0 * size)),
+            "fit.caps": np.array(caps),
             "late.tally": np.array(LateTally(rounds=0.0, noise_variance=0.0, coverage=1.0)),
             "late.points": np.zeros(size),
             "late.score": np.zeros(size),
@@ -111,24 +139,28 @@ class ClippedNewton:
         }
 
     def start(self, state: State, total: Total) -> dict[str, Floats]:
-        """Return the model without inputs and a first whitening, from the totals."""
+        """Return the intercept-only model and a first whitening, from the totals."""
         sums = self.sums
         totals, outliers = np.split(total.values, [1 + 2 * sums.pieces])
         factor = np.sqrt(3 / sums.totals_share)  # undoes the weights of `sum_totals`
         sd = factor * total.noise_sd
-        (counted_rows,), responses, exposures = np.split(factor * totals, [1, 1 + sums.pieces])
+        totals = factor * totals
+        counted_rows = totals[0]
+        responses = totals[1 : 1 + sums.pieces]
+        exposures = totals[1 + sums.pieces :]
         rows = max(float(counted_rows), 10 * self.noise_sd, 1.0)  # noise can make the count tiny or negative
 
+        # A count of events is raised to half a standard deviation of its noise, so that its logarithm is finite.
         if sums.design.table.family == "gaussian":
             intercepts = np.clip(responses / rows, -1, 1)
             variances = np.array([rows])
         elif sums.design.table.family == "binomial":
-            min_mean = np.clip(sd / 2 / rows, 1e-9, 0.5)
+            min_mean = np.clip(sd / 2 / rows, _TINY, 0.5)
             mean = np.clip(responses / rows, min_mean, 1 - min_mean)
             intercepts = np.log(mean / (1 - mean))
             variances = rows * mean * (1 - mean)
         else:
-            variances = np.maximum(sums.largest_response * np.maximum(responses, sd / 2), 1e-9)
+            variances = np.maximum(sums.largest_response * np.maximum(responses, sd / 2), _TINY)
             intercepts = np.log(variances / np.maximum(exposures, sd))
 
         slope_information = np.full(sums.slopes, variances.sum())
@@ -148,7 +180,7 @@ class ClippedNewton:
 
         Args:
             next_sd: the standard deviation of the noise in the mean of those rounds' totals.
-            is_late: whether those rounds are the measurements.
+            is_late: whether those rounds are the late rounds.
         """
         if not (is_late and self.sums.allows_for_tail):
             threshold = self._choose_threshold(state, histogram, next_sd, is_late)
@@ -172,11 +204,11 @@ class ClippedNewton:
         return bool(predictor_noise > LARGEST_NOISE)
 
     def approach(self, state: State, total: Total, index: int) -> dict[str, Floats]:
-        """Take step number `index`: update the whitening and the point. A noisier total gives smaller updates."""
+        """Update the whitening and the point after early round number `index`. More noise gives smaller updates."""
         fit = ClippedState(state)
         rows = fit.scale.rows
         moments = self._unpack(state, total)
-        gain = min(1, 3 / (index + 2))  # later steps are shorter
+        gain = min(1, 3 / (index + 2))  # 1, 1, 3/4, 3/5, …: later steps are shorter
 
         # Shrink the measured information towards the expected identity, and whiten by what remains.
         relative_noise = fit.caps.information * total.noise_sd * np.sqrt(2 * self.sums.parameters) / rows
@@ -184,14 +216,15 @@ class ClippedNewton:
         eigenvalues, eigenvectors = np.linalg.eigh(moments.information / rows)
         floor = max(relative_noise * weight / 2, _MIN_EIGENVALUE)
         eigenvalues = np.maximum(1 + weight * (eigenvalues - 1), floor)
-        correction = eigenvectors / np.sqrt(eigenvalues) @ eigenvectors.T
+        correction = (eigenvectors / np.sqrt(eigenvalues)) @ eigenvectors.T
         whitening = correction @ fit.whitening
 
         # In whitened coordinates, the Newton step is score / rows.
         score = correction @ moments.score
         noise_transform = correction @ np.linalg.inv(fit.squeeze)
         squared_noise = (fit.caps.score * total.noise_sd) ** 2 * np.square(noise_transform).sum()
-        signal_share = max(_MIN_SIGNAL_SHARE, 1 - squared_noise / max(score @ score, 1e-300))
+        squared_score = max(score @ score, 1e-300)  # the floor prevents a division by 0
+        signal_share = max(_MIN_SIGNAL_SHARE, 1 - squared_noise / squared_score)
         whitened_step = _STEP_SIZE * gain * signal_share * score / rows
         point = fit.point + self._limit_step(fit, whitening, whitened_step)
         return {"fit.whitening": whitening, "fit.point": point, "fit.anchor": point}
@@ -205,8 +238,8 @@ class ClippedNewton:
             max_factor = _LARGEST_SQUEEZE
         else:
             usual_reach = _USUAL_REACH
-            blur = fit.caps.score * self.noise_sd / (rows * np.sqrt(variance))
-            max_factor = np.clip(_LARGEST_BLUR / blur, 1, _LARGEST_SQUEEZE)
+            predictor_noise = fit.caps.score * self.noise_sd / (rows * np.sqrt(variance))
+            max_factor = np.clip(_LARGEST_SQUEEZE_NOISE / predictor_noise, 1, _LARGEST_SQUEEZE)
 
         directions = fit.whitening[:, : self.sums.slopes]
         lengths = np.linalg.norm(directions, axis=0)
@@ -217,7 +250,11 @@ class ClippedNewton:
     def measure(self, state: State, total: Total, coverage: float) -> dict[str, Floats]:
         """Add a late round to the running sums, and choose the next point.
 
-        The first measurements are noisy, so the next point is pulled towards `anchor`, less so with each round.
+        The mean of a few late rounds is still noisy. The next point is therefore pulled towards `anchor`, the point of
+        the last early round, and less so with each round.
+
+        Args:
+            coverage: the share of the declared rows whose sites answered in this round.
         """
         fit = ClippedState(state)
         moments = self._unpack(state, total)
@@ -233,7 +270,7 @@ class ClippedNewton:
             "late.information": fit.late_information + moments.information,
             "late.meat": fit.late_meat + moments.meat,
         }
-        prior_weight = 2 / (fit.tally.rounds + 3)
+        prior_weight = 2 / (fit.tally.rounds + 3)  # 2/3, 2/4, 2/5, …
         solution = self.solve({**state, **updates}, prior_weight)
         return updates | {"fit.point": (1 - prior_weight) * solution.point + prior_weight * fit.anchor}
 
@@ -248,28 +285,28 @@ class ClippedNewton:
         eigenvalues, eigenvectors = np.linalg.eigh(information)
         floor = fit.caps.information * sd * np.sqrt(size / 2)  # half of the noise's largest eigenvalue
         floored_eigenvalues = np.maximum(eigenvalues, floor)
-        inverse = eigenvectors / floored_eigenvalues @ eigenvectors.T
+        inverse = (eigenvectors / floored_eigenvalues) @ eigenvectors.T
         step = self._limit_step(fit, fit.whitening, inverse @ fit.late_score / rounds)
 
         # The intercepts' columns of the unwhitened information hold the terms' weighted sums.
-        colouring = np.linalg.solve(fit.whitening, eigenvectors)
+        unwhitened_vectors = np.linalg.solve(fit.whitening, eigenvectors)
         slopes = self.sums.slopes
-        term_sums = (colouring * floored_eigenvalues) @ colouring[slopes:].sum(axis=0)
+        term_sums = (unwhitened_vectors * floored_eigenvalues) @ unwhitened_vectors[slopes:].sum(axis=0)
 
         meat = fit.late_meat / rounds / fit.tally.coverage
-        stretch = np.linalg.inv(fit.squeeze)
+        unsqueeze = np.linalg.inv(fit.squeeze)
         if self.sums.allows_for_tail:
-            unseen = estimate_unseen(self.sums, state, meat, sd)
+            clipped_tail_covariance = estimate_unseen(self.sums, state, meat, sd)
         else:
-            unseen = np.zeros((size, size))
+            clipped_tail_covariance = np.zeros((size, size))
         return Solution(
             point=fit.late_points / rounds + step,
             step=step,
             bread=fit.whitening.T @ inverse,
             unmeasured=eigenvectors[:, eigenvalues < floor],
             meat=meat,
-            noise=(fit.caps.score * sd) ** 2 * stretch @ stretch.T,
-            unseen=unseen,
+            noise=(fit.caps.score * sd) ** 2 * unsqueeze @ unsqueeze.T,
+            unseen=clipped_tail_covariance,
             means=term_sums[:slopes] / term_sums[slopes:].sum(),
             dispersion=float(max(np.trace(meat), 0) / floored_eigenvalues.sum()),
         )
@@ -286,7 +323,7 @@ class ClippedNewton:
         min_dispersion = 0.0 if family == "gaussian" else 1.0
         dispersion = max(squares / rows / size, min_dispersion)
         if family in ("binomial", None):  # events may be too few for the histogram to show
-            tail = max(tail, min(typical_tail(size, variance), np.sqrt(rows) / 2))
+            tail = max(tail, _expected_tail(size, rows, variance))
 
         margin = LATE_MARGIN if is_late else _EARLY_MARGIN
         tolerated_noise = _CHEAP_NOISE if is_late else _CHEAP_NOISE / 2
@@ -297,9 +334,19 @@ class ClippedNewton:
         """Return the `Caps` that go with a clipping threshold."""
         rows = ClippedState(state).scale.rows
         size = self.sums.parameters
-        affordable_cap = rows / (2 * next_sd * np.sqrt(2 * size))  # its noise would be half of the information
-        information_cap = max(2 * size, min(affordable_cap, np.sqrt(8 * size * affordable_cap)))
-        meat_cap = _MEAT_CAP * min(1, next_sd) * np.square(threshold)
+
+        # A higher cap scales down fewer units' information, but adds noise in proportion. At the affordable cap, the
+        # noise would be half of the information. Beyond a generous cap, only part of the affordable increase is taken,
+        # so that the noise still vanishes as ε grows. A typical unit's information has the trace `size`.
+        affordable_cap = rows / (2 * next_sd * np.sqrt(2 * size))
+        smallest_cap = 2 * size
+        generous_cap = 8 * size
+        geometric_mean = np.sqrt(generous_cap * affordable_cap)
+        information_cap = max(smallest_cap, min(affordable_cap, geometric_mean))
+
+        # With little noise, the threshold is set far beyond most scores, so the meat gets a lower share of its square.
+        meat_share = _MEAT_CAP * min(1, next_sd)
+        meat_cap = meat_share * np.square(threshold)
         return np.array(Caps(threshold, information_cap, meat_cap))
 
     def _read_outliers(self, state: State, total: Total, rows: float) -> dict[str, Floats]:
@@ -348,13 +395,13 @@ class ClippedNewton:
             is_slope = np.arange(size) < self.sums.slopes
             penalty = penalty + np.diag(np.where(is_slope, ridge, 0.0))
 
-        stretch = np.linalg.inv(fit.squeeze)
-        score = fit.caps.score * stretch @ score_sum - fit.whitening @ penalty @ fit.point
+        unsqueeze = np.linalg.inv(fit.squeeze)
+        score = fit.caps.score * unsqueeze @ score_sum - fit.whitening @ penalty @ fit.point
         regularisation = fit.whitening @ (self._damping + penalty) @ fit.whitening.T
         information = fit.caps.information * unpack_symmetric(packed_information, size) + regularisation
         meat = np.zeros((size, size))
         if len(packed_meat):
-            meat = fit.caps.meat * stretch @ unpack_symmetric(packed_meat, size) @ stretch.T
+            meat = fit.caps.meat * unsqueeze @ unpack_symmetric(packed_meat, size) @ unsqueeze.T
         return Moments(score, information, meat)
 
     def _limit_step(self, fit: ClippedState, whitening: Floats, whitened_step: Floats) -> Floats:
@@ -367,37 +414,48 @@ class ClippedNewton:
 
 def _inverse_square_root(matrix: Floats) -> Floats:
     eigenvalues, eigenvectors = np.linalg.eigh(matrix)
-    return np.asarray(eigenvectors / np.sqrt(eigenvalues) @ eigenvectors.T)
+    return np.asarray((eigenvectors / np.sqrt(eigenvalues)) @ eigenvectors.T)
 
 
 def expected_error(parameters: int, rows: float, variance: float, noise_sd: float) -> float:
     """Return the noise in the coefficient of an uncorrelated, standardised input without outliers, for rare events."""
-    threshold = LATE_MARGIN * min(typical_tail(parameters, variance), math.sqrt(rows) / 2)
+    threshold = LATE_MARGIN * _expected_tail(parameters, rows, variance)
     return threshold * noise_sd / math.sqrt(MEASUREMENTS_SHARE * variance) / rows
 
 
 def typical_tail(parameters: int, variance: float) -> float:
     """Return a large whitened score norm of a row with a rare event, if rows have this mean variance."""
-    return float(1.5 * np.sqrt(parameters / variance))
+    return float(_RARE_EVENT_TAIL * np.sqrt(parameters / variance))
+
+
+def _expected_tail(parameters: int, rows: float, variance: float) -> float:
+    """Return `typical_tail`, limited for very rare events.
+
+    The whitened information is about `rows` in each direction, so a single score of norm √rows would account for all
+    of it. The limit is half of that norm.
+    """
+    return min(typical_tail(parameters, variance), float(np.sqrt(rows)) / 2)
 
 
 def _read_histogram(histogram: Total) -> tuple[float, float]:
     """Return the largest score norm with a significant count, and the sum of the squared norms up to that norm."""
     counts = histogram.values
     sd = histogram.noise_sd
-    is_plausible = counts > 2 * sd
+    is_plausible = counts > _PLAUSIBLE_SDS * sd
     follows_plausible = np.append([True], is_plausible[:-1])
-    is_clear = (counts > 3 * sd) & follows_plausible
+    is_clear = (counts > _CLEAR_SDS * sd) & follows_plausible
     if is_clear.any():
         top = np.flatnonzero(is_clear)[-1]
     else:
         top = counts.argmax()
 
-    # Interpolate to where the counts fall to three standard deviations. Each bin spans a factor of √2.
+    # Interpolate between the centres of the top bin and the next bin, to where the counts stop being clear.
     next_count = max(counts[top + 1], 0) if top + 1 < len(counts) else 0
-    fall = max(counts[top] - next_count, 1e-9)
-    fraction = np.clip((counts[top] - 3 * sd) / fall, 0, 1)
-    tail = EDGES[top] * 2 ** (fraction / 2 - 0.25)
+    fall = max(counts[top] - next_count, _TINY)
+    fraction = np.clip((counts[top] - _CLEAR_SDS * sd) / fall, 0, 1)
+    # A bin spans half a doubling, so its centre lies a quarter of a doubling below its upper edge.
+    doublings_above_edge = fraction / 2 - 0.25
+    tail = EDGES[top] * 2**doublings_above_edge
 
     squares_at_edges = np.where(is_plausible, counts, 0.0) * EDGES**2
     squares = squares_at_edges[: top + 1].sum() / np.sqrt(2)  # at the bins' geometric centres

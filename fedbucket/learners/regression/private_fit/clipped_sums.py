@@ -32,7 +32,7 @@ from fedbucket.tables.rows.encoding import Floats
 EDGES = 2.0 ** np.arange(-9, 10, 0.5)  # the upper ends of the bins of whitened score norms
 OUTLIER_SHARE = 2 / 3  # the share of the totals round's budget that counts outliers, if any term is numeric
 _MAX_MAGNITUDE = 1e12  # limits the parent's whitening, coefficients and caps, and an exposure: all products stay finite
-_LARGEST_LOG = 30.0
+_LARGEST_LOG = 30.0  # limits a linear predictor on the log or logit scale
 _TILE_ROWS = 1024  # rows that stay in the CPU cache
 
 
@@ -87,7 +87,8 @@ class _Rows:
         traces = np.zeros((1, self.inputs.shape[1]))
         for vectors, variances in zip(self.vectors(), self.variances, strict=True):
             traces += _squared_norms(vectors) * variances
-        return np.asarray(self.by_unit(traces)[0])
+        (unit_traces,) = self.by_unit(traces)
+        return np.asarray(unit_traces)
 
 
 @dataclass(frozen=True)
@@ -155,7 +156,8 @@ class ClippedSums:
         parts = np.vstack([np.ones(len(rows)), responses / self.largest_response, np.minimum(exposures, 1)])
         numbers = self.design.balanced_matrix(state, rows.values)[self.design.has_number]
         outliers = np.sqrt(OUTLIER_SHARE) * count_outliers(numbers, rows.weights)
-        return np.append(np.sqrt(self.totals_share / 3) * parts @ rows.weights, outliers)
+        share_per_total = self.totals_share / 3
+        return np.append(np.sqrt(share_per_total) * parts @ rows.weights, outliers)
 
     def sum_histogram(self, state: State, rows: Columns, is_late: bool = False) -> Floats:
         """Return the counts of whitened score norms. A unit adds 1 to at most one bin.
@@ -216,6 +218,7 @@ class ClippedSums:
         return responses, np.minimum(exposures, _MAX_MAGNITUDE)[None]
 
     def _evaluate(self, state: State, rows: Columns) -> _Rows:
+        """Return the complete rows' whitened terms, residuals and variances at the parent's current point."""
         rows = self.design.complete_rows(rows)
         slopes = self.slopes
         family = self.design.table.family or "poisson"

@@ -85,7 +85,7 @@ class _FittedResponse:
     def _offset(self) -> float:
         """How far a Gaussian response's mean is from the middle of its range, which is −1 to 1."""
         mean = float(self._intercept_information @ ClippedState(self.state).point / self._variance)
-        return min(abs(mean), 1 - 1e-6)
+        return min(abs(mean), 1 - 1e-6)  # below 1, because `_largest_residual` divides by 1 − offset
 
     @property
     def _distance_to_bound(self) -> float:

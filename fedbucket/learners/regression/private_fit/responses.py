@@ -47,7 +47,7 @@ class BoundedResponses:
             return 1.0
         index = list(self.design.numbers).index(name)
         centre = float(RegressionState(state).centres[index])
-        return EXPOSURE_SPAN * max(centre, 1e-100)
+        return EXPOSURE_SPAN * max(centre, 1e-100)  # above 0, because exposures are divided by this unit
 
     def response(self, rows: Columns) -> Floats:
         """Return each row's response, within `response_range`."""

@@ -22,7 +22,13 @@ class FitScale(NamedTuple):
 
 
 class LateTally(NamedTuple):
-    """The tensor `late.tally`: the number of late rounds, their summed noise variance and their least coverage."""
+    """The tensor `late.tally`.
+
+    Attributes:
+        rounds: the number of completed late rounds.
+        noise_variance: the sum of the variances of their noise.
+        coverage: the smallest share of the declared rows whose sites answered in any of these rounds.
+    """
 
     rounds: float
     noise_variance: float
