@@ -128,5 +128,7 @@ def _contrasts(levels: int) -> Floats:
 
 
 def _centre(features: Floats, mass: Floats) -> Floats:
-    centred: Floats = features - mass @ features / max(mass.sum(), 1e-12)
+    total_mass = max(mass.sum(), 1e-12)  # the floor prevents a division by 0
+    means = (mass @ features) / total_mass
+    centred: Floats = features - means
     return centred

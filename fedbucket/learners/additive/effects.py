@@ -14,6 +14,7 @@ _HEAT_MAP_QUANTILES = 10  # the most points of a numeric column in a pair's heat
 _HEAT_MAP_LEVELS = 16  # the most levels of a category in that heat map
 _TAIL_SHARE = 0.01  # the share of the rows that is left out at each end of a curve
 _DOUBTFUL_ROWS = 400  # this many estimated rows at either end of a column may be only noise
+_MAX_DOUBTFUL_SHARE = 0.25  # the rows between the quartiles are never treated as noise
 _TUKEY_FENCE = 1.5  # interquartile ranges beyond a quartile
 
 
@@ -72,6 +73,7 @@ def _name_points(term: Term, points: np.ndarray) -> tuple[str, ...] | tuple[floa
 
 
 def _compute_effect(model: AdditiveModel, term: Term, is_closed: bool) -> Effect:
+    """Return a column's effect at its levels or central knots, and for a missing or unlisted value if one can occur."""
     effects = model.effects[term.nodes]
     at: tuple[str, ...] | tuple[float, ...]
     if isinstance(term.column, Category):
@@ -100,9 +102,9 @@ def _central_knots(model: AdditiveModel, term: Term) -> Floats:
     Noise spreads some mass far beyond the data. So a tail of few rows is drawn only up to Tukey's fence.
     """
     knots = term.knots(model.knots)
-    mass = np.maximum(model.mass[term.nodes][:KNOTS], 1e-9)
+    mass = np.maximum(model.mass[term.nodes][:KNOTS], 1e-9)  # above 0, so that the ranks increase strictly
     ranks = (np.cumsum(mass) - mass / 2) / mass.sum()
-    doubtful_share = np.clip(_DOUBTFUL_ROWS / mass.sum(), _TAIL_SHARE, 0.25)
+    doubtful_share = np.clip(_DOUBTFUL_ROWS / mass.sum(), _TAIL_SHARE, _MAX_DOUBTFUL_SHARE)
     outer_low, outer_high = np.interp([_TAIL_SHARE, 1 - _TAIL_SHARE], ranks, knots)
     sure_low, sure_high = np.interp([doubtful_share, 1 - doubtful_share], ranks, knots)
     lower_quartile, upper_quartile = np.interp([0.25, 0.75], ranks, knots)

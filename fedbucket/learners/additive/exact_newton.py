@@ -19,6 +19,8 @@ from fedbucket.tables.rows.encoding import Floats
 
 _POOLED_DEGREES = 1.0  # degrees of freedom that each group of weights borrows from the other groups of its kind
 _PENALTY_LIMITS = (1e-3, 1e5)
+_JITTER = 1e-6  # added to every penalty, so that the curvature is invertible even where there is no penalty
+_MIN_RESIDUAL_VARIANCE = 1e-6
 _PRIOR_VARIANCE = 0.1  # the assumed variance of a weight before any data, relative to the residual variance
 _LOSS_TOLERANCE = 1e-3  # a step that raises the penalised loss by a larger share is halved
 _PENALTY_UPDATES = 3  # per round, on the quadratic model of the loss
@@ -50,6 +52,7 @@ class ExactNewton(Newton):
         }
 
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
+        """Update the penalties and take a Newton step. If the last step raised the loss, halve that step instead."""
         gradient, loss, curvature = layout.unpack(total.extrapolated.values)
         fit = AdditiveState(state)
         has_all_rows = total.coverage == 1
@@ -88,7 +91,7 @@ class ExactNewton(Newton):
             variance = 2 * loss / residual_freedom
         if self.study.table.has_log_link:  # the deviance understates the variance of a long tail
             variance *= Amounts.from_state(fit.tensors).dispersion
-        return max(variance, 1e-6)
+        return max(variance, _MIN_RESIDUAL_VARIANCE)
 
     def _estimate_penalties(self, weights: Floats, freedom: Floats, residual_variance: float) -> Floats:
         """Apply MacKay's update: a group's penalty is the residual variance over the variance of its weights."""
@@ -110,7 +113,7 @@ class ExactNewton(Newton):
         for index, block in enumerate(self.blocks):
             groups[block.features] = 2 * index
             if not isinstance(block.term.column, Category):
-                groups[block.features][1:-1] += 1
+                groups[block.features][1:-1] += 1  # all but the first cosine and the indicator of a missing value
         return groups[1:]
 
 
@@ -128,7 +131,7 @@ def _solve(curvature: Floats, gradient: Floats, weights: Floats, penalties: Floa
     next_weights = np.empty_like(weights)
     freedom = np.zeros(len(weights))
     for output, matrix in enumerate(curvature):
-        inverse = _invert(matrix, penalties + 1e-6)
+        inverse = _invert(matrix, penalties + _JITTER)
         penalized_gradient = gradient[:, output] + penalties * weights[:, output]
         next_weights[:, output] = weights[:, output] - inverse @ penalized_gradient
         freedom += np.clip(1 - penalties * np.diagonal(inverse), 0, 1)

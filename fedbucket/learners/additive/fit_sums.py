@@ -25,6 +25,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 # In standard deviations of the target. Exact sums are limited too, so that secure aggregation cannot overflow.
 LARGEST_RESIDUAL = 100.0
+SMALLEST_BOUND = 1e-6  # a client divides by the parent's threshold and curvature cap, so it raises them to this
 _LARGEST_FEATURE = 100.0  # a client clips the parent's features and weights to these magnitudes
 _LARGEST_WEIGHT = 1e6
 _LARGEST_TARGET = 1e6  # in the units of the fit
@@ -225,7 +226,7 @@ def fit_sum(
     gradient = design.gradient(weights * derivatives.residuals / (lengths * bounds))
 
     # A row's curvature also has a norm of at most 1, because ‖x·xᵀ‖ = length².
-    cap = max(fit.curvature_cap, 1e-6)
+    cap = max(fit.curvature_cap, SMALLEST_BOUND)
     if has_classes:
         curvatures = curvatures / bounds
     capped_curvatures = np.minimum(curvatures * lengths / cap, 1.0)
@@ -264,7 +265,7 @@ def standardize(values: Floats, state: State) -> Floats:
 
 def _read_threshold(state: State) -> float:
     """Return the parent's clipping threshold, limited to the range that a client accepts."""
-    return float(np.clip(AdditiveState(state).threshold, 1e-6, LARGEST_RESIDUAL))
+    return float(np.clip(AdditiveState(state).threshold, SMALLEST_BOUND, LARGEST_RESIDUAL))
 
 
 def _softmax_derivatives(scores: Floats, classes: np.ndarray) -> _Derivatives:

@@ -106,6 +106,7 @@ class AdditiveLearner(SumLearner):
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
+        """All rounds, in the order that the module's docstring gives."""
         range_shares = self._ranges.shares[: self.study.table.range_rounds]
         rounds = [SumRound("ranges", self._ranges.size, share) for share in range_shares]
         if self._amounts:
@@ -131,6 +132,7 @@ class AdditiveLearner(SumLearner):
         return state | self._start_fit(state, marginals=None)
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
+        """Return a site's sum over `rows`, computed by the part of the learner that the round belongs to."""
         kind = self.plan[round_].kind
         table = self.study.table
         rows = without_negative_amounts(table, rows)

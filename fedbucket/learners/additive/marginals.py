@@ -66,9 +66,11 @@ class Marginals:
             counts = total.values[term.nodes] / weight
             noise_sd = total.noise_sd / weight
             expected = mass[term.nodes].copy()
-            # The last node holds missing or unlisted values: 5 % of the rows if the schema expects any, else few.
-            expects_missing = getattr(term.column, "missing", None) == "column"
-            expected[-1] = self._rows / 20 if expects_missing else noise_sd / 20
+            # The last node holds missing or unlisted values.
+            if getattr(term.column, "missing", None) == "column":
+                expected[-1] = self._rows / 20  # the schema expects some: assume 5 % of the rows
+            else:
+                expected[-1] = noise_sd / 20  # assume far fewer rows than the noise could reveal
             mass[term.nodes] = denoise_counts(counts, expected, noise_sd)
             if isinstance(term.column, Category):
                 continue
@@ -83,7 +85,8 @@ class Marginals:
 
 def _learned_range(knots: Floats, mass: Floats, noise_sd: float) -> Floats:
     """Return the span of the knots that clearly hold rows, with a margin for the tails that noise hides."""
-    negligible = min(max(_SIGNIFICANT_SDS * noise_sd, _TAIL_SHARE * mass.sum()), mass.sum() / 10)
+    doubtful_rows = max(_SIGNIFICANT_SDS * noise_sd, _TAIL_SHARE * mass.sum())
+    negligible = min(doubtful_rows, mass.sum() / 10)  # at most a tenth of the rows is left out at each end
     first = int(np.searchsorted(np.cumsum(mass), negligible))
     last = len(mass) - 1 - int(np.searchsorted(np.cumsum(mass[::-1]), negligible))
     margin = _RANGE_MARGIN * (knots[last] - knots[first])

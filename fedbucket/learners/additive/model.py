@@ -171,7 +171,7 @@ class AdditiveModel:
     def target_distribution(self) -> tuple[Floats, Floats]:
         """The values of a numeric target within its learned range, and the share of the rows at each."""
         target = terms_of(self.table)[-1]
-        rows = self.mass[target.nodes][:-1].clip(1e-12)
+        rows = self.mass[target.nodes][:-1].clip(1e-12)  # without the node for missing values, and never all 0
         return target.knots(self.knots).clip(*self.ranges[-1]), rows / rows.sum()
 
     @property

@@ -22,7 +22,9 @@ _LONGEST_STEP = 4.0  # L2 norm of one class's step
 _REMAINING_SLOPE_SHARE = 0.5
 _SLOPE_MARGIN_SDS = 2.0  # that margin, in standard deviations of noise
 _RATE_CUT = 0.3  # one round multiplies a rate by at least this factor
-_RATE_GROWTH = 1.3
+_RATE_GROWTH = 1.3  # multiplies a rate after a step that was too short
+_MIN_RATE = 1e-6
+_MIN_DESCENT = 1e-12  # keeps the divisor of the secant rule above 0
 # An increase of the loss is reported if it exceeds the sum of these two margins.
 _INCREASE_MARGIN_SDS = 4.0  # in standard deviations of noise
 _INCREASE_MARGIN_SHARE = 0.05  # relative to the earlier loss
@@ -52,6 +54,7 @@ class MulticlassNewton(NoisyNewton):
         return {_LOSSES: np.vstack([state[_LOSSES][1:], newest])}
 
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
+        """Correct the last step by the line search, and then take a limited Newton step with momentum."""
         total = total.extrapolated
         gradient, _, curvature = layout.unpack(total.values)
         noise_sd = total.noise_sd / layout.gradient_weight
@@ -82,18 +85,17 @@ class MulticlassNewton(NoisyNewton):
 def _search_line(fit: AdditiveState, gradient: Floats, noise_sd: float) -> tuple[Floats, Floats]:
     """Return for each class the part of its last step to keep, by the secant rule, and its next rate."""
     last_step = fit.velocity
-    descent_before = np.maximum((last_step * fit.previous_gradient).sum(axis=0), 1e-12)
+    descent_before = np.maximum((last_step * fit.previous_gradient).sum(axis=0), _MIN_DESCENT)
     descent_after = (last_step * gradient).sum(axis=0)
-    slope_tolerance = _REMAINING_SLOPE_SHARE * descent_before + _SLOPE_MARGIN_SDS * noise_sd * np.linalg.norm(
-        last_step, axis=0
-    )
+    noise_margin = _SLOPE_MARGIN_SDS * noise_sd * np.linalg.norm(last_step, axis=0)
+    slope_tolerance = _REMAINING_SLOPE_SHARE * descent_before + noise_margin
     was_too_long = descent_after < -slope_tolerance
     was_too_short = descent_after > slope_tolerance
 
     secant_root = descent_before / (descent_before + np.abs(descent_after))
     kept_share = np.where(was_too_long, secant_root, 1.0)
     rate_factors = np.where(was_too_short, _RATE_GROWTH, np.maximum(kept_share, _RATE_CUT))
-    return kept_share, np.clip(fit.rates * rate_factors, 1e-6, 1.0)
+    return kept_share, np.clip(fit.rates * rate_factors, _MIN_RATE, 1.0)
 
 
 def find_loss_increase(state: State) -> tuple[float, float] | None:

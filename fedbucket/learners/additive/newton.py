@@ -16,6 +16,7 @@ from fedbucket.tables.rows.encoding import Floats
 # or half the squared error of the standardised target.
 CONVERGED = 0.005
 
+_ZERO_FEATURE = 1e-9  # a feature that is no larger at any node counts as 0, and is inactive
 _PSEUDO_COUNT = 0.5  # added to the rows of each class
 _TAIL_SDS = 3  # each tail of the target is clipped up to this many standard deviations of noise, in rows
 _TAIL_LIMITS = (0.001, 0.25)  # the share of the rows in such a tail
@@ -60,7 +61,7 @@ class Newton(ABC):
         """
         marginals = AdditiveState(state)
         matrices, feature_norm = self._build_features(marginals, noise_sds)
-        is_active = [np.abs(matrix).max(axis=0) > 1e-9 for matrix in matrices]
+        is_active = [np.abs(matrix).max(axis=0) > _ZERO_FEATURE for matrix in matrices]
 
         counts = marginals.mass[self.target.nodes][:-1]
         weights = np.zeros((self.features, self.outputs))

@@ -104,7 +104,8 @@ class Term:
 
     def shares(self, mass: Floats) -> Floats:
         """Return the share of the rows at each of this column's nodes. `mass` has the row counts of all columns."""
-        return mass[self.nodes] / max(float(mass[self.nodes].sum()), 1e-12)
+        total_rows = max(float(mass[self.nodes].sum()), 1e-12)  # the floor prevents a division by 0
+        return mass[self.nodes] / total_rows
 
     def locate(self, all_knots: Floats, rows: Parsed) -> Position:
         """Return the rows' positions. Values beyond the outer knots are clipped to those knots."""

@@ -57,6 +57,7 @@ class NoisyNewton(Newton):
         return _THRESHOLD_SHARE
 
     def layout(self, index: int) -> tuple[FitLayout, float]:
+        """Return a round's layout and its share of the fit's budget. A round with the curvature costs more."""
         rounds = self.study.rounds
         # Measure the curvature at the start, after a fifth of the rounds and halfway. Other rounds reuse the estimate.
         curvature_rounds = {0, rounds // 5, rounds // 2}
@@ -88,6 +89,7 @@ class NoisyNewton(Newton):
         }
 
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
+        """Update the curvature and the clipping threshold, if the round measured them, and take a step."""
         total = total.extrapolated
         fit = AdditiveState(state)
         gradient, residual_squares, curvature = layout.unpack(total.values)
@@ -122,7 +124,7 @@ class NoisyNewton(Newton):
     ) -> dict[str, Floats]:
         """Return the weights after a step from `start`, and their average over the later rounds."""
         weights = start - velocity
-        burn_in = self.study.rounds // 3
+        burn_in = self.study.rounds // 3  # the average leaves out the first third of the rounds
         averaged_rounds = max(1, int(fit.fitted_rounds) + 1 - burn_in)
         return {
             "fit.weights": weights,

@@ -68,7 +68,7 @@ def _weigh_log_rates(scores: Floats, offsets: Floats, amounts: Floats) -> tuple[
         return _PRIOR_WEIGHTS, np.zeros(1)
     _, residuals, curvatures = measure_tweedie_loss(scores + offsets, amounts)
     dispersions = (residuals**2).sum(axis=1) / curvatures.sum(axis=1)
-    dispersion = max(float(dispersions.min()), 1e-100)
+    dispersion = max(float(dispersions.min()), 1e-100)  # above 0 even if a model fits perfectly
 
     def measure(stacked: Floats) -> tuple[float, Floats]:
         losses, slopes, _ = measure_tweedie_loss(stacked + offsets, amounts)
@@ -83,6 +83,7 @@ def _weigh_values(scores: Floats, targets: NDArray[Any]) -> tuple[Floats, Floats
     centred = scores[:, :, 0] - means
     deviations = targets - targets.mean()
     best_residual_sd = (deviations - centred).std(axis=1).min()
+    # The scale must stay above 0 even if a model fits perfectly, or if the target is constant.
     scale = max(best_residual_sd, 1e-6 * deviations.std()) or 1.0
 
     # The prior enters as one more observation per model.

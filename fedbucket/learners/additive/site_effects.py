@@ -18,6 +18,8 @@ from fedbucket.tables.rows.encoding import Floats
 SITE = ""  # the key of each row's site among the parsed columns. No column has this name
 _INDICATOR_SCALE = 0.75  # the value of a site's indicator, where the constant feature is 1
 _COUNT_SHARE = 0.03  # the share of the marginal round's budget that counts each site's rows
+_PSEUDO_COUNT = 0.5  # added to the rows of each class
+_MIN_VARIANCE = 1e-6  # the floor of an outcome's variance, for a very rare class
 # Candidates for the standard deviation of the true site effects, as multiples of the smallest standard error.
 _CANDIDATE_SPREADS = np.geomspace(0.1, 1000, 60)
 
@@ -107,7 +109,8 @@ class SiteEffects:
         fit = AdditiveState(state)
         rows = np.where(fit.site_rounds > 0, fit.site_rows, 0.0)
         levels = _INDICATOR_SCALE * fit.average_weights[self.block.features] + corrections
-        average = rows @ levels / max(rows.sum(), 1e-12)
+        total_rows = max(rows.sum(), 1e-12)  # above 0 even if no site has answered yet
+        average = (rows @ levels) / total_rows
         effects = np.zeros_like(levels)
         is_known = rows > 0
         effects[is_known] = levels[is_known] - average
@@ -129,9 +132,10 @@ class SiteEffects:
         table = self._study.table
         if table.classes:
             target = terms_of(table)[-1]
-            counts = fit.mass[target.nodes][:-1] + 0.5
+            counts = fit.mass[target.nodes][:-1] + _PSEUDO_COUNT
             shares = counts / counts.sum()
-            slope = variance = max(float(np.mean(shares * (1 - shares))), 1e-6)
+            variance = max(float(np.mean(shares * (1 - shares))), _MIN_VARIANCE)
+            slope = variance  # under the logit link, a probability's derivative equals its variance
         else:
             slope = 1.0
             variance = min(fit.threshold / 2, 1.0) ** 2

@@ -73,6 +73,7 @@ class AdditiveTableModel(TableModel):
 
     @property
     def results(self) -> dict[str, Any]:
+        """The common results, with the study's notices and the effects of columns, pairs and sites."""
         if self.is_fitted:
             effects = list_effects(self.predictor, self.closed_categories)
         else:
@@ -112,6 +113,7 @@ class AdditiveTableModel(TableModel):
 
     @property
     def averages(self) -> tuple[float, ...] | None:
+        """The class shares or the mean target of the training rows; None if the model has no reliable estimate."""
         if self.table.has_log_link or any(notice.code == "clipped-values" for notice in self.notices):
             return None
         if self.predictor.pairs and not self.classes:
@@ -131,6 +133,7 @@ class AdditiveTableModel(TableModel):
         return None
 
     def explain_row(self, row: Parsed) -> Explanation:
+        """Return the contributions of each column, each pair and the site to one row's scores."""
         model = self.predictor
         terms: dict[tuple[str, ...], tuple[float, ...]] = {}
         for term in model.terms:
@@ -139,9 +142,10 @@ class AdditiveTableModel(TableModel):
             effects = term.locate(model.knots, row).interpolate(model.effects[term.nodes])
             terms[(term.name,)] = tuple(effects[0].tolist())
         for pair in model.pairs:
-            terms[pair.first.name, pair.second.name] = (float(model.score_pair(pair, row)[0]),)
+            pair_scores = model.score_pair(pair, row)
+            terms[pair.first.name, pair.second.name] = (float(pair_scores[0]),)
         if model.site is not None:
-            terms[()] = tuple(model.site_effects[model.site].tolist())
+            terms[()] = tuple(model.site_effects[model.site].tolist())  # the site's effect reads no column
         if self.table.has_log_link:
             return Explanation("rate", "the average for that input", terms)
         return Explanation("odds" if self.classes else "value", "the average for that input", terms)
@@ -192,7 +196,8 @@ def _describe_average_site(model: AdditiveModel, state: State) -> Notice:
     if model.table.classes or model.table.has_log_link:
         unit = 1.0
     else:
-        unit = model.target_moments[1]
+        _, target_sd = model.target_moments
+        unit = target_sd
     sentence = "The predictions are for the average site."
     remedy = "Choose yours with --client or at_site."
     estimates = read_fitted_sites(state)

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from fedbucket.learners.sums.ranges import within_agreed_range
 from fedbucket.learners.trees.schedule import LARGEST_UPLOAD, OTHER_NUMBERS
-from fedbucket.learners.trees.state import TreesState
+from fedbucket.learners.trees.state import MIN_TARGET_SCALE, TreesState
 from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.columns import Parsed
@@ -19,6 +19,7 @@ from fedbucket.tables.rows.encoding import Floats
 LARGEST = float(np.finfo(np.float32).max)
 """Pads a column's cuts. No value reaches it."""
 
+_FLOAT32_BITS = 32
 _MAX_GRID_BITS = 14  # the grid uses these leading bits of a float32
 _MIN_GRID_BITS = 9  # only the sign and the exponent
 _INFINITY_BITS = 0x7F800000  # as an integer, this exceeds every finite positive float32
@@ -150,6 +151,11 @@ class BinFinder:
         return spans
 
     def _place_bins(self, histograms: list[tuple[Floats, Floats, Floats]]) -> State:
+        """Return the inputs' cuts and ranges, and a numeric target's mean and standard deviation.
+
+        Args:
+            histograms: for each column, the lower edges, upper edges and row counts of its cells.
+        """
         state = {name: tensor for name, tensor in self.initial_state().items() if name.startswith("model.")}
         for index, (all_lows, all_highs, all_counts) in enumerate(histograms):
             occupied = all_counts >= 1
@@ -169,7 +175,7 @@ class BinFinder:
 
 def _make_grid(bits: int) -> Floats:
     """Return the finite float32 values that have only their leading `bits` set, in order."""
-    shift = 32 - bits
+    shift = _FLOAT32_BITS - bits
     patterns = np.arange(_INFINITY_BITS >> shift, dtype=np.uint32) << shift
     non_negative = patterns.view(np.float32).astype(np.float64)
     return np.concatenate([-np.flip(non_negative[1:]), non_negative])
@@ -199,4 +205,4 @@ def _measure_mean_and_sd(middles: Floats, widths: Floats, counts: Floats) -> Flo
     mean = np.sum(counts * middles) / counts.sum()
     # A uniform distribution within a bin has the variance width² / 12.
     variance = np.sum(counts * ((middles - mean) ** 2 + widths**2 / 12)) / counts.sum()
-    return np.array([mean, max(float(np.sqrt(variance)), 1e-30)])
+    return np.array([mean, max(float(np.sqrt(variance)), MIN_TARGET_SCALE)])

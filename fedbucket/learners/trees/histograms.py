@@ -15,7 +15,7 @@ from fedbucket.learners.sums.softmax import class_probabilities
 from fedbucket.learners.trees.binning import bin_rows
 from fedbucket.learners.trees.forest import LEAVES, UNUSED, Forest, Indices
 from fedbucket.learners.trees.schedule import Growth, Schedule
-from fedbucket.learners.trees.state import TreesState
+from fedbucket.learners.trees.state import MIN_TARGET_SCALE, TreesState
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.columns import Columns
@@ -51,7 +51,7 @@ class StepSums:
         stored = TreesState(state)
         self._cuts = np.sort(stored.cuts, axis=1)
         self._centre = stored.target_centre
-        self._scale = max(stored.target_scale, 1e-30)
+        self._scale = max(stored.target_scale, MIN_TARGET_SCALE)
         self._forest = Forest.from_state(schedule, state, step)
         self._values_now = self._forest.leaf_values()
         self._values_before = self._forest.leaf_values(step - 1)
@@ -83,6 +83,14 @@ class StepSums:
     def _add_tree(
         self, growth: Growth, by_column: list[Floats], bins: list[Indices], leaves: NDArray[np.uint8], weights: Floats
     ) -> None:
+        """Add a chunk of rows to the histograms of one tree's open leaves, in place.
+
+        Args:
+            by_column: the histograms of each of `growth.columns`, shape (channels, nodes, bins).
+            bins: the rows' bins in each input.
+            leaves: each row's leaf in each tree, shape (n, trees).
+            weights: the residuals and curvatures from `_differentiate`.
+        """
         opened = open_leaves(self._forest, growth, self._step)
         if not len(opened):
             return

@@ -28,6 +28,7 @@ from fedbucket.tables.rows.encoding import Floats
 _MAX_ROWS = 40_000_000  # with more declared rows, secure aggregation rounds more coarsely than `STEP`
 _LARGEST_SUM = 2.0**50 * STEP  # limits one client's sum, so that the total of several is still exact in float64
 _LARGEST_TOTAL = 1e15  # keeps the parent's arithmetic finite, whatever a client sends
+_LARGEST_TARGET = 1e100  # keeps a standardised target finite, whatever scale the parent sends
 
 
 class TreesLearner(SumLearner):
@@ -142,7 +143,7 @@ class TreesLearner(SumLearner):
     def _choose_intercept(self, class_counts: Floats) -> Floats:
         if not len(class_counts):
             return np.zeros(1)
-        logits = np.log(np.maximum(class_counts, 0) + 0.5)
+        logits = np.log(np.maximum(class_counts, 0) + 0.5)  # half a row keeps the logit of an empty class finite
         if len(class_counts) == 2:
             return round_increments(logits[1:] - logits[0])
         return round_increments(logits - logits.mean())
@@ -153,7 +154,7 @@ class TreesLearner(SumLearner):
         if isinstance(self._evaluation, RiskSums):
             return self._evaluation.sum_rows(index, state, model.outputs(rows.values), targets, rows.weights)
         with np.errstate(over="ignore"):
-            observed = np.clip((targets - model.centre) / model.scale, -1e100, 1e100)
+            observed = np.clip((targets - model.centre) / model.scale, -_LARGEST_TARGET, _LARGEST_TARGET)
         predicted = model.scores(rows.values)[:, 0]
         if self.study.table.never_negative:
             predicted = np.maximum(predicted, -model.centre / model.scale)

@@ -11,7 +11,7 @@ from fedbucket.learners.trees.binning import bin_rows
 from fedbucket.learners.trees.forest import Forest
 from fedbucket.learners.trees.growing import count_steps
 from fedbucket.learners.trees.schedule import Schedule, count_input_bins
-from fedbucket.learners.trees.state import TreesState
+from fedbucket.learners.trees.state import MIN_TARGET_SCALE, TreesState
 from fedbucket.protocol.errors import InvalidTensorFile
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.sums import State
@@ -52,7 +52,9 @@ class BoostedTrees:
         """Return the model in the tensors of a global model."""
         forest = Forest.from_state(schedule, state, count_steps(schedule, state, "kept_steps"))
         stored = TreesState(state)
-        return cls(table, forest, np.sort(stored.cuts, axis=1), stored.target_centre, max(stored.target_scale, 1e-30))
+        cuts = np.sort(stored.cuts, axis=1)
+        scale = max(stored.target_scale, MIN_TARGET_SCALE)
+        return cls(table, forest, cuts, stored.target_centre, scale)
 
     @cached_property
     def leaf_values(self) -> Floats:

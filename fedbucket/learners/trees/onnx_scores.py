@@ -60,6 +60,7 @@ def tree_scores(graph: Graph, model: BoostedTrees, parsed: dict[str, str]) -> st
 
 
 def _add_tree(attributes: defaultdict[str, list[Any]], tree: Tree, output: int) -> None:
+    """Append a tree's nodes, and its leaf values for one output, to the attributes of `TreeEnsemble`."""
     first_node = len(attributes["nodes_modes"])
     first_leaf = len(attributes["leaf_weights"])
     attributes["tree_roots"].append(first_node)
@@ -72,7 +73,7 @@ def _add_tree(attributes: defaultdict[str, list[Any]], tree: Tree, output: int) 
         attributes["nodes_splits"].append(node.threshold or 0.0)
         attributes["nodes_missing_value_tracks_true"].append(int(node.missing_goes_left and not is_category))
         if is_category:
-            attributes["membership_values"] += [*node.right_levels, np.nan]
+            attributes["membership_values"] += [*node.right_levels, np.nan]  # NaN ends a node's set of levels
             children = (node.right, node.left)
         else:
             children = (node.left, node.right)

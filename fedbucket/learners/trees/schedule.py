@@ -54,7 +54,10 @@ def count_input_bins(table: Table, numeric_bins: int) -> tuple[int, ...]:
 
 
 def _choose_pace(rounds: int) -> tuple[int, float]:
-    """Return the trees that each step starts, and the rate. Both are larger if there are few rounds."""
+    """Return how many trees each step starts, and the learning rate.
+
+    Both are larger if there are few rounds. The values are heuristics.
+    """
     if rounds < 40:
         return 8, 0.08
     if rounds < 80:
@@ -134,7 +137,7 @@ class Schedule:
 
     def _draw_columns(self, tree: int, level: int) -> tuple[int, ...]:
         """Draw a level's columns from a hash, so that all parties get the same ones."""
-        words = hashlib.shake_128(f"{tree}/{level}".encode()).digest(4 * len(self.bins))
+        words = hashlib.shake_128(f"{tree}/{level}".encode()).digest(4 * len(self.bins))  # a 4-byte sort key per input
         shuffled = np.argsort(np.frombuffer(words, "<u4"), kind="stable")
         columns = []
         room = self._bins_per_node

@@ -6,6 +6,8 @@ from fedbucket.learners.sums.state_view import Scalar, StateView, TensorField
 TRAINING = 0  # the columns of `TreesState.losses`
 HELD_OUT = 1
 
+MIN_TARGET_SCALE = 1e-30  # targets are divided by their scale, so it is raised to at least this
+
 
 class TreesState(StateView):
     """The bins, the statistics of the splits, and the progress of the fit."""

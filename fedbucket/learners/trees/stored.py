@@ -45,7 +45,7 @@ def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
     limits: dict[str, tuple[int, int | Indices]] = {
         "columns": (UNUSED, len(bins) - 1),
         "leaves": (0, np.arange(SPLITS)),
-        "sides": (0, 2**53),
+        "sides": (0, 2**53),  # bit masks, up to the limit of exact integers in float64
     }
     for name, (low, high) in limits.items():
         if (state[name] < low).any() or (state[name] > high).any():

@@ -65,7 +65,8 @@ class TreesTableModel(TableModel):
         is_used = columns != UNUSED
         gains = TreesState(self.state).gains[: len(columns)]
         by_input = np.bincount(columns[is_used], np.maximum(gains[is_used], 0), len(self.table.features))
-        shares = by_input / max(by_input.sum(), 1e-300)
+        total_gain = max(by_input.sum(), 1e-300)  # above 0 even if no tree has a split
+        shares = by_input / total_gain
         by_name = dict(zip(self.table.features, shares.tolist(), strict=True))
         return {name: by_name[name] for name in sorted(by_name, key=lambda name: -by_name[name])}
 
@@ -98,6 +99,7 @@ class TreesTableModel(TableModel):
         )
 
     def _tabulate_losses(self) -> ResultTable:
+        """Return the training and held-out loss by fitting round. A loss that was not measured is None."""
         fit = TreesState(self.state)
         if self.table.classes:
             loss_name = "Log loss"
@@ -132,6 +134,7 @@ def load_trees(file: TableModelFile, source: str) -> TreesTableModel:
     table = file.table
     state = file.state
     try:
+        # `rows` is a placeholder: only the schedule and the shapes of the initial tensors are used.
         learner = TreesLearner(StudyParameters(table, read_schedule(table, state).rounds, rows=1, noise_sd=0.0))
     except (InvalidTensorFile, SettingsError) as error:
         raise InvalidTensorFile(f"{source}: {error}") from error
@@ -157,7 +160,10 @@ def _read_evaluation(model: BoostedTrees, state: State) -> Evaluation:
 def _list_notices(model: BoostedTrees, evaluation: Evaluation) -> tuple[Notice, ...]:
     if (model.forest.columns == UNUSED).all():
         return (_NO_SPLITS,)
-    name, constant = ("auc", 0.5) if model.table.classes else ("r2", 0.0)
-    if name in evaluation.metrics and evaluation.metrics[name].ends[0] <= constant:
+    name, score_of_constant = ("auc", 0.5) if model.table.classes else ("r2", 0.0)
+    if name not in evaluation.metrics:
+        return ()
+    score_low, _ = evaluation.metrics[name].ends
+    if score_low <= score_of_constant:
         return (NO_BETTER_THAN_CONSTANT,)
     return ()

@@ -16,6 +16,7 @@ from fedbucket.tables.rows.encoding import Floats
 _VERSION = (2, 0, 0)  # the release of XGBoost that defines this format
 _NO_PARENT = 2**31 - 1
 _NO_CHILD = -1
+_MIN_LEAF_WEIGHT = 1e-6  # SHAP divides by the nodes' weights, so none may be 0
 _FORBIDDEN = str.maketrans("[]<", "()_")  # XGBoost rejects these characters in feature names
 
 
@@ -138,7 +139,7 @@ def _reconcile_weights(tree: Tree, state: State) -> Floats:
         node = tree.nodes[split]
         for side, child in enumerate((node.left, node.right)):
             if child.is_leaf:
-                weights[split, side] = max(weights[split, side], 1e-6)
+                weights[split, side] = max(weights[split, side], _MIN_LEAF_WEIGHT)
             else:
                 weights[split, side] = weights[child.number].sum()
     return weights

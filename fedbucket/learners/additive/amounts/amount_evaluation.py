@@ -53,7 +53,7 @@ class AmountEvaluationSums:
         predicted = AdditiveModel.from_state(table, state).outputs(rows.values)[:, 0]
         observed = rows.values[table.target]
         centre = AmountState(state).mean_amount
-        scale = max(Amounts.from_state(state).deviation, 1e-100)
+        scale = max(Amounts.from_state(state).deviation, 1e-100)  # the floor prevents a division by 0
         scaled_predicted = (predicted - centre) / scale
         scaled_observed = (observed - centre) / scale
         errors = self._errors.sum_rows(index, state, scaled_predicted, scaled_observed, rows.weights)

@@ -106,7 +106,7 @@ class AmountRounds:
 
     def sum_level(self, state: State, predicted: Floats, amounts: Floats, weights: Floats) -> Floats:
         """Return the sums of the residuals and of the predictions, each divided by its cap and clipped to ±1."""
-        caps = np.maximum(AmountState(state).level_caps, 1e-100)
+        caps = np.maximum(AmountState(state).level_caps, 1e-100)  # the parent may send a cap of 0 or less
         parts = np.nan_to_num(np.column_stack([amounts - predicted, predicted]))
         bounded_parts = np.clip(parts, -caps, caps) / caps
         return np.asarray(_WEIGHTS * (weights @ bounded_parts), np.float64)
@@ -145,7 +145,8 @@ class AmountRounds:
         if name is None:
             return 1.0
         values, rows = self._read_marginal(state, name)
-        mean = float(rows @ np.maximum(values, 0.0)) / max(float(rows.sum()), 1e-12)
+        total_rows = max(float(rows.sum()), 1e-12)  # the floor prevents a division by 0
+        mean = float(rows @ np.maximum(values, 0.0)) / total_rows
         return mean if mean > 0 else 1.0
 
     def _read_marginal(self, state: State, name: str) -> tuple[Floats, Floats]:

@@ -25,7 +25,9 @@ _CLEAR_BIN_SDS = 5.0  # for a single bin anywhere
 _CLEAR_NEIGHBOUR_SDS = 1.5  # for a bin beside an occupied one
 
 _MIN_NOISE = 1e-3  # in rows: stands in for no noise
-_TAIL_LIMITS = (0.001, 0.2)  # the share of the positive amounts that are treated as outliers
+_TINY = 1e-100  # keeps a divisor, or the argument of a logarithm, above 0
+_TAIL_SDS = 3  # the largest amounts are treated as outliers, up to this many standard deviations of noise, in rows
+_TAIL_LIMITS = (0.001, 0.2)  # limits the outliers' share of the positive amounts
 # The log-normal fit passes through two quantiles, the *top* and the lower *shoulder*. At most this share of the
 # positive amounts lies above the shoulder.
 _MAX_SHOULDER = 0.6
@@ -68,11 +70,11 @@ class Amounts(NamedTuple):
     def estimate_lost_share(self, cap: float) -> float:
         """Return the share of the total that a cap on each amount removes, if the tail is log-normal."""
         log_sd = max(self.log_sd, _MIN_LOG_SD)
-        distance = (math.log(max(cap, 1e-100)) - self.log_median) / log_sd
+        distance = (math.log(max(cap, _TINY)) - self.log_median) / log_sd
         tail_mean = math.exp(min(self.log_median + log_sd**2 / 2, 200.0))  # the limit prevents an overflow
         excess = tail_mean * _NORMAL.cdf(log_sd - distance) - cap * _NORMAL.cdf(-distance)
         lost = max(self.positive_share * excess, 0.0)
-        return lost / (lost + max(self.mean, 1e-100))
+        return lost / (lost + max(self.mean, _TINY))
 
     def choose_cap(self, mean: float, rows_per_noise: float, noise_limits: tuple[float, float]) -> float:
         """Return the cap on each amount that balances the noise of a sum against what the cap removes from it.
@@ -120,7 +122,7 @@ def describe_amounts(counts: Floats, rows: float, noise_sd: float) -> Amounts:
     """Describe the target of `rows` rows, from a histogram of its positive values with at least one occupied bin."""
     # Fit a log-normal distribution through two upper quantiles: the top and the shoulder.
     positives = float(counts.sum())
-    tail = float(np.clip(3 * noise_sd / positives, *_TAIL_LIMITS))
+    tail = float(np.clip(_TAIL_SDS * noise_sd / positives, *_TAIL_LIMITS))
     shoulder = min(2 * math.sqrt(tail), _MAX_SHOULDER)
     log_top = _find_log_quantile(counts, 1 - tail)
     log_shoulder = _find_log_quantile(counts, 1 - shoulder)

@@ -61,7 +61,8 @@ def build_basis(terms: list[Term], state: State, waves: Waves) -> Floats:
             frequent_levels = np.argsort(-shares.round(9), kind="stable")[:WIDTH]
             matrix = (np.arange(term.size)[:, None] == frequent_levels).astype(np.float64)
         else:
-            shares = shares[:KNOTS] / max(shares[:KNOTS].sum(), 1e-12)
+            present_share = max(shares[:KNOTS].sum(), 1e-12)  # above 0 even if every value is missing
+            shares = shares[:KNOTS] / present_share
             ranks = rank_knots(np.clip(term.knots(marginals.knots), *ends), shares)
             matrix = amplitudes * np.cos(np.pi * frequencies * ranks[:, None])
         basis[term.nodes][: len(matrix), : matrix.shape[1]] = matrix - shares @ matrix

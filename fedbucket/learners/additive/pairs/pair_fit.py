@@ -2,6 +2,9 @@
 
 No curvature is released. Steps are instead preconditioned by the curvature that independent columns would have. The
 step size is halved whenever a step overshoots.
+
+A row's *slope* is the derivative of its bounded residual by its score, so the total slope scales the curvature. A
+*level* is a correction of a site's intercept.
 """
 
 import numpy as np
@@ -104,7 +107,7 @@ class PairFit:
             gradient *= 0.0
 
         iterate = fit.lookahead + step_size * direction
-        burn_in = self._steps // 3
+        burn_in = self._steps // 3  # the average leaves out the first third of the steps
         averaged_steps = max(1.0, fit.steps + 1 - burn_in)
         return {
             "pairs.weights": iterate,
@@ -133,7 +136,8 @@ class PairFit:
             return np.ones(1)
         rows = PairState(state).site_rows
         is_absent = [site in absent for site in self._study.sites]
-        shares = np.where(is_absent, 0.0, rows) / max(rows.sum(), 1e-12)
+        total_rows = max(rows.sum(), 1e-12)  # the floor prevents a division by 0
+        shares = np.where(is_absent, 0.0, rows) / total_rows
         return np.append(shares, 0.0)
 
     def _precondition(

@@ -14,6 +14,7 @@ _CANDIDATES = 24  # pairs that a further screening round measures again
 _TYPICAL_LOG_ODDS = 0.3  # the assumed size of a real interaction's weight, for two classes
 _TYPICAL_DEVIATIONS = 0.15  # that size for a regression, in standard deviations of the target
 _GAIN_MARGIN = 2.0  # standard deviations that are subtracted from each gain
+_TINY = 1e-100  # keeps a divisor above 0
 
 # The squared scale of a column's own features has two parts.
 _PAIRED_CURVE = 0.12  # in proportion to the column's pairs
@@ -28,6 +29,7 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     """
     total = total.extrapolated
     fit = PairState(state)
+    # The total ends with two sums that must be positive: the squared residuals and the residuals' slopes.
     floor = max(2 * total.noise_sd, 1e-9)
     squares, relative_slope = np.maximum(total.values[-2:], floor) / math.sqrt(STATISTICS_SHARE / 2)
     if has_classes:
@@ -52,8 +54,8 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     best = ranking[: sums.pairs]
     shares = np.maximum(lower_bounds[best], 0.0)
     uncertainty = gain_sds[first[best], second[best]].sum()
-    confidence = shares.sum() / max(shares.sum() + uncertainty, 1e-100)
-    shares *= confidence / max(shares.sum(), 1e-100)
+    confidence = shares.sum() / max(shares.sum() + uncertainty, _TINY)
+    shares *= confidence / max(shares.sum(), _TINY)
     by_column = np.bincount(pairs[best].ravel(), np.repeat(shares, 2), len(sums.terms))
     return {
         "pairs.candidates": candidates,
@@ -86,7 +88,9 @@ def _estimate_gains(
     gradient = rotation.T @ gradient @ rotation
 
     products = np.outer(variances, variances) * fit.candidates[np.ix_(sums.owners, sums.owners)]
-    unit = math.sqrt((1 - STATISTICS_SHARE) / max(products.sum(), 1e-12))
+    # The clients scaled a typical row's features by `unit`. The small constants keep divisors above 0.
+    mean_squared_length = max(products.sum(), 1e-12)
+    unit = math.sqrt((1 - STATISTICS_SHARE) / mean_squared_length)
     curvature = unit * slope * products
     null_variance = unit**2 * squares * (products + 1e-6) + total.noise_sd**2  # if there is no interaction
     weights = typical_weight**2 * curvature / ((typical_weight * curvature) ** 2 + null_variance)

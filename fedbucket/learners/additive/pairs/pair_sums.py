@@ -9,7 +9,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fedbucket.learners.additive.fit_sums import LARGEST_RESIDUAL, centre_offsets, scale_amounts, standardize
+from fedbucket.learners.additive.fit_sums import (
+    LARGEST_RESIDUAL,
+    SMALLEST_BOUND,
+    centre_offsets,
+    scale_amounts,
+    standardize,
+)
 from fedbucket.learners.additive.model import class_probabilities, read_pairs
 from fedbucket.learners.additive.nodes import Position, Term, interpolate_table
 from fedbucket.learners.additive.pairs.pair_basis import SCREENED, WIDTH, count_features, count_pairs
@@ -100,7 +106,8 @@ class PairSums:
             features.append(position.interpolate(basis[term.nodes, :width]))
         candidates = np.triu(fit.candidates > 0, 1)
         squares = _square_lengths(features)
-        lengths = np.sqrt(1e-12 + (squares @ candidates * squares).sum(axis=1))
+        squared_lengths = ((squares @ candidates) * squares).sum(axis=1)
+        lengths = np.sqrt(1e-12 + squared_lengths)  # above 0, because the residuals are divided by it
 
         residuals, slopes = _differentiate(self._table, self._target, scores, rows, state, THRESHOLD_FACTOR)
         dense = np.hstack(features)
@@ -162,7 +169,7 @@ def _differentiate(
         outcomes = (targets == 1).astype(np.float64)
         return (outcomes - risks) / bound, 2 * (1 - bound)
 
-    threshold = clipping * np.clip(PairState(state).threshold, 1e-6, LARGEST_RESIDUAL)
+    threshold = clipping * np.clip(PairState(state).threshold, SMALLEST_BOUND, LARGEST_RESIDUAL)
     if table is not None and table.has_log_link:
         scores, amounts = scale_amounts(scores + centre_offsets(table, rows, state)[:, 0], targets, state)
         _, residuals, _ = measure_tweedie_loss(scores, amounts)
