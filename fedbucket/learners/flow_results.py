@@ -127,6 +127,7 @@ def _tabulate_counts(
     notes: list[str],
     columns: Mapping[str, Sequence[str]],
 ) -> ResultTable:
+    """Return a table with the count of each possible fate, or with the declared rows if nothing was counted."""
     rows: list[tuple[Cell, ...]] = []
     for fate, count in (counts or {}).items():
         if not can_occur(settings, fate, count):

@@ -82,6 +82,7 @@ def kind_of(settings: FederationSettings, task: TaskCode | None = None) -> Model
     """
     if settings.is_external:
         return kind_named("external")(settings)
+    # A table model that is not fitted from sums is trained by a task. If that task is known, it decides the kind.
     if settings.table is not None and (settings.uses_sums or task is None):
         return kind_named(settings.table.model)(settings, task)
     if task is None:

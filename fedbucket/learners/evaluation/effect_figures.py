@@ -109,6 +109,7 @@ def _describe_score(table: Table, names: Names) -> str:
 
 
 def _plot_effect(effect: Effect, axis: Axis, table: Table, names: Names) -> LinePlot | DotPlot:
+    """Plot one column's effect: a dot per level of a category, or a curve for a number or date."""
     score_names = table.classes if len(table.classes) > 2 else ("effect",)
     remark = f"importance {format_significant(effect.importance, 2)}"
     if effect.otherwise and getattr(table.columns[effect.column], "missing", None) == "column":

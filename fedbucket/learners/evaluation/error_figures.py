@@ -27,6 +27,7 @@ _MIN_ROWS = 10
 _LOST_SQUARE_SD = 1.0
 _MIN_IMBALANCE = 0.2  # a floor on |r²| in the allowance for clipping
 _MAX_CLIPPED_SHARE = 0.05  # r² is withheld if a larger share of the rows is clipped
+_NONE_CLIPPED = 1e-9  # a smaller clipped share counts as 0
 
 
 def evaluate_errors(total: ErrorMoments, scale: float = 1.0, largest_error: float = LARGEST_ERROR) -> Evaluation:
@@ -46,7 +47,8 @@ def evaluate_errors(total: ErrorMoments, scale: float = 1.0, largest_error: floa
     if clipped_share.value > _MAX_CLIPPED_SHARE:
         return gather_metrics({}, rows).model_copy(update={"withheld": CLIPPED})
     evaluation = gather_metrics({"r2": _estimate_r2(total, largest_error)}, rows)
-    if evaluation.withheld or clipped_share.ends[1] < 1e-9:
+    _, clipped_share_high = clipped_share.ends
+    if evaluation.withheld or clipped_share_high < _NONE_CLIPPED:
         return evaluation
     clipping = Clipping(limit=total.limit * scale, share_beyond=clipped_share.within(0, 1))
     return evaluation.model_copy(update={"clipping": clipping})

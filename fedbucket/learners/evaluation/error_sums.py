@@ -22,6 +22,9 @@ _FEW_CLIPPED = 0.015  # the limit may clip up to this share of the rows
 _AFFORDABLE_NOISE = 0.03  # the tolerated noise in r², approximated as noise × limit² / rows
 _SIGNIFICANT_SDS = 4.0  # a bin counts as occupied if its count exceeds this many standard deviations of noise
 _NEIGHBOUR_SDS = 2.0  # the lower threshold for a bin next to an occupied bin
+_EMPTY_COUNT = 1e-3  # added to both thresholds, so that rounding error does not occupy a bin if there is no noise
+MIN_LIMIT = 1e-6  # a client divides by the parent's limit, so it raises the limit to this
+LARGEST_VALUE = 1e100  # keeps that quotient finite
 
 
 @dataclass(frozen=True)
@@ -77,12 +80,13 @@ class ErrorSums:
             weights: shape (n,). If persons are protected, each person's weights add up to at most 1.
         """
         with np.errstate(over="ignore", invalid="ignore"):
-            deviations, errors = np.clip(np.nan_to_num([observed, observed - predicted]), -1e100, 1e100)
+            finite_values = np.nan_to_num([observed, observed - predicted])
+            deviations, errors = np.clip(finite_values, -LARGEST_VALUE, LARGEST_VALUE)
         sizes = np.maximum(np.abs(deviations), np.abs(errors))
         if index == 0:
             return np.bincount(np.searchsorted(_ERROR_EDGES, sizes), weights, self.size).astype(np.float64)
 
-        limit = max(EvaluationState(state).threshold, 1e-6)
+        limit = max(EvaluationState(state).threshold, MIN_LIMIT)
         deviations = np.clip(deviations / limit, -1, 1)
         errors = np.clip(errors / limit, -1, 1)
         sums = np.array([np.ones(len(sizes)), deviations, deviations**2, errors**2, sizes > limit]) @ weights
@@ -111,11 +115,11 @@ def _find_limit(counts: Floats, noise_sd: float) -> float:
     Ideally it is the upper edge of the last occupied bin. But the noise in r² grows with the square of the limit, so
     with much noise a lower edge is chosen, which clips a few rows.
     """
-    occupied = np.flatnonzero(counts > _SIGNIFICANT_SDS * noise_sd + 1e-3)
+    occupied = np.flatnonzero(counts > _SIGNIFICANT_SDS * noise_sd + _EMPTY_COUNT)
     if not len(occupied):
         return _NOISY_LIMIT
     last = int(occupied[-1])
-    while last + 1 < len(counts) and counts[last + 1] > _NEIGHBOUR_SDS * noise_sd + 1e-3:
+    while last + 1 < len(counts) and counts[last + 1] > _NEIGHBOUR_SDS * noise_sd + _EMPTY_COUNT:
         last += 1
 
     cumulative = np.cumsum(counts[occupied[0] : last + 1])

@@ -22,6 +22,7 @@ from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.wording import SPACE, capitalize_first, label
 
 _CALIBRATION_AXIS_ENDS = (0.05, 0.1, 0.2, 0.5)  # round limits for low risks
+_AXIS_HEADROOM = 1.1  # an axis ends at least this factor beyond the largest point
 _EXACT_PLOTS_NOTE = (
     "These plots were computed from the held-out rows without noise, which only a local run can do. They are outside "
     "the privacy guarantee."
@@ -98,6 +99,7 @@ def _describe_rows(evaluation: Evaluation, names: Names) -> str:
 
 
 def _state_answer(evaluation: Evaluation, table: Table, names: Names) -> Answer:
+    """Return the headline: the AUC or r², or else predicted over observed, or else that the quality is unknown."""
     outcome = describe_outcome(table, names)
     main_metric = "auc" if table.classes else "r2"
     if main_metric not in evaluation.metrics and evaluation.capping and RATIO in evaluation.metrics:
@@ -116,21 +118,28 @@ def _state_answer(evaluation: Evaluation, table: Table, names: Names) -> Answer:
     return Answer(f"The model predicts {outcome} with ", figure, f" {interval} on {rows}.")
 
 
+def _is_ratio_upper_bound(evaluation: Evaluation) -> bool:
+    """Return whether predicted over observed is only an upper bound, because a cap has cut the amounts' tail."""
+    return evaluation.capping is not None and evaluation.capping.is_cut
+
+
 def _format_metric(evaluation: Evaluation, name: str) -> str:
     estimate = evaluation.metrics[name]
     if name == SHARE_ABOVE_CAP:
         return format_share(estimate)
-    if name == RATIO and evaluation.capping and evaluation.capping.is_cut:
-        return f"at most {estimate.ends[1]:.2f}"
+    if name == RATIO and _is_ratio_upper_bound(evaluation):
+        _, upper_bound = estimate.ends
+        return f"at most {upper_bound:.2f}"
     return format_ratio(estimate)
 
 
 def _list_warnings(evaluation: Evaluation) -> Iterator[Notice]:
     if evaluation.capping and evaluation.capping.is_cut and RATIO in evaluation.metrics:
+        _, upper_bound = evaluation.metrics[RATIO].ends
         yield Notice(
             "clipped-values",
             "Predicted over observed is only an upper bound, and the true ratio can be far lower.",
-            f"The bound is {evaluation.metrics[RATIO].ends[1]:.2f}. Amounts were capped at "
+            f"The bound is {upper_bound:.2f}. Amounts were capped at "
             f"{format_significant(evaluation.capping.cap)}, which cuts their tail.",
             "Compare both totals on your own rows before you rely on a sum.",
         )
@@ -141,13 +150,14 @@ def _list_warnings(evaluation: Evaluation) -> Iterator[Notice]:
 
 
 def _tabulate(evaluation: Evaluation, names: Names) -> exhibits.Table:
+    """Return the table of metrics. The share above the cap, and a mere upper bound, have no standard error."""
     rows = []
     for name in metric_order([*evaluation.metrics, *evaluation.withheld_metrics]):
         heading = label(name) if name == "r2" else capitalize_first(label(name))
         estimate = evaluation.metrics.get(name)
         if estimate is None:
             rows.append(Row(heading, (WITHHELD, "")))
-        elif name == SHARE_ABOVE_CAP or (name == RATIO and evaluation.capping and evaluation.capping.is_cut):
+        elif name == SHARE_ABOVE_CAP or (name == RATIO and _is_ratio_upper_bound(evaluation)):
             rows.append(Row(heading, (_format_metric(evaluation, name), "")))
         else:
             rows.append(Row(heading, (format_ratio(estimate), format_significant(estimate.error, 2))))
@@ -180,6 +190,7 @@ def _describe_clipping(evaluation: Evaluation) -> Iterator[str]:
 
 
 def _plot_curves(evaluation: Evaluation, table: Table, names: Names, is_exact: bool) -> list[Figure]:
+    """Return a list with one figure of the ROC curve and the calibration. It is empty if there is neither."""
     plots = []
     if evaluation.roc:
         curve = Series("ROC curve", tuple(Point(x, y) for x, y in evaluation.roc))
@@ -215,7 +226,7 @@ def _list_points(bins: Sequence[CalibrationBin]) -> list[Point]:
 def plot_calibration(points: Sequence[Point]) -> LinePlot:
     """Plot the observed risk against the predicted risk, on two equal axes."""
     largest = max(max(point.x, point.y) for point in points)
-    sufficient_ends = [end for end in _CALIBRATION_AXIS_ENDS if 1.1 * largest <= end]
+    sufficient_ends = [end for end in _CALIBRATION_AXIS_ENDS if _AXIS_HEADROOM * largest <= end]
     limits = (0.0, min(sufficient_ends, default=1.0))
     x_axis = Axis("Predicted risk", "percent", limits)
     y_axis = Axis("Observed risk", "percent", limits)

@@ -15,6 +15,7 @@ MIN_PROBABILITY = 1e-15  # as in the exact log loss
 _CELLS_PER_BIN = 8  # each first-round bin is divided into this many cells, to place the new edges
 _OUTER_SD = 1.5  # the assumed spread of the rows in an open-ended bin, in log-odds
 _MIN_BINS = 4
+_TINY = 1e-9  # keeps a cell's rows, and the noise, above 0
 _BINS_FACTOR = 1.2  # number of bins = this factor × ∛(rows / noise)
 _BIN_QUANTILES = (np.arange(16) + 0.5) / 16  # the quantiles that represent the rows of a bin
 
@@ -97,13 +98,13 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, most: in
     smooth = _fit_normal(middles, pooled, pooled_sd).reshape(-1, _CELLS_PER_BIN)
     expected = smooth.sum(axis=1)
     factors = denoise_counts(pooled, expected, pooled_sd) / expected
-    rows = (smooth * factors[:, None]).ravel() + 1e-9
+    rows = (smooth * factors[:, None]).ravel() + _TINY
     positives = rows * expit(middles)  # as the model predicts them, because the counted positives are too noisy
     negatives = rows - positives
     balanced_cdf = np.cumsum(positives / positives.sum() + negatives / negatives.sum()) / 2
 
     balanced_rows = 4 * positives.sum() * (1 - positives.sum() / rows.sum())  # the rarer outcome limits the precision
-    rows_per_noise = balanced_rows / len(counts) / max(later_noise_sd, 1e-9)
+    rows_per_noise = balanced_rows / len(counts) / max(later_noise_sd, _TINY)
     bins = int(np.clip(round(_BINS_FACTOR * rows_per_noise ** (1 / 3)), _MIN_BINS, most + 1))
     edge_logits = np.interp(np.arange(1, bins) / bins, np.append(0.0, balanced_cdf), limits)
     return expit(edge_logits)

@@ -5,6 +5,9 @@ count's sampling variance is taken to equal the count. Binning hides the order a
 bin, which matters more the wider and the fuller the bin is.
 
 Counts that noise has made negative are kept, because raising them to 0 would bias the estimates.
+
+An *output* is one class against the rest; two classes have a single output. An *offset* is the difference between a sum
+over the rows and the same sum computed from the bins' typical values.
 """
 
 import math
@@ -37,6 +40,9 @@ _WIDEST_LOSS = 0.9  # the widest reported interval of a log loss; relative to th
 _LARGEST_RATIO_ERROR = 0.35  # the largest reported relative error of predicted over observed
 _USUAL_BINNING = 0.35  # the typical binning error, as a share of the error that an interval allows for
 _WIDEST_SHARE = 0.8  # the widest reported interval of an observed share
+_MIN_D_MARGIN = 0.1  # a heuristic floor of the uncertainty of Somers' D within a bin, unless the bin is narrow
+_EMPTY_COUNT = 1e-3  # a count up to this is taken for 0, also without noise
+_TINY = 1e-9  # keeps a divisor above 0
 _CALIBRATION_GROUPS = 10
 _ROC_POINTS = 100
 _POSITIVES = np.array([[0.0], [1.0]])  # selects the rows with the outcome from counts of shape (2, bins)
@@ -82,9 +88,8 @@ def count_expected(total: RiskCounts) -> Estimate:
     low, high = estimate_from_sd(float(total.bins.risks @ rows) + offset.value, math.hypot(noise_sd, offset.error)).ends
 
     sum_at_lower_edges = float(total.bins.edges @ rows[1:])
-    lowest_plausible = sum_at_lower_edges - _SIGNIFICANT_SDS * math.sqrt(2) * total.noise_sd * float(
-        np.linalg.norm(total.bins.edges)
-    )
+    noise_margin = _SIGNIFICANT_SDS * math.sqrt(2) * total.noise_sd * float(np.linalg.norm(total.bins.edges))
+    lowest_plausible = sum_at_lower_edges - noise_margin
     value = max((low + high) / 2, sum_at_lower_edges)
     low = max(low, lowest_plausible)
     return estimate_from_bounds(value, low, max(high, value + (value - low)))
@@ -96,7 +101,7 @@ def _estimate_mean_auc(total: RiskCounts, largest_error: float) -> Estimate | st
     A class whose count is lost in the noise could have any AUC from 0 to 1, and widens the interval accordingly.
     """
     min_rows = _SIGNIFICANT_SDS * total.noise_sd * math.sqrt(total.counts.shape[2])
-    is_visible = (total.counts.sum(axis=2) > max(min_rows, 1e-3)).all(axis=1)
+    is_visible = (total.counts.sum(axis=2) > max(min_rows, _EMPTY_COUNT)).all(axis=1)
     if is_visible.sum() <= len(is_visible) / 2:
         return TOO_FEW
     aucs, variances, binning_sds = np.array([_estimate_auc(counts, total) for counts in total.counts[is_visible]]).T
@@ -133,14 +138,17 @@ def _estimate_auc(counts: Floats, total: RiskCounts) -> tuple[float, float, floa
     # With perfect separation, the delta method finds no sampling error. Allow for one further row on the wrong side.
     rarer_rows = float(sizes.min())
     variance += (0.5 / rarer_rows) ** 2
-    rows_sd = max(total.noise_sd * math.sqrt(counts.shape[1]), 1e-9)
+    rows_sd = max(total.noise_sd * math.sqrt(counts.shape[1]), _TINY)
     variance *= find_selection_factor(rarer_rows / rows_sd) ** 2
 
     tied_pairs = np.clip(positives * negatives, 0, 1)
     row_shares = np.clip((positives + negatives) / 2, 0, 1)
-    d_between = float(np.clip((2 * binned_auc - 1) / max(1 - tied_pairs.sum(), 1e-9), -1, 1))
-    d_within = np.sign(d_between) * np.minimum(abs(d_between) * row_shares, np.tanh(total.bins.widths / 6))
-    d_margins = np.minimum(np.maximum(row_shares, 0.1), np.tanh(total.bins.widths / 2))
+    untied_pairs = max(1 - tied_pairs.sum(), _TINY)
+    d_between = float(np.clip((2 * binned_auc - 1) / untied_pairs, -1, 1))
+    d_by_share = abs(d_between) * row_shares
+    d_by_width = np.tanh(total.bins.widths / 6)  # tanh keeps the D of a wide bin within 1
+    d_within = np.sign(d_between) * np.minimum(d_by_share, d_by_width)
+    d_margins = np.minimum(np.maximum(row_shares, _MIN_D_MARGIN), np.tanh(total.bins.widths / 2))
     auc = binned_auc + float(tied_pairs @ d_within) / 2
     binning_sd = float(tied_pairs @ d_margins) / 2 / Z
     return auc, variance, binning_sd
@@ -181,12 +189,13 @@ def _shrink_offset(measured: Estimate | None, binning_sd: float) -> Estimate:
     if abs(measured.value) > _SIGNIFICANT_SDS * measured.error:
         return measured
     prior_variance = (_USUAL_BINNING * binning_sd) ** 2
-    weight = prior_variance / max(prior_variance + measured.error**2, 1e-300)
+    total_variance = max(prior_variance + measured.error**2, 1e-300)  # the floor prevents a division by 0
+    weight = prior_variance / total_variance
     return estimate_from_sd(weight * measured.value, math.hypot(weight * measured.error, (1 - weight) * binning_sd))
 
 
 def _compute_roc_curve(counts: Floats) -> tuple[tuple[float, float], ...]:
-    above = np.cumsum(counts[:, ::-1], axis=1) / counts.sum(axis=1, keepdims=True).clip(1e-9)
+    above = np.cumsum(counts[:, ::-1], axis=1) / counts.sum(axis=1, keepdims=True).clip(_TINY)
     rates = np.maximum.accumulate(np.clip(above, 0, 1), axis=1)
     stride = math.ceil(counts.shape[1] / _ROC_POINTS)
     false_positive_rates, true_positive_rates = rates[:, :-1:stride].tolist()
@@ -201,7 +210,7 @@ def _list_calibration_bins(total: RiskCounts, counts: Floats, noise_variance: fl
         noise_sd = math.sqrt(len(group) * noise_variance)
         share = estimate_share(estimate_from_sd(events, noise_sd), estimate_from_sd(others, noise_sd))
         if share is not None and share.width <= _WIDEST_SHARE:
-            rows_by_bin = counts[:, group].sum(axis=0).clip(1e-9)
+            rows_by_bin = counts[:, group].sum(axis=0).clip(_TINY)
             yield CalibrationBin(
                 predicted=float(np.average(total.bins.risks[group], weights=rows_by_bin)),
                 observed=share.value,

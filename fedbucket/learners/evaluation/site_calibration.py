@@ -80,6 +80,7 @@ def _pool_deviations(parts: list[tuple[int, float, float]]) -> float:
 
 
 def _check_mean(parts: Iterable[tuple[Floats, Floats, Floats]]) -> Miscalibration | None:
+    """Compare a regression's mean prediction with its mean outcome. Each part is (predictions, targets, weights)."""
     units = 0.0
     sums = np.zeros(2)
     lowest = math.inf

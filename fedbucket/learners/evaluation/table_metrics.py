@@ -15,6 +15,7 @@ from fedbucket.tables.rows.encoding import Floats
 _JACKKNIFE_GROUPS = 20  # jackknife groups, for the confidence interval of a gain
 _GOLDEN_RATIO = 0.6180339887498949  # its multiples spread sorted or periodic rows evenly over the groups
 _CALIBRATION_BINS = 10
+_MIN_LIKELIHOOD = 1e-15  # keeps the log loss finite
 
 
 def measure(outputs: Floats, targets: NDArray[Any]) -> Metrics:
@@ -45,6 +46,10 @@ def _measure_regression(predictions: Floats, targets: NDArray[Any]) -> Metrics:
 
 
 def _measure_classification(probabilities: Floats, targets: NDArray[Any]) -> Metrics:
+    """Return the metrics of class probabilities.
+
+    Calibration is measured for the positive class of two, or else for each row's most probable class.
+    """
     is_correct = probabilities.argmax(axis=1) == targets
     if probabilities.shape[1] == 2:
         scored_classes = [1]
@@ -59,7 +64,7 @@ def _measure_classification(probabilities: Floats, targets: NDArray[Any]) -> Met
     if defined_areas:
         metrics["auc"] = float(np.mean(defined_areas))
     likelihoods = probabilities[np.arange(len(targets)), targets]
-    metrics["log_loss"] = float(-np.log(np.maximum(likelihoods, 1e-15)).mean())
+    metrics["log_loss"] = float(-np.log(np.maximum(likelihoods, _MIN_LIKELIHOOD)).mean())
     metrics["calibration_error"] = calibration_error
     metrics["accuracy"] = float(np.mean(is_correct))
     return metrics

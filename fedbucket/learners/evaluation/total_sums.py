@@ -13,6 +13,7 @@ SHARE_ABOVE_CAP = "share_above_cap"
 WEIGHTS = np.sqrt([0.05, 0.3, 0.35, 0.1, 0.1, 0.1])  # one for each sum of `sum_totals`: the squares add up to 1
 _MIN_ROWS = 10
 _SIGNIFICANT_SDS = 2.5  # standard deviations of noise from which rows are believed to exceed the cap
+_EMPTY_COUNT = 1e-3  # a count up to this is taken for 0, also without noise
 _MAX_CAPPED_SHARE = 0.02  # the expected share of the total above the cap, from which the ratio is only an upper bound
 _NO_R2 = "the held-out rows are too few for the spread of the amounts"
 _LARGE_PREDICTIONS = "too many predictions exceed the cap of its private sum"
@@ -24,7 +25,7 @@ def sum_totals(cap: float, predicted: Floats, observed: Floats, weights: Floats)
     A row's six values are: 1, its capped prediction, its capped amount, their squared difference, 1 if its amount
     exceeds the cap, and 1 if its prediction does. Predictions and amounts are divided by the cap.
     """
-    cap = max(cap, 1e-100)
+    cap = max(cap, 1e-100)  # the floor prevents a division by 0
     capped_predicted, capped_observed = np.clip(np.nan_to_num([predicted, observed]), 0.0, cap) / cap
     squares = (capped_predicted - capped_observed) ** 2
     parts = np.array(
@@ -70,9 +71,10 @@ def _estimate_ratio(predicted: Estimate, observed: Estimate, squares: Estimate, 
         return TOO_FEW
     ratio = ratio.within(0)
     if is_cut:
-        return estimate_from_bounds(ratio.value, 0.0, ratio.ends[1])
+        _, upper_bound = ratio.ends
+        return estimate_from_bounds(ratio.value, 0.0, upper_bound)
     return ratio
 
 
 def _is_significant(count: Estimate) -> bool:
-    return count.value > _SIGNIFICANT_SDS * count.error + 1e-3
+    return count.value > _SIGNIFICANT_SDS * count.error + _EMPTY_COUNT

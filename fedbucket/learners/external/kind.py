@@ -29,6 +29,7 @@ class ExternalKind(TaskKind):
     init_file = INITIAL_WEIGHTS
 
     def initial_model(self, init: Path | None = None) -> bytes:
+        """Return global model 0 with the weights in `init`; raise TaskError if they are missing or unsuitable."""
         if init is None:
             raise TaskError(
                 f"{self.settings.name} has no initial weights: expected {INITIAL_WEIGHTS} beside federation.toml, or "
@@ -40,11 +41,12 @@ class ExternalKind(TaskKind):
                 raise TaskError(f"{init}: train.tied joins {first_name!r} and {name!r}, but their values differ")
         untrained = list_untrained(self.settings, weights)
         metadata = {"federation": self.settings.name, "round": "0"} | make_buffer_metadata(self.settings, untrained)
+        lacks_names = "arr_0" in weights  # NumPy's name for the first unnamed array
         if self.settings.protects_examples:
             if not list_trained(self.settings, weights):
                 raise TaskError(f"{init}: train.untrained leaves no weight to train")
             metadata |= read_base(init.read_bytes())
-        elif self.settings.strategy.keeps_state and "arr_0" in weights and not untrained:
+        elif self.settings.strategy.keeps_state and lacks_names and not untrained:
             notice = Notice(
                 "unchecked-weights",
                 f"the tensors of {init} have no names, so running statistics cannot be recognised",

@@ -67,6 +67,7 @@ def open_as_file(table: Any, argument: str) -> Iterator[str | Path]:
 
 
 def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
+    """Return the values of each of the model's inputs, from a pandas frame, an Arrow stream or a mapping."""
     if not hasattr(frame, "keys") and hasattr(frame, "__arrow_c_stream__") and hasattr(frame, "schema"):
         import pyarrow
 
@@ -119,6 +120,7 @@ def _list_values(values: Any) -> Any:
 
 
 def _format_cells(column: Numeric | Category | Date | None, values: Any) -> list[str]:
+    """Return a column's values as text, in the spelling that the schema expects."""
     if isinstance(column, Numeric) and column.duration:
         return [typed_text(count_days(value)) or _format_cell(value) for value in values]
     if isinstance(column, Date):
@@ -126,7 +128,7 @@ def _format_cells(column: Numeric | Category | Date | None, values: Any) -> list
     if not isinstance(column, Category):
         return [_format_cell(value) for value in values]
 
-    # pandas reads the level "007" as 7, and "1.50" as 1.5.
+    # pandas reads the level "007" as 7, and "1.50" as 1.5. Map such a number back, unless several levels share it.
     numbers = [cell_to_number(level) for level in column.levels]
     levels = {value: level for value, level in zip(numbers, column.levels, strict=True) if numbers.count(value) == 1}
     cells = []

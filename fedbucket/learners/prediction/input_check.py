@@ -142,12 +142,14 @@ class InputCheck:
         return int(np.count_nonzero((values < low - margin) | (values > high + margin)))
 
     def _describe(self, name: str, kind: str) -> str:
+        """Return the note on a column's cells of one `kind`: "later", "missing", "outside" or "unknown"."""
         column = self._table.columns[name]
         subject = f"{name!r}: {self._counts[name, kind]} of {self.rows} values"
         if self.rows == 1:
             subject = f"{name!r} is"
         if kind == "later":
-            last = format_value(column, self._ranges[name][1])
+            _, range_end = self._ranges[name]
+            last = format_value(column, range_end)
             is_extrapolated = self._table.is_regression and getattr(column, "range", None) is None
             if is_extrapolated:
                 effect = "its trend is extrapolated"

@@ -1,4 +1,8 @@
-"""Parse dates inside an ONNX graph, as `tables.formats.cells.cell_to_day` does."""
+"""Parse dates inside an ONNX graph, as `tables.formats.cells.cell_to_day` does.
+
+A tensor is passed by its name in the graph, so its type is `str`. A *field* is a run of directives without a separator,
+such as %Y%m%d.
+"""
 
 import calendar
 import re
@@ -80,6 +84,7 @@ def _drop_time(graph: Graph, texts: str) -> str:
 
 
 def _parse(graph: Graph, texts: str, date_format: str, is_padded: bool = False) -> str:
+    """Return the ordinal day of each text in one format, or NaN. `is_padded` makes leading zeros mandatory."""
     pieces = _FIELDS.split(re.sub(r"\s+", " ", date_format))  # literal, field, literal, …, literal
     matches = graph.op("RegexFullMatch", texts, pattern="".join(_build_regex(piece, is_padded) for piece in pieces))
     # Replace texts that do not match by a valid date, so that every cast below succeeds. They become NaN at the end.
@@ -108,7 +113,8 @@ def _build_regex(piece: str, is_padded: bool) -> str:
     directives = re.findall("%.", piece)
     if not directives:
         return " +".join(map(re.escape, piece.split(" ")))
-    is_padded = is_padded or (len(directives) > 1 and bool(_DATE_PART.search(piece)))
+    needs_fixed_widths = len(directives) > 1 and bool(_DATE_PART.search(piece))
+    is_padded = is_padded or needs_fixed_widths
     patterns = "".join(f"(?:{_PATTERNS[directive]})" for directive in directives)
     if is_padded:  # the leading digit is no longer optional
         return patterns.replace("0?", "0").replace("]?", "]")

@@ -167,7 +167,8 @@ def _list_spellings(name: str, column: Category, version: int, declared: FileFor
 
     cells: Sequence[str] = sorted(spellings)
     if version > 1:
-        spellings |= index_levels(column.levels)[1].keys()
+        _, indices_by_key = index_levels(column.levels)
+        spellings |= indices_by_key.keys()
         for text in list(spellings):
             for variant in (text, text.lower(), text.upper(), text.title(), text.capitalize()):
                 spellings |= {normalize("NFC", variant), normalize("NFD", variant)}
@@ -193,6 +194,8 @@ def within_agreed_range(graph: Graph, column: Numeric | Date, values: str, fill:
 
 
 def _add_outputs(graph: Graph, model: TableModel, scores: str) -> list[ValueInfoProto]:
+    """Add the outputs `prediction` and, for classes, `probabilities`. A name that an input has gets an underscore."""
+
     def output(name: str, value: str, kind: int, *shape: int) -> ValueInfoProto:
         while name in model.table.features:
             name += "_"

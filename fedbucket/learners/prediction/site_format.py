@@ -23,7 +23,8 @@ def list_unapplied(model: str, client: Path | None, table: Table) -> list[str]:
         client: the value of `--client`.
     """
     path = client or Path(model)
-    if (client and table.version > 1) or path.suffix != ".toml":
+    is_applied = client is not None and table.version > 1
+    if is_applied or path.suffix != ".toml":
         return []
     try:
         declared = read_client(path).file

@@ -91,6 +91,7 @@ class PredictionRequest(ModelRequest):
         return self.inputs
 
     def propose_from_files(self, sites: Sites, scope: Scope) -> SchemaProposal:
+        """Propose the columns, the model and the link from the sites' files, with notices on those choices."""
         self._check_privacy(scope)
         categories = [_find_name(sites, "categories", name) for name in self.categories]
         inputs = self.inputs or scope.columns or ()
@@ -107,7 +108,7 @@ class PredictionRequest(ModelRequest):
 
         proposal = propose_for(self.model or DEFAULT_MODEL)
         if self.model is None and _is_too_wide(proposal.table):
-            proposal = propose_for(None)
+            proposal = propose_for(None)  # fall back to a linear model
 
         content = proposal.table.model_dump(mode="json")
         if self.exposure_column is not None:
@@ -179,6 +180,7 @@ class PredictionRequest(ModelRequest):
             criterion.update(above=0.0, at_least=None)
 
     def _complete_table(self, content: dict[str, Any], schema: Table, scope: Scope) -> Table:
+        """Add the requested link, solver, section, pairs and site effects to `content`, and validate the table."""
         self._apply_link(content, schema)
         _choose_solver(content, scope.is_private)
         section = self.section

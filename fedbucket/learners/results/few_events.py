@@ -16,7 +16,8 @@ from fedbucket.learners.results.intervals import (
 FEW_EVENTS = 100  # a smaller count without noise gets Poisson's exact limits
 _FEW_EVENTS_FOR_AUC = 50  # with fewer rows of the rarer outcome, an AUC also gets a score interval
 _NEAR_BOUNDARY = 3.5  # for a smaller count, Wilson's limit is too close to the estimate
-_MIN_DISPERSION = 0.1
+_MIN_DISPERSION = 0.1  # the floor of a count's variance over its mean, for when nearly all rows have an event
+_NO_EVENTS = 1e-6  # a count up to this is treated as 0
 # A ratio is withheld if the lower limit of the expected events is below this share of their estimate.
 _MIN_DIVISOR = 0.1
 _SERIES_TERMS = 400  # terms of the incomplete gamma function's series, enough for `FEW_EVENTS`
@@ -29,7 +30,7 @@ def find_poisson_limits(events: float) -> tuple[float, float]:
     Example:
         find_poisson_limits(4) is about (1.09, 10.24)
     """
-    low = _find_gamma_quantile(events, 0.025) if events > 1e-6 else 0.0
+    low = _find_gamma_quantile(events, 0.025) if events > _NO_EVENTS else 0.0
     high = _find_gamma_quantile(events + 1, 0.975)
     return low, high
 
@@ -46,9 +47,9 @@ def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
     noise_sd = math.hypot(counted.error, others.error)
     if rows < 0.5 or rows <= MIN_CLARITY * noise_sd:
         return None
-    guard = find_selection_factor(rows / noise_sd) if noise_sd else 1.0
-    hits_variance = (guard * counted.error) ** 2
-    rows_variance = (guard * noise_sd) ** 2
+    selection_factor = find_selection_factor(rows / noise_sd) if noise_sd else 1.0
+    hits_variance = (selection_factor * counted.error) ** 2
+    rows_variance = (selection_factor * noise_sd) ** 2
     hits = min(max(counted.value, 0.0), rows)
 
     # The limits are the roots in p of
@@ -78,7 +79,8 @@ def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) ->
     """
     divisor = expected.value
     divisor_low, divisor_high = expected.ends
-    if divisor_low <= max(_MIN_DIVISOR * divisor, 1e-100):
+    min_divisor = max(_MIN_DIVISOR * divisor, 1e-100)  # above 0 even if no event is expected
+    if divisor_low <= min_divisor:
         return None
     events = max(observed.value, 0.0)
     events_low, events_high = _find_count_limits(events, observed.error, rows)
@@ -150,7 +152,7 @@ def _find_dispersion(events: float, rows: float) -> float:
 def _find_gamma_quantile(shape: float, share: float) -> float:
     """Return a quantile of the gamma distribution, by bisection on its series. The parent's side has no SciPy."""
     low = 0.0
-    high = shape + 4 * math.sqrt(shape) + 4
+    high = shape + 4 * math.sqrt(shape) + 4  # over four standard deviations above the mean: beyond the 97.5 % quantile
     divisors = shape + np.arange(1, _SERIES_TERMS)
     for _ in range(_BISECTIONS):
         middle = (low + high) / 2

@@ -1,4 +1,7 @@
-"""The flow of rows as a diagram: how many the sites have, how many are left out and why, and how many are used."""
+"""The flow of rows as a diagram: how many the sites have, how many are left out and why, and how many are used.
+
+A row's *fate* is "used", "held_out", or the reason why the row was left out.
+"""
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -31,7 +34,9 @@ CHANGED_ROWS = Notice(
     "The counts and the estimates may describe different rows, and the change alone can make a fit fail.",
     "Repeat the study, and refresh tables only between studies.",
 )
-_SIGNIFICANT_SDS = 4.0  # standard deviations of noise
+# The standard deviations of noise that a count must exceed…
+_SIGNIFICANT_SDS = 4.0  # …to be included in the share of rows that were left out,
+_MALFORMED_SDS = 5  # …or to be shown as malformed lines.
 _MAX_COLUMNS = 5  # the most columns that a reason names
 _MARGINS_NOTE = (
     f"± is the 95{SPACE}% margin of the privacy noise. Every study draws new noise, so counts differ between studies."
@@ -115,11 +120,11 @@ def name_reason(reason: str, columns: Sequence[str]) -> str:
 def can_occur(settings: FederationSettings, fate: str, count: Estimate) -> bool:
     """Return whether to show this fate. If the study's design rules a fate out, its count is pure noise.
 
-    Malformed lines are shown only if their count exceeds five standard deviations of noise.
+    Malformed lines are shown only if their count clearly exceeds the noise, and rounds to at least one line.
     """
     assert settings.table is not None, "only a table has rows"
     return {
-        "malformed": count.value > 5 * count.error + 0.5,
+        "malformed": count.value > _MALFORMED_SDS * count.error + 0.5,
         "undeclared": count.value > 0,
         "unpredicted": count.value > 0,
         "without_outcome": settings.table.outcome is not None,
@@ -165,7 +170,10 @@ def warn_of_left_out_rows(settings: FederationSettings, summary: Mapping[str, An
     """Yield a notice if the released counts show that many of the included rows were left out."""
     counts = read_counts(summary) or {}
     share = measure_left_out_share(settings, counts)
-    if share is None or share.ends[0] <= MANY:
+    if share is None:
+        return
+    share_low, _ = share.ends
+    if share_low <= MANY:
         return
     main_fate = max(counts.keys() & AFTER_INCLUSION.keys(), key=lambda name: (counts[name].value, name))
     columns = summary["row_flow"].get("columns") or list_columns(settings)

@@ -74,6 +74,7 @@ def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
 
 
 def _describe_losers(gains: Mapping[str, Gain], metric: str) -> str:
+    """Name the sites whose local-only model is better, and count the sites that gain significantly."""
     if not gains:
         return ""
     has_intervals = any(gain.low is not None for gain in gains.values())

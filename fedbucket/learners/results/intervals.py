@@ -10,6 +10,9 @@ from fedbucket.tables.rows.encoding import Floats
 Z = 1.96  # standard deviations on each side of a 95 % interval
 # A divisor's *clarity* is its value over its standard deviation. A ratio is reported only above this clarity.
 MIN_CLARITY = 3.5
+_SELECTION_WIDENING = 8  # a heuristic: it widens an interval by 65 % at `MIN_CLARITY`, and by 8 % at a clarity of 10
+_MIN_DIVISOR = 1e-6  # a divisor up to this counts as 0
+_MIN_DIVISOR_SD = 1e-9  # gives a divisor without noise a finite clarity
 
 
 class Estimate(Document):
@@ -70,7 +73,7 @@ def find_selection_factor(clarity: float) -> float:
     This corrects a selection effect. A ratio whose true divisor is barely significant is reported mainly when noise has
     raised the divisor. Without the factor, the reported intervals would miss the true ratio too often.
     """
-    return 1 + 8 / clarity**2
+    return 1 + _SELECTION_WIDENING / clarity**2
 
 
 def estimate_ratio(
@@ -84,17 +87,18 @@ def estimate_ratio(
     """Return Σ above·counts / Σ below·counts, with the interval of Fieller (1954); None if noise hides the divisor.
 
     Args:
-        above, below: the weights of the counts in the dividend and in the divisor. They broadcast to `counts`.
+        above: the weight of each count in the dividend, above the fraction bar. It broadcasts to `counts`.
+        below: the weight of each count in the divisor, below the fraction bar. It broadcasts to `counts`.
         counts, variances: the values and variances of independent normal variables.
-        added: an independent term of the dividend.
+        added: an offset that is added to the dividend. Its error is independent of the counts.
         sampled: also allow for the sampling of the counted rows.
     """
     dividend = float((above * counts).sum())
     dividend += added.value if added else 0.0
     divisor = float((below * counts).sum())
     divisor_variance = float((below**2 * variances).sum())
-    clarity = divisor / max(math.sqrt(divisor_variance), 1e-9)
-    if divisor <= 1e-6 or clarity <= MIN_CLARITY:
+    clarity = divisor / max(math.sqrt(divisor_variance), _MIN_DIVISOR_SD)
+    if divisor <= _MIN_DIVISOR or clarity <= MIN_CLARITY:
         return None
 
     # The interval has the shifts s for which Σ (above − (value + s)·below)·counts is within Z deviations of 0.
@@ -117,4 +121,6 @@ def divide_sums(numerator: Estimate, denominator: Estimate, offset: Estimate | N
     """Apply `estimate_ratio` to two independent sums. `offset` is added to the numerator."""
     sums = np.array([numerator.value, denominator.value])
     variances = np.square([numerator.error, denominator.error])
-    return estimate_ratio(np.array([1.0, 0.0]), np.array([0.0, 1.0]), sums, variances, offset)
+    numerator_weights = np.array([1.0, 0.0])
+    denominator_weights = np.array([0.0, 1.0])
+    return estimate_ratio(numerator_weights, denominator_weights, sums, variances, offset)

@@ -63,9 +63,11 @@ class Names:
         proper name, such as "Glasgow Coma Scale" or "Crohn's disease".
         """
         label = self.label(name)
-        first, *others = label.split() or [""]
-        is_proper = first.endswith(("'s", "’s")) or (bool(others) and _is_capitalized(others[0]))
-        if label == name or is_proper or not _is_capitalized(first):
+        first_word, *other_words = label.split() or [""]
+        is_possessive = first_word.endswith(("'s", "’s"))
+        has_second_capital = bool(other_words) and _is_capitalized(other_words[0])
+        is_proper_name = is_possessive or has_second_capital
+        if label == name or is_proper_name or not _is_capitalized(first_word):
             return label
         return label[0].lower() + label[1:]
 

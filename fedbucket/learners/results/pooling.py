@@ -12,7 +12,9 @@ from fedbucket.protocol.documents import Document
 from fedbucket.tables.rows.encoding import Floats
 
 Scale = Literal["logit", "log", "identity"]
+# Values are clipped to these limits, within which their transform is finite.
 _LIMITS = {"logit": (1e-3, 1 - 1e-3), "log": (1e-9, math.inf), "identity": (-math.inf, math.inf)}
+_TINY = 1e-200  # keeps a divisor above 0
 
 
 class Pooled(Document):
@@ -41,14 +43,14 @@ def pool(figures: Sequence[Estimate], scale: Scale) -> Pooled | None:
     values = np.clip([figure.value for figure in figures], *_LIMITS[scale])
     effects, slopes = _transform(values, scale)
     errors = np.array([figure.error for figure in figures]) / slopes  # on `scale`, by the delta method
-    variances = np.maximum(np.square(errors), 1e-200)
+    variances = np.maximum(np.square(errors), _TINY)
 
     weights = 1 / variances
     freedom = len(figures) - 1
     fixed_effect = np.average(effects, weights=weights)
     cochran_q = float(weights @ np.square(effects - fixed_effect))
     effective_weight = float(weights.sum() - weights @ (weights / weights.sum()))
-    tau_squared = max(0.0, (cochran_q - freedom) / max(effective_weight, 1e-200))
+    tau_squared = max(0.0, (cochran_q - freedom) / max(effective_weight, _TINY))
 
     weights = 1 / (variances + tau_squared)
     mean = float(np.average(effects, weights=weights))

@@ -1,4 +1,7 @@
-"""Numbers as text, rounded to the precision that their intervals support. Downloads keep every digit."""
+"""Numbers as text, rounded to the precision that their intervals support. Downloads keep every digit.
+
+An estimate's *margin* is the distance from its value to the farther end of its 95 % interval.
+"""
 
 import math
 
@@ -12,6 +15,10 @@ UNSAFE = "†"
 LARGEST_UNSAFE = 4
 
 _MAX_DECIMALS = 8
+_MAX_DIGITS = 12  # significant digits
+_MAX_PERCENT_DECIMALS = 3
+_PERCENT_TOLERANCE = 1e-9  # a percentage this close to 0 or 100 differs from it only by floating-point error
+_EPSILON_TOLERANCE = 1e-4  # the excess of ε that is not rounded up, in units of its last printed digit
 _LARGEST_PLAIN = 1e15  # a larger number is written with an exponent
 
 
@@ -21,8 +28,10 @@ def format_number(value: float, decimals: int) -> str:
     Example:
         format_number(11143.2, -1) == "11,140"
     """
-    if abs(value) >= _LARGEST_PLAIN or (decimals > _MAX_DECIMALS and value):
-        digits = min(max(_exponent(value) + decimals + 1, 2), 12)
+    needs_many_decimals = decimals > _MAX_DECIMALS and value != 0
+    if abs(value) >= _LARGEST_PLAIN or needs_many_decimals:
+        requested_digits = _exponent(value) + decimals + 1
+        digits = min(max(requested_digits, 2), _MAX_DIGITS)
         text = f"{value:.{digits}g}"
     else:
         shown_decimals = min(max(decimals, 0), _MAX_DECIMALS)
@@ -86,7 +95,7 @@ def format_ratio(estimate: Estimate, interval_name: str = "") -> str:
     decimals = 2
     if low >= 10:
         decimals = 1 if low < 100 else 0
-    elif low > 0 and high < 0.1:
+    elif low > 0 and high < 0.1:  # two decimals would show at most one significant digit
         decimals = decimals_for(high, 2)
     if high > low:
         decimals = max(decimals, decimals_for((high - low) / 2))
@@ -109,9 +118,9 @@ def format_percent(share: float, decimals: int = 0, sign: bool = True) -> str:
     """
     step = 10.0**-decimals
     percent = 100 * share
-    if 1e-9 < percent < step:
+    if _PERCENT_TOLERANCE < percent < step:
         text = f"<{format_number(step, decimals)}"
-    elif 100 - step < percent < 100 - 1e-9:
+    elif 100 - step < percent < 100 - _PERCENT_TOLERANCE:
         text = f">{format_number(100 - step, decimals)}"
     else:
         text = format_number(percent, decimals)
@@ -122,7 +131,8 @@ def format_share(estimate: Estimate, interval_name: str = "", sign: bool = True)
     """Format a share and its interval as percentages, with decimals if the interval spans less than one point."""
     low, high = estimate.ends
     if high > low:
-        decimals = min(max(decimals_for(100 * (high - low)), 0), 3)
+        width_in_points = 100 * (high - low)
+        decimals = min(max(decimals_for(width_in_points), 0), _MAX_PERCENT_DECIMALS)
     else:
         decimals = 0
     low_text = format_percent(low, decimals, sign=False)
@@ -147,7 +157,8 @@ def format_count(count: Estimate, with_margin: bool = False, most: float = math.
         return f"{whole:,}"
     margin = max(margin, 1.0)
     low, high = count.ends
-    if low < 0.5 or (with_margin and round_count(count) < margin):
+    may_be_zero = low < 0.5
+    if may_be_zero or (with_margin and round_count(count) < margin):
         return f"{max(math.floor(low), 0):,} to {math.ceil(min(high, most)):,}"
     text = format_number(min(round_count(count), most), 0)
     if with_margin:
@@ -177,7 +188,8 @@ def format_by_margin(estimate: Estimate) -> str:
     most_decimals = max(decimals_for(value, 4), 0)
     by_margin = min(decimals_for(round_margin(margin)), most_decimals)
     decimals = max(by_margin, decimals_for(value, 2))
-    while abs(round(value, decimals) - value) > margin / 4 and decimals < decimals_for(value, 12):
+    max_error = margin / 4
+    while abs(round(value, decimals) - value) > max_error and decimals < decimals_for(value, _MAX_DIGITS):
         decimals += 1
     return format_number(value, decimals)
 
@@ -210,7 +222,8 @@ def round_epsilon(epsilon: float) -> float:
     if not 0 < epsilon < math.inf:
         return epsilon
     decimals = 2 - math.floor(math.log10(epsilon))
-    return round(math.ceil(epsilon * 10.0**decimals - 1e-4) / 10.0**decimals, decimals)
+    last_digit_units = math.ceil(epsilon * 10.0**decimals - _EPSILON_TOLERANCE)
+    return round(last_digit_units / 10.0**decimals, decimals)
 
 
 def format_spent(epsilon: float) -> str:

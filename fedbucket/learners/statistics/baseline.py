@@ -125,6 +125,7 @@ def _list_lines(
 
 
 def _read_groups(study: Counting, state: State, overall: Histograms) -> dict[str, _Group]:
+    """Return the sums of all rows and of each level of `baseline.by`, keyed by the group's heading."""
     learner = study.learner
     baseline = study.learner.study.table.baseline
     members = {"all": list(range(len(learner.groups)))}
@@ -215,6 +216,7 @@ def _describe_count(name: str, level: str, counts: Sequence[Count]) -> dict[str,
 
 
 def _describe_numbers(name: str, is_date: bool, groups: list[_Group]) -> Iterator[dict[str, Any]]:
+    """Yield a numeric or date column's lines: its mean, its standard deviation if measured, and its quartiles."""
     summaries = [group.numbers[name] for group in groups]
     line = _make_line(name, "mean", [summary.mean for summary in summaries], is_date)
     for cell, summary in zip(line["cells"], summaries, strict=True):

@@ -24,6 +24,8 @@ DIVIDED_PERSONS = (
     "Only the total is a number of persons; to count those who ever have a value, make it an inclusion criterion"
 )
 _REPEATED_PERSONS = "The table counts rows, not persons: a person with several rows is counted several times"
+_NONE_CLIPPED = 1e-9  # a share of clipped values up to this counts as 0
+_ROUNDING_TOLERANCE = 1e-6  # in units of the last digit: floating-point error must not widen a printed interval
 _VALUE_FIELDS = ("value", "noise", "share", "share_noise")
 _INTERVAL_FIELDS = (
     "low",
@@ -82,7 +84,7 @@ class Cell(Document):
     @property
     def is_clipped(self) -> bool:
         """Whether the cell is a mean of values that may have been clipped."""
-        return (self.outside_high or 0.0) > 1e-9
+        return (self.outside_high or 0.0) > _NONE_CLIPPED
 
 
 class BaselineLine(Document):
@@ -234,10 +236,11 @@ def format_end(end: float | str | None) -> str:
 
 
 def _describe_cell(line: BaselineLine, cell: Cell) -> Iterator[str]:
+    """Yield the lines of text in one cell: its value, its interval and, for a mean, any clipping."""
     estimate = cell.estimate
     if estimate is None:
         yield NOT_GIVEN
-    elif isinstance(cell.value, str):
+    elif isinstance(cell.value, str):  # a date
         yield cell.value
         if cell.low != cell.high:
             yield f"{cell.low} to {cell.high}"
@@ -276,9 +279,9 @@ def _format_percent_range(low: float, high: float) -> str:
 
 def _format_outwards(low: float, high: float, decimals: int) -> str:
     """Format an interval with its ends rounded outwards."""
-    unit = 10.0 ** min(decimals, 100)
-    low = math.floor(low * unit + 1e-6) / unit
-    high = math.ceil(high * unit - 1e-6) / unit
+    unit = 10.0 ** min(decimals, 100)  # the limit prevents an overflow
+    low = math.floor(low * unit + _ROUNDING_TOLERANCE) / unit
+    high = math.ceil(high * unit - _ROUNDING_TOLERANCE) / unit
     return f"{format_number(low, decimals)} to {format_number(high, decimals)}"
 
 

@@ -48,7 +48,7 @@ def standardise_differences(baseline: BaselineTable) -> Differences:
 
 
 def _bernoulli_variance(share: float) -> float:
-    is_constant = not 1e-12 < share < 1 - 1e-12
+    is_constant = not 1e-12 < share < 1 - 1e-12  # the share is 0 or 1, up to rounding error
     return 0.0 if is_constant else share * (1 - share)
 
 

@@ -21,7 +21,10 @@ def agreed_edges(column: Numeric | Date, bins: int = BINS) -> Floats:
 
 def round_edges(column: Numeric | Date, low: float, high: float, bins: int = BINS) -> Floats:
     """Return the edges of about `bins` equal bins, at round numbers, that cover `low` to `high`."""
-    width = max(high - low, 1e-9 * max(abs(low), abs(high)), 1e-12) / bins
+    # Keep the edges distinct even if the two ends are equal, or both 0.
+    magnitude = max(abs(low), abs(high))
+    span = max(high - low, 1e-9 * magnitude, 1e-12)
+    width = span / bins
     step = round_between(0.6 * width, 1.5 * width)  # a round number near the width
     if isinstance(column, Date):
         step = max(1.0, float(round(step)))

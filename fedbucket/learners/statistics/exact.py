@@ -81,6 +81,7 @@ class ExactStatisticsLearner(HistogramLearner):
             return self.sanitize({**state, **self.step(round_, state, total)})
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
+        """Return the moments, the counts below each bracket's cuts and, in the last round, the histograms."""
         groups = self._split_by_group(rows)
         row_sets = [rows] if self._by is None else [rows, *groups]
         means = StatisticsState(state).moments[..., 1]
@@ -103,6 +104,7 @@ class ExactStatisticsLearner(HistogramLearner):
         return np.concatenate([widen(moments.ravel()), below.ravel(), *counts])
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
+        """Update the moments and narrow the brackets. Then choose the histograms' edges, or store their counts."""
         if total is None:
             return {}
         previous = StatisticsState(state)

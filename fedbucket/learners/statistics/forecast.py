@@ -13,6 +13,7 @@ from fedbucket.protocol.settings import FederationSettings, Table
 
 _WIDE_POINTS = 10.0  # a wider margin, in percentage points, causes a warning
 _SMALL_GROUP = 0.1  # the assumed share of a small group, because the real sizes are not known beforehand
+_FEW_COLUMNS = 3  # dropping columns is suggested only if the table has more
 
 
 def forecast_margins(settings: FederationSettings) -> Forecast:
@@ -55,7 +56,7 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
 
 def _list_remedies(settings: FederationSettings, table: Table) -> Iterator[str]:
     yield "twice the ε nearly halves them"
-    if len(table.columns) > 3:
+    if len(table.columns) > _FEW_COLUMNS:
         yield f"fewer than {len(table.columns)} columns"
     if table.range_rounds:
         yield "an agreed range for every number"

@@ -84,6 +84,7 @@ class CountsKind(ReportKind):
         return Description(model, notices=self.per_site_notices)
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
+        """Return the summary's fields for the counts and the flow of rows; empty if nothing was counted."""
         if not self.is_fitted(store, round_):
             return {}
         state = self.read_state(store, round_)

@@ -129,6 +129,10 @@ class StatisticsLearner(HistogramLearner):
         return self._ranges.distributions(state)
 
     def _choose_edges(self, state: State) -> State:
+        """Return the edges at which the last round counts.
+
+        From method 2 on, results show equal bins, but the fullest bins are split for counting, to sharpen quantiles.
+        """
         learned = self._ranges.distributions(state)
         if self.study.table.method == 1:
             return {"statistics.edges": self._stack_edges([self._equal_bins(name, learned) for name in self._numeric])}
@@ -159,7 +163,8 @@ class StatisticsLearner(HistogramLearner):
         if learned:
             rows = float(np.median([distribution.mass.sum() for distribution in learned.values()]))
         noise_sd = self.count_scale * self.study.noise_at(self.plan[-1].share)
-        return int(np.clip(_BINS_FACTOR * math.sqrt(rows / max(noise_sd, 1e-9)), _MIN_BINS, _MAX_EDGES - 1))
+        rows_per_noise = rows / max(noise_sd, 1e-9)  # finite even without noise
+        return int(np.clip(_BINS_FACTOR * math.sqrt(rows_per_noise), _MIN_BINS, _MAX_EDGES - 1))
 
     def _equal_bins(self, name: str, learned: dict[str, Distribution], bins: int = BINS) -> Floats:
         """Return the edges of equal bins over the agreed range, or at round numbers over the learned one."""

@@ -30,6 +30,7 @@ from fedbucket.wording import SPACE, capitalize_first, count, join_first_few, se
 
 _MAX_BINS = 20  # from this many bins on, a histogram omits the counts that are at most twice the noise
 _NOTABLE_CLIPPING = 0.01  # the share of clipped values from which a mean gets a warning
+_PRECISE_MARGIN = 0.25  # the headline gives a group's share only if the total's relative margin is below this
 
 
 class Eligible(Document):
@@ -122,14 +123,19 @@ def _read_sizes(baseline: BaselineTable) -> tuple[Estimate, dict[str, Estimate]]
 
 
 def _state_answer(table: TableOne) -> Answer:
+    """Return the headline: the share of the smaller of two groups, or else the size of the table."""
     baseline = table.baseline
     names = table.names
     total, sizes = _read_sizes(baseline)
     rows = describe_count(total, names.nouns)
-    groups = [level for level, size in sizes.items() if size.ends[0] >= 0.5]
+    groups = []
+    for level, size in sizes.items():
+        size_low, _ = size.ends
+        if size_low >= 0.5:  # the group clearly has a row
+            groups.append(level)
     # A person can be divided between groups, whose sizes are then not numbers of persons.
     is_divided = names.settings.protects_persons
-    is_precise = margin_of(total) < total.value / 4
+    is_precise = margin_of(total) < _PRECISE_MARGIN * total.value
     if baseline.by and len(groups) == 2 and is_precise and not is_divided:
         smaller = min(groups, key=lambda level: sizes[level].value)
         share = format_percent(min(sizes[smaller].value / total.value, 1.0))
@@ -146,6 +152,7 @@ def _state_answer(table: TableOne) -> Answer:
 def _list_warnings(
     statistics: Mapping[str, Any], baselines: Mapping[str, BaselineTable], names: Names
 ) -> Iterator[Notice]:
+    """Yield the warnings of uncounted sites or rows, of withheld figures and of clipped means."""
     absent = statistics.get("not_counted")
     if absent:
         yield Notice("missing-sites", f"The rows of {series(absent)} were not counted: no budget left, or no answer.")
@@ -171,6 +178,7 @@ def _list_warnings(
 
 
 def _describe_methods(table: TableOne) -> Iterator[str]:
+    """Yield the sentences of the methods paragraph."""
     baseline = table.baseline
     names = table.names
     by = ""
@@ -205,6 +213,7 @@ def _describe_margins(settings: FederationSettings, subject: str) -> Iterator[st
 
 
 def _tabulate_eligible(eligible: Eligible, summary: Mapping[str, Any], names: Names) -> Table:
+    """Return the table of the eligible rows or persons, by site and in total."""
     rows = []
     for site, size in (*eligible.sites.items(), (ALL_SITES, eligible.overall)):
         cells = [NOT_GIVEN if size is None else format_count(size, with_margin=True)]
@@ -225,21 +234,21 @@ def _tabulate_eligible(eligible: Eligible, summary: Mapping[str, Any], names: Na
     return Table("eligible", f"Eligible {names.nouns}", head, tuple(rows), notes, axis)
 
 
-def _list_bins(name: str, column: Mapping[str, Any], baseline: BaselineTable, error: float) -> dict[str, Estimate]:
+def _list_bins(name: str, column: Mapping[str, Any], baseline: BaselineTable, noise_sd: float) -> dict[str, Estimate]:
     """Return a column's counts by bin, consistent with the baseline table."""
     total, sizes = _read_sizes(baseline)
-    if error and name == baseline.by:
+    if noise_sd and name == baseline.by:
         return sizes
-    if error and column["kind"] == "category":
+    if noise_sd and column["kind"] == "category":
         return {line.level: line.cells[0].estimate or total for line in baseline.lines if line.column == name}
 
     values = np.array(list(column["counts"].values()))
-    if error:
+    if noise_sd:
         values = project_counts(values, total.value)
     stored_intervals = column.get("count_intervals", {})
     bins = {}
     for label, value in zip(column["counts"], values.tolist(), strict=True):
-        low, high = stored_intervals.get(label) or estimate_from_sd(value, error).within(0).ends
+        low, high = stored_intervals.get(label) or estimate_from_sd(value, noise_sd).within(0).ends
         bins[label] = estimate_from_bounds(value, min(low, value), max(high, value))
     return bins
 
@@ -247,21 +256,22 @@ def _list_bins(name: str, column: Mapping[str, Any], baseline: BaselineTable, er
 def _list_histograms(
     statistics: Mapping[str, Any], baseline: BaselineTable, names: Names, counting: tuple[str, ...]
 ) -> Iterator[Table]:
-    error = statistics["error"]
+    """Yield a table of counts by bin for each column. `counting` has the notes that define a count."""
+    noise_sd = statistics["error"]
     head: tuple[str, ...] = ("Value", capitalize_first(names.nouns))
-    if error:
+    if noise_sd:
         head += (f"95{SPACE}% interval",)
     axis = Axis(names.nouns, reference=0.0)
 
     for number, (name, column) in enumerate(statistics["columns"].items(), start=1):
         rows = []
-        counts = _list_bins(name, column, baseline, error)
+        counts = _list_bins(name, column, baseline, noise_sd)
         for label, size in counts.items():
-            if len(counts) < _MAX_BINS or size.value > 2 * error:
-                rows.append(_make_bin_row(label, size, is_exact=not error))
+            if len(counts) < _MAX_BINS or size.value > 2 * noise_sd:
+                rows.append(_make_bin_row(label, size, is_exact=not noise_sd))
         notes = []
         if column["quantiles"]:
-            notes.append(_describe_quantiles(column, is_exact=not error))
+            notes.append(_describe_quantiles(column, is_exact=not noise_sd))
         if len(rows) < len(counts):
             notes.append(f"Of {len(counts)} bins, those that hold no more than twice the noise are left out.")
         caption = f"Distribution of {names.with_unit(name)}"

@@ -38,8 +38,9 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
         return None
 
     state = layout.load(model)
-    counting = Counting(settings, table, settings.guarantee, error=StatisticsState(state).noise_sd)
-    baseline = baseline_table(counting, state)
+    count_noise_sd = StatisticsState(state).noise_sd
+    statistics_study = Counting(settings, table, settings.guarantee, error=count_noise_sd)
+    baseline = baseline_table(statistics_study, state)
     absences = read_absences(store, settings, kind.plan, round_)
     if absences is None:
         clients = starting_clients(store, settings)
@@ -49,7 +50,7 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
     by_site = None
     sizes: dict[str, Estimate | None] = {}
     if kind.table.per_site:
-        by_site, sizes = _read_sites(counting, state)
+        by_site, sizes = _read_sites(statistics_study, state)
     total = _read_size(baseline, "all")
     flow = kind.describe_rows(store, round_, state, {"used": total}, sizes)
     results = {
@@ -58,11 +59,12 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
         "may_lack_clients": absences is None,
         "not_counted": [client for client in settings.roster if client not in clients],
         "statement": str(privacy_statement(settings)),
-        "error": counting.error,
+        "error": statistics_study.error,
         "inclusion_criteria": describe_criteria(table.include) or None,
         "baseline": baseline,
         "columns": {
-            name: _describe(table, name, histogram) for name, histogram in read_histograms(counting, state).items()
+            name: _describe(table, name, histogram)
+            for name, histogram in read_histograms(statistics_study, state).items()
         },
         **flow,
     }
@@ -73,11 +75,11 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
     return results
 
 
-def _read_sites(counting: Counting, state: State) -> tuple[dict[str, Any], dict[str, Estimate | None]]:
+def _read_sites(statistics_study: Counting, state: State) -> tuple[dict[str, Any], dict[str, Estimate | None]]:
     """Return the baseline table by site, and each site's size."""
-    sites = read_sites(state, counting.settings.roster)
+    sites = read_sites(state, statistics_study.settings.roster)
     answered = {site: site_state for site, site_state in sites.items() if site_state is not None}
-    baseline = baseline_table(counting, state, answered)
+    baseline = baseline_table(statistics_study, state, answered)
     sizes: dict[str, Estimate | None] = dict.fromkeys(sites)
     for site in answered:
         sizes[site] = _read_size(baseline, site)
@@ -85,9 +87,10 @@ def _read_sites(counting: Counting, state: State) -> tuple[dict[str, Any], dict[
 
 
 def _read_size(baseline: dict[str, Any], group: str) -> Estimate:
-    sizes = baseline["lines"][0]["cells"]
-    rows = sizes[baseline["groups"].index(group)]
-    return estimate_from_sd(rows["value"], rows["noise"]).within(0)
+    count_line = baseline["lines"][0]  # the first line has the size of each group
+    group_index = baseline["groups"].index(group)
+    size = count_line["cells"][group_index]
+    return estimate_from_sd(size["value"], size["noise"]).within(0)
 
 
 def _describe(table: Table, name: str, histogram: Histogram) -> dict[str, Any]:

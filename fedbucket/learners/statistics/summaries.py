@@ -29,6 +29,9 @@ _OUTSIDE = "too many rows may lie outside the learned range: agree on a range"
 _TOTAL_SDS = 4.0  # standard deviations of noise that the number of rows must exceed
 _VAST_RATIO = 20  # a bin whose edges differ by this factor does not show the magnitude of its values
 _BIN_SDS = 3.0  # bins count as occupied beyond this many standard deviations of noise
+_SINGLE_BIN_FACTOR = 1.15  # raises that threshold for the fullest of several bins
+_EMPTY_COUNT = 1e-3  # added to the threshold, so that rounding error does not occupy a bin if there is no noise
+_NEAR_ZERO = 1e-9  # a bin that lies within this distance of 0 is never vast
 # If a narrow bin holds more than this share of the rows, they are assumed to repeat one value: the bin's lower edge.
 _REPEATED_SHARE = 0.2
 # A mean is withheld if a larger share of the rows is clipped, or if that share's interval exceeds twice this limit.
@@ -122,6 +125,8 @@ class BinnedColumn:
             return NumberSummary(_UNRESOLVED, quantiles)
 
         clipped = ClippedRange(float(self.edges[0]), float(self.edges[-1]), outside.within(0, 1))
+        _, outside_high = outside.ends
+        has_many_outside = outside.value > _MAX_OUTSIDE_SHARE or outside_high > 2 * _MAX_OUTSIDE_SHARE
         if measured and measured.radius > clipped.high - clipped.low:  # the mean's range is wider than the bins
             _, most_outside = clipped.outside.ends
             clipped = ClippedRange(
@@ -129,7 +134,7 @@ class BinnedColumn:
                 high=measured.centre + measured.radius,
                 outside=estimate_from_bounds(0.0, 0.0, most_outside),
             )
-        elif not is_agreed and (outside.value > _MAX_OUTSIDE_SHARE or outside.ends[1] > 2 * _MAX_OUTSIDE_SHARE):
+        elif not is_agreed and has_many_outside:
             return NumberSummary(_OUTSIDE, quantiles)
 
         mean = self._measured_mean(measured) if measured else self._binned_mean()
@@ -146,14 +151,15 @@ class BinnedColumn:
         for index, (low, high) in enumerate(pairwise(self.edges.tolist()), start=1):
             near, far = sorted([abs(low), abs(high)])
             beyond = self.counts[index + 1 :] if high > 0 else self.counts[:index]
-            is_vast = far > max(_VAST_RATIO * near, 1e-9)
+            is_vast = far > max(_VAST_RATIO * near, _NEAR_ZERO)
             if is_vast and self._has_rows(self.counts[[index]]) and not self._has_rows(beyond):
                 yield low, high
 
     def _has_rows(self, counts: Floats) -> bool:
-        """Return whether the bins' total is significant, or a single bin passes a threshold that is 15 % stricter."""
-        least = _BIN_SDS * self.noise_sd + 1e-3
-        return bool(counts.sum() > least * math.sqrt(len(counts)) or counts.max() > 1.15 * least)
+        """Return whether the bins' total is significant, or a single bin passes a stricter threshold."""
+        threshold = _BIN_SDS * self.noise_sd + _EMPTY_COUNT
+        is_total_significant = counts.sum() > threshold * math.sqrt(len(counts))
+        return bool(is_total_significant or counts.max() > _SINGLE_BIN_FACTOR * threshold)
 
     def _average(self, by_bin: Floats) -> Estimate | None:
         ones = np.ones(len(self.counts))

@@ -122,6 +122,7 @@ class TableOne:
         return Figure("shares", f"{self.share_of} with each characteristic", (plot,), tuple(notes))
 
     def _plot_quartiles(self, indices: range, series: tuple[str, ...]) -> Figure | None:
+        """Plot each number's median and quartiles in the groups at `indices`, which `series` names."""
         plots = []
         for column, lines in self.columns.items():
             by_statistic = {line.statistic: line for line in lines}
@@ -235,6 +236,7 @@ class TableOne:
         return max(decimals_for(spread, 2), 0)
 
     def _list_notes(self) -> tuple[str, ...]:
+        """Return the footnotes: the abbreviations and, for a noised table, what its margins mean."""
         if not self.is_noised:
             notes = ["The figures are exact. IQR, interquartile range; SD, standard deviation."]
             if self.differences:
@@ -263,6 +265,7 @@ def _list_cells(lines: Sequence[BaselineLine]) -> list[Cell]:
 
 
 def _format_level(cell: Cell, size: Estimate | None) -> str:
+    """Format a count and its percentage, as "120 (34)". Rounding never makes the count exceed its group's `size`."""
     count = cell.estimate
     share = cell.share_estimate
     if count is None:
@@ -274,8 +277,10 @@ def _format_level(cell: Cell, size: Estimate | None) -> str:
     text = format_count(count, most=most)
     if share is None:
         return text
-    if count.error and count.ends[0] < 0.5:
-        return f"{text} (0 to {math.ceil(100 * share.ends[1])})"
+    count_low, _ = count.ends
+    if count.error and count_low < 0.5:  # the true count may be 0
+        _, share_high = share.ends
+        return f"{text} (0 to {math.ceil(100 * share_high)})"
     return f"{text} ({format_percent(share.value, sign=False)})"
 
 

@@ -126,7 +126,7 @@ class _Tally:
                 counted = counted.take(~is_missing)
                 self._has_missing_values = True
         for cell in _group_by(counted, split.columns):
-            levels = tuple(int(cell.values[name][0]) for name in split.columns)
+            levels = tuple(int(cell.values[name][0]) for name in split.columns)  # equal in all rows of the cell
             self._sizes[levels] += _count_units(cell)
 
     def list_cells(self, table: Table, unit: str) -> Iterator[CountedRows]:

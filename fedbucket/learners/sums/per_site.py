@@ -97,6 +97,7 @@ class PerSiteLearner(SumLearner):
         return {**state, **self.step(round_, state, total)}
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
+        """Advance the common state by the total, and each site's state by that site's own sum."""
         size = self.learner.plan[round_].size
         common = _read_common(state)
         is_last = round_ == len(self.plan) - 1
@@ -131,7 +132,9 @@ def read_sites(state: State, sites: Collection[str]) -> dict[str, State | None]:
 
 def list_sites(state: State) -> list[str]:
     """Return the sites that have a state of their own, in the order of the roster."""
-    return sorted({name.split(".")[1] for name in state if name.startswith("sites.") and name != _ANSWERED})
+    # The tensors of a site are named "sites.SITE.NAME".
+    site_tensors = [name for name in state if name.startswith("sites.") and name != _ANSWERED]
+    return sorted({name.split(".")[1] for name in site_tensors})
 
 
 def _prefix_with_site(site: str, state: State) -> dict[str, Floats]:

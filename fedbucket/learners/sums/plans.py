@@ -93,6 +93,7 @@ def warn_of_superseded(settings: FederationSettings) -> list[Notice]:
 
 
 def _find_unused_settings(settings: FederationSettings) -> Iterator[str]:
+    """Yield the names of the settings that differ from their defaults, although this model ignores them."""
     uses_seed = settings.table is not None and settings.table.holdout == "secret"  # for a public hold-out key
     seed = settings.train.seed if uses_seed else 0
     defaults = {

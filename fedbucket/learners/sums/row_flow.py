@@ -114,6 +114,7 @@ class FlowCountingLearner(SumLearner):
         return {**self.learner.initial_state(), FLOW: np.zeros((2, len(FATES))), FLOW_COVERAGE: np.zeros(1)}
 
     def row_sum(self, round_: int, state: State, split: Split) -> Floats:
+        """Return the wrapped learner's weighted sum. A counting round appends the count of each of `FATES`."""
         state = _without_flow(self.sanitize(state))
         if self.plan[round_].held_out:
             return self._held_out_weight * self.learner.row_sum(round_, state, split)

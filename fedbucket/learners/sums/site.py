@@ -219,7 +219,9 @@ class SumSite(Site[Predictor]):
         rows = self.table_rows
         client = self.access.client
         own_person = None if self.table.person else client.person
-        if own_person is None and (isinstance(rows, BlockRows) or self.table.person is None):
+        # Blocks always store the study's persons. Rows in memory have them only if the sums need them.
+        may_lack_persons = self.table.person is not None and not isinstance(rows, BlockRows)
+        if own_person is None and not may_lack_persons:
             return rows.sample_share(share)
         key = self._find_holdout_key()
         with open_rows(

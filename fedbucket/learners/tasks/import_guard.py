@@ -68,6 +68,10 @@ class _FolderGuard(MetaPathFinder, Loader):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
+        """Redirect an import from a guarded folder to the same module elsewhere, or make it fail.
+
+        None leaves the import to Python's own search.
+        """
         if fullname.partition(".")[0] == "fedbucket":  # in a function's package, fedbucket lies beside the task
             return None
         spec = PathFinder.find_spec(fullname, path)

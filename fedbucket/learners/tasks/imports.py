@@ -114,6 +114,7 @@ class _TaskImporter(MetaPathFinder, Loader):
         return SourceFileLoader(fullname, path)
 
     def _find_spec_by_path(self, name: str, location: Any = None, **options: Any) -> ModuleSpec | None:
+        """Replace `spec_from_file_location`. A file in a task's folder runs from its checked bytes, or is refused."""
         if location is not None and (locate(location, self._folder) in self._sources or is_guarded(location)):
             options["loader"] = self._open_loader(name, str(location))
         return importlib.util.spec_from_file_location(name, location, **options)
@@ -167,7 +168,8 @@ class _TaskImporter(MetaPathFinder, Loader):
         """Return whether a top-level module is built in, or is found outside the tasks' folders."""
         outside = [entry for entry in entries if not is_guarded(entry) and locate(entry, self._folder) is None]
         spec = PathFinder.find_spec(name, outside)
-        return name in sys.builtin_module_names or (spec is not None and spec.origin is not None)
+        is_found = spec is not None and spec.origin is not None  # a plain folder has no origin
+        return name in sys.builtin_module_names or is_found
 
     def _import(
         self,
@@ -177,6 +179,7 @@ class _TaskImporter(MetaPathFinder, Loader):
         fromlist: Sequence[str] = (),
         level: int = 0,
     ) -> ModuleType:
+        """Replace `__import__` in the task's code, so that the task's modules come from its private package."""
         is_relative = level != 0
         package = None if is_relative else self._find_package(name)
         if package is None:
@@ -185,7 +188,7 @@ class _TaskImporter(MetaPathFinder, Loader):
         module = builtins.__import__(f"{package}.{name}", globals, locals, fromlist)
         if fromlist:
             return module
-        return sys.modules[f"{package}.{_top_level(name)}"]
+        return sys.modules[f"{package}.{_top_level(name)}"]  # `import a.b` binds `a`
 
     def _import_module(self, name: str, package: str | None = None) -> ModuleType:
         anchor = self._qualify(package) if package else None

@@ -79,6 +79,7 @@ def _describe_server_optimizer(settings: FederationSettings) -> Iterator[str]:
 
 
 def _describe_local_training(settings: FederationSettings) -> str:
+    """Return the sentence on how each site trains within a round."""
     if settings.is_external and not settings.protects_examples:
         return "Each site trained with its own code, which the study did not record."
     train = settings.train

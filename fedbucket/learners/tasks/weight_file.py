@@ -74,6 +74,7 @@ class LazyTensors(Mapping[str, NDArray[Any]]):
         return self._file.read(count)
 
     def _index_safetensors(self) -> None:
+        """Record each tensor's outline and reader from a safetensors header, without reading any values."""
         file_size = self._file.seek(0, SEEK_END)
         header = layout.read_layout(self._read_range, file_size)
         self.metadata = dict(header.metadata)
@@ -97,6 +98,7 @@ class LazyTensors(Mapping[str, NDArray[Any]]):
         return layout.decode(tensor.dtype, content).reshape(tensor.shape)
 
     def _index_archive(self) -> None:
+        """Record each array's outline and reader from an .npz file's headers. A PyTorch checkpoint is refused."""
         archive = ZipFile(self._file)
         if any(name.endswith("data.pkl") for name in archive.namelist()):
             raise InvalidTensorFile(f"this is a PyTorch checkpoint, which can hold code: {_CONVERSION_ADVICE}")

@@ -56,6 +56,7 @@ class ClassSums(OutcomeSums):
         return self._evaluation.step(0, state, total)
 
     def measure(self, state: State, predictions: Floats, rows: Columns) -> Floats:
+        """Return the sum of the measuring round, with the parts that the class's docstring lists."""
         risks, outcomes = self._read_risks_and_outcomes(predictions, rows)
         cell_of_row = np.searchsorted(self._thresholds, risks[:, 1], "right")
         if self._is_binary:
@@ -76,6 +77,10 @@ class ClassSums(OutcomeSums):
         return np.concatenate(parts)
 
     def report(self, state: State, total: Total) -> Findings:
+        """Return the AUC, the Brier score and the calibration.
+
+        Two classes also get observed over expected, and the sensitivity and specificity at each threshold.
+        """
         ends = np.cumsum([self._evaluation.size, math.prod(self._cells_shape), 2])
         evaluation_sums, cells, (errors, squares), fine = np.split(total.values, ends)
         evaluation_total = Total(evaluation_sums / _EVALUATION_WEIGHT, total.noise_sd / _EVALUATION_WEIGHT)
@@ -100,7 +105,8 @@ class ClassSums(OutcomeSums):
             events = _add_cells(event_counts, noise_sd)
             figures |= _allow_for_few_events(figures, events.value, others.value)
             ratio, poolable = compare_events(events, count_expected(binned), rows.value)
-            if events.ends[0] >= FEW_EVENTS:
+            events_low, _ = events.ends
+            if events_low >= FEW_EVENTS:
                 ratio = _invert(evaluation.metrics.get("predicted_over_observed")) or ratio
             figures["observed_over_expected"] = ratio
 
@@ -147,6 +153,7 @@ class ClassSums(OutcomeSums):
 
 
 def _read_metric(evaluation: Evaluation, name: str) -> Figure:
+    """Return a metric's estimate, or else the most specific reason why it is withheld."""
     return evaluation.metrics.get(name) or evaluation.withheld_metrics.get(name) or evaluation.withheld or TOO_FEW
 
 
@@ -155,9 +162,11 @@ def _invert(ratio: Estimate | None) -> Estimate | None:
 
     With many events, the resulting Fieller interval is narrower than the interval from `compare_events`.
     """
-    if ratio is None or ratio.ends[0] <= 0.5 * ratio.value:
+    if ratio is None:
         return None
     low, high = ratio.ends
+    if low <= 0.5 * ratio.value:  # the inverse's interval would reach twice its value or more
+        return None
     return estimate_from_bounds(1 / ratio.value, 1 / high, 1 / low)
 
 

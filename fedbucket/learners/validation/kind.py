@@ -86,6 +86,7 @@ class ValidationKind(ReportKind):
         return unpack_pinned(self.table, layout.load(model))
 
     def describe(self) -> Description:
+        """Describe which predictions are compared with which outcome, and what the study discloses."""
         table = self.table
         section = section_of(self.table)
         outcome = repr(table.target)
@@ -125,6 +126,7 @@ class ValidationKind(ReportKind):
         return splits
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
+        """Return the summary's fields for the findings, notices and flow of rows; empty if nothing was measured."""
         if not self.is_fitted(store, round_):
             return {}
         state = self.read_state(store, round_)
@@ -202,6 +204,7 @@ class ValidationKind(ReportKind):
         return {index: f"{by}: {levels[level]}" for index, level in enumerate(groups)}
 
     def _describe_overlap(self) -> Iterator[Notice]:
+        """Warn if sites of this study trained the pinned model, or if its training sites are unknown."""
         pinned = section_of(self.table).model
         trained_at = pinned.trained_at if pinned else ()
         if trained_at is None:
@@ -219,6 +222,7 @@ class ValidationKind(ReportKind):
             )
 
     def _list_notes(self, state: State) -> Iterator[str]:
+        """Yield the notes below the overall figures."""
         section = section_of(self.table)
         yield f"{self.describe().model}."
         noise = ""

@@ -129,6 +129,7 @@ class ValidationLearner(SumLearner):
         return rows.take(np.flatnonzero(~np.isnan(outputs).any(axis=1)))
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
+        """Return a round's sum over the complete rows. The last round has one sum per group, concatenated."""
         table = self.study.table
         kind = self.plan[round_].kind
         rows = rows.take(find_complete(table, rows))
@@ -189,6 +190,7 @@ class ValidationLearner(SumLearner):
             updates = self._ranges.step(state, total)
             distribution = self._ranges.distributions(updates)[self.study.table.target]
             low, median, high = distribution.quantiles(np.array([0.1, 0.5, 0.9])).tolist()
+            # If most outcomes are equal, fall back on a small share of the median, or on a tiny positive scale.
             scale = max((high - low) / _DECILE_SPAN, 1e-3 * abs(median), 1e-12)
             return {**updates, TARGET: np.array([median, scale])}
         if kind == "locate":

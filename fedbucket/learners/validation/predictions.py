@@ -30,7 +30,8 @@ NO_BASELINE_HAZARD = (
     "this Cox model has no baseline hazard, and one from a site's own rows cannot be used under differential privacy: "
     "turn that off, or give the model as a score with `baseline_survival`"
 )
-_BYTES_PER_NUMBER = 6
+_BYTES_PER_NUMBER = 6  # float64 holds integers of up to 53 bits exactly
+_LARGEST_NUMBER = 256.0**_BYTES_PER_NUMBER - 1
 _RANGE_MARGIN = 0.1  # a value is unfamiliar if it lies this share of a learned range beyond an end
 
 
@@ -60,8 +61,9 @@ def unpack_pinned(table: Table, state: State) -> bytes:
     """Return the pinned model's file; raises InvalidTensorFile if the state holds a file with a different digest."""
     pinned = section_of(table).model
     assert pinned is not None, "the study validates a model"
-    words = np.clip(state[PINNED_MODEL_KEY], 0, 2.0 ** (8 * _BYTES_PER_NUMBER) - 1).astype("<u8")
-    data = words.view(np.uint8).reshape(-1, 8)[:, :_BYTES_PER_NUMBER].tobytes()[: pinned.size]
+    words = np.clip(state[PINNED_MODEL_KEY], 0, _LARGEST_NUMBER).astype("<u8")
+    low_bytes = words.view(np.uint8).reshape(-1, words.itemsize)[:, :_BYTES_PER_NUMBER]
+    data = low_bytes.tobytes()[: pinned.size]
     if sha256(data) != pinned.sha256:
         raise InvalidTensorFile(f"the model to validate does not have the SHA-256 that the study pins, {pinned.sha256}")
     return data

@@ -183,7 +183,7 @@ class _ValidationView:
             yield Figure(
                 "calibration-plot", "Calibration", (plot_calibration(points),), self.notes.get("calibration", ())
             )
-        occupied = {name: part for name, part in self.findings.groups.items() if part.rows.ends[0] >= 0.5}
+        occupied = {name: part for name, part in self.findings.groups.items() if _clearly_has_rows(part)}
         if occupied:
             yield self._tabulate("validation-by-group", "Performance by group", occupied)
 
@@ -213,6 +213,7 @@ class _ValidationView:
         return Table(name, caption, ("Measure", *parts), tuple(rows), self.notes.get(name, ()))
 
     def _tabulate_forest(self, name: str, pooled: Pooled | None) -> Table:
+        """Return the forest plot of the figure `name`: a row per site, and the random-effects mean if there is one."""
         rows = []
         for site, part in self.findings.sites.items():
             estimate = part.metrics.get(name) if part else None
@@ -235,6 +236,7 @@ class _ValidationView:
         return Table(stem, f"{_heading(name)} by site", head, tuple(rows), self.notes.get(stem, ()), axis, plotted=1)
 
     def _tabulate_calibration(self, name: str, parts: Mapping[str, Part | None]) -> Table:
+        """Return the predicted and observed risk in each risk group, under a heading for each named part."""
         rows = []
         is_private = self.names.settings.guarantee is not None
         for label, part in parts.items():
@@ -251,6 +253,11 @@ class _ValidationView:
                 rows.append(Row(span, cells, is_indented=bool(label)))
         head = ("Predicted risk", capitalize_first(self.names.nouns), "Mean predicted", f"Observed ({self.interval})")
         return Table(name, capitalize_first(name.replace("-", " ")), head, tuple(rows), self.notes.get(name, ()))
+
+
+def _clearly_has_rows(part: Part) -> bool:
+    rows_low, _ = part.rows.ends
+    return rows_low >= 0.5  # rounds to at least one row
 
 
 def _format_size(part: Part | None) -> str:
@@ -301,6 +308,7 @@ def _format_cell(name: str, part: Part | None) -> str:
 
 
 def _describe_methods(names: Names) -> Iterator[str]:
+    """Yield the sentences of the methods paragraph."""
     table = names.settings.table
     is_private = names.settings.guarantee is not None
     assert table is not None, "a validation has a schema"

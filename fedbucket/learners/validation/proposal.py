@@ -125,6 +125,7 @@ class ValidationRequest(ValidationSpecification, ModelRequest):
         return propose_validation(sites, scope.target, scope.person, self, scope.include or (), scope.is_private)
 
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:
+        """Return the validation's table on the columns of an agreed schema, without reading any data."""
         request = self.matched_with(schema.columns)
         used_columns = {*request.kinds, *schema.include}
         if request.by:

@@ -77,6 +77,7 @@ class ValidationResults:
         return {"validation": fields, "tables": [table.model_dump(mode="json") for table in tables]}
 
     def _tabulate(self, pooled: Mapping[str, Pooled | None]) -> Iterator[ResultTable]:
+        """Yield the overall figures and calibration, the forest plots, and the tables by site and by group."""
         rows = tuple(self._list_figures(self.overall))
         notes = (*self.notes, *self.overall.notes, *_explain_withheld({"": self.overall}))
         yield ResultTable(
@@ -125,8 +126,9 @@ class ValidationResults:
         )
 
     def _tabulate_forest(self, name: str, summary: Pooled | None) -> ResultTable:
+        """Return the forest plot of the figure `name`: a row per site, and one for the random-effects summary."""
         rows = [(site, *_cells(figure)) for site, figure in self._figures_by_site(name).items()]
-        mean = summary.mean if summary else ""
+        mean = summary.mean if summary else ""  # any text counts as a withheld figure, and gives empty cells
         rows.append((_SUMMARY_LABEL, *_cells(mean)))
 
         only_this_figure = dict(self.sites)
@@ -146,6 +148,7 @@ class ValidationResults:
         )
 
     def _describe_summary(self, name: str, summary: Pooled | None) -> str:
+        """Return the note on the heterogeneity between sites, or on why there is no summary."""
         missing = self._list_missing(name)
         missing_by_result = [site for site, reason in missing.items() if reason in RESULT_DEPENDENT_REASONS]
         if missing_by_result:
@@ -197,8 +200,13 @@ class ValidationResults:
 
 def _find_often_unfamiliar(parts: Mapping[str, Findings | None]) -> dict[str, Estimate]:
     """Return the shares of rows with unfamiliar inputs that significantly exceed `MAX_UNFAMILIAR`."""
-    shares = {place: findings.unfamiliar for place, findings in parts.items() if findings and findings.unfamiliar}
-    return {place: share for place, share in shares.items() if share.ends[0] > MAX_UNFAMILIAR}
+    shares = {}
+    for place, findings in parts.items():
+        if findings and findings.unfamiliar:
+            share_low, _ = findings.unfamiliar.ends
+            if share_low > MAX_UNFAMILIAR:
+                shares[place] = findings.unfamiliar
+    return shares
 
 
 def _tabulate_calibration(parts: Mapping[str, Findings | None], unit: str, noun: str | None = None) -> ResultTable:

@@ -36,6 +36,7 @@ _EXACT_INTERVALS = 2048
 _COUNTS_WEIGHT = math.sqrt(0.9)  # the weights of the two parts of a row's vector
 _RISKS_WEIGHT = math.sqrt(0.1)
 _PAIR_UNIT = 2.0**20  # pair counts are divided by this, so that secure aggregation cannot overflow
+_VARIANCE_UNIT = _PAIR_UNIT**1.5  # the pairs grow with rows², and their variance with rows³
 _SIGNIFICANT_SDS = 3.5  # each interval's survivors must exceed this many standard deviations of noise
 _WIDEST_RISK = 0.6  # a predicted risk or a risk group with a wider interval is withheld
 _PRIOR_EVENTS = 3.0  # the weight of the prior in `_count_effective_rows`, in events
@@ -67,12 +68,13 @@ class SurvivalSums(OutcomeSums):
         self._intervals = _NOISED_INTERVALS if is_noised else _EXACT_INTERVALS
         self._group_edges = np.array([0.0, *self.section.thresholds, 1.0])
         self._middles = (self._group_edges[1:] + self._group_edges[:-1]) / 2
-        self._radii = np.maximum(np.diff(self._group_edges) / 2, 1e-12)
+        self._radii = np.maximum(np.diff(self._group_edges) / 2, 1e-12)  # above 0, as offsets are divided by them
         self._shape = (len(self._middles), 2 * self._intervals + 1)
         concordance_size = 0 if is_noised else 3
         self.size = math.prod(self._shape) + len(self._middles) + concordance_size
 
     def measure(self, state: State, predictions: Floats, rows: Columns) -> Floats:
+        """Return the sum of the only round, with the parts that the class's docstring lists."""
         risks = np.clip(np.nan_to_num(predictions[:, 0]), 0, 1)
         horizon = float(self.section.horizon or 1)
         times = rows.values[str(self.section.time)]
@@ -99,9 +101,10 @@ class SurvivalSums(OutcomeSums):
         """Return the last elements of an exact sum: concordant pairs, all pairs and a variance. Only ranks matter."""
         events = rows.values[self.table.target] == event_of(self.table)
         concordant, pairs, variance = count_concordant(risks, rows.values[str(self.section.time)], events)
-        return np.array([concordant / _PAIR_UNIT, pairs / _PAIR_UNIT, variance / _PAIR_UNIT**1.5])
+        return np.array([concordant / _PAIR_UNIT, pairs / _PAIR_UNIT, variance / _VARIANCE_UNIT])
 
     def report(self, state: State, total: Total) -> Findings:
+        """Return the observed and predicted risk, their ratio, the calibration and, without noise, the concordance."""
         cells, offsets, pairs = np.split(total.values, np.cumsum([math.prod(self._shape), len(self._middles)]))
         counts = (cells / _COUNTS_WEIGHT).reshape(self._shape)
         noise_sd = total.noise_sd / _COUNTS_WEIGHT
@@ -122,7 +125,7 @@ class SurvivalSums(OutcomeSums):
             "observed_over_expected": ratio,
         }
         if not self.is_noised:
-            concordant, comparable, variance = (pairs * [_PAIR_UNIT, _PAIR_UNIT, _PAIR_UNIT**1.5]).tolist()
+            concordant, comparable, variance = (pairs * [_PAIR_UNIT, _PAIR_UNIT, _VARIANCE_UNIT]).tolist()
             events = float(counts[:, : self._intervals].sum())
             figures["concordance"] = _estimate_concordance(
                 concordant, comparable, variance, events, float(counts.sum())
@@ -179,8 +182,8 @@ class SurvivalSums(OutcomeSums):
                 cumulative[-1:],
             ]
             slopes = survival * np.concatenate(log_slopes)
-            guard = find_selection_factor(float(survivors.min()) / noise_sd)
-            noise_error = guard * noise_sd * float(np.linalg.norm(slopes))
+            selection_factor = find_selection_factor(float(survivors.min()) / noise_sd)
+            noise_error = selection_factor * noise_sd * float(np.linalg.norm(slopes))
             # The order of the events and censorings within an interval is unknown.
             ordering_error = survival * float(np.abs(greenwood_terms * censored).sum()) / 4
             error = math.hypot(noise_error, ordering_error)
@@ -240,7 +243,9 @@ def _estimate_concordance(concordant: float, pairs: float, variance: float, even
     """
     if pairs < 0.5:
         return "no pair of rows can be compared"
-    concordance = estimate_from_sd(concordant / pairs, math.sqrt(max(variance, 0) + 0.25) / pairs).within(0, 1)
+    # Add the largest variance of a single pair, so that a perfect ranking does not look certain.
+    concordant_sd = math.sqrt(max(variance, 0) + 0.25)
+    concordance = estimate_from_sd(concordant / pairs, concordant_sd / pairs).within(0, 1)
     if rows < 0.5:
         return concordance
     events = max(events, pairs / rows)

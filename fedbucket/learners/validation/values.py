@@ -5,7 +5,13 @@ import math
 import numpy as np
 
 from fedbucket.learners.evaluation.error_figures import evaluate_errors
-from fedbucket.learners.evaluation.error_sums import ErrorMoments, ErrorSums, read_error_moments
+from fedbucket.learners.evaluation.error_sums import (
+    LARGEST_VALUE,
+    MIN_LIMIT,
+    ErrorMoments,
+    ErrorSums,
+    read_error_moments,
+)
 from fedbucket.learners.evaluation.figures import CLIPPED, TOO_FEW, TOO_WIDE
 from fedbucket.learners.evaluation.state import EvaluationState
 from fedbucket.learners.results.intervals import Estimate, divide_sums, estimate_from_bounds, estimate_from_sd
@@ -22,6 +28,7 @@ _EVALUATION_WEIGHT = math.sqrt(0.7)
 _SIGNED_WEIGHT = math.sqrt(0.15)
 _ABSOLUTE_WEIGHT = math.sqrt(0.15)
 
+_EXTRA_SUMS = 3  # after the `ErrorSums`: the signed errors, the absolute errors and their fourth powers
 _MAX_CLIPPED = 0.05  # the mean errors are withheld if a significantly larger share of the rows is clipped
 _SKEW = 2.0  # how far `_allow_for_skew` widens an interval; chosen for its coverage on counts with long tails
 
@@ -37,7 +44,7 @@ class ValueSums(OutcomeSums):
         super().__init__(table, is_noised)
         self._evaluation = ErrorSums()
         self.locating_size = self._evaluation.size
-        self.size = self._evaluation.size + 3
+        self.size = self._evaluation.size + _EXTRA_SUMS
 
     def initial_state(self) -> State:
         return {**self._evaluation.initial_state(), TARGET: np.array([0.0, 1.0])}
@@ -50,7 +57,7 @@ class ValueSums(OutcomeSums):
 
     def measure(self, state: State, predictions: Floats, rows: Columns) -> Floats:
         predicted, observed = self._standardize(state, predictions, rows)
-        limit = max(EvaluationState(state).threshold, 1e-6)
+        limit = max(EvaluationState(state).threshold, MIN_LIMIT)
         errors = np.clip((predicted - observed) / limit, -1, 1)
         signed_sum = _SIGNED_WEIGHT * (errors @ rows.weights)
         absolute_sum = _ABSOLUTE_WEIGHT * (np.abs(errors) @ rows.weights)
@@ -59,14 +66,16 @@ class ValueSums(OutcomeSums):
         return np.append(evaluation, [signed_sum, absolute_sum, fourth_powers])
 
     def report(self, state: State, total: Total) -> Findings:
-        evaluation_total = Total(total.values[:-3] / _EVALUATION_WEIGHT, total.noise_sd / _EVALUATION_WEIGHT)
+        """Return r², the mean error, the mean absolute error and the root mean squared error."""
+        evaluation_total = Total(total.values[:-_EXTRA_SUMS] / _EVALUATION_WEIGHT, total.noise_sd / _EVALUATION_WEIGHT)
         moments = read_error_moments({**state, **self._evaluation.step(1, state, evaluation_total)})
         _, scale = state[TARGET].tolist()
         evaluation = evaluate_errors(moments, scale, largest_error=math.inf)
         limit = moments.limit * scale
+        # The estimate, or else the most specific reason why it is withheld.
         r2 = evaluation.metrics.get("r2") or evaluation.withheld_metrics.get("r2") or evaluation.withheld or TOO_FEW
 
-        signed_sum, absolute_sum, fourth_powers = total.values[-3:].tolist()
+        signed_sum, absolute_sum, fourth_powers = total.values[-_EXTRA_SUMS:].tolist()
         signed = estimate_from_sd(signed_sum / _SIGNED_WEIGHT, total.noise_sd / _SIGNED_WEIGHT)
         absolute = estimate_from_sd(absolute_sum / _ABSOLUTE_WEIGHT, total.noise_sd / _ABSOLUTE_WEIGHT)
         squared = moments.squared_errors
@@ -90,10 +99,12 @@ class ValueSums(OutcomeSums):
         return Findings(moments.rows, figures, notes=tuple(notes))
 
     def _standardize(self, state: State, predictions: Floats, rows: Columns) -> tuple[Floats, Floats]:
+        """Return the standardised predictions and outcomes. They are finite, whatever scale the parent sends."""
         centre, scale = state[TARGET]
         with np.errstate(all="ignore"):
-            both = (np.array([predictions[:, 0], rows.values[self.table.target]]) - centre) / max(scale, 1e-100)
-        predicted, observed = np.clip(np.nan_to_num(both), -1e100, 1e100)
+            centred = np.array([predictions[:, 0], rows.values[self.table.target]]) - centre
+            standardized = centred / max(scale, 1e-100)
+        predicted, observed = np.clip(np.nan_to_num(standardized), -LARGEST_VALUE, LARGEST_VALUE)
         return predicted, observed
 
 
