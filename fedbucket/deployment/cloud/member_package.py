@@ -53,7 +53,8 @@ def add_tasks(folder: Path, tasks: Sequence[Path], requirements: Path | None) ->
     all_files = read_tasks(tasks)
     clashing = [files.path for files in all_files if MAIN_MODULE in files.others]
     if clashing:
-        raise SettingsError(str(clashing[0]), [f"imports {MAIN_MODULE}, the name that it gets in a root: rename that"])
+        problem = f"imports {MAIN_MODULE}, a name that is reserved for the deployed task: rename that module"
+        raise SettingsError(str(clashing[0]), [problem])
     (folder / "tasks").mkdir(parents=True, exist_ok=True)
     for files in all_files:
         name = f"{files.path.stem}_{files.sha256[:8]}"

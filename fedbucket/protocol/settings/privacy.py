@@ -1,7 +1,7 @@
 """The `[privacy]` section: the differential privacy mechanism and its guarantee.
 
-A mechanism has one class here, listed in `Privacy`, and one module in `fedbucket/client/privacy/mechanisms`. No other
-module names a mechanism: the parent and the client use the `Guarantee` interface.
+A mechanism has one class here, listed in `Privacy`, and one module in `fedbucket/client/privacy/mechanisms`. The
+rounds of the parent and the client use only the `Guarantee` interface.
 """
 
 from abc import ABC, abstractmethod

@@ -1,6 +1,7 @@
 """Shared argument types, error reporting and SIGTERM handling of the commands."""
 
 import json
+import logging
 import signal
 import sys
 from collections.abc import Callable, Iterator
@@ -104,3 +105,18 @@ def format_readable_json(content: object) -> str:
     if is_visible(text):
         return text
     return json.dumps(content, indent=2)
+
+
+class _EscapingFormatter(logging.Formatter):
+    """Escapes control characters, because a message may quote another party's text."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return escape_invisible(super().format(record))
+
+
+def log_to_terminal() -> None:
+    """Print fedbucket's log on standard error, with the time of each line."""
+    handler = logging.StreamHandler()
+    handler.setFormatter(_EscapingFormatter("%(asctime)s %(message)s"))
+    logging.basicConfig(handlers=[handler])
+    logging.getLogger("fedbucket").setLevel(logging.INFO)

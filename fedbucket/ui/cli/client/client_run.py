@@ -34,7 +34,7 @@ from fedbucket.ui.cli.client.client_evaluate import evaluate, format_evaluation
 from fedbucket.ui.cli.operate.console import PORT, run_beside
 from fedbucket.ui.cli.polling import EVERY
 from fedbucket.ui.cli.signals import handle_signal
-from fedbucket.ui.cli.terminal import FILE, UNTIL, heed_sigterm, plain_errors
+from fedbucket.ui.cli.terminal import FILE, UNTIL, heed_sigterm, log_to_terminal, plain_errors
 
 log = logging.getLogger(__name__)
 
@@ -82,8 +82,7 @@ def command(
     has_console_options = bool(console_port or console_origin)
     if has_console_options and not console:
         raise click.UsageError("--console-port and --console-origin need --console")
-    logging.basicConfig(format="%(asctime)s %(message)s")
-    logging.getLogger("fedbucket").setLevel(logging.INFO)
+    log_to_terminal()
     handle_signal(signal.SIGTERM, _handle_sigterm)
     console_server: AbstractContextManager[None] = nullcontext()
     if console:

@@ -71,8 +71,9 @@ def write_root(root: Root, record: Record, draft: Draft, invitation: Invitation,
     )
     if record.cloud == "azure" and card["azure"]:
         click.echo(
-            "If that is not your tenant, you get no inbox, and the apply registers an application for your functions. "
-            "That needs the Entra role Application Developer, unless all users may register applications."
+            "If the coordinator is in another tenant, you get no inbox, and the apply registers an application for "
+            "your functions. That needs the Entra role Application Developer, unless all users may register "
+            "applications."
         )
 
 

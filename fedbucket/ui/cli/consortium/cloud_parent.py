@@ -46,8 +46,8 @@ def update_root(root: Root, cards: Mapping[str, dict[str, Any] | None], removed:
             may_be_other_tenant = root.is_in_azure() and card["azure"] and card["inbox"] is None
             if may_be_other_tenant:
                 click.echo(
-                    f"If that is not your tenant, its application {card['azure']['audience']} gets them instead, and "
-                    "applying needs the Entra role Cloud Application Administrator."
+                    f"If the site is in another tenant, its application {card['azure']['audience']} gets these "
+                    f"permissions instead, and applying needs the Entra role Cloud Application Administrator."
                 )
 
 

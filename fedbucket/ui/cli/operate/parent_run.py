@@ -1,6 +1,5 @@
 """`fedbucket parent run`: run the aggregator on the coordinator's own machine."""
 
-import logging
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,7 +18,7 @@ from fedbucket.protocol.errors import StoreUnavailable
 from fedbucket.protocol.settings import ParentSettings, read_toml, validate
 from fedbucket.ui.cli.naming import PARENT, NamingCommand
 from fedbucket.ui.cli.polling import EVERY
-from fedbucket.ui.cli.terminal import UNTIL, plain_errors
+from fedbucket.ui.cli.terminal import UNTIL, log_to_terminal, plain_errors
 
 
 @click.command(name="run", cls=NamingCommand)
@@ -38,8 +37,7 @@ def command(parent: str, once: bool, every: int | None, until: str | None = None
     that a retry cannot fix. With --once, exits with 1 if anything failed. A study that ended badly gives the exit
     status of `fedbucket status`: 1, or 4 if a site was never averaged.
     """
-    logging.basicConfig(format="%(asctime)s %(message)s")
-    logging.getLogger("fedbucket").setLevel(logging.INFO)
+    log_to_terminal()
     with plain_errors():
         if Path(parent).is_file():
             content = read_toml(Path(parent))

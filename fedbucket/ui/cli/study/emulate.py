@@ -45,8 +45,8 @@ def command(
     "external", it waits for your scripts. Everything listens on 127.0.0.1 and needs no credentials, so other users of
     this machine can reach the buckets.
 
-    It runs until Ctrl-C. The run folder then serves `report` and `verify`, and an earlier emulated run in it moves to
-    earlier-N. Exits as `fedbucket run` does, and with 130 if it was stopped before the end.
+    It runs until Ctrl-C. You can then pass the run folder to `report` and `verify`. An earlier emulated run in that
+    folder moves to earlier-N. Exits as `fedbucket run` does, and with 130 if it was stopped before the end.
     """
     with plain_errors("emulators", _UNFINISHED):
         folder = read_folder(federation)

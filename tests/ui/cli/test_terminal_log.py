@@ -1,0 +1,14 @@
+"""The log of `client run` and `parent run`."""
+
+import logging
+
+from fedbucket.ui.cli.terminal import log_to_terminal
+
+
+def test_control_characters_are_escaped(monkeypatch, caplog, capsys):
+    caplog.set_level(logging.WARNING, "fedbucket")  # restores the level afterwards
+    with monkeypatch.context() as patch:
+        patch.setattr(logging.getLogger(), "handlers", [])
+        log_to_terminal()
+        logging.getLogger("fedbucket.test").info("%s", "\x1b[2Jcleared")
+    assert capsys.readouterr().err.endswith(" \\u001b[2Jcleared\n")
