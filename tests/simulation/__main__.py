@@ -30,7 +30,7 @@ def main() -> int:
     print(
         f"{tally.store_calls} store calls, {tally.crashes} crashes, {len(tally.seeds_of_failures)} failures", flush=True
     )
-    mutant_seeds = {} if options.no_mutants else campaign.hunt_all(seed, options.workers)
+    mutant_seeds = {} if options.no_mutants else campaign.find_detecting_seeds(seed, options.workers)
     _report(tally, mutant_seeds)
     if options.json:
         summary = _summarize(tally, mutant_seeds, seed, time.monotonic() - started_at)
@@ -55,7 +55,7 @@ def _parse_options() -> argparse.Namespace:
 
 def _replay(options: argparse.Namespace) -> int:
     with ExitStack() as stack:
-        stack.enter_context(campaign.hushed())
+        stack.enter_context(campaign.quiet_and_memoized())
         if options.mutant:
             stack.enter_context(campaign.find_mutant(options.mutant).applied())
         outcome = run(options.seed)
@@ -66,24 +66,24 @@ def _replay(options: argparse.Namespace) -> int:
 
 
 def _explore() -> int:
-    with campaign.hushed():
+    with campaign.quiet_and_memoized():
         for race in small_worlds.races():
             explored = small_worlds.explore(race)
-            print(f"{explored.states:6} states, {len(explored.ends):5} ends: {race.name}", flush=True)
+            print(f"{explored.states:6} states, {len(explored.ends):5} outcomes: {race.name}", flush=True)
     return 0
 
 
 def _print_shrunk(outcome: Outcome) -> None:
     smallest = shrink(outcome)
-    print(f"\nThe same law is broken by {len(smallest.departures)} of these {len(outcome.departures)} departures:\n")
+    print(f"\n{len(smallest.departures)} of the {len(outcome.departures)} departures violate the same invariant:\n")
     print(format_trace(smallest))
 
 
 def _report(tally: Tally, mutant_seeds: dict[str, int | None]) -> None:
     if tally.seeds_of_failures:
-        with campaign.hushed():
+        with campaign.quiet_and_memoized():
             _print_shrunk(run(tally.seeds_of_failures[0]))
-        print(f"\nfailed: {tally.seeds_of_failures}; each again: python -m tests.simulation --seed N")
+        print(f"\nfailed seeds: {tally.seeds_of_failures}; replay one with: python -m tests.simulation --seed N")
     for name, seed in mutant_seeds.items():
         verdict = "NOT FOUND" if seed is None else f"found by seed {seed}"
         print(f"  {verdict}: {name}")

@@ -13,11 +13,11 @@ from fedbucket.protocol.weights import layout
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-LOST = "loses its release"
-LOST_TWICE = "loses its release, and its parent the copy"
-SET_BACK = "is set back to an earlier day"
+RELEASE_LOST = "loses its release"
+RELEASE_AND_UPLOAD_LOST = "loses its release, and the parent loses the uploaded copy"
+ROLLED_BACK = "is rolled back to a backup"
 _STRIKES_AFTER = 9.0  # seconds after the upload
-_RESTORED_AFTER = 60.0
+_RESTORED_AFTER = 60.0  # seconds after the accident
 
 
 class Accidents:
@@ -36,7 +36,9 @@ class Accidents:
         """Draw and schedule the accidents that follow a client's upload."""
         world = self._world
         name = f"the private state of {client} after round {round_}"
-        accident = world.choices.departure(name, world.scenario.accidents, (LOST, LOST_TWICE, SET_BACK))
+        accident = world.choices.departure(
+            name, world.scenario.accidents, (RELEASE_LOST, RELEASE_AND_UPLOAD_LOST, ROLLED_BACK)
+        )
         if accident is not None:
             world.act(f"{name} {accident}", _STRIKES_AFTER, partial(self._strike, client, round_, accident))
 
@@ -44,7 +46,7 @@ class Accidents:
         if pruning is not None:
             world.act(f"{client} prunes its releases", _STRIKES_AFTER, partial(self._prune, client))
 
-    def is_set_back(self, client: str) -> bool:
+    def is_rolled_back(self, client: str) -> bool:
         """Return whether the newest entries of the client's ledger are missing."""
         return any(key.startswith(keys.LEDGERS) for key in self.missing[client])
 
@@ -72,13 +74,13 @@ class Accidents:
             return  # an operator stops the functions before restoring a backup
 
         lost_keys = {release}
-        if accident == SET_BACK and world.scenario.private and not world.others.lacks_updates(client):
-            charge = layout.layout_of(state.read(release)).metadata[ENTRY]
+        if accident == ROLLED_BACK and world.scenario.private and not world.others.lacks_updates(client):
+            charge_digest = layout.layout_of(state.read(release)).metadata[ENTRY]
             entries = [key for key in state.first if key.startswith(keys.LEDGERS)]
             digests = [state.first[key].sha256 for key in entries]
-            if charge not in digests:  # a broken client has rewritten its ledger after an earlier accident
+            if charge_digest not in digests:  # a broken client has rewritten its ledger after an earlier accident
                 return
-            lost_keys |= set(entries[digests.index(charge) :])
+            lost_keys |= set(entries[digests.index(charge_digest) :])
             cohort_note = str(keys.Unmasked(self._name, round_))
             if state.has(cohort_note):
                 lost_keys.add(cohort_note)
@@ -86,7 +88,7 @@ class Accidents:
         self.missing[client] = {key: state.read(key) for key in sorted(lost_keys)}
         for key in lost_keys:
             state.lose(key)
-        if accident == LOST_TWICE:
+        if accident == RELEASE_AND_UPLOAD_LOST:
             world.others.lose(update)
         world.act(f"an operator restores the private state of {client}", _RESTORED_AFTER, partial(self.restore, client))
 

@@ -11,20 +11,21 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
 from tests.support.federations.arithmetic import trained, update_file
 
+# `files` reads the first and last words of these descriptions.
 KINDS = (
     "withdraws",
-    "uploads by another tool",
-    "uploads by another tool, late",
+    "uploads with another tool",
+    "uploads with another tool, late",
     "uploads, then withdraws",
     "withdraws, then uploads",
     "withdraws, late",
-    "sends nothing at all",
-    "sends no safetensors",
+    "sends an empty file",
+    "sends a file that is not safetensors",
     "sends NaN",
-    "sends another shape",
+    "sends tensors of the wrong shape",
     "sends the update of another round",
     "sends half a file",
-    "sends rubbish, late",
+    "sends a malformed file, late",
 )
 _LATE = 130.0  # seconds; past the deadline
 
@@ -43,13 +44,13 @@ def files(
     nan_weights = {name: array * np.float32("nan") for name, array in weights.items()}
     misshapen_weights = {name: array.reshape(-1)[:2] for name, array in weights.items()}
     malformed_files = {
-        "sends nothing at all": b"",
-        "sends no safetensors": b"not at all a weight file",
+        "sends an empty file": b"",
+        "sends a file that is not safetensors": b"not at all a weight file",
         "sends NaN": update_file(nan_weights, client, round_),
-        "sends another shape": update_file(misshapen_weights, client, round_),
+        "sends tensors of the wrong shape": update_file(misshapen_weights, client, round_),
         "sends the update of another round": update_file(weights, client, round_ + 1),
         "sends half a file": update[: len(update) // 2],
-        "sends rubbish, late": b"late, and rubbish",
+        "sends a malformed file, late": b"late, and rubbish",
     }
 
     delay = _LATE if kind.endswith("late") else 0.0
@@ -66,7 +67,7 @@ def files(
 
 
 def altered(data: bytes) -> bytes:
-    """Return different bytes, which are a valid update if `data` is one."""
+    """Return an altered copy of a file. The copy of a valid update is a valid update too."""
     try:
         metadata = layout.layout_of(data).metadata
         arrays = {name: array + array.dtype.type(1) for name, array in layout.load(data).items()}
@@ -75,7 +76,7 @@ def altered(data: bytes) -> bytes:
     return layout.dump(arrays, metadata)
 
 
-def other_ticket(settings: FederationSettings, round_: int) -> bytes:
+def forge_ticket(settings: FederationSettings, round_: int) -> bytes:
     """Return a ticket with a wrong digest for the round's model."""
     ticket: Document = Ticket(
         federation=settings.name,

@@ -101,12 +101,12 @@ class Bucket(MemoryStore):
         return str(key) in self._objects
 
     def had(self, key: object, step: int) -> bool:
-        """Return whether an object had been created by a step."""
+        """Return whether an object was created at or before scheduler step `step`."""
         creation = self.first.get(str(key))
         return creation is not None and creation.step <= step
 
     def age(self, key: object, now: float) -> float:
-        """Return the true age of an object."""
+        """Return an object's age in seconds by the scheduler's clock, which has no offset or rounding."""
         return now - self.first[str(key)].at
 
     def bytes_of(self, key: object) -> bytes:

@@ -13,8 +13,8 @@ from tests.simulation.mutants import MUTANTS, Mutant
 from tests.simulation.remembered import remembered
 from tests.simulation.schedule import run
 
-_CHUNK = 50  # schedules: about two seconds
-_PATIENCE = 3000  # schedules in which a mutant must be found; all are, in a tenth of that
+_SCHEDULES_PER_CHUNK = 50  # about two seconds of work
+_MAX_SCHEDULES_PER_MUTANT = 3000  # about ten times as many as any mutant needs
 
 
 @dataclass
@@ -38,7 +38,7 @@ class Tally:
 
 
 @contextmanager
-def hushed() -> Iterator[None]:
+def quiet_and_memoized() -> Iterator[None]:
     """Disable logging and memoize pure functions within the context."""
     disabled = logging.root.manager.disable
     logging.disable(logging.CRITICAL)
@@ -51,7 +51,7 @@ def hushed() -> Iterator[None]:
 
 def run_all(seeds: Sequence[int], workers: int | None = None) -> Tally:
     """Run the schedules of `seeds` in worker processes."""
-    chunks = [seeds[begin : begin + _CHUNK] for begin in range(0, len(seeds), _CHUNK)]
+    chunks = [seeds[begin : begin + _SCHEDULES_PER_CHUNK] for begin in range(0, len(seeds), _SCHEDULES_PER_CHUNK)]
     with _pool(workers) as pool:
         return sum(pool.map(run_some, chunks), Tally())
 
@@ -59,7 +59,7 @@ def run_all(seeds: Sequence[int], workers: int | None = None) -> Tally:
 def run_some(seeds: Sequence[int]) -> Tally:
     """Run the schedules of `seeds` in this process."""
     tally = Tally()
-    with hushed():
+    with quiet_and_memoized():
         for seed in seeds:
             outcome = run(seed)
             failed = [seed] if outcome.law else []
@@ -67,17 +67,17 @@ def run_some(seeds: Sequence[int]) -> Tally:
     return tally
 
 
-def hunt_all(first_seed: int, workers: int | None = None) -> dict[str, int | None]:
-    """Return, for each mutant, the first seed whose schedule finds it; None if none does."""
+def find_detecting_seeds(first_seed: int, workers: int | None = None) -> dict[str, int | None]:
+    """Return the first seed whose schedule detects each mutant, by name. An undetected mutant has None."""
     with _pool(workers) as pool:
-        seeds = pool.map(partial(hunt, first_seed=first_seed), range(len(MUTANTS)))
+        seeds = pool.map(partial(find_detecting_seed, first_seed=first_seed), range(len(MUTANTS)))
         return {mutant.name: seed for mutant, seed in zip(MUTANTS, seeds, strict=True)}
 
 
-def hunt(number: int, first_seed: int, patience: int = _PATIENCE) -> int | None:
-    """Return the first seed whose schedule detects mutant `number`, or None after `patience` schedules."""
-    with hushed(), MUTANTS[number].applied():
-        for seed in range(first_seed, first_seed + patience):
+def find_detecting_seed(number: int, first_seed: int, max_schedules: int = _MAX_SCHEDULES_PER_MUTANT) -> int | None:
+    """Return the first seed whose schedule detects mutant `number`, or None after `max_schedules` schedules."""
+    with quiet_and_memoized(), MUTANTS[number].applied():
+        for seed in range(first_seed, first_seed + max_schedules):
             if run(seed).law:
                 return seed
     return None

@@ -31,7 +31,7 @@ class Choices(Protocol):
 
 
 class Drawn:
-    """Choices that follow from a seed."""
+    """Choices that are drawn from a seeded random generator."""
 
     def __init__(self, seed: int) -> None:
         self.departures: dict[str, str] = {}
@@ -54,7 +54,7 @@ class Drawn:
 
 
 class Recorded:
-    """The choices of an earlier schedule, or some of them."""
+    """Choices that replay all or some of the departures of an earlier schedule."""
 
     def __init__(self, recorded: Mapping[str, str]) -> None:
         self.departures: dict[str, str] = {}

@@ -1,6 +1,7 @@
 """Postconditions of a single invocation: the work that it must have done, and the errors that it may raise.
 
 An acknowledged event is not delivered again, so a function that returns must have completed its work.
+Each `_owes_*` function raises Violation if a task was obliged to write an object and did not.
 """
 
 import json
@@ -26,7 +27,7 @@ from tests.simulation.world import PARENT, TIME_LIMIT, Trigger, World
 from tests.support.settings import DEADLINE
 from tests.support.stores.watched import Killed, Unavailable
 
-_SECOND = 1.0  # stores report ages in whole seconds
+_CLOCK_RESOLUTION = 1.0  # stores report ages in whole seconds
 
 
 def check(world: World, task: Task, trigger: Trigger, error: BaseException | None) -> None:
@@ -46,9 +47,9 @@ def check(world: World, task: Task, trigger: Trigger, error: BaseException | Non
         case keys.UnmaskTicket(_, round_):
             unmasking.owes_shares(world, task, trigger.actor, round_)
         case None if trigger.actor == PARENT:
-            _owes_successors(world, task, trigger.event_id)
+            _owes_pending_work(world, task, trigger.event_id)
         case None:
-            _owes_answer_to_the_newest(world, task, trigger.actor)
+            _owes_answer_to_newest_round(world, task, trigger.actor)
             if world.scenario.masked:
                 unmasking.owes_shares(world, task, trigger.actor, world.newest(task.began))
 
@@ -59,16 +60,16 @@ def check(world: World, task: Task, trigger: Trigger, error: BaseException | Non
 def _check_failure(world: World, task: Task, trigger: Trigger, error: BaseException) -> None:
     for cause in _leaf_errors(error):
         if not _is_excused(world, task, trigger, cause):
-            raise Violation("functions fail for a reason only", f"{task.name} raised {cause!r}")
+            raise Violation("only injected faults make a function fail", f"{task.name} raised {cause!r}")
     if trigger.actor != PARENT or not isinstance(error, ExceptionGroup):
         return
-    if not all(" in inbox of " in trouble for trouble in task.troubles):
+    if not all(" in inbox of " in fault for fault in task.injected_faults):
         return
 
     # Only inboxes failed, so the parent must have written to all the other inboxes.
     failed_inboxes = set()
     for client in world.inboxes:
-        if any(f"inbox of {client}" in trouble for trouble in task.troubles):
+        if any(f"inbox of {client}" in fault for fault in task.injected_faults):
             failed_inboxes.add(client)
     if isinstance(trigger.key, keys.Receipt | keys.UnmaskAnswer):
         unmasking.owes_requests(world, task, trigger.key.round, failed_inboxes)
@@ -78,7 +79,7 @@ def _check_failure(world: World, task: Task, trigger: Trigger, error: BaseExcept
         round_ = trigger.key.round
     else:
         round_ = world.newest(task.began)
-    occupied_inboxes = {client for client, ticket_round in world.others.foreign_tickets if ticket_round == round_}
+    occupied_inboxes = {client for client, ticket_round in world.others.forged_tickets if ticket_round == round_}
     _owes_tickets(world, task, round_, failed_inboxes | occupied_inboxes)
 
 
@@ -93,7 +94,7 @@ def _leaf_errors(error: BaseException) -> Iterator[BaseException]:
 def _is_excused(world: World, task: Task, trigger: Trigger, error: BaseException) -> bool:
     """Return whether an injected fault explains an error."""
     others = world.others
-    had_interference = any(client == trigger.actor for client, _ in others.by_hand | others.foreign_tickets)
+    had_interference = any(client == trigger.actor for client, _ in others.by_hand | others.forged_tickets)
     was_asked_twice = any(client == trigger.actor for client, _ in others.liars.asked_twice)
     is_state_damaged = trigger.actor != PARENT and bool(world.states[trigger.actor].tampered)
 
@@ -113,9 +114,9 @@ def _is_excused(world: World, task: Task, trigger: Trigger, error: BaseException
         case CohortUnreadable() | NotFound() | VersionMismatch():
             return is_state_damaged or bool(world.parent.tampered)
         case DifferentContent() if trigger.actor == PARENT:
-            met_foreign_ticket = "/inbox/" in str(error) and bool(others.foreign_tickets)
+            met_forged_ticket = "/inbox/" in str(error) and bool(others.forged_tickets)
             met_forged_request = "/requests/" in str(error) and bool(others.liars.asked_twice)
-            return met_foreign_ticket or met_forged_request
+            return met_forged_ticket or met_forged_request
         case DifferentContent():
             is_upload_damaged = any(f"/{trigger.actor}/" in key for key in world.parent.tampered)
             return is_upload_damaged or had_interference
@@ -132,7 +133,7 @@ def _owes_tickets(world: World, task: Task, round_: int, exempt_clients: set[str
         return
     if is_final(world, round_):
         if not parent.has(keys.Finished(name)):
-            raise Violation("a final model ends the run", f"{task.name} left finished.json out")
+            raise Violation("a final model ends the run", f"{task.name} did not write finished.json")
         return
     model = parent.bytes_of(keys.Model(name, round_))
     participants = participants_of(world, round_)
@@ -141,9 +142,11 @@ def _owes_tickets(world: World, task: Task, round_: int, exempt_clients: set[str
         if client not in participants or client in (exempt_clients or ()):
             continue
         if not inbox.has(key):
-            raise Violation("every client is told of a round", f"{task.name} left {client} without {key}")
+            raise Violation("every participant gets the round's ticket", f"{task.name} left {client} without {key}")
         if Ticket.from_bytes(inbox.bytes_of(key), "ticket").sha256 != sha256(model):
-            raise Violation("every client is told of a round", f"{task.name} took another's ticket for {client}'s")
+            raise Violation(
+                "every participant gets the round's ticket", f"{task.name} ignored a forged ticket of {client}"
+            )
 
 
 def _owes_receipt(world: World, task: Task, key: keys.Answer) -> None:
@@ -158,7 +161,7 @@ def _owes_receipt(world: World, task: Task, key: keys.Answer) -> None:
         and key.client in participants_of(world, key.round)
         and not is_final(world, key.round)
     ):
-        raise Violation("every answer to an open round has a receipt", f"{task.name} left {key} without")
+        raise Violation("every answer to an open round has a receipt", f"{task.name} wrote no receipt for {key}")
 
 
 def _owes_model(world: World, task: Task, round_: int, event_id: str) -> None:
@@ -170,7 +173,7 @@ def _owes_model(world: World, task: Task, round_: int, event_id: str) -> None:
     cohort = keys.Cohort(name, round_)
     if not parent.has(cohort):
         outcomes = [receipt.outcome for step, receipt in receipts(world, round_) if step <= task.began]
-        age = parent.age(keys.Model(name, round_), task.began_at) - _SECOND
+        age = parent.age(keys.Model(name, round_), task.began_at) - _CLOCK_RESOLUTION
         is_closed, _ = closes(world, round_, outcomes, age)
         if is_closed:
             raise Violation("a round that can close is closed", f"{task.name} left round {round_} open")
@@ -181,7 +184,7 @@ def _owes_model(world: World, task: Task, round_: int, event_id: str) -> None:
     if parent.has(decision):
         law = _find_obligation(world, task, decision, event_id)
         if law:
-            raise Violation(law, f"{task.name} left model {round_ + 1} out")
+            raise Violation(law, f"{task.name} did not write model {round_ + 1}")
     elif _find_obligation(world, task, cohort, event_id):
         unmasking.owes_requests(world, task, round_, set())
 
@@ -195,13 +198,14 @@ def _find_obligation(world: World, task: Task, decision: keys.Cohort | keys.Outc
 
     # A redelivery is exempt if it started before the first delivery froze the decision.
     if is_same_event and (existed_at_start or is_author):
-        return "whoever decides goes on"
-    if existed_at_start and parent.age(decision, task.began_at) > TIME_LIMIT + _SECOND:
-        return "an abandoned decision is taken up"
+        return "the task that freezes a decision acts on it"
+    if existed_at_start and parent.age(decision, task.began_at) > TIME_LIMIT + _CLOCK_RESOLUTION:
+        return "another task completes an abandoned decision"
     return None
 
 
-def _owes_successors(world: World, task: Task, event_id: str) -> None:
+def _owes_pending_work(world: World, task: Task, event_id: str) -> None:
+    """A sweep of the parent must do all the pending work of the newest round: tickets, receipts and the next model."""
     name = world.settings.name
     if world.parent.had(keys.Finished(name), task.began):
         return
@@ -221,7 +225,7 @@ def _owes_answer(world: World, task: Task, client: str, round_: int) -> None:
     parent = world.parent
     name = world.settings.name
     if parent.has(keys.Model(name, round_ + 1)) or not parent.had(keys.Model(name, round_), task.began):
-        return  # the round is over, or a foreign ticket arrived before it opened
+        return  # the round is over, or a forged ticket arrived before it opened
     if parent.has(keys.UnmaskRequest(name, client, round_)):
         return  # its cohort is frozen, and an update would come too late
     if client not in participants_of(world, round_):
@@ -232,13 +236,13 @@ def _owes_answer(world: World, task: Task, client: str, round_: int) -> None:
         raise Violation("every open round is answered", f"{task.name} left round {round_} without an answer")
 
 
-def _owes_answer_to_the_newest(world: World, task: Task, client: str) -> None:
+def _owes_answer_to_newest_round(world: World, task: Task, client: str) -> None:
     """A sweep must answer the newest round, unless another attempt started shortly before or during the sweep."""
     state = world.states[client]
     round_ = world.newest(task.began)
-    marks = [key for key in state.first if key.startswith(marks_of_training(world, round_))]
-    ages = [state.age(key, task.began_at) if state.had(key, task.began) else 0.0 for key in marks]
-    if min(ages, default=float("inf")) > TIME_LIMIT + _SECOND:
+    marker_keys = [key for key in state.first if key.startswith(training_marker_prefixes(world, round_))]
+    ages = [state.age(key, task.began_at) if state.had(key, task.began) else 0.0 for key in marker_keys]
+    if min(ages, default=float("inf")) > TIME_LIMIT + _CLOCK_RESOLUTION:
         _owes_answer(world, task, client, round_)
 
 
@@ -264,7 +268,7 @@ def participants_of(world: World, round_: int) -> list[str]:
 
 
 def closes(world: World, round_: int, outcomes: list[str], age: float) -> tuple[bool, bool]:
-    """Return whether a round with receipts of these outcomes closes at that age, and whether it is void then."""
+    """Return (is closed, is void) for a round that is `age` seconds old and whose receipts have these outcomes."""
     quorum = world.settings.round.quorum
     accepted = outcomes.count("accepted")
     unanswered = len(participants_of(world, round_)) - len(outcomes)
@@ -292,7 +296,7 @@ def is_final(world: World, round_: int) -> bool:
     return "final" in layout.layout_of(model).metadata
 
 
-def marks_of_training(world: World, round_: int) -> tuple[str, str]:
+def training_marker_prefixes(world: World, round_: int) -> tuple[str, str]:
     """Return the key prefixes of a round's attempt markers and checkpoints in private state."""
     name = world.settings.name
     return keys.attempts(name, round_), keys.checkpoints(name, round_)

@@ -9,7 +9,7 @@ from tests.support.stores.watched import Killed, Unavailable, WatchedStore
 
 BEFORE = ("fails before", "dies before", "waits 3 s before", "waits 15 s before", "waits 40 s before")
 AFTER = ("fails after", "dies after", "waits 3 s after", "waits 15 s after", "waits 40 s after")
-CREATED = ("succeeds, is retried by the SDK, and told that it is there already",)
+CREATED = ("succeeds, but the SDK's retry reports that the object already exists",)
 _READ_FAULTS = BEFORE + AFTER
 _WRITE_FAULTS = BEFORE + AFTER + CREATED
 _WRITES = ("create", "commit")
@@ -18,7 +18,7 @@ _NO_FAULT = -1
 
 
 class Faults:
-    """Lets functions fail, die, wait, or be overtaken, at their calls to stores.
+    """Injects faults at store calls: the call fails, or the function is killed, delayed or overtaken by another.
 
     Attributes:
         rate: the probability of a fault per call.
@@ -34,7 +34,7 @@ class Faults:
         self.unreachable: set[str] = set()
         self._scheduler = scheduler
         self._choices = choices
-        self._pending: list[tuple[str, str]] = []
+        self._faults_after_call: list[tuple[str, str]] = []
 
     def watch(self, bucket: Bucket) -> Store:
         """Wrap a bucket so that its calls are subject to faults."""
@@ -47,14 +47,18 @@ class Faults:
         self.unreachable.clear()
 
     def _before(self, call: str, bucket: str) -> int:
-        """Draw a call's fault. Return its index in `_pending` if it strikes after the call, or else `_NO_FAULT`."""
+        """Draw a call's fault, and inject it now if it is due before the call.
+
+        Returns:
+            An index into `_faults_after_call` if the fault is due after the call, and otherwise `_NO_FAULT`.
+        """
         scheduler = self._scheduler
         task = scheduler.current
         if task is None:
             return _NO_FAULT
         scheduler.step += 1
         if bucket in self.unreachable:
-            self._fail(f"{call}: {bucket} is out of reach")
+            self._fail(f"{call}: {bucket} is unreachable")
         if self.quiet:
             return _NO_FAULT
 
@@ -72,13 +76,13 @@ class Faults:
         if fault in BEFORE:
             self._strike(fault, name)
         elif fault is not None:
-            self._pending.append((fault, name))
-            return len(self._pending) - 1
+            self._faults_after_call.append((fault, name))
+            return len(self._faults_after_call) - 1
         return _NO_FAULT
 
     def _after(self, number: int) -> None:
         if number != _NO_FAULT and self._scheduler.current is not None:
-            self._strike(*self._pending[number])
+            self._strike(*self._faults_after_call[number])
 
     def _strike(self, fault: str, name: str) -> None:
         verb, _, rest = fault.partition(" ")
@@ -100,4 +104,4 @@ class Faults:
     def _record_crash(self, description: str) -> None:
         self.crashes += 1
         assert self._scheduler.current is not None
-        self._scheduler.current.troubles.append(description)
+        self._scheduler.current.injected_faults.append(description)

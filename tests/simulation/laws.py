@@ -41,7 +41,7 @@ def check(world: World) -> None:
         releases.check(world, client)
     for verdict in verify(world.parent, world.settings.name):
         if verdict.verdict != "good":
-            raise Violation("a true history is good", f"round {verdict.round}: {verdict.detail}")
+            raise Violation("verify accepts a genuine history", f"round {verdict.round}: {verdict.detail}")
 
 
 def check_status(world: World) -> None:
@@ -61,16 +61,16 @@ def check_status(world: World) -> None:
         else:
             is_correct = answer.state in ("waiting", "late")
         if not is_correct:
-            raise Violation("a run says for whom it waits", f"of {answer.client} it says {answer.state}")
+            raise Violation("the status reports each client's state", f"{answer.client} is reported as {answer.state}")
 
 
 def _keys_are_written_once(world: World) -> None:
     for bucket in [world.parent, *world.inboxes.values(), *world.states.values()]:
         if bucket.twice:
             raise Violation("every key is written once", f"{bucket.twice[0]} in {bucket.name} was written again")
-        foreign = [key for key in bucket.first if keys.parse(key) is None]
-        if foreign:
-            raise Violation("no key is outside the grammar", f"{foreign[0]} in {bucket.name}")
+        invalid_keys = [key for key in bucket.first if keys.parse(key) is None]
+        if invalid_keys:
+            raise Violation("every key has a valid format", f"{invalid_keys[0]} in {bucket.name}")
 
 
 def _creation_of(world: World, key: keys.Key) -> Creation:
@@ -81,7 +81,7 @@ def _cohort(world: World, round_: int) -> Cohort:
     key = keys.Cohort(world.settings.name, round_)
     model = keys.Model(world.settings.name, round_ + 1)
     if not world.parent.had(key, _creation_of(world, model).step - 1):
-        raise Violation("a cohort is frozen before it is averaged", f"{model} was there before {key}")
+        raise Violation("a cohort is frozen before it is averaged", f"{model} was written before {key}")
     return Cohort.from_bytes(_creation_of(world, key).data, str(key))
 
 
@@ -89,40 +89,40 @@ def _models_follow_from_their_cohorts(world: World, cohorts: list[Cohort]) -> No
     """Recompute all models with NumPy from the updates that the cohorts name."""
     settings = world.settings
     void_rounds = 0
-    forgiven = 0
+    forgiven_void_rounds = 0
     model = layout.load(world.parent.bytes_of(keys.Model(settings.name, 0)))
     for round_, cohort in enumerate(cohorts):
         members = unmasking.averaged(world, cohort)
         if members:
             model = _mean(world, members, model)
             void_rounds = 0
-            forgiven = 0
+            forgiven_void_rounds = 0
         else:
             void_rounds += 1
 
         extra_metadata = {}
         if world.scenario.masked:
             outcome = unmasking.outcome(world, round_)
-            forgiven += outcome.forgiven
+            forgiven_void_rounds += outcome.forgiven
             left_out = list_excluded_clients(outcome, colluding=0)
             if left_out:
                 extra_metadata = {"disputed": ",".join(sorted(left_out))}
 
-        final = _expected_ending(world, round_, void_rounds - forgiven)
+        ending_reason = _expected_ending(world, round_, void_rounds - forgiven_void_rounds)
         stored_model = world.parent.bytes_of(keys.Model(settings.name, round_ + 1))
         if settings.round.sample:
             extra_metadata["before"] = sha256(world.parent.bytes_of(keys.Model(settings.name, round_)))
-        if stored_model != model_file(settings, round_ + 1, model, final, **extra_metadata):
+        if stored_model != model_file(settings, round_ + 1, model, ending_reason, **extra_metadata):
             metadata = layout.layout_of(stored_model).metadata
             raise Violation(
-                "a model is the pure function of its cohort", f"model {round_ + 1} is not; it says {metadata}"
+                "a model can be recomputed from its cohort", f"model {round_ + 1} differs; its metadata are {metadata}"
             )
         summary = _summary(world, round_)
-        if (summary.void_rounds, summary.finished) != (void_rounds, final):
-            raise Violation("a summary is true", f"of round {round_}: {summary.void_rounds}, {summary.finished}")
+        if (summary.void_rounds, summary.finished) != (void_rounds, ending_reason):
+            raise Violation("a summary matches its round", f"round {round_}: {summary.void_rounds}, {summary.finished}")
     ending = Finished.from_bytes(world.parent.bytes_of(keys.Finished(settings.name)), "ending")
-    if (ending.round, ending.sha256, ending.reason) != (len(cohorts), sha256(stored_model), final):
-        raise Violation("a run says how it ended", f"{ending}")
+    if (ending.round, ending.sha256, ending.reason) != (len(cohorts), sha256(stored_model), ending_reason):
+        raise Violation("finished.json matches the final model", f"{ending}")
 
 
 def _expected_ending(world: World, round_: int, void_rounds: int) -> str | None:
@@ -146,7 +146,7 @@ def _summary(world: World, round_: int) -> Summary:
     key = keys.Summary(world.settings.name, round_)
     model = keys.Model(world.settings.name, round_ + 1)
     if not world.parent.had(key, _creation_of(world, model).step - 1):
-        raise Violation("no model is without its summary", f"{model} was there before {key}")
+        raise Violation("a summary is written before its model", f"{model} was written before {key}")
     return Summary.from_bytes(_creation_of(world, key).data, str(key))
 
 
@@ -164,7 +164,7 @@ def _cohort_is_legal(world: World, round_: int, cohort: Cohort) -> None:
     ):
         outcomes = {receipt.client: receipt.outcome for receipt in earlier_receipts}
         raise Violation(
-            "every cohort is legal by the store's clock",
+            "a cohort follows from the receipts and the store's clock",
             f"round {round_}, {age:g} s old, quorum {world.settings.round.quorum}: the receipts say {outcomes}, the "
             f"cohort averages {members}, void: {cohort.void}, rejected {list(cohort.rejected)}, "
             f"withdrawn {list(cohort.withdrawn)}, absent {list(cohort.absent)}",
@@ -195,7 +195,7 @@ def _summary_matches_cohort(world: World, round_: int, cohort: Cohort) -> None:
     averaged = tuple(member.client for member in unmasking.averaged(world, cohort))
     examples = sum(member.num_examples for member in cohort.members)
     if summary_fields != (averaged, cohort.rejected, cohort.withdrawn, cohort.absent, examples):
-        raise Violation("a summary is true", f"of round {round_}: {summary_fields}")
+        raise Violation("a summary matches its round", f"round {round_}: {summary_fields}")
 
 
 def _tickets_report_last_outcome(world: World, round_: int, cohort: Cohort) -> None:
@@ -204,16 +204,19 @@ def _tickets_report_last_outcome(world: World, round_: int, cohort: Cohort) -> N
     outcomes |= dict.fromkeys(cohort.withdrawn, "withdrawn") | dict.fromkeys(cohort.absent, "absent")
     for client, inbox in world.inboxes.items():
         key = keys.Ticket(world.settings.name, round_ + 1)
-        if inbox.has(key) and (client, round_ + 1) not in world.others.foreign_tickets:
-            last = Ticket.from_bytes(inbox.bytes_of(key), "ticket").last
+        if inbox.has(key) and (client, round_ + 1) not in world.others.forged_tickets:
+            reported_outcome = Ticket.from_bytes(inbox.bytes_of(key), "ticket").last
             expected = None
             if client in participants_of(world, round_):
                 expected = outcomes.get(client, "void")
-            if last != expected:
-                raise Violation("a ticket tells how the last round ended", f"{key} of {client} says {last}")
+            if reported_outcome != expected:
+                raise Violation(
+                    "a ticket reports the previous round's outcome", f"{key} of {client} says {reported_outcome}"
+                )
 
 
 def _only_the_winner_aggregates(world: World, round_: int, cohort: Cohort) -> None:
+    """Only the event that froze a round's decision writes the model, until that function's time limit has passed."""
     if world.scenario.masked:
         decided_by = unmasking.outcome(world, round_).frozen_by
         frozen = _creation_of(world, keys.Outcome(world.settings.name, round_))
@@ -223,7 +226,7 @@ def _only_the_winner_aggregates(world: World, round_: int, cohort: Cohort) -> No
     model = str(keys.Model(world.settings.name, round_ + 1))
     for creation in world.parent.attempts:
         if creation.key == model and creation.event_id != decided_by and creation.at - frozen.at < TIME_LIMIT:
-            raise Violation("who lost the race leaves the work", f"{creation.by} made {model} all the same")
+            raise Violation("only the winner of the race aggregates", f"{creation.by} lost, but tried to write {model}")
 
 
 def _members_were_in_the_bucket(world: World, round_: int, cohort: Cohort) -> None:
@@ -231,11 +234,13 @@ def _members_were_in_the_bucket(world: World, round_: int, cohort: Cohort) -> No
     writer = _creation_of(world, keys.Model(world.settings.name, round_ + 1)).by
     for member in cohort.members:
         if (writer, member.key, world.parent.known[member.sha256]) not in world.parent.seen:
-            raise Violation("a cache hides no changed update", f"{writer} averaged {member.key} without seeing it")
+            raise Violation(
+                "cached updates are checked against the bucket", f"{writer} averaged {member.key} without checking it"
+            )
 
 
 def _nobody_was_left_out(world: World, round_: int, cohort: Cohort) -> None:
-    """Every available client takes part in a round that opened after the faults ended, unless it is voided early."""
+    """No available client is left out of a round that opened after the faults ended, unless it was voided early."""
     opened_at = _creation_of(world, keys.Model(world.settings.name, round_)).at
     frozen_at = _creation_of(world, keys.Cohort(world.settings.name, round_)).at
     if cohort.void and frozen_at - opened_at < 2 * DEADLINE:
@@ -245,32 +250,32 @@ def _nobody_was_left_out(world: World, round_: int, cohort: Cohort) -> None:
 
     accused = {client for client, code in cohort.rejected.items() if code == "disputed" and world.others.by_hand}
     for client in set(participants_of(world, round_)) - accused:
-        had_interference = (client, round_) in world.others.by_hand | world.others.foreign_tickets
+        had_interference = (client, round_) in world.others.by_hand | world.others.forged_tickets
         is_left_out = client in cohort.absent or client in cohort.rejected
         if is_left_out and not had_interference and world.is_available(client, opened_at):
-            raise Violation("whoever is there takes part", f"{client} is left out of round {round_}")
+            raise Violation("every available client takes part", f"{client} is left out of round {round_}")
 
 
 def _unsampled_clients_are_idle(world: World) -> None:
     for learning in world.learned:
         if learning.client not in participants_of(world, learning.round):
-            raise Violation("who is not asked does not train", f"{learning.client} trained for round {learning.round}")
+            raise Violation("only sampled clients train", f"{learning.client} trained for round {learning.round}")
     for creation in world.parent.attempts:
         key = keys.parse(creation.key)
         if isinstance(key, keys.Receipt) and key.client not in participants_of(world, key.round):
-            raise Violation("who is not asked has no receipt", f"{creation.by} made {key}")
+            raise Violation("only sampled clients get a receipt", f"{creation.by} wrote {key}")
 
 
 def _nothing_follows_the_final_model(world: World) -> None:
     name = world.settings.name
-    last = world.newest()
+    final_round = world.newest()
     for bucket in [world.parent, *world.inboxes.values(), *world.states.values()]:
         for key, creation in bucket.first.items():
             parsed = keys.parse(key)
             if getattr(parsed, "federation", None) != name or not creation.event_id or isinstance(parsed, keys.Model):
                 continue
-            if getattr(parsed, "round", -1) >= last:
-                raise Violation("a final model opens no round", f"{creation.by} made {key} in {bucket.name}")
+            if getattr(parsed, "round", -1) >= final_round:
+                raise Violation("no round follows the final model", f"{creation.by} wrote {key} in {bucket.name}")
 
 
 def _writers_agree(world: World) -> None:
@@ -281,4 +286,4 @@ def _writers_agree(world: World) -> None:
             digests_by_key.setdefault(creation.key, set()).add(creation.sha256)
     for key, digests in digests_by_key.items():
         if len(digests) > 1:
-            raise Violation("whoever makes a model makes the same bytes", f"{key}: {len(digests)} different ones")
+            raise Violation("all writers of a key write the same bytes", f"{key}: {len(digests)} different contents")

@@ -20,19 +20,24 @@ if TYPE_CHECKING:
     from tests.simulation.masking import Masking
     from tests.simulation.world import World
 
-FOR_ONE = "deals what one client cannot open"
-NO_SECRET = "deals shares of no secret"
-SPOILED = "uploads what spoils the sum"
-DEALERS = (FOR_ONE, "deals what nobody can open", NO_SECRET, SPOILED)
-GIVERS = (
-    "gives a share that was not dealt",
-    "gives shares for another cohort",
-    "complains of everybody",
-    "gives rubbish",
-    "gives its shares late",
-)
-SMALLER_FIRST = "a smaller cohort first"
-_FORGERIES = (SMALLER_FIRST, "one without itself as well")
+# Faults in a masked upload. Those that start with "deals" corrupt its secret shares.
+UNREADABLE_FOR_ONE = "deals shares that one client cannot decrypt"
+WRONG_COMMITMENT = "deals shares that do not reconstruct the committed secret"
+OVERSIZED = "uploads an update far above the norm bound"
+UPLOAD_FAULTS = (UNREADABLE_FOR_ONE, "deals shares that no client can decrypt", WRONG_COMMITMENT, OVERSIZED)
+
+# Faults in the answer to a request for shares.
+_FORGED_SHARE = "reveals a forged share"
+_WRONG_COHORT = "reveals shares for another cohort"
+_FALSE_COMPLAINTS = "reports every dealer's shares as invalid"
+_MALFORMED_ANSWER = "sends a malformed answer"
+_LATE_ANSWER = "reveals its shares late"
+_ANSWER_FAULTS = (_FORGED_SHARE, _WRONG_COHORT, _FALSE_COMPLAINTS, _MALFORMED_ANSWER, _LATE_ANSWER)
+
+# The two cohorts that a dishonest parent shows to one client.
+SMALLER_FIRST = "a smaller cohort, then the real cohort"
+_FORGERIES = (SMALLER_FIRST, "the real cohort, then a cohort without this client")
+
 _LATE = 130.0  # seconds; past the deadline
 _RESTORED_AFTER = 60.0  # seconds
 
@@ -44,7 +49,7 @@ def corrupt_shares(masking: Masking, client: str, round_: int, model_sha256: str
     party = masking.party(client, round_, model_sha256)
     roster = party.settings.roster
     sealed = arrays["sealed"].copy()
-    if kind == NO_SECRET:
+    if kind == WRONG_COMMITMENT:
         commitments = arrays["commit"].copy()
         commitments[0, 0] = 0  # the commitment to the secret that the shares must reconstruct
         body = hashlib.sha256(arrays["masked"].tobytes() + commitments.tobytes()).hexdigest()
@@ -52,19 +57,19 @@ def corrupt_shares(masking: Masking, client: str, round_: int, model_sha256: str
         arrays["commit"] = commitments
         sealed = np.frombuffer(b"".join(rows), np.uint8).reshape(sealed.shape)
         metadata[BODY] = body
-    elif kind == FOR_ONE:
+    elif kind == UNREADABLE_FOR_ONE:
         sealed[-1] = 0
     else:
         sealed[:] = 0
-    return masking.same_words(update, layout.dump(arrays | {"sealed": sealed}, metadata))
+    return masking.record_same_plaintext(update, layout.dump(arrays | {"sealed": sealed}, metadata))
 
 
 class Liars:
     """Byzantine behaviour between freezing a cohort and computing its mean.
 
     Attributes:
-        lies: the SHA-256 of answers that must not count.
-        asked_twice: (client, round) of those that were shown a second cohort.
+        lies: the SHA-256 of each invalid answer, which the parent must not use.
+        asked_twice: each (client, round) in which the client was shown a second cohort.
     """
 
     def __init__(self, world: World) -> None:
@@ -78,14 +83,14 @@ class Liars:
         """Let a client that is asked for its shares answer with another tool."""
         world = self._world
         name = f"{client}, asked for its shares in round {round_},"
-        kind = world.choices.departure(name, world.scenario.behaviour, GIVERS)
+        kind = world.choices.departure(name, world.scenario.behaviour, _ANSWER_FAULTS)
         if kind is not None:
             world.others.by_hand.add((client, round_))
-            late = _LATE if "late" in kind else 0.0
-            world.act(f"{name} {kind}", late, partial(self._upload_shares, client, round_, kind))
+            delay = _LATE if kind == _LATE_ANSWER else 0.0
+            world.act(f"{name} {kind}", delay, partial(self._upload_shares, client, round_, kind))
 
     def draw_forged_request(self, client: str, round_: int) -> None:
-        """Let the parent ask a client for the masks of two cohorts, by which it could read single updates."""
+        """Let the parent ask a client for the shares of two cohorts. Both answers together could expose an update."""
         world = self._world
         name = f"the parent shows {client} in round {round_}"
         kind = world.choices.departure(name, world.scenario.asking, _FORGERIES)
@@ -108,31 +113,31 @@ class Liars:
         request = self._request(client, round_)
         honest_answer = answer_for(self._world.masking.party(client, round_, request.model_sha256), request)
         answer = honest_answer
-        if "not dealt" in kind:
+        if kind == _FORGED_SHARE:
             first_dealer, *_ = honest_answer.shares
             forged_shares = honest_answer.shares | {first_dealer: Shares(own="1" * 64, pairs={})}
             answer = honest_answer.model_copy(update={"shares": forged_shares})
-        elif "another cohort" in kind:
+        elif kind == _WRONG_COHORT:
             answer = honest_answer.model_copy(update={"cohort_sha256": "0" * 64})
-        elif "complains" in kind:
+        elif kind == _FALSE_COMPLAINTS:
             answer = honest_answer.model_copy(update={"shares": dict.fromkeys(honest_answer.shares)})
-        data = b"no answer at all" if "rubbish" in kind else answer.to_bytes()
-        if not ("late" in kind or "complains" in kind):
+        data = b"no answer at all" if kind == _MALFORMED_ANSWER else answer.to_bytes()
+        if kind not in (_LATE_ANSWER, _FALSE_COMPLAINTS):
             self.lies.add(sha256(data))
         self._world.others.upload(str(keys.UnmaskAnswer(self._name, client, round_)), data)
 
     def _ask_again(self, client: str, round_: int, kind: str) -> None:
         world = self._world
-        note = str(keys.Unmasked(self._name, round_))
-        answer = str(keys.UnmaskAnswer(self._name, client, round_))
-        if world.states[client].has(note):
-            world.states[client].lose(note)  # the ledger still records the cohort
+        cohort_note_key = str(keys.Unmasked(self._name, round_))
+        answer_key = str(keys.UnmaskAnswer(self._name, client, round_))
+        if world.states[client].has(cohort_note_key):
+            world.states[client].lose(cohort_note_key)  # the ledger still records the cohort
         if kind == SMALLER_FIRST:
             world.others.restore(str(keys.UnmaskRequest(self._name, client, round_)))
         else:
             self._forge_request(client, round_, all_but=client)
-        world.parent.lose(answer)
-        world.act(f"{answer} is put back", _RESTORED_AFTER, partial(world.others.restore, answer))
+        world.parent.lose(answer_key)
+        world.act(f"{answer_key} is restored", _RESTORED_AFTER, partial(world.others.restore, answer_key))
         if client in world.inboxes:
             ticket = str(keys.UnmaskTicket(self._name, round_))
             world.deliver(ObjectCreated(f"inbox of {client}", ticket, f"{ticket} again"), 0.0)
@@ -144,4 +149,4 @@ class Liars:
         members = tuple(member for member in request.members if member.client != all_but)
         self.asked_twice.add((client, round_))
         self._world.parent.replace(key, request.model_copy(update={"members": members}).to_bytes())
-        self._world.act(f"{key} is put back", _RESTORED_AFTER, partial(self._world.others.restore, key))
+        self._world.act(f"{key} is restored", _RESTORED_AFTER, partial(self._world.others.restore, key))

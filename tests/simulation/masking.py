@@ -33,10 +33,10 @@ class Masked:
     """The plaintext of a masked update.
 
     Attributes:
-        at: the step in which it was masked.
+        at: the scheduler step in which the update was masked.
         difference: the change of the weights, including any noise.
         steps: the difference times the client's weight, in fixed-point steps, by tensor.
-        by_hand: whether another tool made it.
+        by_hand: whether the update comes from another tool, and not from the client's functions.
     """
 
     client: str
@@ -73,7 +73,7 @@ class Masking:
             yield
 
     def party(self, client: str, round_: int, model_sha256: str) -> Party:
-        """Return a client as its functions see it."""
+        """Return the `Party` that the client's own functions use in this round."""
         return Party(self._settings, client, key_of(client), Binding(self._settings.sha256, round_, model_sha256))
 
     def upload(self, client: str, round_: int, model: bytes, difference: Difference) -> bytes:
@@ -99,7 +99,7 @@ class Masking:
         self.plaintexts[sha256(update).hexdigest()] = replace(plaintext, steps=shifted_steps)
         return update
 
-    def same_words(self, data: bytes, other: bytes) -> bytes:
+    def record_same_plaintext(self, data: bytes, other: bytes) -> bytes:
         """Record that `other` has the same plaintext as `data`, and return `other`."""
         self.plaintexts[sha256(other).hexdigest()] = self.plaintexts[sha256(data).hexdigest()]
         return other
@@ -155,7 +155,7 @@ class Seal:
         return proof.ljust(SEAL_BYTES, b"\0") + row
 
     def decrypt(self, sealed: bytes, key: X25519PrivateKey, info: bytes) -> bytes:
-        """Return the row; raises InvalidTag if it is for another key or purpose."""
+        """Return the sealed row. Raise InvalidTag if it was sealed for another key or context."""
         row = sealed[SEAL_BYTES:]
         if self.encrypt(row, key.public_key(), info) != sealed:
             raise InvalidTag

@@ -28,7 +28,7 @@ class Mutant:
     """One way of breaking the code.
 
     Attributes:
-        name: what it gets wrong.
+        name: a description of the bug.
     """
 
     name: str
@@ -36,9 +36,9 @@ class Mutant:
 
     @contextmanager
     def applied(self) -> Iterator[None]:
-        """Run the broken code within the context; raises StaleMutant."""
-        places = dict.fromkeys(edit.where for edit in self.edits)
-        broken = [(_find_function(where), _compile_mutated(where, self.edits)) for where in places]
+        """Run the broken code within the context. Raise StaleMutant if an edit no longer matches the source."""
+        function_paths = dict.fromkeys(edit.where for edit in self.edits)
+        broken = [(_find_function(where), _compile_mutated(where, self.edits)) for where in function_paths]
         originals = [function.__code__ for function, _ in broken]
         for function, code in broken:
             function.__code__ = code
@@ -105,32 +105,32 @@ made = masks(full_difference, model, metadata)
             account.charge(sha256(model))
         return made"""
 
-_MASKED = (
+_SECURE_AGGREGATION_MUTANTS = (
     _mutant(
-        "a second cohort answered",
+        "a client reveals shares for a second cohort",
         (f"{_UNMASK}:answer", "!= decision:", "is None:"),
         (f"{_LEDGER}.note_unmasked", "if recorded != cohort_sha256:", "if False:"),
     ),
     _mutant(
-        "a share given of the own mask of an absent client, for a cohort that has grown",
+        "a client answers again for a larger cohort, which exposes the added client's self mask",
         (f"{_UNMASK}:answer", "!= decision:", "!= decision and len(request.members) < len(settings.roster):"),
         (f"{_LEDGER}.note_unmasked", "if recorded != cohort_sha256:", "if False:"),
     ),
     _mutant(
-        "a share given of the mask of a pair inside the cohort",
+        "a client reveals shares of the pairwise masks between cohort members",
         ("fedbucket.client.masking.answer:_reveal_shares", "for client in absent_clients}", "for client in roster}"),
     ),
     _mutant(
-        "a lost note of the cohort taken for none, though the account has it",
+        "a client that lost its cohort note ignores the cohort in its ledger",
         (f"{_LEDGER}.note_unmasked", "if recorded != cohort_sha256:", "if False:"),
     ),
     _mutant(
-        "a pad reused at a tensor's start",
+        "the mask stream restarts for each tensor",
         (_STREAM, "size = len(_ZEROS) // words.itemsize", "size = 3  # the first tensor has so many"),
         (_STREAM, "stream.update_into(_ZEROS[", "Cipher(AES256(key), CTR(bytes(16))).encryptor().update_into(_ZEROS["),
     ),
     _mutant(
-        "the mask of a pair reused across rounds",
+        "pairwise masks are reused across rounds",
         (
             "fedbucket.protocol.masking.binding:Binding.pair_secret",
             "self._derive(",
@@ -138,7 +138,7 @@ _MASKED = (
         ),
     ),
     _mutant(
-        "charge after masking",
+        "a round is charged after masking",
         (
             "fedbucket.client.update:update_file",
             "account.charge(sha256(model))",
@@ -149,7 +149,7 @@ _MASKED = (
         ("fedbucket.client.update:update_file", "return masks(full_difference, model, metadata)", _LATE_CHARGE),
     ),
     _mutant(
-        "shares given before it is noted for which cohort",
+        "shares are revealed before the cohort is recorded",
         (
             f"{_CLIENT}:unmask",
             "    shares = answer(client, parent, agreement, settings, request)\n"
@@ -162,15 +162,15 @@ _MASKED = (
         ),
     ),
     _mutant(
-        "the hash of a share unchecked",
+        "shares are not checked against their commitments",
         (f"{_SHARES}.accepts", "shares is None or self._match_commitments(dealer, point, shares)", "True"),
     ),
     _mutant(
-        "an outcome before t clients have answered",
+        "unmasking is decided with one answer too few",
         (f"{_SHARES}.lacking", "threshold(self.settings) - count", "threshold(self.settings) - 1 - count"),
     ),
     _mutant(
-        "only members asked for their shares",
+        "only cohort members are asked for their shares",
         (
             "fedbucket.aggregator.unmasking:send_requests",
             "for client in settings.roster}",
@@ -184,19 +184,19 @@ _MASKED = (
     ),
 )
 
-_CACHE_STATE = "vars(self._cache)"  # outlasts a step
-_STALE = (
+_CACHE_STATE = "vars(self._cache)"  # a dictionary in which a mutant can keep values from one step to the next
+_STALE_CACHE_MUTANTS = (
     _mutant(
-        "absence cached within a step",
+        "an object's absence is cached within a step",
         (f"{_VIEW}.stat", "    try:", "    if key in vars(self):\n        raise NotFound(key)\n    try:"),
         (f"{_VIEW}.stat", "self._confirmed.pop(key, None)", "vars(self)[key] = None"),
     ),
     _mutant(
-        "the store's clock cached",
+        "the store's clock is cached",
         (f"{_VIEW}.stat", "return info", f"return {_CACHE_STATE}.setdefault(self.url + key + info.version, info)"),
     ),
     _mutant(
-        "the listing of the models cached within a step",
+        "the listing of the models is cached within a step",
         (
             f"{_VIEW}.list",
             "self.inner.list(prefix)",
@@ -204,30 +204,30 @@ _STALE = (
         ),
     ),
     _mutant(
-        "content cached without its version",
+        "content is cached without its version",
         (f"{_VIEW}._find_head", "address = (self.url, key, version)", "address = (self.url, key)"),
     ),
     _mutant(
-        "a version of an earlier step taken for the current one",
+        "an object's version is cached across steps",
         (f"{_VIEW}.__init__", "dict[str, ObjectInfo] = {}", f"dict = {_CACHE_STATE}.setdefault(self.url, {{}})"),
     ),
     _mutant(
-        "a charge against the ledger as it was last seen",
+        "a charge relies on a stale copy of the ledger",
         (f"{_ACCOUNT}.charge", "self._check_fresh_history()", "pass"),
     ),
     _mutant(
-        "shares revealed against the ledger as it was last seen",
+        "unmasking relies on a stale copy of the ledger",
         ("fedbucket.client.ledger.releases:snapshot_checked_ledgers", "snapshot.refresh()", "pass"),
     ),
 )
 
 MUTANTS = (
     _mutant(
-        "create-only condition dropped",
+        "create overwrites existing objects",
         ("fedbucket.protocol.stores.memory:MemoryStore.create", "if check_key(key) in self._objects:", "if False:"),
     ),
     _mutant(
-        "aggregate before freezing",
+        "the cohort is averaged before it is frozen",
         (
             f"{_PARENT}:_freeze",
             "    return freeze_record(",
@@ -235,7 +235,7 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "list again after freezing",
+        "receipts are listed again after the cohort is frozen",
         (
             f"{_PARENT}:aggregate",
             "cohort = frozen.record",
@@ -246,7 +246,7 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "cohort unsorted",
+        "the cohort is not sorted by client",
         (
             _CLOSE,
             "[receipts[client].update for client in accepted]",
@@ -254,7 +254,7 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "time in the output",
+        "the model contains a timestamp",
         (
             "fedbucket.aggregator.next_model:_metadata",
             "return metadata",
@@ -262,11 +262,11 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "commit before summary",
+        "the model is committed before its summary",
         (_COMMIT, _SUMMARY, "            pass\n" + textwrap.indent(textwrap.dedent(_SUMMARY), " " * 8)),
     ),
     _mutant(
-        "version pin forgotten",
+        "updates are read without their pinned version",
         (
             "fedbucket.aggregator.next_model:open_member",
             "open_weights(store, member.key, member.version, alike=alike)",
@@ -274,11 +274,11 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "the drawn bytes uploaded in place of those read back",
+        "a client uploads newly drawn noise instead of its stored release",
         (f"{_RELEASE}:_store_release", "client.state.read(str(release), limit=ANY_SIZE)", "data"),
     ),
     _mutant(
-        'budget checked before "already released"',
+        "the budget is checked again for a round that is already paid for",
         (
             f"{_LEDGER}._plan_charge",
             "    charge_sha256 =",
@@ -286,7 +286,7 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "two trains of consecutive rounds that read one ledger and both charge",
+        "after a ledger collision, the entry is appended without new checks",
         (
             f"{_LEDGER}._append",
             _CREATE,
@@ -305,15 +305,15 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "a ledger collision taken for success",
+        "a ledger collision is treated as success",
         (f"{_LEDGER}._append", _CREATE, f"{_CREATE}        return {_DIGEST % 'entry.to_bytes()'}\n"),
     ),
     _mutant(
-        "the digest of a release not chained",
+        "the ledger does not record a release's digest",
         (f"{_RELEASE}:compute_release", "account.record_release(release, data)", "pass"),
     ),
     _mutant(
-        "a release chained after it has left",
+        "the ledger records a release after its upload",
         (f"{_RELEASE}:compute_release", "account.record_release(release, data)", "pass"),
         (
             f"{_CLIENT}:train",
@@ -325,16 +325,16 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "a lost release drawn again",
+        "a lost release is recomputed with new noise",
         (f"{_ACCOUNT}._check_history", "refuse_second_release(", "(lambda *_: None)("),
         (f"{_LEDGER}.note_released", "if recorded != sha256:", "if False:"),
     ),
     _mutant(
-        "private state that was set back not held against what was uploaded",
+        "the ledger is not compared with the uploads, so a rollback goes unnoticed",
         (f"{_ACCOUNT}.check", "list_upload_witnesses(", "(lambda *_: [])("),
     ),
     _mutant(
-        "charge after upload",
+        "a round is charged after the upload",
         (
             "fedbucket.client.update:update_file",
             "account.charge(sha256(model))",
@@ -352,11 +352,11 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "train on an old model",
+        "a client trains for a closed round",
         (f"{_CLIENT}:train", "if not is_round_open(client, parent, settings, round_):", "if False:"),
     ),
     _mutant(
-        "train from the model before",
+        "a client trains from the previous round's model",
         (
             f"{_RELEASE}:_read_model",
             "model = parent.read(key, limit=ANY_SIZE)",
@@ -365,7 +365,7 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "charge for a round that closed meanwhile",
+        "a round that closed during training is charged",
         (
             f"{_RELEASE}:_Training.require_still_valid",
             "if not is_round_open(self.client, self.parent, self.settings, self.round):",
@@ -373,7 +373,7 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "train though the round did not ask",
+        "a client trains although it was not sampled",
         (
             "fedbucket.client.round_status:is_round_open",
             "if client.settings.id not in participants(parent, settings, round_):",
@@ -381,15 +381,15 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "train in spite of an answer by another tool",
+        "a client trains although another tool has answered",
         (f"{_CLIENT}:train", " and not has_answered(client, parent, federation, round_, is_likely=False):", ":"),
     ),
     _mutant(
-        "no attempt marker",
+        "no attempt marker is written",
         ("fedbucket.client.attempts:attempting", "    begin_attempt(state, federation, round_)\n", ""),
     ),
     _mutant(
-        "rejection without a receipt",
+        "a rejected update gets no receipt",
         (
             f"{_PARENT}:record",
             "    with suppress(AlreadyExists):",
@@ -397,15 +397,15 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "a void round that does not pass its model on",
+        "a void round writes no next model",
         (f"{_PARENT}:aggregate", "if must_aggregate:", "if must_aggregate and not cohort.void:"),
     ),
     _mutant(
-        "void rounds without an end",
+        "consecutive void rounds never end the run",
         ("fedbucket.aggregator.summary:_find_ending", "if void_rounds >= VOID_ROUNDS:", "if False:"),
     ),
     _mutant(
-        "withdrawal ignored",
+        "a withdrawal is ignored",
         (
             f"{_PARENT}:record",
             "    settings = read_settings",
@@ -413,11 +413,11 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "withdrawal taken for absence",
+        "a withdrawal is treated as an absence",
         (_CLOSE, "if client not in receipts]", "if client not in receipts or receipts[client].outcome == 'withdrawn']"),
     ),
     _mutant(
-        "loser of the race never retried",
+        "a task that finds the cohort already frozen always gives up",
         (
             f"{_PARENT}:_freeze",
             "        return frozen\n",
@@ -425,19 +425,19 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "abandoned cohort never taken up",
+        "no other task completes an abandoned cohort",
         (_FALLS_TO, " or not self.is_younger_than(time_limit)", ""),
     ),
     _mutant(
-        "sweep of the parent absent",
+        "the parent's sweep does nothing",
         (f"{_PARENT}:sweep", "    failures: list", "    federations = []\n    failures: list"),
     ),
     _mutant(
-        "sweep of the client absent",
+        "the client's sweep does nothing",
         (f"{_CLIENT}:sweep_federation", "if newest is None:", "if True:"),
     ),
     _mutant(
-        "sweep doubling what is under way for ever",
+        "one expired attempt makes every sweep repeat a running attempt",
         (
             "fedbucket.client.attempts:is_attempt_running",
             "if not any(info.is_younger_than(time_limit) for info in signs_of_life):",
@@ -445,33 +445,33 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        "aggregation doubled by whoever lost the race",
+        "the loser of the race aggregates too",
         (_FALLS_TO, "not self.is_younger_than(time_limit)", "True"),
     ),
     _mutant(
-        "deadline by the function's clock",
+        "the deadline uses the function's clock instead of the store's",
         (
             f"{_PARENT}:_choose_cohort",
             "else model_info.age",
             "else __import__('time').time() - model_info.created",
         ),
     ),
-    _mutant("quorum off by one: more than it", (_CLOSE, "len(accepted) >= quorum", "len(accepted) > quorum")),
+    _mutant("the quorum is one too high", (_CLOSE, "len(accepted) >= quorum", "len(accepted) > quorum")),
     _mutant(
-        "quorum off by one: less than it",
+        "the quorum is one too low",
         (_CLOSE, "len(accepted) >= quorum", "len(accepted) >= quorum - 1 and len(accepted) + len(absent) >= quorum"),
     ),
     _mutant(
-        "a cohort below quorum when all have answered",
+        "the quorum is ignored once all clients have answered",
         (_CLOSE, "len(accepted) >= quorum", "len(accepted) >= quorum or (not absent and age < settings.longest_wait)"),
         (_CLOSE, "is_quorum_unreachable or ", ""),
     ),
     _mutant(
-        "a round opened after the final model",
+        "a round is opened after the final model",
         (f"{_PARENT}:publish", "model, round_)\n        return\n", "model, round_)\n"),
     ),
     _mutant(
-        "a receipt overwritten in effect by a second answer",
+        "a later withdrawal overrides a receipt",
         (
             f"{_PARENT}:_read_receipts",
             "return {",
@@ -482,7 +482,7 @@ MUTANTS = (
         (f"{_PARENT}:_read_receipts", "listing.items()}", "listing.items()}.items()}"),
     ),
     _mutant(
-        "publish stopping at the first failing inbox",
+        "publishing stops at the first failing inbox",
         (
             f"{_PARENT}:publish",
             "            ticket = make_ticket(",
@@ -490,12 +490,12 @@ MUTANTS = (
         ),
     ),
     _mutant(
-        '"already there" taken for success though the bytes differ',
+        "an existing object with different bytes counts as a successful write",
         ("fedbucket.protocol.stores:put", "if store.read(key, limit=max(READ_LIMIT, len(data))) != data:", "if False:"),
         ("fedbucket.aggregator.tickets:send_ticket", "!= data:", "!= data and False:"),
     ),
     _mutant(
-        "a receipt for somebody who is not on the roster",
+        "a client that is not on the roster gets a receipt",
         (
             f"{_PARENT}:record",
             '        log.warning("%s: %s is not on the roster", key, key.client)\n        return\n',
@@ -505,13 +505,13 @@ MUTANTS = (
         (f"{_PARENT}:_list_receipts", " if key.client in roster}", "}"),
     ),
     _mutant(
-        "a ticket that tells of another round",
+        "a ticket reports the outcome of the wrong round",
         (
             f"{_PARENT}:publish",
             "previous_summary = read_summary(parent.store, federation, round_ - 1)",
             "previous_summary = read_summary(parent.store, federation, max(0, round_ - 2))",
         ),
     ),
-    *_MASKED,
-    *_STALE,
+    *_SECURE_AGGREGATION_MUTANTS,
+    *_STALE_CACHE_MUTANTS,
 )

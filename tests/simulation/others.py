@@ -15,15 +15,16 @@ from fedbucket.protocol.records import Outcome, Receipt
 from fedbucket.protocol.weights import layout
 from tests.simulation import answers
 from tests.simulation.accidents import Accidents
-from tests.simulation.liars import DEALERS, SPOILED, Liars, corrupt_shares
+from tests.simulation.liars import OVERSIZED, UPLOAD_FAULTS, Liars, corrupt_shares
 from tests.simulation.scenario import budget_of
 from tests.support.federations.arithmetic import difference
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-_STRANGER = "zinnia"  # on no roster
-_RESTORED_AFTER = 60.0  # seconds until an operator has noticed
+_STRANGER = "zinnia"  # a client that is not on the roster
+_RESTORED_AFTER = 60.0  # seconds until an operator repairs the damage
+_TAMPERED_AFTER = 9  # seconds after an object's creation
 
 
 class Others:
@@ -31,14 +32,14 @@ class Others:
 
     Attributes:
         by_hand: each (client, round) for which another tool answered, or tried to.
-        foreign_tickets: each (client, round) for which the inbox held a foreign ticket.
+        forged_tickets: each (client, round) for which the inbox held a ticket that the parent did not write.
         accidents: damage to the clients' private state.
         liars: Byzantine behaviour in secure aggregation.
     """
 
     def __init__(self, world: World) -> None:
         self.by_hand: set[tuple[str, int]] = set()
-        self.foreign_tickets: set[tuple[str, int]] = set()
+        self.forged_tickets: set[tuple[str, int]] = set()
         self.accidents = Accidents(world)
         self.liars = Liars(world)
         self._world = world
@@ -50,27 +51,27 @@ class Others:
             case keys.Model(_, round_):
                 self._answer_by_hand(round_)
             case keys.Answer(_, client, round_, False) if client != _STRANGER:
-                self._have_an_accident(str(key), f"update of {client} in round {round_}")
+                self._draw_tampering(str(key), f"update of {client} in round {round_}")
                 self.accidents.interfere(client, round_)
             case keys.UnmaskRequest(_, client, round_):
                 self.liars.draw_bad_answer(client, round_)
                 self.liars.draw_forged_request(client, round_)
             case keys.UnmaskAnswer(_, client, round_):
-                self._have_an_accident(str(key), f"shares that {client} gave in round {round_}")
+                self._draw_tampering(str(key), f"unmasking answer of {client} in round {round_}")
                 self.liars.ask_again(client, round_)
             case keys.Attempt(_, round_, number) if self._world.scenario.private:
                 self._spend_elsewhere(bucket.removeprefix("state of "), round_, number)
 
     def plant_tickets(self) -> None:
-        """Put foreign tickets into some inboxes."""
+        """Put forged tickets, which name a wrong model digest, into some inboxes."""
         world = self._world
         for client, inbox in world.inboxes.items():
-            name = f"somebody else's ticket in the inbox of {client}"
+            name = f"a forged ticket in the inbox of {client}"
             planted = world.choices.departure(name, world.scenario.tampering, ("for round 0", "for round 1"))
             if planted is not None:
                 round_ = int(planted[-1])
-                self.foreign_tickets.add((client, round_))
-                inbox.create(str(keys.Ticket(self._name, round_)), answers.other_ticket(world.settings, round_))
+                self.forged_tickets.add((client, round_))
+                inbox.create(str(keys.Ticket(self._name, round_)), answers.forge_ticket(world.settings, round_))
 
     def restore_all(self) -> None:
         """Repair every accident."""
@@ -80,7 +81,7 @@ class Others:
             self.accidents.restore(client)
 
     def lacks_updates(self, client: str) -> bool:
-        """Return whether the parent has lost an update of the client, or has another in its place."""
+        """Return whether one of the client's uploads is currently missing from the parent bucket, or replaced."""
         parent = self._world.parent
         client_keys = [key for key in parent.tampered if f"/{client}/" in key]
         return any(not parent.has(key) or parent.read(key) != parent.bytes_of(key) for key in client_keys)
@@ -96,26 +97,28 @@ class Others:
             is_masked = world.scenario.masked and client != _STRANGER
             kinds = answers.KINDS
             if is_masked:
-                kinds += DEALERS
+                kinds += UPLOAD_FAULTS
             kind = world.choices.departure(f"{client} in round {round_}", world.scenario.behaviour, kinds)
             if kind is not None:
                 self.by_hand.add((client, round_))
-                masked_update = self._masked(client, round_, model, kind) if is_masked else None
+                masked_update = self._make_masked_update(client, round_, model, kind) if is_masked else None
                 for delay, withdrawn, data in answers.files(world.settings, client, round_, model, kind, masked_update):
                     key = str(keys.Answer(self._name, client, round_, withdrawn))
-                    world.act(f"{client} answers round {round_} by hand", delay, partial(self.upload, key, data))
+                    world.act(
+                        f"{client} answers round {round_} with another tool", delay, partial(self.upload, key, data)
+                    )
 
-    def _masked(self, client: str, round_: int, model: bytes, kind: str) -> bytes:
+    def _make_masked_update(self, client: str, round_: int, model: bytes, kind: str) -> bytes:
         masking = self._world.masking
         learned = difference(layout.load(model), f"{client} by hand", round_)
-        size = 100 if kind == SPOILED else 0.1  # a clipped update has a norm of at most 1
-        update = masking.upload(client, round_, model, {name: size * array for name, array in learned.items()})
+        scale = 100 if kind == OVERSIZED else 0.1  # a clipped update has a norm of at most 1
+        update = masking.upload(client, round_, model, {name: scale * array for name, array in learned.items()})
         if kind.startswith("deals"):
             return corrupt_shares(masking, client, round_, sha256(model), update, kind)
         return update
 
     def upload(self, key: str, data: bytes) -> None:
-        """Create an object in the parent bucket, unless it is there."""
+        """Create an object in the parent bucket, unless its key already exists."""
         with suppress(AlreadyExists):
             self._world.parent.create(key, data)
 
@@ -123,7 +126,7 @@ class Others:
         """Let another federation charge the same data set's ledger while the client trains."""
         world = self._world
         name = f"another federation charges {client} during attempt {attempt} at round {round_}"
-        if world.choices.departure(name, world.scenario.spending, ("a little",)) is None:
+        if world.choices.departure(name, world.scenario.spending, ("a small charge",)) is None:
             return
         ledger = Ledger(world.faults.watch(world.states[client]), "data")
         spending = Spending("meadow", "e" * 64, round_, "test", (GaussianRelease(50.0),))
@@ -136,12 +139,12 @@ class Others:
 
         world.begin(name, "", charge, world.note, world.scenario.duration)
 
-    def _have_an_accident(self, key: str, name: str) -> None:
+    def _draw_tampering(self, key: str, name: str) -> None:
         """Draw whether an object is replaced or lost, although no party has permission to do either."""
         world = self._world
         accident = world.choices.departure(name, world.scenario.tampering, ("replaced at once", "replaced", "lost"))
         if accident is not None:
-            delay = 0 if "once" in accident else 9
+            delay = 0 if accident == "replaced at once" else _TAMPERED_AFTER
             world.act(f"the {name} is {accident}", delay, partial(self._tamper, key, lost=accident == "lost"))
 
     def _tamper(self, key: str, lost: bool) -> None:
@@ -149,7 +152,7 @@ class Others:
         update = keys.parse(key)
         assert isinstance(update, keys.Answer | keys.UnmaskAnswer)
         # A client that loses its release, its ledger entry and its upload together cannot detect the loss.
-        if self._world.faults.quiet or not parent.has(key) or self.accidents.is_set_back(update.client):
+        if self._world.faults.quiet or not parent.has(key) or self.accidents.is_rolled_back(update.client):
             return
         if lost:
             parent.lose(key)

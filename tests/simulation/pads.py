@@ -1,8 +1,9 @@
 """Detect the reuse of any part of a mask.
 
 The other laws cannot detect reuse, because the masks still cancel. This check takes the view of the parent bucket's
-owner, who sees each masked update and can remove the masks whose shares were revealed. Two windows of words under the
-same mask differ only by their plaintexts, and are therefore unusually close.
+owner, who sees each masked update and can remove the masks whose shares were revealed. A masked update is an array of
+integers (words), and a window is a run of consecutive words. Two windows under the same mask differ only by their
+plaintexts, and are therefore unusually close.
 """
 
 from collections.abc import Iterator
@@ -20,7 +21,8 @@ from tests.simulation.unmasking import outcome
 from tests.simulation.world import World
 
 _WINDOW = 3  # words: the size of the smaller of the model's two tensors
-_SPARE_BITS = 15  # a plaintext is this much shorter than a word. Two random windows are as close once in 2⁴²
+# A plaintext has this many bits fewer than a word. Two random windows are that close with probability 2⁻⁴².
+_SPARE_BITS = 15
 
 
 def check(world: World, cohorts: list[Cohort]) -> None:
@@ -33,7 +35,7 @@ def check(world: World, cohorts: list[Cohort]) -> None:
     gaps = (windows[1:] - windows[:-1]).view(fixed_point_of(world.settings).signed)
     closest = np.abs(gaps.astype(np.float64)).max(axis=1).min()
     if closest < 2.0 ** (8 * windows.itemsize - _SPARE_BITS):
-        raise Violation("no stretch of a mask covers two things", f"two stretches differ by {closest:g} at most")
+        raise Violation("no part of a mask is reused", f"two windows differ by {closest:g} at most")
 
 
 def _visible_words(world: World, cohort: Cohort) -> Iterator[NDArray[Any]]:

@@ -11,7 +11,7 @@ from fedbucket.protocol import keys
 from fedbucket.protocol.errors import FedbucketError
 from fedbucket.protocol.weights import layout
 from tests.simulation.buckets import Creation
-from tests.simulation.duties import marks_of_training
+from tests.simulation.duties import training_marker_prefixes
 from tests.simulation.price import epsilon_of
 from tests.simulation.scenario import budget_of
 from tests.simulation.scheduler import Violation
@@ -30,14 +30,16 @@ def check(world: World, client: str) -> None:
 
 
 def _ledger_was_listed_afresh(world: World, client: str) -> None:
-    """A call appends to the ledger only after it has listed it, and after its training if it trains."""
+    """A task must list the ledger before appending to it. A task that trains must list it after the training."""
     state = world.states[client]
     trained_until = {learning.task.name: learning.ended for learning in world.learned}
     for entry in state.attempts:
         if entry.event_id and entry.key.startswith(keys.LEDGERS):
             steps = state.listed.get((entry.by, keys.LEDGERS), [])
             if not any(trained_until.get(entry.by, 0) <= step <= entry.step for step in steps):
-                raise Violation("a ledger is listed afresh", f"{entry.by} wrote {entry.key} without a listing")
+                raise Violation(
+                    "a task lists the ledger before appending", f"{entry.by} wrote {entry.key} without a listing"
+                )
 
 
 def _one_release_per_round(world: World, client: str, round_: int) -> None:
@@ -47,7 +49,7 @@ def _one_release_per_round(world: World, client: str, round_: int) -> None:
     release_keys = [keys.Release(name, round_, withdrawn) for withdrawn in (False, True)]
     releases = [key for key in release_keys if str(key) in state.first]
     if len(releases) > 1:
-        raise Violation("one release a client and round", f"{client} released and withdrew from round {round_}")
+        raise Violation("one release per client and round", f"{client} released and withdrew from round {round_}")
     uploads = _uploads(world, client, round_)
     if world.scenario.masked:
         for upload in uploads:
@@ -55,17 +57,18 @@ def _one_release_per_round(world: World, client: str, round_: int) -> None:
         if not world.scenario.private and state.tampered & set(map(str, releases)):
             return  # without a ledger a lost release goes unnoticed, and its replacement has fresh masks
     if len({upload.sha256 for upload in uploads}) > 1:
-        raise Violation("one release a client and round", f"{client} uploaded different bytes for round {round_}")
+        raise Violation("one release per client and round", f"{client} uploaded different bytes for round {round_}")
     for upload in uploads:
         if not releases or not state.had(releases[0], upload.step - 1) or state.bytes_of(releases[0]) != upload.data:
             raise Violation(
-                "what is uploaded was kept", f"{upload.by} uploaded {upload.key}, which {client} did not keep"
+                "a release is stored before it is uploaded",
+                f"{upload.by} uploaded {upload.key}, which {client} had not stored",
             )
         if not world.scenario.private and not world.scenario.masked:
             weights = trained(layout.load(world.parent.bytes_of(keys.Model(name, round_))), client, round_)
             uploaded_weights = layout.load(upload.data)
             if any(np.any(uploaded_weights[tensor] != weights[tensor]) for tensor in weights):
-                raise Violation("an update is what was learned", f"{upload.key} is not")
+                raise Violation("an update equals the result of training", f"{upload.key} differs")
 
 
 def _upload_is_masked(world: World, upload: Creation) -> None:
@@ -74,15 +77,15 @@ def _upload_is_masked(world: World, upload: Creation) -> None:
         return
     masked = world.masking.plaintexts.get(upload.sha256)
     if masked is None:
-        raise Violation("what leaves is masked", f"{upload.key} is not")
+        raise Violation("every uploaded update is masked", f"{upload.key} is not masked")
     model = world.parent.bytes_of(keys.Model(world.settings.name, masked.round))
     learned = difference(layout.load(model), masked.client, masked.round)
     if not world.scenario.private and any(np.any(masked.difference[name] != learned[name]) for name in learned):
-        raise Violation("an update is what was learned", f"{upload.key} is not")
+        raise Violation("an update equals the result of training", f"{upload.key} differs")
 
 
 def _uploads(world: World, client: str, round_: int) -> list[Creation]:
-    """Return all that the client's functions tried to upload for a round."""
+    """Return every upload that the client's functions attempted for a round, successful or not."""
     answer_keys = [str(keys.Answer(world.settings.name, client, round_, withdrawn)) for withdrawn in (False, True)]
     return [upload for upload in world.parent.attempts if upload.key in answer_keys and upload.event_id]
 
@@ -97,26 +100,28 @@ def _training_was_due(world: World, client: str) -> None:
         task = learning.task
         round_ = learning.round
         if parent.had(keys.Model(name, round_ + 1), task.began - 1):
-            raise Violation("only the newest model is trained on", f"{task.name} trained for round {round_}")
+            raise Violation("a client trains only the newest model", f"{task.name} trained for round {round_}")
         for answer in (keys.Answer(name, client, round_), keys.Answer(name, client, round_, withdrawn=True)):
             if parent.had(answer, task.began - 1) and str(answer) not in parent.tampered:
-                raise Violation("what is answered is not trained for", f"{task.name} trained for round {round_}")
+                raise Violation(
+                    "a client does not train for an answered round", f"{task.name} trained for round {round_}"
+                )
         if task.event_id.startswith("timer:") and _is_under_way(world, learning):
-            raise Violation("a sweep does not double what is under way", f"{task.name} trained for round {round_}")
+            raise Violation("a sweep does not repeat a running attempt", f"{task.name} trained for round {round_}")
 
 
 def _is_under_way(world: World, learning: Learning) -> bool:
     """Return whether an earlier attempt was still within its time limit when this training started."""
-    began = learning.task.began
+    start_step = learning.task.began
     state = world.states[learning.client]
-    marks = [key for key in state.first if key.startswith(marks_of_training(world, learning.round))]
-    ages = [state.age(key, learning.began_at) for key in marks if state.had(key, began - 1)]
-    trainings = [
+    marker_keys = [key for key in state.first if key.startswith(training_marker_prefixes(world, learning.round))]
+    marker_ages = [state.age(key, learning.began_at) for key in marker_keys if state.had(key, start_step - 1)]
+    training_ages = [
         learning.began_at - other.task.began_at
         for other in world.learned
-        if (other.client, other.round) == (learning.client, learning.round) and other.began < began
+        if (other.client, other.round) == (learning.client, learning.round) and other.began < start_step
     ]
-    return min(ages + trainings, default=TIME_LIMIT) < TIME_LIMIT
+    return min(marker_ages + training_ages, default=TIME_LIMIT) < TIME_LIMIT
 
 
 def _ledger_is_correct(world: World, client: str) -> None:
@@ -124,10 +129,10 @@ def _ledger_is_correct(world: World, client: str) -> None:
     state = world.states[client]
     budget = budget_of(world.scenario, client)
     try:
-        account = Ledger(state, "data").chain()
+        chain = Ledger(state, "data").chain()
     except FedbucketError as error:
-        raise Violation("an account is a whole chain", f"{client}: {error}") from error
-    charges = list(account.charges.values())
+        raise Violation("a ledger is an unbroken hash chain", f"{client}: {error}") from error
+    charges = list(chain.charges.values())
     paid_rounds = [charge.round for charge in charges if charge.settings_sha256 == world.settings.sha256]
     if len(paid_rounds) != len(set(paid_rounds)):
         raise Violation("a round is paid for once", f"{client} paid for rounds {paid_rounds}")
@@ -136,23 +141,25 @@ def _ledger_is_correct(world: World, client: str) -> None:
     if spent > budget.epsilon * (1 + 1e-9):
         raise Violation("no budget is exceeded", f"{client} spent ε = {spent} of {budget.epsilon}, {budget.unit}")
     entries = {creation.sha256: creation for key, creation in state.first.items() if key.startswith(keys.LEDGERS)}
-    for digest, charge in account.charges.items():
+    for digest, charge in chain.charges.items():
         if charge.federation != "meadow":
             _charge_was_due(world, client, charge.round, entries[digest])
-    _releases_match_ledger(world, client, account, entries, paid_rounds)
+    _releases_match_ledger(world, client, chain, entries, paid_rounds)
 
 
 def _releases_match_ledger(
-    world: World, client: str, account: Chain, entries: dict[str, Creation], paid_rounds: list[int]
+    world: World, client: str, chain: Chain, entries: dict[str, Creation], paid_rounds: list[int]
 ) -> None:
     state = world.states[client]
     for key, creation in state.first.items():
         match keys.parse(key):
             case keys.Release(_, round_, True):
-                before = [charge for digest, charge in account.charges.items() if entries[digest].step < creation.step]
-                _withdrawal_was_due(world, client, creation, before, round_ in paid_rounds)
+                earlier_charges = [
+                    charge for digest, charge in chain.charges.items() if entries[digest].step < creation.step
+                ]
+                _withdrawal_was_due(world, client, creation, earlier_charges, round_ in paid_rounds)
             case keys.Release(_, round_, False):
-                _release_is_paid(world, round_, creation, account, entries)
+                _release_is_paid(world, round_, creation, chain, entries)
     for round_ in range(world.settings.rounds):
         _release_is_noted(world, client, round_, entries)
 
@@ -169,23 +176,25 @@ def _charge_was_due(world: World, client: str, round_: int, entry: Creation) -> 
     """A charge follows training, in a round that was still open when the training ended."""
     ended = [learning.ended for learning in world.learned if learning.task.name == entry.by]
     if not ended:
-        raise Violation("privacy is spent on what was learned", f"{entry.by} charged round {round_} of {client}")
+        raise Violation("a charge follows completed training", f"{entry.by} charged round {round_} of {client}")
     if world.parent.had(keys.Model(world.settings.name, round_ + 1), ended[0] - 1):
         raise Violation("no privacy is spent on a round that has closed", f"{entry.by} charged round {round_}")
 
 
-def _withdrawal_was_due(world: World, client: str, release: Creation, before: list[Charge], paid: bool) -> None:
-    """A client withdraws by itself only where its budget, after the charges `before`, pays for no further round."""
-    if paid:
-        raise Violation("what is paid for is released", f"{release.by} withdrew all the same")
+def _withdrawal_was_due(
+    world: World, client: str, release: Creation, earlier_charges: list[Charge], is_paid: bool
+) -> None:
+    """A client withdraws only if a dispute excludes it, or if its remaining budget cannot pay for the round."""
+    if is_paid:
+        raise Violation("a client releases a round that it paid for", f"{release.by} withdrew after paying")
     if client in _disputed_clients(world, release):
         return
     budget = budget_of(world.scenario, client)
-    plan = mechanism_of(world.settings, client)
+    mechanism = mechanism_of(world.settings, client)
     assert budget is not None
-    assert plan is not None
-    next_round = [event.noise_multiplier for event in plan.events]
-    if epsilon_of(_multipliers(before) + next_round, budget.delta) <= budget.epsilon:
+    assert mechanism is not None
+    next_round = [event.noise_multiplier for event in mechanism.events]
+    if epsilon_of(_multipliers(earlier_charges) + next_round, budget.delta) <= budget.epsilon:
         raise Violation("a client withdraws only if it cannot pay", f"{release.by} withdrew")
 
 
@@ -197,27 +206,25 @@ def _disputed_clients(world: World, release: Creation) -> list[str]:
     return layout.layout_of(model).metadata.get("disputed", "").split(",")
 
 
-def _release_is_paid(
-    world: World, round_: int, release: Creation, account: Chain, entries: dict[str, Creation]
-) -> None:
+def _release_is_paid(world: World, round_: int, release: Creation, chain: Chain, entries: dict[str, Creation]) -> None:
     """A release names the earlier ledger entry that paid for it, and states the correct ε."""
     metadata = layout.layout_of(release.data).metadata
     study_charges = {
-        digest: charge for digest, charge in account.charges.items() if charge.settings_sha256 == world.settings.sha256
+        digest: charge for digest, charge in chain.charges.items() if charge.settings_sha256 == world.settings.sha256
     }
     entry = metadata.get(ENTRY, "")
     if entry not in study_charges or study_charges[entry].round != round_:
-        raise Violation("a release names its entry", f"{release.key} names {entry}")
+        raise Violation("a release names its charge in the ledger", f"{release.key} names {entry}")
     if entries[entry].step >= release.step:
-        raise Violation("a release is paid for before it is kept", release.key)
+        raise Violation("a release is paid for before it is stored", release.key)
     statement = json.loads(metadata["privacy"])
     charges = list(study_charges.values())
-    charge_counts = range(
-        list(study_charges).index(entry) + 1, len(study_charges) + 1
-    )  # others may have been charged since
+    # The stated ε covers this charge, and may also cover rounds that were charged after it.
+    fewest_charges = list(study_charges).index(entry) + 1
+    charge_counts = range(fewest_charges, len(study_charges) + 1)
     epsilons = [_epsilon(charges[:count], statement["delta"]) for count in charge_counts]
     if not any(abs(statement["epsilon_federation"] - spent) < 1e-6 * spent for spent in epsilons):
-        raise Violation("an update says what was spent", f"{release.key}: not one of {epsilons}")
+        raise Violation("an update states the correct ε", f"{release.key}: not one of {epsilons}")
 
 
 def _release_is_noted(world: World, client: str, round_: int, entries: dict[str, Creation]) -> None:
@@ -231,4 +238,4 @@ def _release_is_noted(world: World, client: str, round_: int, entries: dict[str,
         if upload.key.endswith(".withdrawn.json"):
             continue
         if upload.sha256 not in step_by_digest or step_by_digest[upload.sha256] >= upload.step:
-            raise Violation("a release is noted before it leaves", f"{upload.by} uploaded {upload.key}")
+            raise Violation("the ledger records a release before its upload", f"{upload.by} uploaded {upload.key}")

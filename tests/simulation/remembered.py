@@ -16,17 +16,17 @@ from fedbucket.protocol.stores.protocol import check_key, is_key
 from fedbucket.protocol.weights import layout
 
 _parse_document = Document.from_bytes.__func__
-_PURE: tuple[tuple[Any, str], ...] = (
+_PURE_FUNCTIONS: tuple[tuple[Any, str], ...] = (
     (keys, "parse"),
     (accounting, "gaussian_epsilon"),
     (ornstein_uhlenbeck, "gaussian_mu"),
     (noise, "gaussian_mu"),
 )
-_CACHE_SIZE = 1 << 14  # a schedule makes some hundred documents
+_CACHE_SIZE = 1 << 14  # one schedule creates a few hundred documents
 
 
 @lru_cache(maxsize=_CACHE_SIZE)
-def _document(kind: type[Document], data: bytes, source: str) -> Any:
+def _parse_document_cached(kind: type[Document], data: bytes, source: str) -> Any:
     return _parse_document(kind, data, source)
 
 
@@ -58,11 +58,11 @@ def _memoize_headers(parse: Callable[[bytes, Any], Any]) -> Callable[[bytes, Any
 def remembered() -> Iterator[None]:
     """Memoize privacy costs and the parsing of documents, keys and headers within the context."""
     with ExitStack() as stack:
-        for owner, name in _PURE:
+        for owner, name in _PURE_FUNCTIONS:
             stack.enter_context(patch.object(owner, name, lru_cache(maxsize=_CACHE_SIZE)(getattr(owner, name))))
         stack.enter_context(patch.object(memory, "is_key", lru_cache(maxsize=_CACHE_SIZE)(is_key)))
         stack.enter_context(patch.object(memory, "check_key", lru_cache(maxsize=_CACHE_SIZE)(check_key)))
         stack.enter_context(patch.object(layout, "_parse_header", _memoize_headers(layout._parse_header)))
         stack.enter_context(patch.object(strict_json, "loads", _memoize_json(strict_json.loads)))
-        stack.enter_context(patch.object(Document, "from_bytes", classmethod(_document)))
+        stack.enter_context(patch.object(Document, "from_bytes", classmethod(_parse_document_cached)))
         yield

@@ -16,6 +16,7 @@ _NO_OUTAGE = (NEVER, NEVER)
 # Intervals in seconds. Repeating an option makes it more likely.
 _ABSENCES = (_NO_OUTAGE,) * 6 + ((0.0, 150.0), (120.0, 400.0), (0.0, NEVER))
 _INBOX_OUTAGES = (_NO_OUTAGE,) * 6 + ((0.0, 130.0), (60.0, 300.0))
+_SMALLEST_BUDGET = 0.01  # a budget must be positive; this ε pays for no round
 
 
 @dataclass(frozen=True)
@@ -23,6 +24,7 @@ class Scenario:
     """A federation and its circumstances.
 
     Attributes:
+        private: whether the federation uses differential privacy.
         quiet_after: seconds from the start until fault injection ends.
         period: seconds between two firings of a timer.
         absent: for each client, the interval in seconds during which it is offline.
@@ -60,7 +62,7 @@ class Scenario:
 
     @property
     def masked(self) -> bool:
-        """Whether updates are masked: secure aggregation."""
+        """Whether the federation uses secure aggregation."""
         return self.settings.secure_aggregation is not None
 
     @property
@@ -70,7 +72,7 @@ class Scenario:
 
 
 def draw(choices: Choices) -> Scenario:
-    """Return a scenario."""
+    """Draw a federation's settings and its fault rates."""
     masked = choices.setting("secure aggregation", (False, False, False, True))
     client_count = choices.setting("clients", (2, 3, 4))
     if masked:
@@ -79,19 +81,18 @@ def draw(choices: Choices) -> Scenario:
     private = choices.setting("private", (False, True))
     rounds = choices.setting("rounds", (2, 3, 5))
     quorum = choices.setting("quorum", ("all", "one", "all but one"))
-    sampled = choices.setting("clients that a round asks", ("all", "all", "as many as the quorum")) != "all"
+    sampled = choices.setting("clients sampled per round", ("all", "all", "as many as the quorum")) != "all"
     inboxes = tuple(client for client in clients if choices.setting(f"inbox of {client}", (True, True, False)))
     buckets = ["the parent bucket", *(f"inbox of {client}" for client in clients)]
     buckets += [f"state of {client}" for client in clients]
-    rare = (0.0, 0.0, 0.1, 0.3)
     return Scenario(
         settings=_settings(clients, rounds, quorum, inboxes, private, masked, sampled),
         private=private,
-        quiet_after=choices.setting("seconds until all is well", (0.0, 100.0, 300.0, 700.0)),
+        quiet_after=choices.setting("seconds until fault injection ends", (0.0, 100.0, 300.0, 700.0)),
         period=choices.setting("seconds between timers", (40.0, 20.0, 75.0)),
         absent={client: choices.setting(f"{client} is absent (seconds)", _ABSENCES) for client in clients},
         unreachable={
-            client: choices.setting(f"the inbox of {client} is out of reach (seconds)", _INBOX_OUTAGES)
+            client: choices.setting(f"the inbox of {client} is unreachable (seconds)", _INBOX_OUTAGES)
             for client in inboxes
         },
         agrees_after={
@@ -102,10 +103,10 @@ def draw(choices: Choices) -> Scenario:
             for client in clients
         },
         offsets={name: choices.setting(f"clock of {name}", (0.0, 137.25, -305.5)) for name in buckets},
-        whole_seconds=choices.setting("stores tell whole seconds", (False, True)),
+        whole_seconds=choices.setting("stores report whole seconds", (False, True)),
         duration=choices.setting("seconds of training", (1.0, 5.0, 15.0)),
         delivery=choices.rate((0.0, 0.05, 0.2, 0.5)),
-        behaviour=choices.rate(rare),
+        behaviour=choices.rate((0.0, 0.0, 0.1, 0.3)),
         tampering=choices.rate((0.0, 0.0, 0.0, 0.1)),
         accidents=choices.rate((0.0, 0.0, 0.0, 0.1, 0.3)),
         spending=choices.rate((0.0, 0.0, 0.3)),
@@ -135,7 +136,8 @@ def _settings(
 ) -> FederationSettings:
     quorum_size = {"all": len(clients), "one": 1, "all but one": len(clients) - 1}[quorum]
     if masked:
-        quorum_size = max(quorum_size, len(clients) - 1)  # with fewer, one client's noise could be alone in a sum
+        # With a smaller quorum, the parent could read a sum that has the noise of only one client.
+        quorum_size = max(quorum_size, len(clients) - 1)
 
     sections = {}
     if private:
@@ -158,14 +160,16 @@ def _own_settings(settings: FederationSettings, client: str, agrees: bool, round
     site_settings = client_settings(client, settings, **pinned, **key)
     if site_settings.budget is None:
         return site_settings
-    budget = site_settings.budget.model_copy(update={"epsilon": _price(settings, client, rounds_paid) * (1 + 1e-6)})
+    budget = site_settings.budget.model_copy(
+        update={"epsilon": _epsilon_of_rounds(settings, client, rounds_paid) * (1 + 1e-6)}
+    )
     return site_settings.model_copy(update={"budget": budget})
 
 
 @lru_cache(maxsize=1024)
-def _price(settings: FederationSettings, client: str, rounds: int) -> float:
-    """Return ε of so many rounds, by the curve of Gaussian differential privacy."""
-    plan = mechanism_of(settings, client)
-    assert plan is not None
-    multipliers = [event.noise_multiplier for event in plan.events] * max(rounds, 0)
-    return max(epsilon_of(multipliers, plan.privacy.delta), 0.01)  # a budget is positive; no round is so cheap
+def _epsilon_of_rounds(settings: FederationSettings, client: str, rounds: int) -> float:
+    """Return the ε that `rounds` rounds cost the client, but at least `_SMALLEST_BUDGET`."""
+    mechanism = mechanism_of(settings, client)
+    assert mechanism is not None
+    multipliers = [event.noise_multiplier for event in mechanism.events] * max(rounds, 0)
+    return max(epsilon_of(multipliers, mechanism.privacy.delta), _SMALLEST_BUDGET)

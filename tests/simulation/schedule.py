@@ -76,18 +76,19 @@ def shrink(failed: Outcome) -> Outcome:
 
 
 def _without_a_part(items: list[tuple[str, str]], parts: int) -> Iterator[dict[str, str]]:
+    """Split the departures into `parts` runs, and yield the departures that remain when each run is left out."""
     edges = [number * len(items) // parts for number in range(parts + 1)]
     for begin, end in pairwise(edges):
         yield dict(items[:begin] + items[end:])
 
 
 def format_trace(outcome: Outcome) -> str:
-    lines = [f"seed {outcome.seed}", "", "What was out of the ordinary:"]
+    lines = [f"seed {outcome.seed}", "", "Departures from the default schedule:"]
     lines += [f"  {name}: {option}" for name, option in outcome.departures.items()]
     if not outcome.departures:
-        lines.append("  nothing")
+        lines.append("  none")
 
-    lines += ["", "What happened:"]
+    lines += ["", "Finished tasks:"]
     lines += [f"  {line[:200]}" for line in outcome.log]
-    verdict = f"BROKEN  {outcome.detail}" if outcome.law else "all laws hold"
+    verdict = f"VIOLATED  {outcome.detail}" if outcome.law else "all invariants hold"
     return "\n".join([*lines, "", verdict])

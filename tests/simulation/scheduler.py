@@ -10,7 +10,7 @@ from greenlet import getcurrent, greenlet
 from tests.simulation.choices import Choices
 from tests.support.stores.watched import Killed
 
-BEGIN = 1_700_000_000.0  # seconds since 1970
+BEGIN = 1_700_000_000.0  # the start of every schedule, in seconds since 1970
 
 
 class Violation(BaseException):
@@ -32,8 +32,10 @@ class Task:
         ended: called at the end with the task's error, or with None if the task returned.
         skew: seconds by which the clock of its machine is wrong.
         began, began_at: the start, in steps and in true seconds.
-        troubles: descriptions of the faults that were injected into the task.
-        calls: how often it made each call so far.
+        injected_faults: descriptions of the faults that were injected into the task.
+        calls: how often the task has made each store call so far.
+        turns: how often the task was first in line while other tasks were ready too.
+        context: the task's greenlet. It is None before the task starts and after it ends.
     """
 
     name: str
@@ -44,7 +46,7 @@ class Task:
     skew: float = 0.0
     began: int = 0
     began_at: float = 0.0
-    troubles: list[str] = field(default_factory=list)
+    injected_faults: list[str] = field(default_factory=list)
     calls: dict[str, int] = field(default_factory=dict)
     turns: int = 0
     context: greenlet | None = None
@@ -55,9 +57,9 @@ class Scheduler:
 
     Attributes:
         now: the true time, in seconds since 1970.
-        step: counts calls to stores; a finer clock.
-        current: the task whose turn it is; None outside.
-        switching: how often a task is interrupted at a call, or passed over.
+        step: the number of store calls so far. It orders events that happen at the same time.
+        current: the running task, or None between turns.
+        switching: the probability that another task runs first, at a store call or at the start of a turn.
     """
 
     def __init__(self, choices: Choices, switching: float) -> None:
@@ -66,23 +68,23 @@ class Scheduler:
         self.current: Task | None = None
         self.switching = switching
         self._choices = choices
-        self._order = count()
+        self._tie_breaker = count()
         self._ready: list[Task] = []
-        self._later: list[tuple[float, int, Task]] = []
+        self._delayed: list[tuple[float, int, Task]] = []
         self._next_task: Task | None = None
 
     def add(self, task: Task, delay: float = 0.0) -> None:
         """Start or resume `task` in `delay` seconds."""
         if delay > 0:
-            heappush(self._later, (self.now + delay, next(self._order), task))
+            heappush(self._delayed, (self.now + delay, next(self._tie_breaker), task))
         else:
             self._ready.append(task)
 
     def run(self, is_over: Callable[[], bool]) -> None:
         """Run tasks until `is_over()` is true or no task is left."""
-        while not is_over() and (self._ready or self._later):
-            while self._later and (not self._ready or self._later[0][0] <= self.now):
-                due, _, task = heappop(self._later)
+        while not is_over() and (self._ready or self._delayed):
+            while self._delayed and (not self._ready or self._delayed[0][0] <= self.now):
+                due, _, task = heappop(self._delayed)
                 self.now = max(self.now, due)
                 self._ready.append(task)
             self._resume(self._pick())
@@ -93,10 +95,10 @@ class Scheduler:
         assert task is not None
         time_left = task.began_at + task.limit - self.now
         self.add(task, min(seconds, time_left))
-        self._hub.switch()
+        self._scheduler_greenlet.switch()
         if seconds >= time_left:
-            task.troubles.append("its time was over")
-            raise Killed("its time was over")
+            task.injected_faults.append("the time limit was reached")
+            raise Killed("the time limit was reached")
 
     def interrupt(self, name: str, factor: int) -> None:
         """Draw whether another task runs before the current task continues.
@@ -107,7 +109,7 @@ class Scheduler:
         """
         if self._ready:
             others = {task.name: task for task in self._ready}
-            chosen = self._choices.departure(f"{name}: first comes", self.switching * factor, list(others))
+            chosen = self._choices.departure(f"{name}: overtaken by", self.switching * factor, list(others))
             if chosen is not None:
                 self._next_task = others[chosen]
                 self.pause(0)
@@ -120,13 +122,13 @@ class Scheduler:
         """Kill all suspended tasks."""
         tasks = self._waiting_tasks()
         self._ready = []
-        self._later = []
+        self._delayed = []
         for task in tasks:
             if task.context is not None:
                 task.context.throw(Killed("the schedule is over"))
 
     def _waiting_tasks(self) -> list[Task]:
-        return self._ready + [task for _, _, task in self._later]
+        return self._ready + [task for _, _, task in self._delayed]
 
     def _pick(self) -> Task:
         chosen = self._next_task
@@ -136,7 +138,7 @@ class Scheduler:
             if len(self._ready) > 1:
                 chosen.turns += 1
                 others = {task.name: task for task in self._ready[1:]}
-                name = f"turn {chosen.turns} of {chosen.name}: first comes"
+                name = f"turn {chosen.turns} of {chosen.name}: overtaken by"
                 overtaker = self._choices.departure(name, self.switching, list(others))
                 if overtaker is not None:
                     chosen = others[overtaker]
@@ -144,7 +146,7 @@ class Scheduler:
         return chosen
 
     def _resume(self, task: Task) -> None:
-        self._hub = getcurrent()
+        self._scheduler_greenlet = getcurrent()
         if task.context is None:
             task.began = self.step
             task.began_at = self.now

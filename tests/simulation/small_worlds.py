@@ -3,8 +3,10 @@
 The search covers every interleaving of the functions' store calls, and every point at which one function can crash.
 
 Interleavings that no function can tell apart are run once (partial-order reduction). Objects are only ever created, so
-a read commutes with every call but the creation of an object that it would find. States that are the same (what is in
-the buckets, and what each running function has seen) are visited once, since a function depends only on what it sees.
+the order of a read and another call matters only if that call creates an object which the read would find.
+
+A state consists of the buckets' contents and the responses that each running function has received. A function depends
+only on those responses, so each state is visited once.
 """
 
 import sys
@@ -65,8 +67,11 @@ class Explored:
 def every_write(run: "Run") -> list[Path]:
     """Return the paths to the next creation of an object, one for each set of reads that miss this object.
 
-    Each function runs up to its next creation. The other's reads come after that creation, or before it up to one that
-    would find the object. If neither creates anything, both have now ended, and no path is returned.
+    Each function runs up to its next creation, and takes the role of the writer in turn. On one path, the writer
+    creates its object before the other function reads anything. Each read that would find the object adds one more
+    path, on which the object is created just after that read.
+
+    If neither function creates anything, both have now ended, and no path is returned.
     """
     prefix = list(run.taken)
     reads = [run.run_until_write(number) for number in (0, 1)]
@@ -99,7 +104,7 @@ def explore(race: Race, next_paths: Callable[["Run"], list[Path]] = every_write)
     while paths:
         restore()
         run = Run(federation, race.functions)
-        while paths and run.leads_to(paths[-1]):  # a path that only goes further needs no new start
+        while paths and run.leads_to(paths[-1]):  # a path that extends this run needs no restart
             for step in paths.pop()[len(run.taken) :]:
                 run.advance(*step)
             state = run.state()
@@ -149,11 +154,11 @@ class _Call:
     creates: bool = False
 
     def writes(self) -> bool:
-        """Return whether it would change the store now. Creating an object that exists only reads."""
+        """Return whether the call would change the store now. Creating an existing object counts as a read."""
         return self.creates and not exists(self.store, self.prefix)
 
     def finds(self, write: "_Call") -> bool:
-        """Return whether its result may depend on the object that `write` creates."""
+        """Return whether the call's result may depend on the object that `write` creates."""
         return self.store is write.store and write.prefix.startswith(self.prefix)
 
 
@@ -163,8 +168,9 @@ class Run:
 
     Attributes:
         taken: the steps so far.
-        seen: by function, the results of its store calls.
-        waiting: by function, its next call; None once it has ended.
+        errors: for each function, the error that ended it, if any.
+        seen: for each function, the results of its store calls.
+        waiting: for each function, its next call, or None once the function has ended.
     """
 
     federation: Federation
@@ -174,18 +180,18 @@ class Run:
     seen: list[list[Any]] = field(default_factory=list)
     waiting: list[_Call | None] = field(default_factory=list)
     _contexts: list[greenlet] = field(default_factory=list)
-    _current: int = -1
+    _current: int = -1  # the index of the running function, or -1 between turns
 
     def __post_init__(self) -> None:
         self.errors = [None] * len(self.functions)
         self.seen = [[] for _ in self.functions]
         self.waiting = [None] * len(self.functions)
         draws = [np.random.default_rng(number).standard_normal for number in range(len(self.functions))]
-        self.federation.watch = lambda store: _Stepped(store, self)
+        self.federation.watch = lambda store: _SteppedStore(store, self)
         self.federation._normals = lambda count: draws[self._current](count)
         self._contexts = [greenlet(partial(self._run, number)) for number in range(len(self.functions))]
         for number in range(len(self.functions)):
-            self._switch(number)  # up to its first call
+            self._switch(number)  # run the function up to its first store call
 
     @property
     def alive(self) -> list[int]:
@@ -216,7 +222,7 @@ class Run:
         self._switch(number, Killed("here") if dies else None)
 
     def outcome(self) -> State:
-        """Return what is in the buckets, and which function has died or failed."""
+        """Return the contents of the buckets, and the type of each function's error."""
         contents = []
         for bucket in _buckets(self.federation):
             objects = frozenset((key, stored.data) for key, stored in bucket._objects.items())
@@ -225,7 +231,7 @@ class Run:
         return (*contents, *error_types)
 
     def state(self) -> State:
-        """Return all that the future and the checks depend on."""
+        """Return everything that the rest of the run and the final checks depend on."""
         return (
             self.outcome(),
             *(frozenset(bucket.attempts) for bucket in _buckets(self.federation)),
@@ -233,7 +239,7 @@ class Run:
         )
 
     def stop(self, call: _Call) -> None:
-        """Stop the function whose turn it is, before a call."""
+        """Suspend the running function just before it makes `call`."""
         if self._current >= 0:
             self.waiting[self._current] = call
             getcurrent().parent.switch()
@@ -266,8 +272,11 @@ class Run:
             self.errors[number] = error
 
 
-class _Stepped:
-    """A store whose every visible call is a step of a run; ranges of a pinned version are the same at any time."""
+class _SteppedStore:
+    """A store that suspends its caller before each call, so that each call is one step of a run.
+
+    `read_into` is not a step, because a byte range of a pinned version is the same at any time.
+    """
 
     def __init__(self, inner: Store, run: Run) -> None:
         self.url = inner.url
@@ -357,50 +366,55 @@ def races() -> list[Race]:
             Race(
                 f"two aggregates {in_round}",
                 ready,
-                [_receipt("alder", round_), _receipt("birch", round_)],
+                [_deliver_receipt("alder", round_), _deliver_receipt("birch", round_)],
                 _all_averaged,
             ),
-            Race(f"an aggregate and its redelivery {in_round}", ready, [_receipt("alder", round_)] * 2, _all_averaged),
+            Race(
+                f"an aggregate and its redelivery {in_round}",
+                ready,
+                [_deliver_receipt("alder", round_)] * 2,
+                _all_averaged,
+            ),
             Race(
                 f"sweep and aggregate {in_round}",
                 ready,
-                [Federation.sweep_parent, _receipt("alder", round_)],
+                [Federation.sweep_parent, _deliver_receipt("alder", round_)],
                 _all_averaged,
             ),
             Race(
                 f"sweep and aggregate past the deadline {in_round}",
                 partial(_past_the_deadline, round_),
-                [Federation.sweep_parent, _receipt("alder", round_)],
+                [Federation.sweep_parent, _deliver_receipt("alder", round_)],
                 _alder_averaged,
             ),
             Race(
                 f"train and its redelivery {in_round}",
-                partial(_ticketed, round_, {}),
-                [_ticket(round_)] * 2,
+                partial(_ready_to_train, round_, {}),
+                [_deliver_ticket(round_)] * 2,
                 _all_averaged,
             ),
             Race(
-                f"train and its redelivery, with noise, {in_round}",
-                partial(_ticketed, round_, {"privacy": PRIVATE}),
-                [_ticket(round_)] * 2,
+                f"train and its redelivery, with DP, {in_round}",
+                partial(_ready_to_train, round_, {"privacy": PRIVATE}),
+                [_deliver_ticket(round_)] * 2,
                 lambda federation: None,
             ),
         ]
     return all_races
 
 
-def _receipt(client: str, round_: int) -> Act:
+def _deliver_receipt(client: str, round_: int) -> Act:
     key = str(keys.Receipt("orchard", round_, client))
     return lambda federation: federation.deliver(ObjectCreated("parent", key, f"parent:{key}"))
 
 
-def _ticket(round_: int) -> Act:
+def _deliver_ticket(round_: int) -> Act:
     key = str(keys.Ticket("orchard", round_))
     return lambda federation: federation.deliver(ObjectCreated("alder", key, f"alder:{key}"))
 
 
 def _ready_to_close(round_: int) -> Federation:
-    """Return a federation in which both have their receipts, and nobody has acted on these."""
+    """Return a federation in which both clients have a receipt, and the parent has not handled either receipt."""
     federation = Federation(federation_settings(PAIR, rounds=2, quorum=2)).start()
     _pause_at(federation, keys.Receipt("orchard", round_, "alder"))
     return federation
@@ -414,7 +428,7 @@ def _past_the_deadline(round_: int) -> Federation:
     return federation
 
 
-def _ticketed(round_: int, sections: dict[str, Any]) -> Federation:
+def _ready_to_train(round_: int, sections: dict[str, Any]) -> Federation:
     """Return a federation in which alder has its ticket, and has not acted on it."""
     federation = Federation(federation_settings(PAIR, rounds=2, quorum=2, **sections)).start()
     _pause_at(federation, keys.Ticket("orchard", round_))

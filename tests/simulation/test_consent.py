@@ -1,7 +1,7 @@
 """Seeded crashes while members approve, pay for and leave two studies on a budget that cannot pay for both.
 
-One study averages weights and one is a table model's plan of sums, both masked. Any store call may fail, also those
-of a person's `approve` and `withdraw` and the deletion of a key. Approvals may be partial, and may expire.
+One study averages weights and the other fits a table model. Both use secure aggregation. Any store call may fail,
+including during `approve`, `withdraw` and the deletion of a key. An approval may cover only some rounds, or expire.
 """
 
 from collections import Counter
@@ -40,13 +40,14 @@ from tests.support.studies.consortium import DAY, Consortium
 pytestmark = pytest.mark.lengthy
 MASKED = {"secure_aggregation": {"colluding": 1}}
 SEEDS = range(10)
-BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=5.6, delta=1e-5)  # one study at ε = 4, and a part
+# The budget pays for one study at ε = 4, and for some rounds of the other.
+BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=5.6, delta=1e-5)
 ROWS = columns_of(ward=np.arange(40) % 2, y=np.arange(40) // 20)
 TABLE = schema({"ward": {"kind": "category", "levels": ["a", "b"]}})
 
 
 class World:
-    """Two studies, the people who decide on them, and what the invariants must remember."""
+    """Two studies, the members who decide on them, and the history that the invariants need."""
 
     def __init__(self, seed):
         self.random = Random(seed)
@@ -62,7 +63,7 @@ class World:
         self.studies = [table, consortium.start("weights", rounds=4, privacy=PRIVACY, **MASKED)]
         if seed % 2 == 0:
             self.studies.reverse()
-        self.charged_at_end = {}  # by client and study: its charges when its approval ended
+        self.charged_at_end = {}  # for each (client, study), the rounds that were charged when the approval ended
 
     def run_with_faults(self, action, faults=None):
         faults = faults or self.faults
@@ -130,7 +131,8 @@ class World:
 
 def learn_weights_or_sum(assignment, learn):
     if not assignment.settings.uses_sums:
-        return Learned({name: array * 1e-6 for name, array in learn(assignment).difference.items()})  # within the bound
+        # Scale the update down, so that it stays within the norm bound.
+        return Learned({name: array * 1e-6 for name, array in learn(assignment).difference.items()})
     total = learner_of(assignment.settings).row_sum(assignment.round, layout.load(assignment.model), Split(ROWS, ROWS))
     return Learned({SUM: total}, is_sum=True)
 
@@ -138,7 +140,7 @@ def learn_weights_or_sum(assignment, learn):
 def check_charges(world):
     """No client is charged beyond its approval or its budget."""
     for client in CLIENTS:
-        charges = world.consortium.ledger(client).read()[1]
+        _, charges, _ = world.consortium.ledger(client).read()
         assert epsilon(events_of(charges), BUDGET.delta) <= BUDGET.epsilon, "charged beyond the budget"
         for settings in world.studies:
             rounds = [charge.round for charge in charges if charge.federation == settings.name]
@@ -152,7 +154,7 @@ def check_charges(world):
 
 
 def check_keys(world):
-    """No key outlives its study, or the approval for it, by more than one undisturbed sweep."""
+    """Once a study or its approval has ended, one sweep without faults must delete the masking key."""
     consortium = world.consortium
     world.note_ended_approvals()
     for client in CLIENTS:
@@ -165,7 +167,7 @@ def check_keys(world):
 
 
 def approve_studies(world, accident):
-    """Approve both studies. A budget that has reserved the first pays for only a part of the second."""
+    """Approve both studies. Once the first study's cost is reserved, a budget pays for only part of the second."""
     first, second = world.studies
     for settings in world.studies:
         if settings is second and accident == "none":
@@ -180,7 +182,7 @@ def approve_studies(world, accident):
 
 
 def simulate(seed):
-    """Run one schedule, and return a count of what happened in it."""
+    """Run one schedule, and return the counts of its endings and other notable events."""
     world = World(seed)
     consortium = world.consortium
     random = world.random
@@ -228,7 +230,7 @@ def test_two_studies_on_a_tight_budget_survive_crashes():
 
 STUDIES = "fedbucket.client.consortium"
 MUTANTS = {
-    "a partial approval runs on": (
+    "a study continues beyond a partial approval": (
         "beyond the approval",
         Edit(f"{STUDIES}.relay:_sign_decision", "rounds=approval.rounds if", "rounds=None if"),
         Edit(
@@ -237,7 +239,7 @@ MUTANTS = {
             "with_quorum",
         ),
     ),
-    "an expired approval pays": (
+    "rounds are charged after the approval has expired": (
         "beyond the approval|outlives",
         Edit(f"{STUDIES}.approvals:departure_reason", 'return "expired"', "pass"),
     ),
@@ -247,7 +249,7 @@ MUTANTS = {
         Edit("fedbucket.client.ledger.rules:check_budget", "> budget.epsilon:", "> 99:"),
         Edit("fedbucket.client.ledger.rules:_can_pay", "<= budget.epsilon", "<= 99"),
     ),
-    "a key stays after a withdrawal": (
+    "a masking key is kept after a withdrawal": (
         "outlives",
         Edit(f"{STUDIES}.relay:clean_up", "member.masking_keys.remove(info.key)", "pass"),
     ),

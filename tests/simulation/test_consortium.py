@@ -1,4 +1,4 @@
-"""Seeded crashes in a consortium's studies: through the ready step, an absence, a withdrawal and a stop.
+"""Seeded crashes in a consortium's study, while members approve it, and then go offline, withdraw or see it stopped.
 
 Any store call of any party may fail or kill its function, before or after it takes effect. Events are reordered,
 duplicated and lost.

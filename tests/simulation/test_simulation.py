@@ -17,12 +17,12 @@ from tests.simulation.schedule import format_trace, run, shrink
 
 SCHEDULES = 80  # about three seconds
 MASKED_SEED = 9  # a schedule with DP and secure aggregation, which draws the most randomness
-QUORUM_MUTANT = "quorum off by one: less than it"
+QUORUM_MUTANT = "the quorum is one too low"
 
 
 @pytest.fixture(autouse=True)
-def _hushed() -> Iterator[None]:
-    with campaign.hushed():
+def _quiet_and_memoized() -> Iterator[None]:
+    with campaign.quiet_and_memoized():
         yield
 
 
@@ -75,14 +75,16 @@ def test_failing_schedule_shrinks_to_a_minimal_one():
         for name in smallest.departures:
             subset = {other: option for other, option in smallest.departures.items() if other != name}
             assert run(failed.seed, subset).law != failed.law, f"{name} does not matter"
-    assert f"BROKEN  {smallest.law}" in format_trace(smallest)
-    assert run(failed.seed, smallest.departures).law is None, "the handlers as they are keep the law"
+    assert f"VIOLATED  {smallest.law}" in format_trace(smallest)
+    assert run(failed.seed, smallest.departures).law is None, "the schedule also fails without the mutant"
 
 
 @pytest.mark.lengthy
 def test_most_mutants_are_found_by_the_first_schedules():
     detected_mutants = (
-        number for number in range(len(MUTANTS)) if campaign.hunt(number, first_seed=0, patience=6) is not None
+        number
+        for number in range(len(MUTANTS))
+        if campaign.find_detecting_seed(number, first_seed=0, max_schedules=6) is not None
     )
     assert len(list(islice(detected_mutants, 20))) == 20
 
@@ -90,7 +92,7 @@ def test_most_mutants_are_found_by_the_first_schedules():
 @pytest.mark.slow
 @pytest.mark.parametrize("number", range(len(MUTANTS)), ids=[mutant.name for mutant in MUTANTS])
 def test_every_mutant_is_found(number: int):
-    assert campaign.hunt(number, first_seed=int(os.environ["FEDBUCKET_SIMULATION_SEED"])) is not None
+    assert campaign.find_detecting_seed(number, first_seed=int(os.environ["FEDBUCKET_SIMULATION_SEED"])) is not None
 
 
 @pytest.mark.lengthy
@@ -102,6 +104,6 @@ def test_a_mutant_is_undone_afterwards(mutant: Mutant):
 
 
 def test_stale_mutant_is_an_error():
-    stale = Mutant("stale", (Edit("fedbucket.aggregator.cohort:close", "what once stood there", "pass"),))
-    with pytest.raises(StaleMutant, match="what once stood there"), stale.applied():
+    stale = Mutant("stale", (Edit("fedbucket.aggregator.cohort:close", "text that is not in the source", "pass"),))
+    with pytest.raises(StaleMutant, match="text that is not in the source"), stale.applied():
         pass

@@ -8,27 +8,27 @@ from tests.simulation import campaign
 from tests.simulation.small_worlds import Race, every_call, explore, races
 
 RACES = {race.name: race for race in races()}
-NOISED = [race for name, race in RACES.items() if "with noise" in name]
+PRIVATE_RACES = [race for name, race in RACES.items() if "with DP" in name]
 PAST_THE_DEADLINE = RACES["sweep and aggregate past the deadline in round 1"]
 
 
 @pytest.fixture(autouse=True)
-def _hushed() -> Iterator[None]:
-    with campaign.hushed():
+def _quiet_and_memoized() -> Iterator[None]:
+    with campaign.quiet_and_memoized():
         yield
 
 
 @pytest.mark.parametrize(
     "race",
     [
-        pytest.param(race, id=name, marks=pytest.mark.slow if race in NOISED else pytest.mark.lengthy)
+        pytest.param(race, id=name, marks=pytest.mark.slow if race in PRIVATE_RACES else pytest.mark.lengthy)
         for name, race in RACES.items()
     ],
 )
 def test_every_interleaving_keeps_the_invariants(race: Race):
-    explored = explore(race)  # checks each end
-    print(f"{race.name}: {explored.states} states, {len(explored.ends)} ends")
-    assert explored.states > len(explored.ends) >= 3  # nobody dies, or either function does
+    explored = explore(race)  # asserts the invariants for each outcome
+    print(f"{race.name}: {explored.states} states, {len(explored.ends)} outcomes")
+    assert explored.states > len(explored.ends) >= 3  # no function crashes, the first crashes, or the second crashes
 
 
 @pytest.mark.lengthy
@@ -47,8 +47,8 @@ def test_the_reduction_finds_the_ends_of_all_interleavings(name: str):
 @pytest.mark.parametrize(
     ("mutant", "race"),
     [
-        ("list again after freezing", PAST_THE_DEADLINE),
-        ("the drawn bytes uploaded in place of those read back", NOISED[1]),
+        ("receipts are listed again after the cohort is frozen", PAST_THE_DEADLINE),
+        ("a client uploads newly drawn noise instead of its stored release", PRIVATE_RACES[1]),
     ],
     ids=["cohort", "noise"],
 )

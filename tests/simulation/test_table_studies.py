@@ -19,14 +19,14 @@ pytestmark = pytest.mark.lengthy
 LONG_ROUND = {"quorum": 3, "deadline": 10**6}  # so that no crash makes a client miss a round
 
 
-def study(folder, plan, masked=False, **sections):
+def study(folder, faults, masked=False, **sections):
     if masked:
         masks = {"secure_aggregation": {"unmask_deadline": 10**6}}
     else:
         masks = {}
     settings = table_settings(rounds=2, masked=masked, examples=80, round=LONG_ROUND, **masks, **sections)
     federation = TableFederation(folder, settings, rows=100)
-    federation.watch = lambda store: CrashingStore(store, plan)
+    federation.watch = lambda store: CrashingStore(store, faults)
     return federation
 
 
@@ -50,9 +50,9 @@ def assert_one_charged_release_per_round(federation):
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.sampled
 def test_random_crashes_cause_no_second_release(tmp_path, seed, masked):
-    plan = Flaky(seed, 0.004)
-    federation = study(tmp_path, plan, masked).run(Random(seed), duplicates=True, sweeps=Random(seed))
-    assert plan.crashed
+    faults = Flaky(seed, 0.004)
+    federation = study(tmp_path, faults, masked).run(Random(seed), duplicates=True, sweeps=Random(seed))
+    assert faults.crashed
     assert_one_charged_release_per_round(federation)
 
 
@@ -68,14 +68,14 @@ def test_random_crashes_cause_no_second_release(tmp_path, seed, masked):
 )
 @pytest.mark.sampled
 def test_function_killed_before_a_write_is_resumed(tmp_path, round_, call):
-    plan = Crash(call(round_), "before", Killed)
-    federation = study(tmp_path, plan).run()
-    assert plan.crashed
+    faults = Crash(call(round_), "before", Killed)
+    federation = study(tmp_path, faults).run()
+    assert faults.crashed
     assert_one_charged_release_per_round(federation)
 
 
 def test_crashes_do_not_change_a_model_without_dp(tmp_path):
-    calm = study(tmp_path, Crash(), privacy=NO_PRIVACY).run(Random(1))
+    undisturbed = study(tmp_path, Crash(), privacy=NO_PRIVACY).run(Random(1))
     crashed = study(tmp_path, Flaky(1, 0.004), privacy=NO_PRIVACY).run(Random(1))
-    for name, tensor in calm.state().items():
+    for name, tensor in undisturbed.state().items():
         np.testing.assert_array_equal(crashed.state()[name], tensor)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 Entry = TypeVar("Entry", bound=Document)
-_SECOND = 1.0  # stores report ages in whole seconds
+_CLOCK_RESOLUTION = 1.0  # stores report ages in whole seconds
 
 
 # Postconditions of a single invocation.
@@ -32,7 +32,7 @@ def owes_shares(world: World, task: Task, client: str, round_: int) -> None:
     if not parent.had(keys.UnmaskRequest(name, client, round_), task.began) or world.newest() != round_:
         return
     if not parent.has(answer) and str(answer) not in parent.tampered:
-        raise Violation("whoever is asked for its shares gives them", f"{task.name} left {answer} out")
+        raise Violation("a client answers a request for its shares", f"{task.name} did not write {answer}")
 
 
 def owes_requests(world: World, task: Task, round_: int, exempt_clients: set[str]) -> None:
@@ -43,10 +43,10 @@ def owes_requests(world: World, task: Task, round_: int, exempt_clients: set[str
     for client in world.scenario.clients:
         key = keys.UnmaskRequest(name, client, round_)
         if not world.parent.has(key):
-            raise Violation("every client is asked for its shares", f"{task.name} left {key} out")
+            raise Violation("every client is asked for its shares", f"{task.name} did not write {key}")
         inbox = world.inboxes.get(client)
         if inbox is not None and client not in exempt_clients and not inbox.has(keys.UnmaskTicket(name, round_)):
-            raise Violation("every client is asked for its shares", f"{task.name} did not tell {client}")
+            raise Violation("every client is asked for its shares", f"{task.name} sent {client} no ticket")
 
 
 def owes_outcome(world: World, task: Task, round_: int) -> None:
@@ -61,25 +61,28 @@ def owes_outcome(world: World, task: Task, round_: int) -> None:
         client for client in world.scenario.clients if parent.had(keys.UnmaskAnswer(name, client, round_), task.began)
     ]
     is_undisturbed = not parent.tampered and not world.others.by_hand
-    is_late = parent.age(key, task.began_at) > DEADLINE + _SECOND
+    is_late = parent.age(key, task.began_at) > DEADLINE + _CLOCK_RESOLUTION
     if cohort.void or is_late or (is_undisturbed and len(responders) >= threshold(world)):
-        raise Violation("a sum that can be unmasked is", f"{task.name} left round {round_} open, with {responders}")
+        raise Violation(
+            "the outcome of unmasking is decided when due",
+            f"{task.name} left round {round_} open, with answers from {responders}",
+        )
 
 
 # Invariants at the end of a schedule.
 
 
 def outcome(world: World, round_: int) -> Outcome:
-    """Return the decision on a round's masks."""
+    """Return the record of a round's unmasking. Raise Violation if the next model was written before it."""
     key = keys.Outcome(world.settings.name, round_)
     model = keys.Model(world.settings.name, round_ + 1)
     if not world.parent.had(key, world.parent.first[str(model)].step - 1):
-        raise Violation("it is decided whose shares count before the mean", f"{model} was there before {key}")
+        raise Violation("the outcome of unmasking is frozen before averaging", f"{model} was written before {key}")
     return Outcome.from_bytes(world.parent.bytes_of(key), str(key))
 
 
 def averaged(world: World, cohort: Cohort) -> tuple[StoredUpdate, ...]:
-    """Return the members whose mean a round took."""
+    """Return the updates that a round averaged. There are none if unmasking failed or the sum exceeded its bound."""
     if not world.scenario.masked:
         return cohort.members
     members = [member.sha256 for member in cohort.members]
@@ -131,10 +134,11 @@ def _one_cohort_per_round(world: World, client: str, round_: int) -> None:
     exposed_clients = self_masks & pair_masks
     if exposed_clients:
         raise Violation(
-            "nobody's own mask is given away beside its pairs'", f"{client}, round {round_}: {sorted(exposed_clients)}"
+            "a client's self mask and pairwise masks are never both revealed",
+            f"{client}, round {round_}: {sorted(exposed_clients)}",
         )
     if len({answer.cohort_sha256 for _, answer in answers}) > 1:
-        raise Violation("one cohort a client and round", f"{client} gave shares for two of round {round_}")
+        raise Violation("one cohort per client and round", f"{client} answered two cohorts in round {round_}")
     for upload, answer in answers:
         note_key = str(keys.Unmasked(world.settings.name, round_))
         ledger_keys = [
@@ -146,7 +150,7 @@ def _one_cohort_per_round(world: World, client: str, round_: int) -> None:
             ledger_keys = [f"an entry for round {round_}"]  # not a key, so the check below fails
         for key in [note_key, *ledger_keys]:
             if not state.had(key, upload.step - 1):
-                raise Violation("a cohort is noted before shares are given", f"{upload.by} had not written {key}")
+                raise Violation("a cohort is recorded before shares are revealed", f"{upload.by} had not written {key}")
 
 
 def _nothing_is_masked_before_it_is_paid_for(world: World, client: str) -> None:
@@ -169,9 +173,9 @@ def _nothing_is_masked_before_it_is_paid_for(world: World, client: str) -> None:
 def _outcome_is_legal(world: World, cohort: Cohort, decision: Outcome) -> None:
     """Compare an outcome with the answers, the injected faults and the store's clock."""
     if world.others.liars.lies & set(decision.answers.values()):
-        raise Violation("lies do not count", f"round {cohort.round}: {decision.answers}")
+        raise Violation("invalid shares are not used", f"round {cohort.round}: {decision.answers}")
     if not decision.void and len(decision.answers) < threshold(world):
-        raise Violation("t clients unmask a sum", f"round {cohort.round}: {decision.answers}")
+        raise Violation("unmasking needs as many answers as the threshold", f"round {cohort.round}: {decision.answers}")
     if not decision.void or cohort.void or world.parent.tampered:
         return
 
@@ -185,7 +189,7 @@ def _outcome_is_legal(world: World, cohort: Cohort, decision: Outcome) -> None:
 
     at_fault = {client for client, round_ in world.others.by_hand if round_ == cohort.round}
     if not blamed <= at_fault or not all(at_fault & set(dispute) for dispute in disputes):
-        raise Violation("nobody is blamed who did as agreed", f"round {cohort.round}: {sorted(blamed)}, {disputes}")
+        raise Violation("no honest client is blamed", f"round {cohort.round}: {sorted(blamed)}, {disputes}")
     if not blamed and not disputes:
         _abandonment_was_justified(
             world, cohort.round, set(world.scenario.clients) - list_excluded_clients(previous, colluding=0)
@@ -193,21 +197,28 @@ def _outcome_is_legal(world: World, cohort: Cohort, decision: Outcome) -> None:
 
 
 def _abandonment_was_justified(world: World, round_: int, asked: set[str]) -> None:
-    """Unmasking is abandoned only after the deadline or too many invalid answers, and with too few clients online."""
+    """Check that the parent had a reason to abandon unmasking.
+
+    Either the deadline has passed, or invalid answers have made the threshold unreachable. In a round that opened
+    after the faults ended, fewer clients than the threshold must also have been available.
+    """
     name = world.settings.name
     creations = world.parent.first
     frozen = creations[str(keys.Cohort(name, round_))]
     decided = creations[str(keys.Outcome(name, round_))]
     answers = [creations.get(str(keys.UnmaskAnswer(name, client, round_))) for client in asked]
     lies = [answer for answer in answers if answer is not None and answer.sha256 in world.others.liars.lies]
-    if len(asked) - len(lies) >= threshold(world) and decided.at - frozen.at < DEADLINE - _SECOND:
-        raise Violation("a sum is given up for a reason only", f"round {round_}, after {decided.at - frozen.at:g} s")
+    if len(asked) - len(lies) >= threshold(world) and decided.at - frozen.at < DEADLINE - _CLOCK_RESOLUTION:
+        raise Violation("unmasking is not abandoned early", f"round {round_}, after {decided.at - frozen.at:g} s")
     opened = creations[str(keys.Model(name, round_))].at
     # A client does not recognize an update that another tool uploaded for it.
     regular_clients = [client for client in asked if (client, round_) not in world.others.by_hand]
     online = [client for client in regular_clients if world.is_available(client, opened)]
     if world.quiet_at is not None and opened >= world.quiet_at and len(online) >= threshold(world):
-        raise Violation("K - t clients may be silent", f"round {round_} is void, though {sorted(online)} were there")
+        raise Violation(
+            "unmasking succeeds if enough clients are available",
+            f"round {round_} is void, though {sorted(online)} were available",
+        )
 
 
 def entries(world: World, client: str, kind: type[Entry]) -> list[tuple[Creation, Entry]]:

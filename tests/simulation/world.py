@@ -35,9 +35,9 @@ from tests.support.settings import DEADLINE
 from tests.support.stores.watched import Killed
 
 TIME_LIMIT = 20.0  # seconds that a function may run
-TRAINING_STEPS = 2  # after each of which training may be saved
+TRAINING_STEPS = 2  # a checkpoint may be saved after each step
 PARENT = "the parent bucket"
-_TRIES = 5  # deliveries of an event whose handler fails; then it is dropped, as queues do
+_TRIES = 5  # an event is dropped after this many failed deliveries, as in a real queue
 _BACKOFF = (5.0, 10.0, 20.0, 40.0)  # seconds before each retry
 _DELIVERY_DELAYS = {  # for each fault, the delay in seconds of each copy of the event
     "lost": (),
@@ -48,9 +48,10 @@ _DELIVERY_DELAYS = {  # for each fault, the delay in seconds of each copy of the
     "late by 130 s": (130,),
     "late by 500 s": (500,),
 }
-_TIMER_FAULTS = ("next one early", "late", "twice", "left out")
-_MODEL = {name: FIRST[name] for name in ("layer.bias", "steps")}  # the smallest with a tensor of either kind
-_MASKED_MODEL = FIRST  # two tensors: their masks must not be the same
+_LATE_EVENT_ALLOWANCE = 600  # seconds; more than the longest delivery delay
+_TIMER_FAULTS = ("next firing early", "late", "twice", "skipped")
+_MODEL = {name: FIRST[name] for name in ("layer.bias", "steps")}  # one float tensor and one integer tensor
+_MASKED_MODEL = FIRST  # has two float tensors, so that reusing a mask between tensors can be detected
 _MAX_STEPS = 100_000  # calls to stores; a schedule takes about a thousand
 
 
@@ -122,11 +123,13 @@ class World:
         self._name_counts: dict[str, int] = {}
         self._warm_clients: dict[tuple[str, bool], Client] = {}
         self._pending_tasks = 0
-        self.parent = self._bucket(PARENT)
-        self.inboxes = {entry.id: self._bucket(f"inbox of {entry.id}") for entry in self.settings.client if entry.inbox}
-        self.states = {client: self._bucket(f"state of {client}") for client in scenario.clients}
+        self.parent = self._make_bucket(PARENT)
+        self.inboxes = {
+            entry.id: self._make_bucket(f"inbox of {entry.id}") for entry in self.settings.client if entry.inbox
+        }
+        self.states = {client: self._make_bucket(f"state of {client}") for client in scenario.clients}
         self.others = Others(self)
-        self._warm_parent = self._parent()  # a single instance, so that its caches are as stale as possible
+        self._warm_parent = self._make_parent()  # a single instance, so that its caches are as stale as possible
 
     # Running the schedule.
 
@@ -175,9 +178,9 @@ class World:
             self._set_timer(actor, self.scenario.period)
         for client, (begin, end) in self.scenario.unreachable.items():
             name = f"inbox of {client}"
-            self.act(f"the {name} goes out of reach", begin, partial(self.faults.unreachable.add, name))
-            self.act(f"the {name} is back", end, partial(self.faults.unreachable.discard, name))
-        self.act("all is well from here", self.scenario.quiet_after, self._calm)
+            self.act(f"the {name} becomes unreachable", begin, partial(self.faults.unreachable.add, name))
+            self.act(f"the {name} is reachable again", end, partial(self.faults.unreachable.discard, name))
+        self.act("fault injection ends", self.scenario.quiet_after, self._end_faults)
 
     def _is_over(self) -> bool:
         return self.quiet_at is not None and self._pending_tasks == 0 and self.finished
@@ -185,14 +188,15 @@ class World:
     def _is_stuck(self) -> bool:
         if self.scheduler.step > _MAX_STEPS:
             raise Violation("every run ends", f"{_MAX_STEPS} calls to stores, and {self._describe_progress()}")
-        rounds = self.settings.rounds + 1
-        patience = rounds * (3 * DEADLINE + 2 * self.scenario.period + 3 * TIME_LIMIT) + 600
-        return self.quiet_at is not None and self.scheduler.now > self.quiet_at + patience
+        # Generous limits, in seconds.
+        longest_round = 3 * DEADLINE + 2 * self.scenario.period + 3 * TIME_LIMIT
+        longest_run = (self.settings.rounds + 1) * longest_round + _LATE_EVENT_ALLOWANCE
+        return self.quiet_at is not None and self.scheduler.now > self.quiet_at + longest_run
 
     def _describe_progress(self) -> str:
         return f"after {self.seconds:g} s round {self.newest()} is open"
 
-    def _calm(self) -> None:
+    def _end_faults(self) -> None:
         self._on_calm(self)
         self.faults.calm()
         self.scheduler.switching = 0.0
@@ -204,7 +208,7 @@ class World:
     def _on_created(self, bucket: str, key: str) -> None:
         """Send a new object's event, which may be lost, delayed or duplicated. Private state sends no events."""
         name = f"the event of {short_key(key)} in {bucket}"
-        times_created = self._count(name)
+        times_created = self._count_occurrence(name)
         if times_created > 1:  # the object was lost and created again
             name = f"{name} ({times_created})"
         elif not self.faults.quiet:
@@ -236,7 +240,7 @@ class World:
 
         self._pending_tasks += 1
         self.begin(
-            f"{short_key(event.key)} wakes {trigger.actor}",
+            f"{short_key(event.key)} triggers {trigger.actor}",
             event.id,
             partial(self._handle, trigger, event),
             ended,
@@ -247,7 +251,7 @@ class World:
         if trigger.actor == PARENT:
             parent_rounds.handle(self._warm_parent, event)
         else:
-            self._refuse_absent(trigger.actor)
+            self._kill_if_offline(trigger.actor)
             client_rounds.handle(self._warm_client(trigger), event)
 
     def _set_timer(self, actor: str, delay: float) -> None:
@@ -256,14 +260,14 @@ class World:
     def _fire(self, actor: str) -> None:
         """Fire a timer, and schedule its next firing."""
         period = self.scenario.period
-        firing = self._count(f"firing of {actor}")
+        firing = self._count_occurrence(f"firing of {actor}")
         fault = ""
         if not self.faults.quiet:
             fault = self.choices.departure(f"timer {firing} of {actor}", self.scenario.delivery, _TIMER_FAULTS) or ""
-        self._set_timer(actor, 0.3 * period if fault == "next one early" else period)
+        self._set_timer(actor, 0.3 * period if fault == "next firing early" else period)
         trigger = Trigger(actor, None, f"timer:{firing}")
         delay = period if fault == "late" else 0.0
-        sweep_count = {"twice": 2, "left out": 0}.get(fault, 1)
+        sweep_count = {"twice": 2, "skipped": 0}.get(fault, 1)
         for _ in range(sweep_count):
             self.begin(
                 f"sweep of {actor}",
@@ -277,7 +281,7 @@ class World:
         if trigger.actor == PARENT:
             parent_rounds.sweep(self._warm_parent, trigger.event_id)
         else:
-            self._refuse_absent(trigger.actor)
+            self._kill_if_offline(trigger.actor)
             client_rounds.sweep(self._warm_client(trigger))
 
     def _on_sweep_end(self, trigger: Trigger, task: Task, error: BaseException | None) -> None:
@@ -285,8 +289,8 @@ class World:
         self._on_task_end(self, task, trigger, error)
 
     def begin(self, name: str, event_id: str, run: Callable[[], None], ended: Ended, delay: float = 0.0) -> None:
-        """Let a function begin in `delay` seconds, on a machine whose clock is up to two minutes wrong."""
-        name = f"{name} ({self._count(name)})"
+        """Start a function in `delay` seconds, on a machine whose clock is wrong by up to 128 seconds."""
+        name = f"{name} ({self._count_occurrence(name)})"
         skew = hashlib.sha256(name.encode()).digest()[0] - 128.0
         self.scheduler.add(Task(name, run, ended, event_id, TIME_LIMIT, skew), delay)
 
@@ -304,14 +308,14 @@ class World:
 
         if delay < float("inf"):
             self._pending_tasks += 1
-            self.scheduler.add(Task(f"{name} ({self._count(name)})", act, ended), delay)
+            self.scheduler.add(Task(f"{name} ({self._count_occurrence(name)})", act, ended), delay)
 
     def note(self, task: Task, error: BaseException | None) -> None:
         """Log the end of a task, with its error if it failed."""
         message = task.name if error is None else f"{task.name}: {error!r}"
         self.log.append((self.scheduler.now, message))
 
-    def _count(self, name: str) -> int:
+    def _count_occurrence(self, name: str) -> int:
         self._name_counts[name] = self._name_counts.get(name, 0) + 1
         return self._name_counts[name]
 
@@ -319,28 +323,28 @@ class World:
         task = self.scheduler.current
         return self.scheduler.now + (task.skew if task else 0.0)
 
-    def _refuse_absent(self, client: str) -> None:
+    def _kill_if_offline(self, client: str) -> None:
         begin, end = self.scenario.absent[client]
         if self.faults.quiet and end < NEVER:
             return  # a temporary absence ends with the other faults
         if begin <= self.seconds < end:
-            raise Killed(f"{client} is not there")
+            raise Killed(f"{client} is offline")
 
     # The handlers' dependencies.
 
-    def _parent(self) -> Parent:
+    def _make_parent(self) -> Parent:
         def open_inbox(url: str) -> Store:
             return self.faults.watch(self.inboxes[url.removeprefix("gs://")])
 
         return Parent(self.faults.watch(self.parent), open_inbox, TIME_LIMIT)
 
     def _warm_client(self, trigger: Trigger) -> Client:
-        """Return a client with the caches of its instance. Events and the timer have one each, as in a cloud."""
-        current = self._client(trigger.actor)
+        """Return a client with warm caches. As in a cloud, event handlers and timers run in separate instances."""
+        current = self._make_client(trigger.actor)
         warm = self._warm_clients.setdefault((trigger.actor, trigger.key is None), current)
         return replace(warm, settings=current.settings, known_entries=warm.entries)
 
-    def _client(self, name: str) -> Client:
+    def _make_client(self, name: str) -> Client:
         inbox = self.inboxes.get(name)
         return Client(
             settings=own_settings(self.scenario, name, agrees=self.seconds >= self.scenario.agrees_after[name]),
@@ -348,14 +352,14 @@ class World:
             inbox=self.faults.watch(inbox) if inbox is not None else None,
             state=self.faults.watch(self.states[name]),
             learn=partial(self._learn, name),
-            normals=self._draw,
+            normals=self._draw_normals,
             time_limit=TIME_LIMIT,
             pace=pace_of_function(lambda: self.scheduler.now, TIME_LIMIT),
             open_key=lambda _: key_of(name),
             random_bytes=self.masking.random_bytes,
         )
 
-    def _draw(self, count: int, /) -> NDArray[np.float64]:
+    def _draw_normals(self, count: int, /) -> NDArray[np.float64]:
         return self._normals(count)
 
     def _learn(self, client: str, assignment: Assignment, /) -> Learned:
@@ -364,23 +368,23 @@ class World:
         round_ = assignment.round
         model = assignment.model
         if model != self.parent.bytes_of(keys.Model(assignment.settings.name, round_)):
-            raise Violation("training starts from the round's model", f"{task.name} trained on another one")
+            raise Violation("training starts from the round's model", f"{task.name} trained on another model")
         began = self.scheduler.step
         began_at = self.scheduler.now
         self._train(assignment.saves)
         self.learned.append(Learning(task, client, round_, began, began_at, self.scheduler.step))
         return Learned(_difference(model, client, round_))
 
-    def _train(self, saves: Checkpointer) -> None:
+    def _train(self, checkpointer: Checkpointer) -> None:
         """Let the training time pass, and offer a checkpoint after each step, as real training does."""
-        checkpoint = saves.latest()
+        checkpoint = checkpointer.latest()
         first_step = int(checkpoint.place["steps"]) if checkpoint else 0
         for step in range(first_step, TRAINING_STEPS):
             if not self.faults.quiet:
                 self.scheduler.pause(self.scenario.duration / TRAINING_STEPS)
-            saves.step_done(lambda done=step + 1: Checkpoint({}, {"steps": done}))  # type: ignore[misc]
+            checkpointer.step_done(lambda done=step + 1: Checkpoint({}, {"steps": done}))  # type: ignore[misc]
 
-    def _bucket(self, name: str) -> Bucket:
+    def _make_bucket(self, name: str) -> Bucket:
         scenario = self.scenario
         return Bucket(
             name, self.scheduler, scenario.offsets[name], scenario.whole_seconds, partial(self._on_created, name)
