@@ -14,25 +14,25 @@ WORK_FOLDER = Path(".cache/fuzz")
 
 
 def main(seconds: int) -> int:
-    """Fuzz each target in a process of its own; return how many failed."""
+    """Fuzz each target for `seconds` in a separate process, and return the number of targets that failed."""
     from tests.fuzz.targets import TARGETS, seeds
 
-    failed = 0
+    failure_count = 0
     for target in TARGETS:
         folder = WORK_FOLDER / target
         write_seeds(folder, [*seeds(target), *corpus.kept(target)])
-        words = WORK_FOLDER / f"{target}.words"
-        words.write_text(dictionary(seeds(target)), encoding="ascii")
+        dictionary_file = WORK_FOLDER / f"{target}.words"
+        dictionary_file.write_text(dictionary(seeds(target)), encoding="ascii")
         flags = [
             f"-max_total_time={seconds}",
             f"-artifact_prefix={WORK_FOLDER}/{target}-",
             "-max_len=20000",
             "-timeout=10",
         ]
-        limits = ["-rss_limit_mb=2048", "-print_final_stats=1", f"-dict={words}", str(folder)]
-        if run_libfuzzer(target, flags + limits) != 0:
-            failed += 1
-    return failed
+        more_arguments = ["-rss_limit_mb=2048", "-print_final_stats=1", f"-dict={dictionary_file}", str(folder)]
+        if run_libfuzzer(target, flags + more_arguments) != 0:
+            failure_count += 1
+    return failure_count
 
 
 def keep() -> None:

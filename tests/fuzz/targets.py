@@ -17,6 +17,7 @@ from tests.support.federations.arithmetic import FIRST, update_file
 from tests.support.settings import PRIVATE, federation_settings
 
 EVENTS = Path(__file__).parents[1] / "protocol/triggers/payloads"
+_MAX_DATA_BYTES = 10_000  # the most tensor data that is appended to a fuzzed header
 
 
 def file(data: bytes) -> None:
@@ -36,14 +37,14 @@ def file(data: bytes) -> None:
 
 
 def header(data: bytes) -> None:
-    """Fuzz only a header, by adding its length prefix and as much data as it declares."""
+    """Treat `data` as a weight file's header: add a length prefix and tensor data, and check the whole file."""
     file(len(data).to_bytes(8, "little") + data + bytes(_declared_data_size(data)))
 
 
 def _declared_data_size(data: bytes) -> int:
     with suppress(ValueError, RecursionError, AttributeError, KeyError, IndexError, TypeError):
         ends = [entry["data_offsets"][1] for name, entry in json.loads(data).items() if name != layout.METADATA]
-        return int(min(max(0, *ends), 10_000))
+        return int(min(max(0, *ends), _MAX_DATA_BYTES))
     return 0
 
 

@@ -28,7 +28,7 @@ def test_target_passes_on_its_corpus(target: str):
 def test_target_passes_on_random_input(target: str):
     @settings(max_examples=60)
     @given(st.binary() | st.sampled_from(seeds(target)).flatmap(hostile.corrupted_bytes))
-    def take(data: bytes) -> None:
+    def run_target(data: bytes) -> None:
         TARGETS[target](data)
 
-    take()
+    run_target()

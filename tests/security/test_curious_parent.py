@@ -48,7 +48,7 @@ from tests.support.stores.buckets import Bucket, answers, contents
 from tests.support.stores.permitted import inbox_of_parent
 
 both_units = pytest.mark.parametrize("mechanism", ["client", "example"])
-GENEROUS = 10 * EPSILON  # a budget that could afford more than was agreed
+GENEROUS_BUDGET = 10 * EPSILON  # a budget that could afford more than was agreed
 OTHER_MODEL: Arrays = {name: array + array.dtype.type(1) for name, array in FIRST.items()}
 
 
@@ -95,7 +95,7 @@ def spent(federation: PrivateFederation, client: str = "alder") -> float:
 def test_extra_rounds_are_refused_despite_spare_budget(mechanism: str):
     """The parent never marks the run as finished, and keeps opening rounds."""
     federation = PrivateFederation(agreed_settings(mechanism, rounds=2)).opened()
-    federation.granted(GENEROUS)
+    federation.granted(GENEROUS_BUDGET)
     for round_ in range(2):
         publish(federation, round_)
         federation.train(round_=round_)
@@ -111,8 +111,8 @@ def test_extra_rounds_are_refused_despite_spare_budget(mechanism: str):
 
 def test_reordered_rounds_cost_only_the_agreed_epsilon():
     federation = PrivateFederation(agreed_settings("client", rounds=5)).opened()
-    federation.granted(GENEROUS)
-    for round_ in [3, 0, 4, 1, 4, 2, 5, 0, 9]:  # in any order, again, and beyond the end
+    federation.granted(GENEROUS_BUDGET)
+    for round_ in [3, 0, 4, 1, 4, 2, 5, 0, 9]:  # out of order, with repeats, and past the last round
         for info in list(federation.parent_bucket.list("orchard/public/models/")):
             federation.parent_bucket.remove(info.key)
         publish(federation, round_, OTHER_MODEL)
@@ -128,14 +128,14 @@ def test_reordered_rounds_cost_only_the_agreed_epsilon():
 @pytest.mark.parametrize("restored", [False, True], ids=["another model", "an earlier bucket"])
 def test_reopened_round_gets_the_same_release(mechanism: str, restored: bool):
     federation = PrivateFederation(agreed_settings(mechanism)).opened()
-    earlier = contents(federation.parent_bucket)
+    backup = contents(federation.parent_bucket)
     federation.train()
     answer = federation.parent_bucket.read(UPDATE)
     publish(federation, 1)
     federation.train(round_=1)
     if restored:
         federation.parent_bucket = Bucket(federation.clock)
-        for key, data in earlier.items():
+        for key, data in backup.items():
             federation.parent_bucket.create(key, data)
     else:
         for key in (str(keys.Model("orchard", 1)), UPDATE, UPDATE.replace("000000", "000001")):
@@ -152,17 +152,17 @@ def test_repeatedly_aborted_training_releases_nothing(mechanism: str):
     """The parent closes the round during training and reopens it. The wasted computing time is not prevented."""
     federation = PrivateFederation(agreed_settings(mechanism)).opened()
     learn = federation.client("alder").learn
-    newer = str(keys.Model("orchard", 1))
+    next_model_key = str(keys.Model("orchard", 1))
 
-    def closing(*arguments: Any) -> Learned:
+    def close_round_and_learn(*arguments: Any) -> Learned:
         publish(federation, 1)
         return learn(*arguments)
 
-    federation.change = lambda client: replace(client, learn=closing)
+    federation.change = lambda client: replace(client, learn=close_round_and_learn)
     for _ in range(5):
         federation.clock.advance(10_000)
         federation.sweep_client("alder")
-        federation.parent_bucket.remove(newer)
+        federation.parent_bucket.remove(next_model_key)
     assert federation.learners["alder"].calls == [0] * 5
     assert federation.charges() == []
     assert federation.uploads() == {}
@@ -174,7 +174,7 @@ def test_deleted_withdrawal_is_sent_again():
     federation.train()
     (withdrawn,) = federation.uploads()
     federation.parent_bucket.remove(withdrawn)
-    federation.granted(GENEROUS)
+    federation.granted(GENEROUS_BUDGET)
     federation.train()
     assert federation.uploads().keys() == {withdrawn}
 
@@ -213,20 +213,20 @@ def test_settings_changed_mid_run_are_refused(changes: dict[str, object], round_
     if round_:
         federation.train()
         publish(federation, 1)
-    before = answers(federation.states["alder"])
+    state_before = answers(federation.states["alder"])
     uploads = federation.uploads()
-    weaker = federation_settings(PAIR, **{"rounds": 2, "quorum": 2, "privacy": MECHANISMS["client"]} | changes)
-    federation.parent_bucket.replace(str(keys.Settings("orchard")), weaker.to_bytes())
+    weaker_settings = federation_settings(PAIR, **{"rounds": 2, "quorum": 2, "privacy": MECHANISMS["client"]} | changes)
+    federation.parent_bucket.replace(str(keys.Settings("orchard")), weaker_settings.to_bytes())
     with pytest.raises(ConsentRefused, match="settings_sha256 is pinned"):
         federation.train(round_=round_)
-    assert answers(federation.states["alder"]) == before
+    assert answers(federation.states["alder"]) == state_before
     assert federation.uploads() == uploads
 
 
 def test_oversized_settings_are_not_parsed():
     federation = PrivateFederation(agreed_settings("client")).opened()
-    crowded = b'{"client":[' + b",".join([b"{}"] * 200_000) + b"]}"
-    federation.parent_bucket.replace(str(keys.Settings("orchard")), crowded)
+    oversized_settings = b'{"client":[' + b",".join([b"{}"] * 200_000) + b"]}"
+    federation.parent_bucket.replace(str(keys.Settings("orchard")), oversized_settings)
     with pytest.raises(InvalidDocument, match="expected at most 300,000 values"):
         federation.train()
 
@@ -241,7 +241,8 @@ def test_renamed_federation_needs_a_new_agreement(mechanism: str):
     forged = ticket(federation.settings, 0, federation.models[0], federation="meadow")
     with pytest.raises(AccessDenied):
         inbox(federation).create(str(keys.Ticket("meadow", 0)), forged)
-    federation.inboxes["alder"].create(str(keys.Ticket("meadow", 0)), forged)  # in a bucket that granted it as well
+    # Even if the inbox allowed the parent to write this ticket, the client would refuse it.
+    federation.inboxes["alder"].create(str(keys.Ticket("meadow", 0)), forged)
     with pytest.raises(ConsentRefused, match=r"no \[\[agreement\]\] on 'meadow'"):
         client_rounds.handle(federation.client("alder"), ObjectCreated("alder", "meadow/inbox/000000.json", "an event"))
     assert contents(federation.states["alder"]) == before
@@ -259,7 +260,7 @@ def test_renamed_federation_needs_a_new_agreement(mechanism: str):
 def test_forged_ticket_gets_no_extra_release(
     round_: int, model_of: int, fields: dict[str, str], caplog: pytest.LogCaptureFixture
 ):
-    """Round 1 is open, and answered; alder had no ticket for it yet."""
+    """Alder has answered round 1, which is still open. Its inbox is empty, so the parent can create any ticket."""
     caplog.set_level(logging.WARNING)
     federation = PrivateFederation(agreed_settings("client", rounds=4)).opened()
     federation.inboxes["alder"] = Bucket(federation.clock)
@@ -292,7 +293,7 @@ def test_parent_cannot_overwrite_or_leave_the_inbox():
 
 
 def test_swapped_model_costs_at_most_one_release():
-    """The ticket's digest only detects mix-ups. The parent chooses the models, and a sweep uses the stored one."""
+    """The digest in a ticket detects only mix-ups, because a sweep trains on whichever model the parent has stored."""
     federation = PrivateFederation(agreed_settings("client")).opened()
     publish(federation, 0, OTHER_MODEL)
     with pytest.raises(DifferentContent, match="the ticket names"):
@@ -328,7 +329,7 @@ def constant_model(federation: PrivateFederation, weight: float, dtype: type = n
 @pytest.mark.parametrize("weight", [float("nan"), float("inf"), -float("inf")])
 @pytest.mark.parametrize(("mechanism", "epochs"), [("client", 1), ("example", 1), ("example", 3)])
 def test_non_finite_model_is_refused_without_a_charge(mechanism: str, epochs: int, weight: float, tmp_path: Path):
-    """Convex steps from such a model give a non-finite difference, which would fail only after the charge."""
+    """Training from such a model gives a non-finite update, which would otherwise fail only after the charge."""
     federation = federation_with_task(tmp_path, agreed_settings(mechanism, rounds=1, train={"local_epochs": epochs}))
     publish(federation, 0, constant_model(federation, weight))
     with pytest.raises(FedbucketError, match=r"not finite, in \['weight', 'bias'\]"):
@@ -340,10 +341,10 @@ def test_non_finite_model_is_refused_without_a_charge(mechanism: str, epochs: in
     assert federation.uploads() == {}
 
 
-LARGE = [1e10, -1e30, 3e38]
+HUGE_WEIGHTS = [1e10, -1e30, 3e38]
 
 
-@pytest.mark.parametrize("weight", LARGE)
+@pytest.mark.parametrize("weight", HUGE_WEIGHTS)
 def test_huge_weights_are_refused_for_several_steps(weight: float, tmp_path: Path):
     federation = federation_with_task(
         tmp_path, agreed_settings("example", rounds=1, train=LARGE_STEPS["example"] | {"local_epochs": 3})
@@ -358,19 +359,22 @@ def test_huge_weights_are_refused_for_several_steps(weight: float, tmp_path: Pat
 @pytest.mark.parametrize(
     ("mechanism", "epochs", "weight"),
     [
-        *[(*case, weight) for case in (("client", 1), ("example", 1)) for weight in (0.0, 1.0, -1e-40, *LARGE)],
+        *[(*case, weight) for case in (("client", 1), ("example", 1)) for weight in (0.0, 1.0, -1e-40, *HUGE_WEIGHTS)],
         *[("example", 3, weight) for weight in (0.0, 1.0, -1e-40, 3e8)],
     ],
 )
 def test_sensitivity_holds_for_crafted_weights(mechanism: str, epochs: int, weight: float, tmp_path: Path):
     """The neighbour has all rows changed for the unit "client", and one row removed for the unit "example"."""
-    whole = release_without_noise(tmp_path, mechanism, epochs, weight, unchanged)
-    other = release_without_noise(tmp_path, mechanism, epochs, weight, NEIGHBOURS[mechanism])
-    for name in whole.difference:
-        assert np.isfinite(whole.difference[name]).all()
-    distance = np.sqrt(sum(np.sum((whole.difference[name] - tensor) ** 2) for name, tensor in other.difference.items()))
-    assert distance <= whole.sensitivity * (1 + 1e-9)
-    assert weight != 0 or distance > 0.1 * whole.sensitivity
+    original = release_without_noise(tmp_path, mechanism, epochs, weight, unchanged)
+    neighbour = release_without_noise(tmp_path, mechanism, epochs, weight, NEIGHBOURS[mechanism])
+    for name in original.difference:
+        assert np.isfinite(original.difference[name]).all()
+    distance = np.sqrt(
+        sum(np.sum((original.difference[name] - tensor) ** 2) for name, tensor in neighbour.difference.items())
+    )
+    assert distance <= original.sensitivity * (1 + 1e-9)
+    # At zero weights, the distance must be substantial. Otherwise the test could not detect a wrong bound.
+    assert weight != 0 or distance > 0.1 * original.sensitivity
 
 
 def test_update_without_dp_reveals_a_single_row(tmp_path: Path):
@@ -393,7 +397,8 @@ def unchanged(inputs: np.ndarray, targets: np.ndarray) -> Rows:
     return inputs, targets
 
 
-LARGE_STEPS = {"client": {"learning_rate": 100.0}, "example": {"learning_rate": 1.0}}  # large enough to approach Δ
+# These learning rates are large enough for the distance between neighbours to approach the sensitivity.
+LARGE_STEPS = {"client": {"learning_rate": 100.0}, "example": {"learning_rate": 1.0}}
 NEIGHBOURS: dict[str, Callable[[np.ndarray, np.ndarray], Rows]] = {
     "client": lambda inputs, targets: (-inputs, (targets + 1) % 3),
     "example": lambda inputs, targets: (inputs[1:], targets[1:]),
@@ -419,7 +424,7 @@ class NoiselessRelease:
 def release_without_noise(
     folder: Path, mechanism: str, epochs: int, weight: float, change: Callable[[np.ndarray, np.ndarray], Rows]
 ) -> NoiselessRelease:
-    """Let alder train a real task, on a model of these weights."""
+    """Apply `change` to alder's rows, and train a real task from a model whose values all equal `weight`."""
     federation = federation_with_task(
         folder, agreed_settings(mechanism, rounds=1, train=LARGE_STEPS[mechanism] | {"local_epochs": epochs})
     )
@@ -428,14 +433,14 @@ def release_without_noise(
     learn = federation.client("alder").learn
     releases: list[NoiselessRelease] = []
 
-    def watched(*arguments: Any) -> Learned:
+    def learn_and_record(*arguments: Any) -> Learned:
         (assignment,) = arguments
         learned = learn(assignment)
         difference, statement = assignment.mechanism.release(learned.difference, np.zeros)
         releases.append(NoiselessRelease(difference, statement["sensitivity"]))
         return learned
 
-    federation.change = lambda client: replace(client, learn=watched)
+    federation.change = lambda client: replace(client, learn=learn_and_record)
     federation.train()
     (release,) = releases
     return release

@@ -1,6 +1,6 @@
 """A client's false complaints can void some rounds, but cannot end the run.
 
-One of the five clients may be missing (K − q = 1), so a false complaint and an honest absence together void a round.
+The quorum is four of five clients, so a false complaint and an honest client's absence together void a round.
 """
 
 import json
@@ -19,7 +19,7 @@ HONEST = FIVE[1:]
 
 
 def complain(federation: MaskedFederation, about: str, round_: int) -> None:
-    """Once alder is asked for its shares, make it claim that the client `about` dealt it an invalid one."""
+    """If alder has a request for its shares, make it claim that the client `about` sent it an invalid share."""
     answer_key = client_rounds.unmask(federation.client("alder"), "orchard", round_)
     if answer_key is None:
         return
@@ -54,7 +54,7 @@ def try_upload(federation: MaskedFederation, round_: int) -> bool:
 
 @pytest.mark.parametrize("then", ["absent", "silent"])
 def test_false_complaint_and_absence_void_two_rounds(then: str) -> None:
-    """The attacker gets an honest dealer excluded from a federation that can spare one client, and then stays away."""
+    """Alder gets an honest client excluded. Alder is then absent, or "silent": it uploads but reveals no shares."""
     federation = MaskedFederation(masked_settings(rounds=4, secure_aggregation={"unmask_deadline": 100})).start()
 
     def alder(round_: int) -> None:

@@ -19,7 +19,11 @@ VOID: dict[str, Any] = {"void_because": "answers", "secrets": {}}
 
 
 def answered(*cheated_clients: str) -> MaskedFederation:
-    """Return a federation whose first cohort has all answers and no outcome; birch sealed garbage for some."""
+    """Return a federation in which all clients have revealed their shares, and the outcome is not yet decided.
+
+    Args:
+        cheated_clients: the clients to which birch has sent invalid shares.
+    """
     federation = start_unmasking()
     garble_shares(federation, "birch", cheated_clients)
     for client in FIVE:
@@ -43,12 +47,12 @@ def verify_forgery(federation: MaskedFederation, change: Callable[[Outcome], dic
     return verdict
 
 
-def other_secrets(honest: Outcome) -> dict[str, Any]:
+def forge_secrets(honest: Outcome) -> dict[str, Any]:
     changed = Shares(own="1" * 64, pairs={})
     return {"secrets": honest.secrets | {"cedar": changed}}
 
 
-def first(honest: Outcome, count: int) -> dict[str, str]:
+def first_answers(honest: Outcome, count: int) -> dict[str, str]:
     return dict(sorted(honest.answers.items())[:count])
 
 
@@ -56,9 +60,12 @@ def first(honest: Outcome, count: int) -> dict[str, str]:
     ("change", "problem"),
     [
         (lambda honest: VOID, "differs from the outcome recomputed from the answers that it lists"),
-        (lambda honest: VOID | {"answers": first(honest, 3)}, "omits answers that were available, from doug, elm"),
+        (
+            lambda honest: VOID | {"answers": first_answers(honest, 3)},
+            "omits answers that were available, from doug, elm",
+        ),
         (lambda honest: VOID | {"answers": {}}, "omits answers that were available"),
-        (other_secrets, "mask secrets that do not match"),
+        (forge_secrets, "mask secrets that do not match"),
         (lambda honest: {"answers": honest.answers | {"elm": "0" * 64}}, "the answers of elm are missing"),
         (
             lambda honest: {"disputes": (("cedar", "doug"),)},

@@ -87,14 +87,15 @@ def test_norm_bound_limits_a_clients_influence():
     bound = 3.0
     federation = Federation(federation_settings(rounds=1, round={"max_update_norm": bound}))
     unchanged = {name: array for name, array in FIRST.items() if array.dtype.kind == "f"}
-    far = {name: array + np.float32(bound / np.sqrt(9.001)) for name, array in unchanged.items()}
+    # The model has 9 float values, so this shift puts the update's norm just below the bound.
+    at_the_bound = {name: array + np.float32(bound / np.sqrt(9.001)) for name, array in unchanged.items()}
     for client in CLIENTS:
-        update = update_file(far if client == "birch" else unchanged, client, 0)
+        update = update_file(at_the_bound if client == "birch" else unchanged, client, 0)
         federation.instead[(client, 0)] = lambda client=client, update=update: federation.upload(client, 0, update)
     federation.run()
     assert federation.summary(0).averaged == CLIENTS
-    moved = layout.load(federation.models[1])
-    distance = np.sqrt(sum(np.sum((moved[name] - array) ** 2) for name, array in unchanged.items()))
+    next_model = layout.load(federation.models[1])
+    distance = np.sqrt(sum(np.sum((next_model[name] - array) ** 2) for name, array in unchanged.items()))
     assert distance == pytest.approx(bound * EXAMPLES["birch"] / sum(EXAMPLES.values()), rel=1e-3)
 
 
@@ -188,10 +189,10 @@ INVALID_KEYS = [
 
 
 def flooded() -> Federation:
-    """Return a federation in whose bucket birch has put all of these names before it answers."""
+    """Return a federation in which birch has created an object under each of VALID_KEYS and INVALID_KEYS."""
     federation = Federation().start()
     for key in VALID_KEYS + INVALID_KEYS:
-        federation.parent_bucket.replace(key, b"rubbish")  # which, unlike create, takes any name
+        federation.parent_bucket.replace(key, b"rubbish")  # unlike create(), replace() accepts invalid keys
         federation.events.append(ObjectCreated("parent", key, f"parent:{key}"))
     return federation
 

@@ -31,7 +31,7 @@ ANSWER = keys.UnmaskAnswer("orchard", "alder", 0)
 
 
 def after_uploads() -> MaskedFederation:
-    """Return a federation of one round whose clients have uploaded, and whose parent has seen nothing of it."""
+    """Return a federation of one round in which all clients have uploaded, and the parent has not run since."""
     federation = MaskedFederation(masked_settings(rounds=1)).start()
     for client in FIVE:
         client_rounds.train(federation.client(client), "orchard", 0)
@@ -87,9 +87,9 @@ def test_receipt_names_the_validated_bytes(at: int, tmp_path: Path, monkeypatch:
 def test_a_spoiled_sum_leaves_a_model_that_can_be_trained() -> None:
     """Masks hide which update corrupted a sum, and an infinite weight would end all training."""
     settings = masked_settings(rounds=1)
-    first = {"layer.weight": np.zeros(3, np.float16)}
+    initial_weights = {"layer.weight": np.zeros(3, np.float16)}
     federation = MaskedFederation(settings)
-    parent_rounds.start(federation.parent_bucket, settings, model_file(settings, 0, first))
+    parent_rounds.start(federation.parent_bucket, settings, model_file(settings, 0, initial_weights))
     for client in FIVE:
         client_rounds.train(federation.client(client), "orchard", 0)
     key = keys.Answer("orchard", "alder", 0)
@@ -100,6 +100,7 @@ def test_a_spoiled_sum_leaves_a_model_that_can_be_trained() -> None:
     federation.offline.add("alder")
     federation.run()
     assert federation.summary(0).averaged == FIVE
+    # The weights are limited to the largest finite float16.
     np.testing.assert_array_equal(layout.load(federation.models[1])["layer.weight"], np.float16(65504))
 
 

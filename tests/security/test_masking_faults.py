@@ -35,13 +35,13 @@ def answer_all(federation: MaskedFederation, clients: tuple[str, ...] = FIVE) ->
 
 def test_any_sufficient_answers_give_the_same_model() -> None:
     models = set()
-    for answering in combinations(FIVE, 4):
+    for responders in combinations(FIVE, 4):
         federation = start_unmasking()
-        bodies = federation.folder("updates/")
-        answer_all(federation, answering)
+        uploads = federation.folder("updates/")
+        answer_all(federation, responders)
         parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
-        assert sorted(outcome(federation).answers) == list(answering)
-        assert len(bodies) == 5
+        assert sorted(outcome(federation).answers) == list(responders)
+        assert len(uploads) == 5
         models.add(federation.models[1])
     assert len(models) == 1
 
@@ -97,7 +97,7 @@ def test_inconsistent_shares_identify_their_dealer(monkeypatch: pytest.MonkeyPat
     federation = MaskedFederation(masked_settings(rounds=2)).start()
 
     def split_inconsistently(*arguments: Any) -> list[int]:
-        return [(share + place**7) % PRIME for place, share in enumerate(split(*arguments))]
+        return [(share + index**7) % PRIME for index, share in enumerate(split(*arguments))]
 
     with monkeypatch.context() as patched:
         patched.setattr(upload, "split", split_inconsistently)
@@ -147,12 +147,13 @@ def test_replayed_shares_exclude_their_client(change: Change) -> None:
 
 
 def test_late_update_keeps_its_self_mask() -> None:
-    """By then the parent knows all pairwise masks of the late client, because the others have revealed their shares."""
+    """When a late update arrives, the parent already knows its pairwise masks. Only its self mask protects it."""
     sections = {"privacy": PRIVATE, "strategy": {"name": "fedavg", "weights": "uniform"}}
     federation = MaskedFederation(masked_settings(rounds=1, **sections))
     federation.offline.add("elm")
     federation.start().deliver_all()
-    late = MaskedFederation(federation.settings).start()  # elm's view: it was under way before anybody was asked
+    # Elm started before the cohort was frozen, so its update is made in a copy whose round is still open.
+    late = MaskedFederation(federation.settings).start()
     uploaded = client_rounds.train(late.client("elm"), "orchard", 0)
     federation.clock.advance(federation.settings.round.deadline)
     federation.sweep_parent()
@@ -162,36 +163,37 @@ def test_late_update_keeps_its_self_mask() -> None:
     words = layout.load(late.parent_bucket.read(str(uploaded)))["masked"].copy()
     for other, revealed in secrets.items():
         add_mask(words, PAIR, int(revealed.pairs["elm"], 16), 0, +1 if other < "elm" else -1)
+    # Unmasked words would be a few hundred fixed-point steps in size. Masked words fill the whole 32-bit range.
     assert np.abs(words.view(np.int32).astype(float)).max() > 2**28, "without its own mask, noise of some hundred steps"
 
 
 def test_replayed_model_reveals_an_update_without_dp() -> None:
     """Training from the same weights repeats each update, so the two sums differ by the missing client's update."""
     federation = MaskedFederation(masked_settings(rounds=2))
-    moves = {client: float(place) for place, client in enumerate(FIVE, start=1)}
-    for client, move in moves.items():
-        learned = Learned({name: np.full(tensor.shape, move) for name, tensor in FIRST.items()})
+    shifts = {client: float(number) for number, client in enumerate(FIVE, start=1)}
+    for client, shift in shifts.items():
+        learned = Learned({name: np.full(tensor.shape, shift) for name, tensor in FIRST.items()})
         federation.learners[client] = lambda _, learned=learned: learned
     event = federation.start().deliver_until(keys.Model("orchard", 1))
-    first, second = (layout.load(model) for model in federation.models)
+    model_0, model_1 = (layout.load(model) for model in federation.models)
     metadata = layout.layout_of(federation.models[1]).metadata
-    replace_object(federation, keys.Model("orchard", 1), layout.dump(first, metadata))
+    replace_object(federation, keys.Model("orchard", 1), layout.dump(model_0, metadata))
     federation.offline.add("elm")
     federation.deliver(event)
     federation.run()
     examples = {entry.id: entry.examples for entry in federation.settings.client}
     total = sum(examples.values())
     name = next(iter(FIRST))
-    third = layout.load(federation.models[2])
-    full_sum = total * (second[name] - first[name])
-    sum_without_elm = (total - examples["elm"]) * (third[name] - first[name])
-    np.testing.assert_allclose((full_sum - sum_without_elm) / examples["elm"], moves["elm"], rtol=1e-4)
+    model_2 = layout.load(federation.models[2])
+    full_sum = total * (model_1[name] - model_0[name])
+    sum_without_elm = (total - examples["elm"]) * (model_2[name] - model_0[name])
+    np.testing.assert_allclose((full_sum - sum_without_elm) / examples["elm"], shifts["elm"], rtol=1e-4)
 
 
 def test_at_most_one_of_two_cohorts_can_be_unmasked() -> None:
-    for size in range(1, 5):
+    for deceived_count in range(1, 5):
         federation = start_unmasking()
-        for client in FIVE[:size]:
+        for client in FIVE[:deceived_count]:
             original = request(federation, client)
             smaller_cohort = original.model_copy(update={"members": original.members[:4]})
             replace_object(federation, keys.UnmaskRequest("orchard", client, 0), smaller_cohort.to_bytes())
@@ -201,6 +203,6 @@ def test_at_most_one_of_two_cohorts_can_be_unmasked() -> None:
             for key, data in federation.folder("updates/").items()
             if key.endswith("unmask.json")
         ]
-        agreeing = sorted(cohorts.count(cohort) for cohort in set(cohorts))
-        assert agreeing == sorted((size, 5 - size))
-        assert agreeing[0] < 4, "of the two sums at most one can be read: their difference is an update"
+        answers_per_cohort = sorted(cohorts.count(cohort) for cohort in set(cohorts))
+        assert answers_per_cohort == sorted((deceived_count, 5 - deceived_count))
+        assert answers_per_cohort[0] < 4, "of the two sums at most one can be read: their difference is an update"

@@ -1,4 +1,4 @@
-"""A client uploads random words. Masks hide which client it was, but the corrupt sum does not become a model."""
+"""A client uploads random values. Masks hide which client it was, but the corrupt sum does not become a model."""
 
 import numpy as np
 import pytest
@@ -13,7 +13,7 @@ UNIFORM = {"name": "fedavg", "weights": "uniform"}
 
 
 def spoil(federation: MaskedFederation, client: str, round_: int) -> None:
-    """Make a client upload random words in place of its masked difference, and later reveal its shares as usual."""
+    """Make a client upload random values in place of its masked update, and later reveal its shares as usual."""
     uploaded = client_rounds.train(federation.client(client), "orchard", round_)
     if uploaded is None:
         client_rounds.unmask(federation.client(client), "orchard", round_)

@@ -1,4 +1,4 @@
-"""Seeded disturbances in two concurrent lanes: one kills processes, and the other causes longer outages."""
+"""Seeded disturbances in two concurrent sequences, or lanes: one kills processes, and one causes longer outages."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from random import Random
 from typing import Literal
 
 Kind = Literal["kill -9", "stall", "cut off", "unkind network", "full disk"]
-_DURATIONS: dict[Kind, tuple[float, float]] = {  # seconds
-    "kill -9": (0.0, 3.0),  # until it is started again
-    "stall": (30.0, 30.0),  # three times a function's time limit here
+_DURATIONS: dict[Kind, tuple[float, float]] = {  # the shortest and the longest duration, in seconds
+    "kill -9": (0.0, 3.0),  # until the process is restarted
+    "stall": (30.0, 30.0),  # three times the functions' time limit
     "cut off": (9.0, 18.0),  # longer than the 6 s for which a request is retried
     "unkind network": (5.0, 15.0),
     "full disk": (5.0, 15.0),
@@ -50,13 +50,11 @@ class Victims:
     disks: Sequence[str]
 
     def of(self, kind: Kind) -> Sequence[str]:
+        """Return the possible victims of a kind of disturbance."""
         match kind:
             case "kill -9":
-                return (
-                    *self.hosts,
-                    *self.durable_stores,
-                    *self.durable_stores,
-                )  # storage is drawn twice as often as a host
+                # A store is listed twice, so that it is drawn twice as often as a host.
+                return (*self.hosts, *self.durable_stores, *self.durable_stores)
             case "stall":
                 return (*self.hosts, *self.clouds)
             case "full disk":
@@ -72,7 +70,7 @@ def kills(seed: int, victims: Victims, scale: float = 1.0) -> Iterator[Disturban
 
 
 def troubles(seed: int, victims: Victims, scale: float = 1.0) -> Iterator[Disturbance]:
-    """Yield the other kinds endlessly, in shuffled order. `scale` multiplies durations and pauses."""
+    """Yield disturbances other than kills endlessly, in shuffled order. `scale` multiplies durations and pauses."""
     random = Random(f"{seed} troubles")
     kinds = [kind for kind in _DURATIONS if kind != "kill -9" and victims.of(kind)]
     while True:

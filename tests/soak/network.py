@@ -10,9 +10,8 @@ from fedbucket.local.emulators.stores.processes import Created
 from tests.support.stores.faulty import CUT, DELAYED, LOST, REFUSED, Fault, Faulty
 
 _FAULTS = (REFUSED, LOST, CUT, DELAYED, 503)
-_NOTIFICATION_LOSS_RATE = (
-    1 / 10
-)  # higher than in a real cloud, because a kill here hardly ever interrupts a notification
+# This is higher than in a real cloud, because killing an emulator hardly ever loses a notification.
+_NOTIFICATION_LOSS_RATE = 1 / 10
 
 
 class Line(Faulty):

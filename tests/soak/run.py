@@ -57,9 +57,9 @@ def undisturbed(folder: Path, rounds_: int) -> Setup:
     run = RunFolder(folder / "undisturbed")
     run.path.mkdir()
     with lock_run(run), Pool(federation, run) as pool:
-        first = pool.call("first_model")
-        LocalFederation(federation, run, pool, Queue(None), Progress(None, 0)).run(first)
-    return Setup(federation, first, models_in(run.parent, rounds_))
+        first_model = pool.call("first_model")
+        LocalFederation(federation, run, pool, Queue(None), Progress(None, 0)).run(first_model)
+    return Setup(federation, first_model, models_in(run.parent, rounds_))
 
 
 def disturbed(setup: Setup, folder: Path, parent: Cloud, seed: int, scale: float = 1.0) -> dict[str, Any]:
@@ -107,6 +107,7 @@ def disturbed(setup: Setup, folder: Path, parent: Cloud, seed: int, scale: float
 def _disturb(
     running: World, plan: Iterator[Disturbance], finished: Event, began: float, history: list[dict[str, Any]]
 ) -> None:
+    """Apply a lane's disturbances one after another, and log each in `history`, until `finished` is set."""
     for disturbance in plan:
         if finished.wait(disturbance.after):
             return
@@ -133,10 +134,10 @@ def _wait_for_end(store: Store) -> int:
 
 def find_problems(store: Store, expected: Mapping[int, str], newest: int) -> Sequence[str]:
     """Describe how a parent bucket, whose last model is `newest`, differs from the expected result."""
-    last = max(expected)
-    if newest != last or not exists(store, str(keys.Finished(NAME))):
-        return [f"it stands still: model {newest} of {last}, and nothing new for {_STALL_TIMEOUT:.0f} s"]
-    digests = models_in(store, last)
+    final_round = max(expected)
+    if newest != final_round or not exists(store, str(keys.Finished(NAME))):
+        return [f"it stands still: model {newest} of {final_round}, and nothing new for {_STALL_TIMEOUT:.0f} s"]
+    digests = models_in(store, final_round)
     wrong_models = [f"model {round_} is another" for round_ in expected if digests[round_] != expected[round_]]
     foreign_keys = [f"{info.key} is no key of ours" for info in store.list("") if keys.parse(info.key) is None]
     return wrong_models + foreign_keys

@@ -28,7 +28,7 @@ from tests.support.stores.faulty import serving
 
 TIME_LIMIT = 10  # seconds until a killed function's work is taken over
 TIMER = 2.0  # seconds between two sweeps
-_DISK = "size=1m"  # the self-hosted client's disk; ten rounds need 100 kB
+_DISK_MOUNT_OPTIONS = "size=1m"  # the self-hosted client's disk; ten rounds need 100 kB
 
 
 @dataclass(frozen=True)
@@ -57,6 +57,9 @@ class World:
     """The running processes and proxies, by name.
 
     Attributes:
+        hosts: the processes that run functions.
+        storage: each cloud's storage emulator.
+        lines: the proxy in front of each storage emulator.
         disk: the small disk's folder, or None if it could not be mounted.
         lost: the dropped notifications.
         died: a description of each process that failed without being killed.
@@ -68,7 +71,7 @@ class World:
     disk: Path | None
     lost: Sequence[Mapping[str, Any]]
     died: list[str] = field(default_factory=list)
-    _lock: Lock = field(default_factory=Lock)  # two lanes of disturbances
+    _lock: Lock = field(default_factory=Lock)  # two threads apply disturbances
 
     @property
     def victims(self) -> Victims:
@@ -88,8 +91,8 @@ class World:
 
     def find_dead(self, names: Iterable[str]) -> None:
         """Record the processes that have exited with an error. A client exits with 0 when the run finishes."""
-        ended = {name: self._process(name).ended for name in names}
-        self.died += [f"{name} ended by itself with {status}" for name, status in ended.items() if status]
+        exit_statuses = {name: self._process(name).ended for name in names}
+        self.died += [f"{name} ended by itself with {status}" for name, status in exit_statuses.items() if status]
 
     def _begin(self, disturbance: Disturbance) -> None:
         match disturbance.kind:
@@ -110,7 +113,7 @@ class World:
             case "stall":
                 self._process(disturbance.whom).signal(signal.SIGCONT)
             case "full disk":
-                _filler(self.disk).unlink()
+                _filler_file(self.disk).unlink()
             case _:
                 self.lines[disturbance.whom].state = "well"
 
@@ -118,7 +121,7 @@ class World:
         return self.hosts.get(name) or self.storage[name]
 
     def _fill_disk(self) -> None:
-        with _filler(self.disk).open("wb", buffering=0) as file:
+        with _filler_file(self.disk).open("wb", buffering=0) as file:
             try:
                 while True:
                     file.write(bytes(256))
@@ -126,7 +129,7 @@ class World:
                 return
 
 
-def _filler(disk: Path | None) -> Path:
+def _filler_file(disk: Path | None) -> Path:
     assert disk is not None
     return disk / "filler"
 
@@ -171,7 +174,9 @@ def world(placement: OwnDisk, folder: Path, seed: int) -> Iterator[World]:
 def small_disk(folder: Path) -> Iterator[Path]:
     """Mount a small disk at `folder`. Without permission to mount, it remains an ordinary folder."""
     folder.mkdir()
-    mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", _DISK, "tmpfs", folder], capture_output=True, check=False)
+    mounted = subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", _DISK_MOUNT_OPTIONS, "tmpfs", folder], capture_output=True, check=False
+    )
     try:
         yield folder
     finally:

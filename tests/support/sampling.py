@@ -4,7 +4,8 @@
 def choose_covering(cases):
     """Return the indices of a few cases in which every value of every parameter occurs.
 
-    Each case is a set of (parameter, value). Among equally useful cases, that with the least used values is taken.
+    Each case is a set of (parameter, value) pairs. Each step takes the case with the most uncovered pairs. A tie goes
+    to the case whose pairs have been used least.
     """
     uses = dict.fromkeys(set().union(*cases), 0)
 

@@ -8,6 +8,7 @@ from fedbucket.protocol.settings import Agreement, Budget, ClientSettings, Feder
 EXAMPLES = {"alder": 100, "birch": 50, "cedar": 7}  # all different, so that swapped weights change the mean
 CLIENTS = tuple(EXAMPLES)
 DEADLINE = 100  # seconds
+_BUDGET_MARGIN = 1.001  # a client's budget is just enough for one study
 PRIVATE = {
     "mechanism": "ornstein-uhlenbeck",
     "unit": "client",
@@ -71,7 +72,10 @@ def client_settings(client: str, settings: FederationSettings, **agreement: Any)
     if not isinstance(privacy, NoPrivacy):
         defaults["max_epsilon"] = privacy.epsilon
         budget = Budget(
-            unit=privacy.unit, adjacency=privacy.adjacency, epsilon=privacy.epsilon * 1.001, delta=privacy.delta
+            unit=privacy.unit,
+            adjacency=privacy.adjacency,
+            epsilon=privacy.epsilon * _BUDGET_MARGIN,
+            delta=privacy.delta,
         )
     return ClientSettings(
         id=client, data="data", budget=budget, agreement=(Agreement.model_validate(defaults | agreement),)

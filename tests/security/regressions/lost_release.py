@@ -1,4 +1,4 @@
-"""A client's private state loses one release, and its parent asks for that round again, with models of its own choice.
+"""A client loses a stored release, and a dishonest parent asks for that round again with different models.
 
     python -m tests.security.regressions.lost_release
 
@@ -24,7 +24,7 @@ from tests.support.federations.arithmetic import FIRST, model_file
 from tests.support.federations.private import RELEASE, UPDATE, PrivateFederation, agreed_settings
 
 MODEL = "orchard/public/models/000000.safetensors"
-ASKED_AGAIN = 3  # times
+REPEATED_REQUESTS = 3
 
 
 def main() -> None:
@@ -54,7 +54,7 @@ def ask_again(
     federation = PrivateFederation(agreed_settings(mechanism, inboxes=False))
     federation.start()
     refused_by = None
-    for attempt in range(1 + ASKED_AGAIN):
+    for attempt in range(1 + REPEATED_REQUESTS):
         federation.clock.advance(60)
         try:
             rounds.sweep(federation.client("alder"))
@@ -63,8 +63,8 @@ def ask_again(
         accident(federation.states["alder"])
         federation.parent_bucket.remove(UPDATE)
         if new_models:
-            other = {name: tensor + tensor.dtype.type(attempt + 1) for name, tensor in FIRST.items()}
-            federation.parent_bucket.replace(MODEL, model_file(federation.settings, 0, other))
+            other_weights = {name: tensor + tensor.dtype.type(attempt + 1) for name, tensor in FIRST.items()}
+            federation.parent_bucket.replace(MODEL, model_file(federation.settings, 0, other_weights))
     return federation.charges().count(("orchard", 0)), len(federation.uploads()[UPDATE]), refused_by
 
 

@@ -1,4 +1,8 @@
-"""Compare neighbouring data sets under one assignment of rows to slots, and without slots as a control."""
+"""Measure how much a release differs between two data sets that differ in one row.
+
+A slot is a fixed position in a batch. With slots, removing a row leaves every other row in its position. The control
+repeats the measurement without that protection.
+"""
 
 from collections.abc import Callable
 from itertools import cycle, islice
@@ -15,9 +19,11 @@ from tests.support.neural.position_search import hostile
 from tests.support.neural.uneven import uneven_rounding
 
 LAYERS = ("layer norm", "tied weights", "attention", "linear")
-AMPLIFICATION = 1e9
-NATIVE_TRIALS = 8  # models that are tried with the kernels' own rounding alone
-BROKEN = 5.0  # a control above this shows that these weights would break the guarantee without slots
+AMPLIFICATION = 1e9  # the scale of the last layer's weights, which magnifies rounding errors
+MAX_TRIALS = 100  # each trial draws a new model
+NATIVE_TRIALS = 8  # after this many trials, rounding is forced to depend on a row's position
+ASSIGNMENTS_PER_TRIAL = 4  # random assignments of rows to slots
+BROKEN = 5.0  # a control above this value shows that the weights would break the guarantee without slots
 
 Released = Callable[[nn.Module, Tensor, Tensor, Slots], Any]
 """Maps a model, inputs, targets and slots to the released number or array, before noise is added."""
@@ -29,21 +35,23 @@ def compare_neighbours(name: str, released: Released) -> dict[str, Any]:
     Without slots, every later row moves up by one position, which can change its rounding. The weights that expose
     this depend on the processor, so the function searches for them.
     """
-    draw = Random(3)
+    random = Random(3)
     seen = 0.0
     control = 0.0
     torch.manual_seed(3)
-    for tried, layer in enumerate(islice(cycle(LAYERS), 100)):
-        model, x, y = hostile(draw, layer, AMPLIFICATION)
+    for trial, layer in enumerate(islice(cycle(LAYERS), MAX_TRIALS)):
+        model, x, y = hostile(random, layer, AMPLIFICATION)
         rows = len(x)
 
-        def movement(slots: Slots, fewer: Slots, model: nn.Module = model, x: Tensor = x, y: Tensor = y) -> float:
-            return float(np.linalg.norm(released(model, x, y, slots) - released(model, x[1:], y[1:], fewer)))
+        def movement(
+            slots: Slots, neighbour_slots: Slots, model: nn.Module = model, x: Tensor = x, y: Tensor = y
+        ) -> float:
+            return float(np.linalg.norm(released(model, x, y, slots) - released(model, x[1:], y[1:], neighbour_slots)))
 
-        with uneven_rounding(tried >= NATIVE_TRIALS):
+        with uneven_rounding(trial >= NATIVE_TRIALS):
             control = max(control, movement(in_order(rows), in_order(rows - 1, rows)))
-            for _ in range(4):
-                slots = random_slots(rows, count_slots(rows), np.random.default_rng(draw.getrandbits(32)).random)
+            for _ in range(ASSIGNMENTS_PER_TRIAL):
+                slots = random_slots(rows, count_slots(rows), np.random.default_rng(random.getrandbits(32)).random)
                 seen = max(seen, movement(slots, slots_without_row(slots, 0)))
         if control > BROKEN:
             break

@@ -1,4 +1,8 @@
-"""Removing a row changes the sum of clipped gradients by at most C, even with weights that amplify rounding."""
+"""Removing a row changes the sum of clipped gradients by at most the clipping norm C.
+
+Removing a row may move the other rows to another position ("place") in a batch, where their results are rounded
+differently. The bound must hold even with weights that amplify this rounding.
+"""
 
 import json
 
@@ -13,11 +17,11 @@ from tests.security.regressions.neighbours import compare_neighbours
 
 def clipped_sum(model: nn.Module, x: Tensor, y: Tensor, slots: Slots) -> np.ndarray:
     """Return the sum of clipped gradients in one full-batch step, with C = 1."""
-    declared = len(slots)
+    declared_examples = len(slots)
     step = one_step(
-        model, cross_entropy, x, y, learning_rate=1.0, clip_norm=1.0, declared_examples=declared, slots=slots
+        model, cross_entropy, x, y, learning_rate=1.0, clip_norm=1.0, declared_examples=declared_examples, slots=slots
     )
-    return declared * np.concatenate([tensor.ravel() for tensor in step.values()])
+    return declared_examples * np.concatenate([tensor.ravel() for tensor in step.values()])
 
 
 if __name__ == "__main__":

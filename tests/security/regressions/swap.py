@@ -38,8 +38,8 @@ SETTINGS = validate(
     },
     "case",
 )
-NEVER_ADMITTED = np.array([np.nan, 1e30, 1e30, 7], "<f4").tobytes()  # the bound on the norm is 1
-_BIRCH = keys.Answer(SETTINGS.name, "birch", 0)
+INVALID_WEIGHTS = np.array([np.nan, 1e30, 1e30, 7], "<f4").tobytes()  # not finite, and far above max_update_norm
+_REPLACED_KEY = keys.Answer(SETTINGS.name, "birch", 0)
 Replace = Callable[[bytes], None]
 
 
@@ -51,21 +51,21 @@ class TrustingStore(FileStore):
         return replace(info, version=f"{info.created}-{info.size}", forgeable=False)
 
     def read(self, key: str, version: str | None = None, limit: int = READ_LIMIT) -> bytes:
-        self._compare(key, version)
+        self._check_version(key, version)
         return super().read(key, None, limit)
 
     def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
-        self._compare(key, version)
+        self._check_version(key, version)
         super().read_into(key, offset, buffer)
 
-    def _compare(self, key: str, version: str | None) -> None:
+    def _check_version(self, key: str, version: str | None) -> None:
         if version not in (None, self.stat(key).version):
             raise VersionMismatch(key)
 
 
 @contextmanager
 def in_place(path: Path) -> Iterator[Replace]:
-    """Write over the file, and set back its times."""
+    """Yield a function that overwrites the file and restores its timestamps."""
 
     def write(data: bytes) -> None:
         status = path.stat()
@@ -78,7 +78,7 @@ def in_place(path: Path) -> Iterator[Replace]:
 
 @contextmanager
 def renamed_over(path: Path) -> Iterator[Replace]:
-    """Put another file of the same size and times in its place."""
+    """Yield a function that renames a new file, with the same timestamps, over the file."""
 
     def write(data: bytes) -> None:
         status = path.stat()
@@ -114,15 +114,19 @@ def upload(bucket: FileStore, client: str, value: float) -> bytes:
 
 
 def attack(bucket: FileStore, way: Callable[[Path], "contextmanager[Replace]"]) -> tuple[bool, str | None]:
-    """Replace an admitted update; return whether that went unnoticed, and the error by which it was refused."""
+    """Replace an accepted update by one of the `WAYS`.
+
+    Returns:
+        Whether the replacement went unnoticed, and the name of the error that stopped the aggregation, if any.
+    """
     parent = Parent(bucket, lambda url: bucket, time_limit=0)
     refused_by = None
     model = layout.dump({"weight": np.zeros(4, np.float32)}, {"federation": SETTINGS.name, "round": "0"})
     rounds.start(bucket, SETTINGS, model)
     upload(bucket, "alder", 0.1)
     admitted = upload(bucket, "birch", 0.2)
-    replaced = admitted[: -len(NEVER_ADMITTED)] + NEVER_ADMITTED
-    with way(bucket.root / str(_BIRCH)) as write:
+    replaced = admitted[: -len(INVALID_WEIGHTS)] + INVALID_WEIGHTS
+    with way(bucket.root / str(_REPLACED_KEY)) as write:
         for client in SETTINGS.roster:
             rounds.record(parent, keys.Answer(SETTINGS.name, client, 0))
         write(replaced)
@@ -134,7 +138,7 @@ def attack(bucket: FileStore, way: Callable[[Path], "contextmanager[Replace]"]) 
             rounds.aggregate(parent, SETTINGS.name, 0, "the next sweep")
             write(replaced)
     next_model = layout.load(bucket.read(str(keys.Model(SETTINGS.name, 1))))
-    is_model_correct = np.allclose(next_model["weight"], 0.15)
+    is_model_correct = np.allclose(next_model["weight"], 0.15)  # the mean of the two accepted updates
     was_detected = is_model_correct and next(verify(bucket, SETTINGS.name)).verdict == "bad"
     return not was_detected, refused_by
 

@@ -73,7 +73,7 @@ def answered(request: pytest.FixtureRequest) -> PrivateFederation:
     federation.deliver_until(keys.Answer("orchard", "alder", 1))
     federation.parent_bucket.remove(str(keys.Answer("orchard", "alder", 1)))
     if request.param == "not noted":
-        federation.states["alder"].remove(f"{LEDGER}000004.json")
+        federation.states["alder"].remove(f"{LEDGER}000004.json")  # the entry with the digest of round 1's release
     return federation
 
 
@@ -109,7 +109,7 @@ def test_stored_release_is_uploaded_again_unchanged(answered: PrivateFederation)
 
 
 def test_release_without_its_charge_is_not_uploaded(answered: PrivateFederation) -> None:
-    for number in (3, 4):
+    for number in (3, 4):  # round 1's charge, and the digest of its release
         answered.states["alder"].remove(f"{LEDGER}{number:06d}.json")
     with pytest.raises(LedgerError, match="missing from the privacy ledger; restore"):
         answered.train(round_=1)
@@ -135,8 +135,8 @@ def test_legacy_charge_allows_only_its_stored_release() -> None:
     mechanism = mechanism_of(federation.settings, "alder")
     state = federation.states["alder"]
     assert mechanism is not None
-    earlier = Spending("orchard", federation.settings.sha256, 0, "ornstein-uhlenbeck", mechanism.events)
-    entry = Ledger(state, "data").charge(federation.client("alder").settings.budget, earlier)
+    legacy_spending = Spending("orchard", federation.settings.sha256, 0, "ornstein-uhlenbeck", mechanism.events)
+    entry = Ledger(state, "data").charge(federation.client("alder").settings.budget, legacy_spending)
     with pytest.raises(LedgerError, match="is lost, but the privacy ledger has charged it"):
         federation.train()
     assert federation.uploads() == {}

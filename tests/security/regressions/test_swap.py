@@ -61,14 +61,19 @@ def test_case_runs_as_a_script() -> None:
 
 
 def file_of(client: str, order: list[str] | None = None) -> bytes:
-    """Return a valid update. Another `order` mislabels the same bytes, so that they exceed the norm bound."""
+    """Return a client's valid update.
+
+    With an `order`, the header lists the tensors in that order while their bytes stay in place. Each tensor then has
+    the other's values, and the update exceeds the norm bound.
+    """
     shapes = {name: ("F32", array.shape) for name, array in MODEL.items()}
     header = layout.encode_header(shapes, {"federation": "orchard", "round": "0", "client": client}, order)
-    moved = 0.01 * (1 + CLIENTS.index(client))
-    return header + b"".join((MODEL[name] + np.float32(moved)).tobytes() for name in ("left", "right"))
+    shift = 0.01 * (1 + CLIENTS.index(client))
+    return header + b"".join((MODEL[name] + np.float32(shift)).tobytes() for name in ("left", "right"))
 
 
 def not_finite(original: bytes) -> bytes:
+    """Replace the last tensor, of 12 float32 values, by NaN."""
     return original[: -4 * 12] + np.full(12, np.nan, "<f4").tobytes()
 
 
@@ -94,7 +99,10 @@ def start_with_uploads(bucket: FileStore, settings: FederationSettings) -> None:
 
 
 def close_round(store: Store) -> bytes | None:
-    """Record and aggregate. Return the next model, or None if the attacked update is rejected or named in an error."""
+    """Record all updates, aggregate them, and return the next model.
+
+    Return None if the parent rejects the attacked update, or raises an error that names it.
+    """
     parent = Parent(store, lambda url: store, time_limit=0)
     try:
         for client in CLIENTS:
@@ -136,19 +144,19 @@ def test_replaced_update_is_refused_or_has_no_effect(
     )
     start_with_uploads(FileStore(tmp_path / "honest"), settings)
     store, requests = intercept_reads(FileStore(tmp_path / "honest"), lambda: None, 0)
-    honest = close_round(store)
-    assert honest is not None
-    refused = 0
-    for at in range(len(requests)):
-        bucket = FileStore(tmp_path / str(at))
+    honest_model = close_round(store)
+    assert honest_model is not None
+    refusal_count = 0
+    for read_index in range(len(requests)):
+        bucket = FileStore(tmp_path / str(read_index))
         start_with_uploads(bucket, settings)
         with swap.mapped(bucket.root / str(ATTACKED)) as write:
-            store, _ = intercept_reads(bucket, partial(write, corrupt(file_of("birch"))), at)
+            store, _ = intercept_reads(bucket, partial(write, corrupt(file_of("birch"))), read_index)
             model = close_round(store)
         if model is None:
-            refused += 1
-        assert model in (None, honest)
-    assert refused > at / 2
+            refusal_count += 1
+        assert model in (None, honest_model)
+    assert refusal_count > read_index / 2
 
 
 def closed(folder: Path) -> FileStore:

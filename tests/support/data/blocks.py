@@ -1,4 +1,4 @@
-"""Small tables that are treated as large ones."""
+"""Lower the size limits, so that small tables are processed in blocks as large tables are."""
 
 import numpy as np
 import pandas as pd
@@ -25,7 +25,7 @@ def use_tiny_blocks(monkeypatch, folder):
 
 
 def visits(seed=0, rows=1200):
-    """Return rows with copies, missing cells, a rare outcome, and persons in two spellings."""
+    """Return a table with duplicate rows, missing cells, a rare outcome, and person IDs in upper and lower case."""
     random = np.random.default_rng(seed)
     age = random.normal(60, 10, rows).round()
     risk = (1 / (1 + np.exp((65 - age) / 10))).round(3)
@@ -33,6 +33,7 @@ def visits(seed=0, rows=1200):
     frame["ward"] = random.choice(["a", "b", "c"], rows)
     frame["y"] = np.where(random.random(rows) < 0.05, "", np.where(random.random(rows) < risk, "1", "0"))
     frame.loc[:1, "age"] = np.nan
+    # Resample with replacement to get duplicates, but keep the two rows without an age.
     frame = frame.iloc[np.append([0, 1], random.integers(rows, size=rows - 2))].reset_index(drop=True)
     persons = random.integers(rows // 3, size=rows)
     frame["id"] = [f"{random.choice(['p', 'P'])}{seed}x{person}" if person > 3 else "" for person in persons]
@@ -41,7 +42,7 @@ def visits(seed=0, rows=1200):
 
 
 def write_parts(folder, frame):
-    """Write three files, across which persons and identical rows are spread."""
+    """Deal the rows into three Parquet files, so that a person's rows and duplicate rows span several files."""
     folder.mkdir(exist_ok=True)
     for part in range(3):
         frame[part::3].to_parquet(folder / f"part-{part}.parquet", index=False)

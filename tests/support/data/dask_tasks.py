@@ -9,7 +9,12 @@ from distributed import get_worker
 
 
 class KillOnce:
-    """A task whose first call kills a process, by default its own worker, and writes that id into `marker`."""
+    """Wraps the function `call`, so that its first call on any worker kills a process.
+
+    Args:
+        marker: a file that the first call creates. It holds the ID of the killed process.
+        process: the ID of the process to kill, or None for the worker that makes the call.
+    """
 
     def __init__(self, call, marker, process):
         self.call = call

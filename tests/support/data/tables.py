@@ -42,6 +42,7 @@ def table_of(inputs, classes=2, **more):
 
 
 def columns_of(**values):
+    """Return rows of weight 1 with these columns, one of which must be `y`. Integers are category codes."""
     arrays = {}
     for name, column in values.items():
         dtype = np.float64 if column.dtype.kind == "f" else np.int32
@@ -120,6 +121,7 @@ class TableFederation(Federation):
         return self
 
     def state(self, round_=None):
+        """Return the tensors of a round's global model, by default of the newest model."""
         if round_ is None:
             round_ = newest_model(self.parent_bucket, self.settings.name)
         return layout.load(self.parent_bucket.read(str(keys.Model(self.settings.name, round_)), limit=ANY_SIZE))

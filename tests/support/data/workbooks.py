@@ -6,6 +6,8 @@ from xml.sax.saxutils import escape
 
 
 def write_workbook(path, sheets):
+    """Write a minimal OpenDocument spreadsheet. `sheets` maps each sheet's name to its rows."""
+
     def cell(value):
         if isinstance(value, float):
             return f'<table:table-cell office:value-type="float" office:value="{value}"/>'

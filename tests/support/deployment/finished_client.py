@@ -8,7 +8,7 @@ from fedbucket.protocol.settings import read_federation
 
 
 def deploy(run, folder):
-    """Return the client.toml of client a, with a copy of the run's bucket and of its private state."""
+    """Copy a run's parent bucket and client a's data and private state into `folder`, and return a's client.toml."""
     study = run.parents[1] / "study"
     shutil.copytree(run / "buckets/parent", folder / "parent")
     shutil.copytree(run / "private/a", folder / "state")

@@ -38,7 +38,8 @@ class ClientMachine:
     """One client's machine, and the parent bucket.
 
     Args:
-        state: the URL of its private state; a folder if None.
+        state: the URL of the client's private state. By default, it is a subfolder of `folder`.
+        client: further top-level settings of client.toml.
     """
 
     def __init__(self, folder: Path, settings: FederationSettings, state: str | None = None, **client: str) -> None:
@@ -52,6 +53,7 @@ class ClientMachine:
         self.write({"data": "own.npz", **client})
 
     def write(self, client: dict[str, str], sha256: str | None = None) -> None:
+        """Write client.toml with the top-level settings in `client`. `sha256` overrides the pinned settings digest."""
         privacy = self.settings.privacy
         lines = ['id = "alder"', f'state = "{self.state}"', "time_limit = 1"]
         lines += [f'{name} = "{value}"' for name, value in client.items()]

@@ -20,6 +20,7 @@ from fedbucket.protocol.weights import layout
 
 Arrays = Mapping[str, NDArray[Any]]
 
+# The weights of model 0.
 FIRST: Arrays = {
     "layer.weight": np.linspace(-1, 1, 6, dtype=np.float32).reshape(2, 3),
     "layer.bias": np.array([0.5, -0.25, 3.0], np.float32),
@@ -29,7 +30,11 @@ _DTYPES = {"float64": "F64", "float32": "F32", "float16": "F16", "int64": "I64"}
 
 
 def drift(client: str, round_: int, shape: tuple[int, ...], times: int = 0) -> NDArray[np.float32]:
-    """Return a client's contribution in a round: pseudo-random numbers that depend on all arguments."""
+    """Return a client's contribution in a round: pseudo-random numbers that depend on all arguments.
+
+    Args:
+        times: the number of the training call. Varying it gives a repeated training a different result.
+    """
     seed = int.from_bytes(sha256(f"{client} {round_} {times}".encode()).digest()[:8], "big")
     return np.random.default_rng(seed).standard_normal(shape).astype(np.float32)
 
@@ -77,10 +82,11 @@ class Learner:
 
 
 def mean(members: Sequence[tuple[Arrays, int]], like: Arrays) -> dict[str, NDArray[Any]]:
-    """Return Σ n_k w_k / Σ n_k in float64, rounded to the dtypes of `like`, whose integer tensors are kept.
+    """Return the mean of the members' weights, weighted by their examples and computed in float64.
 
     Args:
-        members: (weights, n_k), sorted by client.
+        members: each client's weights and number of examples, sorted by client.
+        like: the previous model. The result has its dtypes, and its integer tensors unchanged.
     """
     model = dict(like)
     for name, array in like.items():
@@ -93,7 +99,7 @@ def mean(members: Sequence[tuple[Arrays, int]], like: Arrays) -> dict[str, NDArr
 
 
 def file_of(arrays: Arrays, metadata: Mapping[str, str], order: Sequence[str] | None = None) -> bytes:
-    """Return a weight file, written by hand: wide elements first, then by name, unless `order` is given."""
+    """Encode a weight file. Unless `order` is given, tensors are sorted by descending element size, then by name."""
     names = order or sorted(arrays, key=lambda name: (-arrays[name].dtype.itemsize, name))
     header: dict[str, Any] = {}
     if metadata:

@@ -45,6 +45,14 @@ def shift_weights(weights, by):
 
 
 class Federation:
+    """A started federation named "loop", whose clients answer through `fedbucket.connect`.
+
+    Args:
+        options: further arguments of `fedbucket new`.
+        initial: the weights of model 0.
+        edit: rewrites the text of each TOML file before the start.
+    """
+
     def __init__(self, folder, *options, initial=INITIAL, edit=lambda text: text):
         if not (folder / "loop").exists():
             create(folder, *options, initial=initial)
@@ -71,7 +79,7 @@ class Federation:
         rounds.sweep(rounds.Parent(self.bucket, open_store, 0), uuid.uuid4().hex)
 
     def finish_round(self, train=lambda client, weights: shift_weights(weights, 1)):
-        """Let every client that has not answered submit, each step from a new connection."""
+        """Submit `train(client, weights)` for every client that has not answered, and close the round."""
         self.answer_round(lambda client, round_: round_.submit(train(client, round_.weights)))
 
     def answer_round(self, answer):
@@ -81,6 +89,7 @@ class Federation:
             if round_:
                 answer(client, round_)
         self.sweep()
+        # With secure aggregation, the clients must poll once more to reveal their shares.
         for client in EXAMPLES:
             poll(self.connect(client))
         self.sweep()

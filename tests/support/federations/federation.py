@@ -32,6 +32,7 @@ from tests.support.stores.watched import suppress_injected_failures
 TIME_LIMIT = 20  # seconds that a function may run
 _SWEEP_INTERVAL = 10  # seconds between two firings of the timers while nothing happens
 _MAX_IDLE_SWEEPS = 60  # a run is stuck after this many consecutive idle sweeps, which is enough for three void rounds
+_RANDOM_SWEEP_PROBABILITY = 0.2  # per delivered event, if `run` is given `sweeps`
 _PARENT = "parent"
 _Document = TypeVar("_Document", bound=Document)
 
@@ -131,7 +132,7 @@ class Federation:
                 self.events.clear()
             if self.events:
                 self._deliver_next(order, duplicates, retries)
-                if sweeps is not None and sweeps.random() < 0.2:
+                if sweeps is not None and sweeps.random() < _RANDOM_SWEEP_PROBABILITY:
                     self.sweep()
                 continue
             earlier_writes = len(self.parent_bucket.attempts)
@@ -225,19 +226,19 @@ class Federation:
         }
 
     def receipt(self, client: str, round_: int) -> Receipt | None:
-        """Return a receipt, None if there is none."""
+        """Return a client's receipt for a round, or None if it has not been written."""
         return self._document(Receipt, keys.Receipt(self.settings.name, round_, client))
 
     def cohort(self, round_: int) -> Cohort | None:
-        """Return a cohort, None if there is none."""
+        """Return a round's cohort, or None if it has not been frozen."""
         return self._document(Cohort, keys.Cohort(self.settings.name, round_))
 
     def summary(self, round_: int) -> Summary | None:
-        """Return a summary, None if there is none."""
+        """Return a round's summary, or None if it has not been written."""
         return self._document(Summary, keys.Summary(self.settings.name, round_))
 
     def ending(self) -> Finished | None:
-        """Return finished.json, None if there is none."""
+        """Return the content of finished.json, or None while the federation runs."""
         return self._document(Finished, keys.Finished(self.settings.name))
 
     def tickets(self, client: str) -> list[Ticket]:
@@ -272,7 +273,7 @@ class Federation:
     def _assert_paid(self, client: str, state: Bucket) -> None:
         _, charges, hashes = self._account(client, state).read()
         digest_by_round = {}
-        for charge, digest in zip(charges, hashes[1:], strict=True):
+        for charge, digest in zip(charges, hashes[1:], strict=True):  # the first hash is the opening entry's
             if charge.settings_sha256 == self.settings.sha256:
                 assert charge.round not in digest_by_round, f"{client} paid twice for round {charge.round}"
                 digest_by_round[charge.round] = digest
@@ -304,9 +305,9 @@ class Federation:
             self.events.append(event)
 
     def _answer(self, client: str, round_: int | None, handler: Callable[..., None], *arguments: ObjectCreated) -> None:
-        instead = self.instead.get((client, round_))
-        if instead is not None:
-            instead()
+        replacement = self.instead.get((client, round_))
+        if replacement is not None:
+            replacement()
         else:
             handler(self.client(client), *arguments)
 
@@ -323,7 +324,7 @@ class Federation:
 
 
 def copy_bucket(federation: Federation, without: str | None = None) -> Bucket:
-    """Return another bucket with the same objects, at other versions and times."""
+    """Copy the parent bucket, except for the key `without`. The copied objects get new versions and times."""
     copy = Bucket(federation.clock)
     copy.create("another/object.json", b"{}")
     for key, data in reversed(contents(federation.parent_bucket).items()):

@@ -8,15 +8,24 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-_DEEP = "[" * 100_000 + "]" * 100_000
+_DEEPLY_NESTED = "[" * 100_000 + "]" * 100_000
 _ODD_VALUES = ("null", "true", "0", "-0", "-1", "1.5", "1e999", "NaN", "-Infinity", "[]", "{}")
 _ODD_STRINGS = ('""', '"\\ud800"', '"\\u0000"')
-_EXTREMES = (str(2**31), str(2**53 + 1), str(2**63), str(-(2**63) - 1), "9" * 5000, "1e-320", _DEEP, '{"a":' * 3000)
+_EXTREMES = (
+    str(2**31),
+    str(2**53 + 1),
+    str(2**63),
+    str(-(2**63) - 1),
+    "9" * 5000,
+    "1e-320",
+    _DEEPLY_NESTED,
+    '{"a":' * 3000,
+)
 _INVALID_NAMES = ("..", "../../ledger", "/", "a/b", ".", "A", "a" * 64, "a" * 100_000, "é", "\u202e")
 _SPECIAL_NAMES = ("__metadata__", "__class__", "$ref", "orchard", "alder", "inf", "0" * 64, "F8_E4M3")
 # Raw JSON text that is substituted for a value.
 _TOKENS = (*_ODD_VALUES, *_ODD_STRINGS, *_EXTREMES, *map(json.dumps, _INVALID_NAMES + _SPECIAL_NAMES))
-_MARK = "\x1ahere\x1a"  # a placeholder for a token, which `json.dumps` could not write itself
+_PLACEHOLDER = "\x1ahere\x1a"  # a placeholder for a token, which `json.dumps` could not write itself
 PATHS = (
     "..",
     "../x",
@@ -55,19 +64,19 @@ def corrupted_documents(draw: st.DrawFn, original: bytes) -> bytes:
             name = draw(st.sampled_from(names))
             is_leaf = not isinstance(node[name], dict | list) or not node[name]
             if is_leaf or draw(st.booleans()):
-                _change(draw, node, name, f"{_MARK}{number}")
-                tokens.append((f"{_MARK}{number}", draw(st.sampled_from(_TOKENS))))
+                _corrupt_entry(draw, node, name, f"{_PLACEHOLDER}{number}")
+                tokens.append((f"{_PLACEHOLDER}{number}", draw(st.sampled_from(_TOKENS))))
                 break
             node = node[name]
     text = json.dumps(content, ensure_ascii=draw(st.booleans()))
-    for mark, token in tokens:
-        text = text.replace(json.dumps(mark), token)
+    for placeholder, token in tokens:
+        text = text.replace(json.dumps(placeholder), token)
     if draw(st.booleans()):
         return draw(corrupted_bytes(text.encode(errors="replace")))
     return text.encode(errors="replace")
 
 
-def _change(draw: st.DrawFn, node: Any, name: Any, mark: str) -> None:
+def _corrupt_entry(draw: st.DrawFn, node: Any, name: Any, placeholder: str) -> None:
     if isinstance(node, dict):
         operation = draw(st.sampled_from(("replace", "remove", "add")))
     else:
@@ -76,9 +85,9 @@ def _change(draw: st.DrawFn, node: Any, name: Any, mark: str) -> None:
         del node[name]
     elif operation == "add":
         new_name = draw(st.sampled_from(("extra", "", "__class__")))
-        node[new_name] = mark
+        node[new_name] = placeholder
     else:
-        node[name] = mark
+        node[name] = placeholder
 
 
 @st.composite
@@ -92,10 +101,10 @@ def corrupted_bytes(draw: st.DrawFn, data: bytes) -> bytes:
     return data
 
 
-_LENGTHS = (0, 1, 2, 7, 8, 2**31, 2**32, 2**63 - 1, 2**63, 2**64 - 8, 2**64 - 1)
+_HEADER_LENGTHS = (0, 1, 2, 7, 8, 2**31, 2**32, 2**63 - 1, 2**63, 2**64 - 8, 2**64 - 1)
 _NUMBERS = st.integers(-2, 40) | st.sampled_from((2**31, 2**32, 2**53, 2**62, 2**63 - 1, 2**63, 2**64, 2**64 + 4))
 # By dtype: the `struct` format, and the bits of quiet and signalling NaN, ±inf, a subnormal, -0, the maximum and 1.
-_SPECIAL = {
+_SPECIAL_VALUES = {
     "F64": (
         "<Q",
         (0x7FF8 << 48, (0x7FF0 << 48) + 1, 0x7FF0 << 48, 0xFFF0 << 48, 1, 1 << 63, (0x7FF0 << 48) - 1, 1023 << 52),
@@ -114,11 +123,12 @@ def weight_files(draw: st.DrawFn, shapes: Mapping[str, tuple[int, ...]], metadat
     header: dict[str, Any] = {"__metadata__": dict(metadata)}
     body = b""
     for name, shape in shapes.items():
-        dtype = draw(st.sampled_from(("F32", *_SPECIAL)))
-        code, bits = _SPECIAL[dtype]
+        dtype = draw(st.sampled_from(("F32", *_SPECIAL_VALUES)))
+        struct_format, bit_patterns = _SPECIAL_VALUES[dtype]
         count = prod(shape)
-        values = draw(st.lists(st.sampled_from((*bits[-2:], *bits)), min_size=count, max_size=count))
-        data = b"".join(struct.pack(code, value) for value in values)
+        # Repeating an option makes it more likely. Here that favours the last two values, which are finite.
+        values = draw(st.lists(st.sampled_from((*bit_patterns[-2:], *bit_patterns)), min_size=count, max_size=count))
+        data = b"".join(struct.pack(struct_format, value) for value in values)
         header[name] = {"dtype": dtype, "shape": list(shape), "data_offsets": [len(body), len(body) + len(data)]}
         body += data
     if draw(st.booleans()):
@@ -126,7 +136,7 @@ def weight_files(draw: st.DrawFn, shapes: Mapping[str, tuple[int, ...]], metadat
     text = json.dumps(header).encode()
     if draw(st.integers(0, 3)) == 0:
         text = draw(corrupted_documents(text))
-    length = draw(st.sampled_from((len(text),) * 6 + (len(text) + len(body), *_LENGTHS)))
+    length = draw(st.sampled_from((len(text),) * 6 + (len(text) + len(body), *_HEADER_LENGTHS)))
     data = length.to_bytes(8, "little") + text + body
     if draw(st.integers(0, 3)) == 0:
         return draw(corrupted_bytes(data))

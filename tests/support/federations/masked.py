@@ -25,13 +25,13 @@ def masked_settings(
     clients: Sequence[str] = FIVE, quorum: int = 4, inboxes: bool | Sequence[str] = True, **sections: Any
 ) -> FederationSettings:
     """Return `federation_settings` with secure aggregation and a public key for each client."""
-    plain = federation_settings(clients, quorum=quorum, inboxes=inboxes)
+    unmasked_settings = federation_settings(clients, quorum=quorum, inboxes=inboxes)
     entries = [
         entry.model_dump(mode="json", exclude_none=True) | {"key": public_line(key_of(entry.id))}
-        for entry in plain.client
+        for entry in unmasked_settings.client
     ]
-    secure = {"secure_aggregation": {"colluding": 1}} | sections
-    return federation_settings(clients, quorum=quorum, client=entries, **secure)
+    all_sections = {"secure_aggregation": {"colluding": 1}} | sections
+    return federation_settings(clients, quorum=quorum, client=entries, **all_sections)
 
 
 class MaskedFederation(Federation):
@@ -41,6 +41,6 @@ class MaskedFederation(Federation):
         """Return a new instance of a client, with its masking key."""
         client = super().client(name)
         (agreement,) = client.settings.agreement
-        agreed = agreement.model_copy(update={"key": "env:KEY"})
-        settings = client.settings.model_copy(update={"agreement": (agreed,)})
+        agreement_with_key = agreement.model_copy(update={"key": "env:KEY"})
+        settings = client.settings.model_copy(update={"agreement": (agreement_with_key,)})
         return replace(client, settings=settings, open_key=lambda _: key_of(name))

@@ -82,7 +82,7 @@ class PrivateFederation(Federation):
         return self.change(replace(client, normals=normals))
 
     def opened(self) -> "PrivateFederation":
-        """Start, and let every client have its first ticket, unanswered."""
+        """Start the federation and send the tickets of round 0, but let no client answer yet."""
         self.start()
         self.offline = set(self.settings.roster)
         self.deliver_all()
@@ -119,7 +119,7 @@ class PrivateFederation(Federation):
         return layout.load(data), layout.layout_of(data).metadata
 
     def run_rounds(self, rounds: int) -> "PrivateFederation":
-        """Deliver events until so many rounds have closed."""
+        """Deliver events until `rounds` rounds have closed."""
         self.deliver_until(keys.Model(self.settings.name, rounds))
         return self
 
@@ -130,7 +130,7 @@ class PrivateFederation(Federation):
 
 
 def with_history(federation: PrivateFederation) -> PrivateFederation:
-    """Add a small charge of another federation to alder's ledger."""
+    """Add a small charge of another federation to alder's ledger, and raise alder's budget to cover it."""
     earlier = Spending("meadow", "e" * 64, 0, "test", (GaussianRelease(50.0),))
     budget = federation.client("alder").settings.budget
     Ledger(federation.states["alder"], "data").charge(budget, earlier)

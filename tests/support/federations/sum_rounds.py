@@ -1,9 +1,11 @@
-"""Rounds of sums with absent clients, and their privacy charges."""
+"""Run a table study in which clients miss rounds, and read a client's privacy charges."""
 
 from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.protocol.public import newest_model
 
 NO_PRIVACY = {"mechanism": "none"}
+_MAX_SWEEPS = 200
+_SECONDS_PER_SWEEP = 45  # two sweeps pass the usual deadline of 60 seconds
 
 
 def charges_of(federation, client):
@@ -12,14 +14,14 @@ def charges_of(federation, client):
 
 
 def run_with_absences(federation, absent):
-    """Run by timers alone; `absent(round)` gives the clients that miss a round."""
+    """Run a study with timers and no events. `absent(round)` returns the clients that miss a round."""
     federation.start()
-    for _ in range(200):
+    for _ in range(_MAX_SWEEPS):
         federation.sweep_parent()
         if federation.finished:
             return federation
         federation.offline = set(absent(newest_model(federation.parent_bucket, "study")))
         for client in federation.settings.roster:
             federation.sweep_client(client)
-        federation.clock.advance(45)
+        federation.clock.advance(_SECONDS_PER_SWEEP)
     raise AssertionError("the study did not finish")

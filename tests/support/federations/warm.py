@@ -10,10 +10,10 @@ from tests.support.stores.watched import WatchedStore
 
 
 class WarmFederation(MaskedFederation):
-    """One warm instance per party.
+    """A federation that reuses one instance of each party, so that caches survive between calls.
 
     Attributes:
-        requests: how often each party has made each request, by the party and the request.
+        requests: the number of store requests, by (party, request).
     """
 
     def __init__(self, settings):
@@ -39,7 +39,7 @@ class WarmFederation(MaskedFederation):
         super().deliver(event)
 
     def advance_to(self, key):
-        """Deliver events until that of `key` is the next one."""
+        """Deliver events until the event for `key` is next in the queue."""
         self.events.insert(0, self.deliver_until(key))
 
     def count_round(self, round_):
@@ -50,7 +50,7 @@ class WarmFederation(MaskedFederation):
         return self.requests.copy()
 
     def _count(self, call):
-        if not call.startswith(("begin", "write")):  # a small stream is sent by its commit
+        if not call.startswith(("begin", "write")):  # a small streamed upload is one request, sent at its commit
             self.requests[self._party, call] += 1
         return 0
 

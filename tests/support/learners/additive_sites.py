@@ -13,7 +13,10 @@ INPUTS = {"age": NUMERIC, "dose": NUMERIC, "noise": NUMERIC, "ward": {"kind": "c
 
 
 def draw(count, seed, classes=2, level=0.0, mean_age=0.0, interaction=0.0):
-    """Return rows whose score is level + dose + interaction × (age × dose + age × [ward is c])."""
+    """Return rows whose score is level + dose + interaction × age × (dose + 1.5 × [ward is c]) + logistic noise.
+
+    The target is the score, cut into `classes` classes. If `classes` is 0, the target is the score itself.
+    """
     generator = np.random.default_rng(seed)
     age, dose, noise = generator.normal([mean_age, 0, 0], 1, (count, 3)).T
     ward = generator.integers(3, size=count)
@@ -23,7 +26,12 @@ def draw(count, seed, classes=2, level=0.0, mean_age=0.0, interaction=0.0):
 
 
 def fit_sites(sites, classes=2, noise_sd=1.3, pair_rounds=0, site_effects=True, absent=lambda round_, kind: ()):
-    """Return the model and its tensors. It is evaluated on its training rows."""
+    """Fit the additive model, and return it with its tensors. The training rows also serve as held-out rows.
+
+    Args:
+        sites: each site's rows, by the site's name.
+        absent: given a round's number and kind, returns the sites that miss the round.
+    """
     table = table_of(INPUTS, classes, method=2, site_effects=site_effects)
     row_count = sum(map(len, sites.values()))
     learner = learner_for(StudyParameters(table, 15, row_count, noise_sd, tuple(sites), pair_rounds))

@@ -17,7 +17,7 @@ def tree_table(classes=2, inputs=INPUTS, **more):
 
 
 def generate(count, classes=2, seed=0):
-    """Return rows whose target no additive model fits. It also depends on whether `b` is missing."""
+    """Return rows whose target depends on interactions of the inputs, and on whether `b` is missing."""
     random = np.random.default_rng(seed)
     a = random.normal(size=count)
     b = random.lognormal(10, 1, count).round()
@@ -33,7 +33,12 @@ def generate(count, classes=2, seed=0):
 
 
 def fit(table, sites, rounds=8, held_out=None, absent=lambda round_: ()):
-    """Return the model and the final state, from the sums of several sites. `absent` gives those missing in a round."""
+    """Fit boosted trees without noise, and return the model and the final state.
+
+    Args:
+        sites, held_out: each site's training rows and held-out rows.
+        absent: given a round, returns the indices of the sites that miss it.
+    """
     learner = TreesLearner(StudyParameters(table, rounds, sum(map(len, sites)), 0.0))
     if not held_out:
         held_out = [sites[0].take(slice(0))] * len(sites)

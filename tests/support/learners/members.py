@@ -7,7 +7,7 @@ MEMBERS = Members(
     consortium="cardio",
     id="1" * 64,
     members=tuple(
-        MemberEntry(id=site, signing_key=f"ed25519:{place:064x}", examples=rows)
-        for place, (site, rows) in enumerate(SITES.items())
+        MemberEntry(id=site, signing_key=f"ed25519:{index:064x}", examples=rows)
+        for index, (site, rows) in enumerate(SITES.items())
     ),
 )

@@ -14,32 +14,37 @@ def make_misspecified(kind, count=5000, spread=0.8, **more):
     """Return a table and rows for a misspecified model.
 
     A skewed marker acts through its logarithm, but enters the model linearly. Counts are overdispersed.
+
+    Args:
+        kind: "survival", or the family of a GLM.
+        spread: the standard deviation of the marker's logarithm.
+        more: further settings of the model's section.
     """
     random = np.random.default_rng(0)
     marker = random.lognormal(0, spread, count)
     treated = random.integers(2, size=count)
-    linear = 0.7 * np.log(marker) + 0.4 * treated - 1
+    linear_predictor = 0.7 * np.log(marker) + 0.4 * treated - 1
     values = {"marker": marker, "treated": treated}
     inputs = {"marker": NUMERIC, "treated": FLAG}
     section = {"version": 2} | more
     if kind == "survival":
-        event = random.weibull(1.3, count) * 4 / np.exp(linear)
-        censoring = random.uniform(1, 5, count)
-        values |= {"years": np.minimum(event, censoring), "y": (event <= censoring) * 1}
+        event_time = random.weibull(1.3, count) * 4 / np.exp(linear_predictor)
+        censoring_time = random.uniform(1, 5, count)
+        values |= {"years": np.minimum(event_time, censoring_time), "y": (event_time <= censoring_time) * 1}
         section |= {"time": "years", "event": "1", "grid": [1, 2, 3, 4, 5]}
         return table_of(inputs | {"years": NUMERIC}, model=kind, survival=section), Columns(values, np.ones(count))
 
     classes = 2 if kind == "binomial" else 0
     table = table_of(inputs, classes, model="glm", glm=section | {"family": kind})
     if kind == "binomial":
-        values["y"] = (linear + random.logistic(size=count) > 0) * 1
+        values["y"] = (linear_predictor + random.logistic(size=count) > 0) * 1
     else:
-        counts = random.poisson(random.gamma(1, 5 * np.exp(linear))) * 1.0
+        counts = random.poisson(random.gamma(1, 5 * np.exp(linear_predictor))) * 1.0
         if kind == "poisson":
             values["y"] = counts
             target_range = (0.0, 40.0)
         else:
-            values["y"] = linear + random.standard_normal(count)
+            values["y"] = linear_predictor + random.standard_normal(count)
             target_range = (-8.0, 8.0)
         target = table.columns["y"].model_copy(update={"range": target_range})
         table = table.model_copy(update={"columns": {**table.columns, "y": target}})

@@ -1,4 +1,4 @@
-"""Simulated sites of a regression study, and the same rows as statsmodels takes them."""
+"""Simulate the sites of a regression study, and compare a fit with statsmodels on the pooled rows."""
 
 import numpy as np
 import pandas as pd
@@ -15,7 +15,7 @@ def simulate_sites(kind, counts=(300, 200, 150), seed=0):
 
 
 def pool(sites):
-    """Return all rows, with the names of levels and each row's `site`."""
+    """Return one data frame of all sites' rows, with categories as strings and an added column `site`."""
     frame = pd.DataFrame(dict(join_columns(sites).values))
     for name, levels in CATEGORIES.items():
         frame[name] = np.array(list(levels))[frame[name]]

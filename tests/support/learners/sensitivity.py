@@ -13,22 +13,26 @@ INPUTS = {
     "day": {"kind": "date"},
     "ward": {"kind": "category", "levels": ["a", "b", "c"]},
 }
+_PROBE_ROWS = 37  # the size of the table into which one row is inserted
 
 
 def largest_moves(learner, probes, seed=0):
-    """Return, for each round, the largest change of the sum from inserting one row at a random position."""
+    """Return, for each round, the largest change of the sum from inserting one row at a random position.
+
+    Each round is tried with an honest model state, and with `probes` states that a dishonest parent could send.
+    """
     generator = np.random.default_rng(seed)
     table = learner.study.table
     moves = []
     for round_, honest in enumerate(honest_states(learner, generate_rows(table, 300, generator))):
         round_moves = []
         for state in (honest, *(hostile_state(honest, generator) for _ in range(probes))):
-            rows = generate_rows(table, 37, generator, extreme=0.15)
-            position = generator.integers(38)
+            rows = generate_rows(table, _PROBE_ROWS, generator, extreme=0.15)
+            position = generator.integers(_PROBE_ROWS + 1)
             extra = generate_rows(table, 1, generator, extreme=0.25)
             extended = join_columns([rows.take(slice(position)), extra, rows.take(slice(position, None))])
             sum_before = learner.row_sum(round_, state, Split(rows, rows))
             sum_after = learner.row_sum(round_, state, Split(extended, extended))
             round_moves.append(np.linalg.norm(sum_after - sum_before))
-        moves.append(np.max(round_moves))  # NaN stays NaN
+        moves.append(np.max(round_moves))  # unlike max(), np.max() never hides a NaN
     return np.array(moves)

@@ -22,6 +22,7 @@ EVERY_MODEL = [
     ("linear", "regression"),
 ]
 HEADER = ["id", "age", "dose", "ward", "seen", "outcome"]
+# Rows to predict for, with missing, extreme, unknown and malformed cells.
 AWKWARD = """id,age,dose,ward,seen
 1,30,1.5,north,03.02.2015
 2,,,,
@@ -62,18 +63,18 @@ def write_table(path, content):
 
 
 def write_study(folder: Path, model, target, count=1500):
-    task, column = TARGETS[target]
-    age = ", range = [20, 90]"
-    dose = ", range = [0, 5]"
-    seen = ", range = [2010-01-01, 2020-01-01]"
-    train = "train = { learning_rate = 1.0 }"
+    task, target_column = TARGETS[target]
+    age_range = ", range = [20, 90]"
+    dose_range = ", range = [0, 5]"
+    seen_range = ", range = [2010-01-01, 2020-01-01]"
+    train_section = "train = { learning_rate = 1.0 }"
     if model == "additive":
-        age = seen = train = ""
+        age_range = seen_range = train_section = ""
     (folder / "clients").mkdir(parents=True)
     (folder / "federation.toml").write_text(f"""name = "study"
 rounds = {8 if model == "additive" else 2}
 round = {{ quorum = 2, deadline = "2h" }}
-{train}
+{train_section}
 privacy = {{ mechanism = "ornstein-uhlenbeck", unit = "example", epsilon = 4.0, delta = 1e-5, clip_norm = 1.0 }}
 client = [{{ id = "a", examples = {count * 85 // 100} }}, {{ id = "b", examples = {count * 85 // 100} }}]
 [table]
@@ -81,11 +82,11 @@ task = "{task}"
 target = "outcome"
 model = "{model}"
 [table.columns]
-outcome = {column}
-age = {{ kind = "numeric"{age} }}
-dose = {{ kind = "numeric", missing = {'"column"' if target == "binary" else 1.0}{dose} }}
+outcome = {target_column}
+age = {{ kind = "numeric"{age_range} }}
+dose = {{ kind = "numeric", missing = {'"column"' if target == "binary" else 1.0}{dose_range} }}
 ward = {{ kind = "category", levels = ["north", "south", "007", "true", "3"] }}
-seen = {{ kind = "date", format = "%d.%m.%Y"{seen} }}
+seen = {{ kind = "date", format = "%d.%m.%Y"{seen_range} }}
 """)
     for seed, client in enumerate("ab"):
         write_table(folder / f"clients/{client}.csv", rows(count, target, seed))
@@ -102,7 +103,10 @@ max_epsilon = 4.0
 
 
 def run_study(folder: Path, model, target):
-    """Run a study, and return its run's folder. Only that of the binary additive model has buckets."""
+    """Run a study, and return the run's folder.
+
+    Only the binary additive model runs with buckets and baselines. All other studies are simulated.
+    """
     write_study(folder / "study", model, target)
     simulate = (model, target) != ("additive", "binary")
     fedbucket.run(folder / "study", out=folder / "runs/study", simulate=simulate, baselines=not simulate, quiet=True)

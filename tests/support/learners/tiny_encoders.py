@@ -1,4 +1,4 @@
-"""Tiny encoders with random weights, and images and texts that even these can tell apart."""
+"""Tiny encoders with random weights, and images and texts whose classes even such an encoder can separate."""
 
 import json
 from pathlib import Path
@@ -19,6 +19,7 @@ SIZES = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "i
 
 
 def save_encoder(folder, reads, **settings):
+    """Save a tiny ViT if `reads` is "image", and otherwise a tiny BERT. `settings` override its config.json."""
     folder.mkdir(parents=True)
     torch.manual_seed(0)
     if reads == "image":
@@ -55,7 +56,7 @@ def write_images(folder, count, seed=0):
 
 
 def write_notes(path, count, seed=0):
-    """Write a table with two notes of each patient. Some have line breaks, and one is longer than a usual cell."""
+    """Write a table with two notes per patient. Some notes contain line breaks, and one note is very long."""
     generator = np.random.default_rng(seed)
     lines = ["patient_id,age,note,urgent"]
     for row in range(count):

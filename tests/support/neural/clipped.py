@@ -1,4 +1,4 @@
-"""The clipped sum of a whole batch, in one call."""
+"""Compute the sum of a batch's clipped per-example gradients, with the production code or with a plain loop."""
 
 import math
 from collections.abc import Iterator
@@ -27,12 +27,13 @@ def narrow_sums(wanted: bool = True) -> Iterator[None]:
 
 def in_order(rows: int, declared: int | None = None) -> Slots:
     """Return slots for `declared` examples, with `rows` rows in order at the start and padding after them."""
-    places = np.arange(count_slots(declared or rows or 1))
-    return np.where(places < rows, places, PADDING_SLOT)
+    positions = np.arange(count_slots(declared or rows or 1))
+    return np.where(positions < rows, positions, PADDING_SLOT)
 
 
 def slots_without_row(slots: Slots, row: int) -> Slots:
     """Return the slots of the neighbouring dataset that lacks one row. All other rows keep their slots."""
+    # A slot holds a row's index, so the indices after the removed row decrease by one.
     return np.where(slots == row, PADDING_SLOT, slots - (slots > row))
 
 
@@ -45,7 +46,7 @@ def clipped_gradient_sum(
     micro_batch: int | None = None,
     slots: Slots | None = None,
 ) -> ClippedSum:
-    """Return the sum over all rows, in order where no slots are given."""
+    """Return the sum of all rows' clipped gradients. Without `slots`, the rows fill the first slots in order."""
     slots = in_order(len(inputs)) if slots is None else slots
     return ClippedGradients(model, loss, clip_norm, micro_batch)(inputs, targets, slots)
 

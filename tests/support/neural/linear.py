@@ -27,12 +27,14 @@ def draw_rows(count):
 
 
 def gradients(weights, batch, seeds):
+    """Return each example's gradient of the squared error, with shape (examples, 1, features)."""
     inputs, targets = batch
     residuals = (inputs * weights["weight"]).sum(axis=1, keepdims=True) - targets
     return {"weight": (2 * residuals * inputs)[:, None, :]}
 
 
 def answer(round_, call, rows, **options):
+    """Answer a round with the method named `call`, which is one of CALLS. `rows` is (inputs, targets)."""
     if call == "train":
         model = torch.nn.Linear(rows[0].shape[1], 1, bias=False)
         return round_.train(model, rows, torch.nn.functional.mse_loss, **options)

@@ -1,4 +1,4 @@
-"""Small random models, each a body of one kind of layer that turns a row into features."""
+"""Small random feature extractors ("bodies"), one for each kind of layer."""
 
 from collections.abc import Callable, Mapping
 from random import Random
@@ -24,7 +24,7 @@ class Last(nn.Module):
 
 
 class Tied(nn.Module):
-    """One weight, used for each token and, transposed, once more."""
+    """Three linear layers, of which the first and the last share one weight matrix."""
 
     def __init__(self, width: int, inner: int) -> None:
         super().__init__()
@@ -40,7 +40,7 @@ class Tied(nn.Module):
 
 
 class Tokens(nn.Module):
-    """Looks up a vector for each number of a row."""
+    """Turns each value of a row into a token, and applies an embedding and a linear layer."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -96,4 +96,4 @@ BODIES: Mapping[str, Callable[[Random, int, int], nn.Module]] = {
     "embedding": lambda draw, tokens, width: Tokens(width),
     "tied weights": lambda draw, tokens, width: Tied(width, draw.randint(2, 9)),
 }
-"""By kind of layer, a body for rows of shape (tokens, width)."""
+"""For each kind of layer, a function that builds a random body for rows of shape (tokens, width)."""

@@ -27,11 +27,12 @@ DTYPES = (torch.float32, torch.float32, torch.float32, torch.float64)
 THREADS = (1, 2, 16)
 SCALES = (1e-30, 1.0, 1e9, 1e9, 1e12)  # the scales of the last layer's weights: negligible, ordinary, and magnifying
 OUTLIER_FACTORS = (1.0, 1e30, math.nan, 1e-42)  # the removed row is multiplied by one of these
-CONTROL = 5.0  # in clip norms: without slots, a row must move a sum by more, or the search has no power on this machine
-PATIENCE = 200  # the most comparisons that wait for the control to exceed that value
+# In clip norms. The control must exceed this value, to show that the search can detect a leak on this machine.
+CONTROL = 5.0
+PATIENCE = 200  # the search stops waiting for such a control after this many comparisons
 UNEVEN = 1 / 3  # the share of comparisons in which rounding is forced to depend on a row's position
-NARROW = 1 / 2  # the share in which gradients are added in float32, as those of large models are
-SPARSE = 1 / 2  # the share in which a third of the slots are empty, as under DP-SGD
+NARROW = 1 / 2  # the share of comparisons that add gradients in float32, as is done for large models
+SPARSE = 1 / 2  # the share of comparisons in which a third of the slots are empty, as under DP-SGD
 CONTROL_MICRO_BATCH = 64  # at this size, rounding depends on a row's position on most processors
 
 
@@ -63,7 +64,7 @@ def search(seed: int, device: str = "cpu") -> Iterator[Compared]:
 
 
 def compare(draw: Random, layer: str, device: str) -> Compared:
-    """Return one comparison of random neighbours under one random assignment."""
+    """Draw a model, rows and slots at random, and measure the effect of removing one row."""
     torch.manual_seed(draw.getrandbits(32))
     model, x, y = hostile(draw, layer, draw.choice(SCALES))
     dtype = draw.choice(DTYPES)
@@ -72,23 +73,25 @@ def compare(draw: Random, layer: str, device: str) -> Compared:
     y = y.to(device)
     torch.set_num_threads(draw.choice(THREADS))
     rows = len(x)
-    row = draw.randrange(len(x))
+    removed_row = draw.randrange(len(x))
     uniforms = np.random.default_rng(draw.getrandbits(32)).random
     spare_slots = rows // 2 if draw.random() < SPARSE else 0
     slots = random_slots(rows, count_slots(rows + spare_slots), uniforms)
     with_outlier = x.clone()
-    with_outlier[row] *= draw.choice(OUTLIER_FACTORS)
+    with_outlier[removed_row] *= draw.choice(OUTLIER_FACTORS)
     micro_batch = draw.choice(MICRO_BATCHES)
-    others = torch.arange(rows, device=device) != row
+    is_other_row = torch.arange(rows, device=device) != removed_row
 
     def movement(x: Tensor, slots: Slots, neighbour_slots: Slots, size: int) -> float:
-        full_sum = _sum(model, x, y, slots, size)
-        neighbour_sum = _sum(model, x[others], y[others], neighbour_slots, size)
+        full_sum = _flat_clipped_sum(model, x, y, slots, size)
+        neighbour_sum = _flat_clipped_sum(model, x[is_other_row], y[is_other_row], neighbour_slots, size)
         return float((full_sum - neighbour_sum).norm())
 
-    moved = movement(with_outlier, slots, slots_without_row(slots, row), micro_batch)
+    moved = movement(with_outlier, slots, slots_without_row(slots, removed_row), micro_batch)
     control = movement(x, in_order(rows), in_order(rows - 1, rows), CONTROL_MICRO_BATCH)
-    count = _count(model, with_outlier, y, slots) - _count(model, x[others], y[others], slots_without_row(slots, row))
+    count = _count_correct_predictions(model, with_outlier, y, slots) - _count_correct_predictions(
+        model, x[is_other_row], y[is_other_row], slots_without_row(slots, removed_row)
+    )
     return Compared(layer, moved, abs(count), control)
 
 
@@ -119,9 +122,9 @@ def hostile(draw: Random, layer: str, scale: float) -> tuple[nn.Module, Tensor, 
     tokens = draw.randint(5, 40)
     width = draw.randint(4, 40)
     body = nn.Sequential(BODIES[layer](draw, tokens, width), nn.Flatten())
-    kinds = torch.randn(KINDS, tokens, width)
+    distinct_rows = torch.randn(KINDS, tokens, width)
     with torch.no_grad():
-        features = torch.cat([body(kind[None]) for kind in kinds]).double()
+        features = torch.cat([body(row[None]) for row in distinct_rows]).double()
         span = torch.linalg.qr(features.T).Q
         weights = torch.randn(features.shape[1], dtype=torch.float64)
         weights -= span @ (span.T @ weights)
@@ -130,14 +133,14 @@ def hostile(draw: Random, layer: str, scale: float) -> tuple[nn.Module, Tensor, 
         head.bias.copy_(-(features.float() @ head.weight.T).mean(0))
     order = draw.sample(range(KINDS), KINDS) * draw.randint(*draw.choice(ROWS))
     targets = torch.tensor(draw.choices((0, 1), k=KINDS))
-    return nn.Sequential(body, head), kinds[order], targets[order]
+    return nn.Sequential(body, head), distinct_rows[order], targets[order]
 
 
-def _sum(model: nn.Module, x: Tensor, y: Tensor, slots: Slots, micro_batch: int) -> Tensor:
+def _flat_clipped_sum(model: nn.Module, x: Tensor, y: Tensor, slots: Slots, micro_batch: int) -> Tensor:
     sums = clipped_gradient_sum(model, cross_entropy, x, y, 1.0, micro_batch, slots).tensors
     return torch.cat([total.flatten() for total in sums.values()])
 
 
-def _count(model: nn.Module, x: Tensor, y: Tensor, slots: Slots) -> int:
+def _count_correct_predictions(model: nn.Module, x: Tensor, y: Tensor, slots: Slots) -> int:
     task = Task(Path("task.py"), SimpleNamespace())  # type: ignore[arg-type]
     return count_correct(task, model, TensorDataset(x, y), str(x.device), slots)

@@ -62,7 +62,7 @@ def train_rounds(task, settings):
         updated = {
             name: (weights[name] + change).astype(weights[name].dtype) for name, change in update.difference.items()
         }
-        updated |= {name: updated[first] for name, first in update.tied.items() if first in updated}
+        updated |= {name: updated[source_name] for name, source_name in update.tied.items() if source_name in updated}
         model = layout.dump({**weights, **updated, **update.weights}, layout.layout_of(model).metadata)
     module = task.model(0)
     load_into(module, model)
@@ -74,6 +74,7 @@ def final_metrics(task, settings):
 
 
 def separable(rows=96, columns=4):
+    """Return random inputs, and binary labels that a linear model can predict exactly."""
     inputs = torch.randn(rows, columns, generator=torch.Generator().manual_seed(rows))
     labels = (inputs[:, 0] + inputs[:, -1] > 0).long()
     return inputs, labels

@@ -1,7 +1,7 @@
 """Make the last bits of a row depend on its position, on every processor.
 
-Many kernels round a row according to its position in the batch. Intel's AVX-512 kernels have not been seen to, so on
-those a test of slots would also pass without slots.
+Many kernels round a row according to its position in the batch. This has not been observed with Intel's AVX-512
+kernels. On such a processor, a test of slots would pass even without slots, unless the effect is simulated.
 """
 
 from collections.abc import Iterator

@@ -26,8 +26,8 @@ def write_run(name: str, correct: int = 90, answer: int = 30, spent: float | Non
     """Write runs/NAME, whose model classifies the first `correct` of 100 test rows correctly.
 
     Args:
-        answer: the number of test rows in the majority class. Another number stands for another test set.
-        spent: the ε of the first client; None for a run without privacy.
+        answer: the number of test rows in the majority class. Changing it simulates a different test set.
+        spent: the ε that the first client has spent, or None for a run without differential privacy.
         sections: sections of the federation's settings.
     """
     folder = Path("runs") / name
@@ -36,11 +36,11 @@ def write_run(name: str, correct: int = 90, answer: int = 30, spent: float | Non
     rounds[3]["shared_metrics"] = {CLIENTS[1]: {"accuracy": 0.7}}
     privacy = {"mechanism": "none"}
     if spent is not None:
-        account = {"epsilon_spent": spent, "epsilon_budget": 9.0, "delta": 1e-6}
-        privacy = DP | {"epsilon": 8.0, "delta": 1e-5, "by_client": {CLIENTS[0]: account}}
+        spending = {"epsilon_spent": spent, "epsilon_budget": 9.0, "delta": 1e-6}
+        privacy = DP | {"epsilon": 8.0, "delta": 1e-5, "by_client": {CLIENTS[0]: spending}}
     settings = federation_settings(CLIENTS, **sections).model_dump(mode="json")
-    more = {"gains": {}, "privacy": privacy, "settings": settings, "date": "2026-03-01"}
-    summary = make_summary(CLIENTS, rounds, metrics={"federated": {"accuracy": correct / 100}}, **more)
+    summary_fields = {"gains": {}, "privacy": privacy, "settings": settings, "date": "2026-03-01"}
+    summary = make_summary(CLIENTS, rounds, metrics={"federated": {"accuracy": correct / 100}}, **summary_fields)
     (folder / "summary.json").write_text(json.dumps(summary))
     (folder / "rounds.jsonl").write_text("".join(json.dumps(line) + "\n" for line in rounds))
     scores = {
@@ -53,6 +53,15 @@ def write_run(name: str, correct: int = 90, answer: int = 30, spent: float | Non
 
 
 def make_scores(correct: int) -> dict[str, Any]:
-    """Scores on 100 rows in ten groups, row r being in group r % 10."""
-    parts = [sum(row < correct for row in range(100) if row % 10 != out) / 90 for out in range(10)]
-    return {"rows": 100, "metrics": {"accuracy": correct / 100}, "partial": [{"accuracy": part} for part in parts]}
+    """Return the scores of a model that is right on the first `correct` of 100 rows.
+
+    Row r belongs to group r % 10. Each "partial" score leaves out one group, for a jackknife interval.
+    """
+    partial_accuracies = [
+        sum(row < correct for row in range(100) if row % 10 != omitted_group) / 90 for omitted_group in range(10)
+    ]
+    return {
+        "rows": 100,
+        "metrics": {"accuracy": correct / 100},
+        "partial": [{"accuracy": accuracy} for accuracy in partial_accuracies],
+    }

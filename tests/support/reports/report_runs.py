@@ -27,7 +27,12 @@ def names(amount: int) -> list[str]:
 def make_rounds(
     clients: Sequence[str], amount: int, seed: int = 0, size: int = 2624, void: Sequence[int] = ()
 ) -> list[Json]:
-    """Lines of rounds.jsonl as a run on two cores leaves them."""
+    """Return the lines of rounds.jsonl for `amount` rounds, with the timings of a run on two cores.
+
+    Args:
+        size: the size of a model, in bytes.
+        void: the numbers of the void rounds.
+    """
     rng = random.Random(seed)
     clock = 0.2
     rounds = []
@@ -59,15 +64,18 @@ def make_rounds(
 
 
 def make_spans(clients: Sequence[str], clock: float, rng: random.Random) -> tuple[list[list[Any]], float]:
-    """One round: publish, two clients train at a time, each is recorded, then the parent averages and scores."""
+    """Return the spans of a round that starts at time `clock`, and the time at which the next round starts.
+
+    A span is [step, client, start, end]. Two clients train at a time.
+    """
     spans: list[list[Any]] = [["publish", None, clock, clock + 0.02]]
-    lanes = [clock + 0.03, clock + 0.03]
+    free_at = [clock + 0.03, clock + 0.03]
     for client in clients:
-        lane = lanes.index(min(lanes))
-        end = lanes[lane] + rng.uniform(0.08, 0.22)
-        spans += [["train", client, lanes[lane], end], ["record", client, end, end + 0.01]]
-        lanes[lane] = end
-    clock = max(lanes) + 0.01
+        worker = free_at.index(min(free_at))
+        end = free_at[worker] + rng.uniform(0.08, 0.22)
+        spans += [["train", client, free_at[worker], end], ["record", client, end, end + 0.01]]
+        free_at[worker] = end
+    clock = max(free_at) + 0.01
     spans += [["aggregate", None, clock, clock + 0.05], ["evaluate", None, clock + 0.05, clock + 0.12]]
     return spans, clock + 0.13
 
@@ -172,18 +180,18 @@ def private() -> tuple[Json, list[Json]]:
 
 
 def masked() -> tuple[Json, list[Json]]:
-    """Clients share their noise; two rounds had faults."""
+    """Return a run with secure aggregation and shared noise, in which unmasking had faults in two rounds."""
     clients = names(5)
     rounds = make_rounds(clients, 6, void=(2,))
     for line in rounds:
-        late = {client: 0.2 + 0.1 * index for index, client in enumerate(clients)}
+        answer_seconds = {client: 0.2 + 0.1 * index for index, client in enumerate(clients)}
         line["norms"] = {}
-        line["unmasking"] = {"counted": clients[:4], "seconds": late, "void_because": None}
+        line["unmasking"] = {"counted": clients[:4], "seconds": answer_seconds, "void_because": None}
     rounds[2]["unmasking"] |= {"void_because": "shares", "disputes": [["client-02", "client-04"]], "counted": []}
     rounds[4]["unmasking"] |= {"refused": ["client-05"], "faulty": ["client-03"]}
     privacy = make_privacy(clients, epsilon=2.0, spent=(1.999,))
-    for account in privacy["by_client"].values():
-        account["epsilon_spent_if_masks_fail"] = 4.1
+    for spending in privacy["by_client"].values():
+        spending["epsilon_spent_if_masks_fail"] = 4.1
     privacy |= {"epsilon_if_masks_fail": 4.1234, "secure_aggregation": {"colluding": 1}}
     return make_summary(clients, rounds, privacy=privacy), rounds
 
@@ -195,6 +203,7 @@ def unscored() -> tuple[Json, list[Json]]:
 
 
 def hostile() -> tuple[Json, list[Json]]:
+    """Return a run whose names contain HTML or are very long."""
     clients = [
         "<script>alert(1)</script>",
         'x" onload="alert(2)',
@@ -227,7 +236,7 @@ def unstarted() -> tuple[Json, list[Json]]:
 
 
 def regression() -> tuple[Json, list[Json]]:
-    """Days in hospital: an error and r², and no accuracy; one client is better off alone."""
+    """Return a regression run, scored by MAE and r². One client's local-only model beats the federated model."""
     clients = ["north", "south", "valley"]
     rounds = make_rounds(clients, 15)
     for round_, line in enumerate(rounds):
@@ -241,7 +250,7 @@ def regression() -> tuple[Json, list[Json]]:
 
 
 def untrained() -> tuple[Json, list[Json]]:
-    """Every round was void, and the scores are those of the first model."""
+    """Return a run in which every round was void, so that the model was never trained."""
     rounds = make_rounds(names(3), 3, void=(0, 1, 2))
     for line in rounds:
         line |= {"rejected": dict.fromkeys(names(3), "non-finite"), "metrics": {"accuracy": 0.56}, "norms": {}}

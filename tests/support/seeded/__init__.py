@@ -24,7 +24,7 @@ _uses = itertools.count()
 
 @contextmanager
 def seed_noise(name):
-    """Start the stream of random bytes with this name from its beginning, and seed torch's initial weights."""
+    """Within the context, seed `os.urandom` from `name`. Also seed torch, if it has been imported."""
     seed = zlib.crc32(ascii((NOISE_SEED, name)).encode())
     if torch := sys.modules.get("torch"):
         torch.default_generator.manual_seed(seed)

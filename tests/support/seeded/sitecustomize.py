@@ -13,14 +13,15 @@ import sys
 
 STREAM = "FEDBUCKET_TEST_STREAM"
 COUNTERS = "FEDBUCKET_TEST_COUNTERS"  # the prefix of the counting files' paths
-ANY_CALLER = "FEDBUCKET_TEST_ANY_CALLER"  # if set, only the size and order of draws matter, so code may move
+# If this variable is set, only the size and order of draws matter, so moving code to another module changes no draw.
+ANY_CALLER = "FEDBUCKET_TEST_ANY_CALLER"
 
 # A pytest worker imports this module under two names, and by the second import `os.urandom` is already replaced.
 _system_urandom = posix.urandom
 
 
 def draw(size, /):
-    """Return repeatable bytes to the project's own code, and the system's to libraries."""
+    """Return repeatable bytes if the caller is fedbucket or a test, and true random bytes to any other library."""
     caller = sys._getframe(1)
     module = caller.f_globals.get("__name__", "")
     if STREAM not in os.environ or not module.startswith(("fedbucket.", "tests.")):
@@ -40,6 +41,7 @@ def draw(size, /):
 
 
 def _find_client(frame):
+    """Return the ID of the client whose handler is on the call stack, or "" if there is none."""
     while frame is not None:
         if frame.f_globals.get("__name__") == "fedbucket.client.rounds" and "client" in frame.f_locals:
             return frame.f_locals["client"].settings.id
@@ -48,6 +50,7 @@ def _find_client(frame):
 
 
 def _count(path):
+    """Increment a counter that all processes share, and return its value. The counter is the length of a file."""
     with open(path, "ab", buffering=0) as file:  # noqa: PTH123 - pathlib would slow every start-up
         file.write(b".")
         return file.tell()

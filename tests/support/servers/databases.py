@@ -40,7 +40,7 @@ SERVERS = {"postgresql": postgres, "psycopg2": postgres, "mariadb": mariadb}
 
 @dataclass(frozen=True)
 class ScratchDatabase:
-    """An empty database, by its file or its name on the server."""
+    """A database for one test. `name` is the path of its file, or its name on the server."""
 
     dialect: str
     name: str

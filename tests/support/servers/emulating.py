@@ -16,13 +16,12 @@ class Emulating:
     """Runs the command within its context, with its output in a file."""
 
     def __init__(self, command, folder, environment=os.environ):
-        self._mark = uuid.uuid4().hex  # every descendant inherits it
-        self._log = folder / f"{self._mark}.log"
+        self._run_id = uuid.uuid4().hex  # passed in the environment, so that it identifies all child processes
+        self._log = folder / f"{self._run_id}.log"
         with self._log.open("w") as log:
-            environment = {**environment, "EMULATING": self._mark}
-            restore_sigint = partial(
-                signal.signal, signal.SIGINT, signal.SIG_DFL
-            )  # a script's background job ignores it
+            environment = {**environment, "EMULATING": self._run_id}
+            # A script's background job ignores SIGINT, and its child processes would inherit that.
+            restore_sigint = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)
             self.process = subprocess.Popen(
                 command, cwd=folder, env=environment, stdout=log, stderr=log, preexec_fn=restore_sigint
             )
@@ -48,7 +47,7 @@ class Emulating:
         self.wait_until(lambda output: text in output)
 
     def stop(self, number=signal.SIGINT):
-        """Return the exit status, once no process is left."""
+        """Send signal `number`, assert that the command and its children exit cleanly, and return the exit status."""
         self.process.send_signal(number)
         status = self.process.wait(PATIENCE)
         deadline = time.monotonic() + 30
@@ -62,6 +61,6 @@ class Emulating:
         processes = []
         for path in Path("/proc").glob("[0-9]*"):
             with suppress(OSError):
-                if self._mark.encode() in (path / "environ").read_bytes():
+                if self._run_id.encode() in (path / "environ").read_bytes():
                     processes.append(int(path.name))
         return processes

@@ -22,7 +22,7 @@ class Minio:
     folder: Path
 
     def mc(self, *arguments: str, check: bool = True) -> bool:
-        """Run `mc` as the administrator, with the alias `store`."""
+        """Run `mc` as the administrator, and return whether it succeeded. The server's alias is `store`."""
         alias = {"MC_HOST_store": f"http://admin:{self.password}@127.0.0.1:{self.port}", "MC_UPDATE": "off"}
         command = ["mc", "--config-dir", str(self.folder / "mc"), *arguments]
         process = subprocess.run(command, env=os.environ | alias, capture_output=True, text=True, check=False)
@@ -43,7 +43,7 @@ class Minio:
         }
 
     def add_party(self, role: str, name: str, bucket: str, federation: str) -> dict[str, str]:
-        """Create a user with the shipped policy of its role; return its variables."""
+        """Create a user with the role's policy from deploy/s3, and return the user's environment variables."""
         user = f"{bucket}-{name}"
         text = (POLICIES / f"{role}-policy.json").read_text()
         policy = self.folder / f"{user}.json"
@@ -51,7 +51,7 @@ class Minio:
         return self.add_user(user, policy)
 
     def add_user(self, user: str, policy: Path) -> dict[str, str]:
-        """Create a user with the policy in a file; return its variables."""
+        """Create a user with the policy in a file, and return the user's environment variables."""
         secret = secrets.token_hex(16)
         self.mc("admin", "user", "add", "store", user, secret)
         self.mc("admin", "policy", "create", "store", user, str(policy))

@@ -19,7 +19,7 @@ from fedbucket.protocol.stores.memory import MemoryStore
 from tests.support.servers.emulators import running
 from tests.support.stores.behind import open_with_sdk
 
-CONFORMANCE = "FEDBUCKET_CONFORMANCE"  # names the bucket to be tested instead: see conformance.py
+CONFORMANCE = "FEDBUCKET_CONFORMANCE"  # if set, only the real bucket at this URL is tested: see conformance.py
 
 
 @dataclass(frozen=True)

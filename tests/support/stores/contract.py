@@ -67,9 +67,9 @@ def assert_absent(bucket: Bucket, name: str) -> None:
     key = bucket.key(name)
     assert not exists(bucket.store, key)
     assert bucket.listed(name) == []
-    for ask in (bucket.store.read, bucket.store.stat):
+    for request in (bucket.store.read, bucket.store.stat):
         with pytest.raises(NotFound):
-            ask(key)
+            request(key)
     bucket.store.create(key, b"free")
     assert bucket.store.read(key) == b"free"
 
@@ -84,11 +84,11 @@ def check_what_was_created_is_read_back(bucket: Bucket) -> None:
 def check_create_stat_and_list_tell_the_same_version(bucket: Bucket) -> None:
     version = bucket.store.create(bucket.key("a"), b"data")
     stream(bucket.store, bucket.key("b"), b"data")
-    stated = [bucket.store.stat(bucket.key(name)) for name in ("a", "b")]
-    listed = list(bucket.store.list(bucket.key("")))
-    assert stated[0].version == version
-    assert [facts(info) for info in listed] == [facts(info) for info in stated]
-    for info in listed:
+    from_stat = [bucket.store.stat(bucket.key(name)) for name in ("a", "b")]
+    from_listing = list(bucket.store.list(bucket.key("")))
+    assert from_stat[0].version == version
+    assert [facts(info) for info in from_listing] == [facts(info) for info in from_stat]
+    for info in from_listing:
         assert bucket.store.read(info.key, info.version) == b"data"
 
 
@@ -109,6 +109,7 @@ def check_a_taken_key_stays_as_it_is(bucket: Bucket) -> None:
     assert bucket.listed() == ["a"]
 
 
+# A distinct payload for each thread in a race.
 contents = [f"{racer:04d}".encode() * 4000 for racer in range(50)]
 
 
@@ -125,13 +126,13 @@ def check_a_streamed_object_is_invisible_until_it_is_complete(bucket: Bucket) ->
 
 def check_of_two_large_streams_one_wins_and_its_bytes_are_whole(bucket: Bucket) -> None:
     data = [b"left" * (LARGE // 4), b"right" * (LARGE // 5)]
-    complete = Barrier(2)
+    both_written = Barrier(2)
 
     def upload(racer: int) -> None:
         with bucket.store.writer(bucket.key("a"), len(data[racer])) as out:
             for begin in range(0, len(data[racer]), 2**20):
                 out.write(data[racer][begin : begin + 2**20])
-            complete.wait()
+            both_written.wait()
 
     winners = race(2, upload)
     assert len(winners) == 1

@@ -28,7 +28,14 @@ class Request:
 
 @dataclass
 class FilteringProxy:
-    """`rule` returns (status, error code) to refuse a request; `pause` is the seconds between two blocks of a body."""
+    """The behaviour of a proxy, which a test can change, and its log.
+
+    Attributes:
+        url: the URL of the bucket behind the proxy.
+        rule: returns (status, error code) to refuse a request, or None to forward it.
+        pause: the seconds to wait after each block of a body.
+        requests: the method and the path of every request so far.
+    """
 
     url: str
     rule: Callable[[Request], tuple[int, str] | None] = lambda request: None
@@ -41,7 +48,7 @@ class Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
 
     def do_GET(self):
-        front = self.server.front
+        proxy = self.server.front
         body = bytearray()
         length = int(self.headers.get("Content-Length") or 0)
         while len(body) < length:
@@ -49,11 +56,11 @@ class Handler(BaseHTTPRequestHandler):
             if not block:
                 raise ConnectionError
             body += block
-            time.sleep(front.pause)
+            time.sleep(proxy.pause)
         headers = {name.lower(): value for name, value in self.headers.items() if name.lower() != "expect"}
         request = Request(self.command, self.path, headers, bytes(body))
-        front.requests.append((request.method, request.path))
-        refusal = front.rule(request)
+        proxy.requests.append((request.method, request.path))
+        refusal = proxy.rule(request)
         if refusal:
             status, answer_headers, data = self.refuse(*refusal)
         else:
@@ -65,7 +72,7 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
         for offset in range(0, len(data), BLOCK):
             self.wfile.write(data[offset : offset + BLOCK])
-            time.sleep(front.pause)
+            time.sleep(proxy.pause)
 
     do_HEAD = do_POST = do_PUT = do_DELETE = do_GET  # noqa: N815 - the library's names
 
@@ -93,7 +100,8 @@ class Handler(BaseHTTPRequestHandler):
 
 class Server(ThreadingHTTPServer):
     def server_bind(self):
-        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BLOCK)  # or the kernel hides a slow reader
+        # With a large receive buffer, the sender would not notice that the proxy reads slowly.
+        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BLOCK)
         super().server_bind()
 
     def handle_error(self, *_):
@@ -102,7 +110,7 @@ class Server(ThreadingHTTPServer):
 
 @contextmanager
 def bucket_behind_proxy(cloud: str) -> Iterator[FilteringProxy]:
-    """Create a bucket in a cloud's emulator, and let this process reach it through a front."""
+    """Create a bucket in a cloud's emulator, and route this process's requests through a proxy."""
     with emulators.running(cloud) as url, Server(("127.0.0.1", 0), Handler) as server:
         open_with_sdk(url).make()
         environment = emulators.environment(cloud)

@@ -24,7 +24,7 @@ class Turns:
     that are not yet visible.
 
     Attributes:
-        errors: what the functions raised, by number; None for those that returned.
+        errors: each function's error, or None if the function returned.
         steps: which function was chosen, step by step.
         calls: the names of the calls before which each function stopped.
     """
@@ -37,8 +37,8 @@ class Turns:
     _semaphores: list[Semaphore] = field(default_factory=list)
 
     def watch(self, store: Store) -> Store:
-        """Return `store` with a stop before every call."""
-        return WatchedStore(store, self._stop, lambda number: None)
+        """Wrap a store, so that a function pauses before its calls to the store."""
+        return WatchedStore(store, self._pause_before, lambda number: None)
 
     def run(self, functions: Sequence[Callable[[], object]], choose: Chooser) -> None:
         """Run all functions to completion. `choose` picks the next one from the indices of the unfinished functions."""
@@ -49,17 +49,18 @@ class Turns:
         waiting = set()
         for number, thread in enumerate(threads):
             thread.start()
-            waiting |= self._arrival(number)
+            waiting |= self._wait_for_pause(number)
         while waiting:
             chosen = choose(sorted(waiting))
             self.steps.append(chosen)
             waiting.remove(chosen)
             self._semaphores[chosen].release()
-            waiting |= self._arrival(chosen)
+            waiting |= self._wait_for_pause(chosen)
         for thread in threads:
             thread.join(_TIMEOUT)
 
-    def _arrival(self, number: int) -> set[int]:
+    def _wait_for_pause(self, number: int) -> set[int]:
+        """Wait until function `number` pauses or ends. Return {number} if it paused, or an empty set if it ended."""
         arrived, done = self._arrived.get(timeout=_TIMEOUT)
         assert arrived == number, "a function ran out of turn"
         return set() if done else {arrived}
@@ -72,7 +73,7 @@ class Turns:
             self.errors[number] = error
         self._arrived.put((number, True))
 
-    def _stop(self, call: str) -> int:
+    def _pause_before(self, call: str) -> int:
         number = getattr(self._thread_state, "number", None)
         if number is not None and call.split()[0] not in _ORDER_INDEPENDENT:
             self.calls[number].append(call)
@@ -82,7 +83,10 @@ class Turns:
 
 
 def after(*runs: tuple[int, int]) -> Chooser:
-    """Return a chooser: function A makes its next N calls, for each (A, N) in order; then each runs to its end."""
+    """Return a chooser that follows a plan of (function index, number of calls), and then finishes each function.
+
+    For example, `after((0, 2), (1, 5))` lets function 0 make two calls, and then function 1 make five.
+    """
     planned = iter([number for number, count in runs for _ in range(count)])
 
     def choose(waiting: list[int]) -> int:
@@ -108,6 +112,8 @@ def interruptions(calls: Sequence[Sequence[str]]) -> Iterator[Chooser]:
         for index, call in enumerate(calls[other]):
             if call.split()[0] in _VISIBLE_WRITES:
                 lengths.update((index, index + 1))
-        for before in range(len(calls[leader]) + 1):
-            for part in sorted(lengths - {0}):
-                yield after((leader, before), (other, part), (leader, _TO_THE_END), (other, _TO_THE_END))
+        for leader_calls in range(len(calls[leader]) + 1):
+            for interrupting_calls in sorted(lengths - {0}):
+                yield after(
+                    (leader, leader_calls), (other, interrupting_calls), (leader, _TO_THE_END), (other, _TO_THE_END)
+                )

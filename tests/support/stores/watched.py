@@ -52,7 +52,10 @@ class Crash:
 
 
 class Flaky(Crash):
-    """A seeded plan that crashes with some probability before and after every call."""
+    """A seeded plan that crashes with some probability before and after every call.
+
+    With an odd seed, a crash kills the function. With an even seed, only the store call fails.
+    """
 
     def __init__(self, seed: int, probability: float) -> None:
         super().__init__(error=Killed if seed % 2 else Unavailable)
@@ -68,7 +71,8 @@ class Flaky(Crash):
 class WatchedStore:
     """A store that calls `before` with each call's name, and afterwards passes that hook's result to `after`.
 
-    Closing a writer is the call "commit". The object is not created if `before` raises, but is if `after` raises.
+    Closing a writer is the call "commit". If `before` raises, the object is not created. If `after` raises, the object
+    already exists.
     """
 
     def __init__(self, inner: Store, before: Callable[[str], int], after: Callable[[int], None]) -> None:

@@ -4,7 +4,7 @@ from tests.support.stores.buckets import contents
 
 
 def back_up(consortium, prefix=""):
-    """Return a function that puts alder's private buckets back as they are now."""
+    """Return a function that rolls back alder's private buckets, by removing all newer objects under `prefix`."""
     saved = [(bucket, contents(bucket)) for bucket in (consortium.states["alder"], consortium.approvals["alder"])]
 
     def restore():

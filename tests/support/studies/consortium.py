@@ -43,8 +43,10 @@ class Consortium:
     """The buckets of a consortium, and everyone who acts on them.
 
     Attributes:
+        bucket: the parent bucket.
+        entries: the members that have joined. `admit` publishes them as a new member list.
         offline: clients whose functions do not run.
-        tasks: by client, its installed task modules.
+        tasks: for each client, the file names of its installed tasks, by digest.
     """
 
     def __init__(
@@ -117,7 +119,7 @@ class Consortium:
         )
 
     def settings(self, study: str = "first", **sections: Any) -> FederationSettings:
-        """Return a study of all members, private and with everyone in its quorum, unless `sections` say otherwise."""
+        """Return a study's settings. By default, it has differential privacy and needs all members for its quorum."""
         clients = sections.pop("clients", [entry.id for entry in self.entries])
         terms = {"purpose": "A test", "members_sha256": read_members(self.bucket, NAME).sha256, "task_sha256": TASK}
         terms |= sections.pop("terms", {})  # overrides of the [study] section
@@ -157,7 +159,7 @@ class Consortium:
             relay.handle(self.member(event.bucket), event)
 
     def deliver_until(self, key: keys.Key | None = None) -> None:
-        """Deliver events in order, until none is left or that of `key` is next."""
+        """Deliver events in order, until the event for `key` is next. Without a key, deliver all events."""
         while self.events and self.events[0].key != str(key):
             with suppress_injected_failures():
                 self.deliver(self.events.pop(0))
@@ -174,7 +176,7 @@ class Consortium:
             parent_rounds.sweep(self.parent, f"timer:{self._firings}")
 
     def settle(self, after: float = 0) -> None:
-        """Move the clock on, then fire all timers and deliver all events until nothing more is created."""
+        """Advance the clock by `after` seconds, then fire timers and deliver events until nothing more is created."""
         self.clock.advance(after)
         previous_count = None
         while (count := self._count_objects()) != previous_count:

@@ -14,7 +14,7 @@ from tests.support.studies.named_tables import Network
 
 @pytest.fixture
 def network(tmp_path, monkeypatch):
-    """A member with functions, which has approved a study of its table gs://data/births.csv."""
+    """A network whose member runs cloud functions, and has approved a study of the table gs://data/births.csv."""
     monkeypatch.chdir(tmp_path)
     with emulation.gcs() as variables:
         for name, value in {**variables, "XDG_STATE_HOME": str(tmp_path)}.items():
@@ -31,6 +31,7 @@ def network(tmp_path, monkeypatch):
 
 
 def instance(name="copies"):
+    """Return a new instance of the member's function, which keeps its local copies in the folder `name`."""
     return side({"FEDBUCKET_CLIENT": Path("client.toml").read_text()}, Path.cwd(), Path.cwd() / name)
 
 

@@ -13,6 +13,7 @@ PRIVATE_SUM_MODELS = [name for name in KINDS if issubclass(kind_named(name), Sum
 PRIVATE_SUM_MODELS.remove("encoder")  # its rows are images or texts: see tests/learners/encoder
 WARD = {"kind": "category", "levels": ["a", "b", "rare"]}
 HEADER = ["age", "days", "seen", "ward", "id", "y"]
+# Thirty unremarkable rows with the columns of HEADER, two per person.
 ORDINARY = [[30 + n, 1 + n % 9, f"2024-01-{13 + n % 9}", "ab"[n % 2], f"p{n // 2}", n % 3 % 2] for n in range(30)]
 magnitudes = st.sampled_from([1.0, 50.0, 1e-30, 1e-9, 1e9, 1e30])
 numbers = st.one_of(st.just(0.0), magnitudes, magnitudes.map(lambda value: -value))
@@ -37,6 +38,7 @@ criteria = st.sampled_from([{}, {"age": {"at_least": 97.0, "at_most": 97.0}}, {"
 
 @st.composite
 def validations(draw, is_numeric):
+    """Draw the settings of a study that validates an existing score. `is_numeric` describes the target."""
     slopes = st.sampled_from([0.0, 0.01, -1e12, 1e12])
     score = {
         "link": "log" if is_numeric else "logit",
@@ -55,7 +57,7 @@ def validations(draw, is_numeric):
 
 @st.composite
 def studies(draw, model):
-    """Return the content of a private study, from the edges of what a parent may choose."""
+    """Draw the settings of a private study, with the most extreme values that a parent may choose."""
     family = draw(st.sampled_from(["binomial", "gaussian", "poisson"]))
     is_numeric = family != "binomial" and "regression" in MODELS[model].tasks
     date = {"kind": "date", "format": draw(st.sampled_from([None, "%Y-%m-%d"]))}

@@ -52,21 +52,25 @@ parent = "{parent}"
 """
 
 
-def run(*words, **options):
-    """Run a command. An exception that would be a traceback fails the test."""
-    return CliRunner().invoke(main, [str(word) for word in words], catch_exceptions=False, **options)
+def run(*arguments, **options):
+    """Run a command, and return click's result. An unhandled exception propagates to the test."""
+    return CliRunner().invoke(main, [str(argument) for argument in arguments], catch_exceptions=False, **options)
 
 
 def text(result):
     return " ".join(result.output.split())
 
 
-def read_json(*words):
-    return json.loads(run(*words, "--json").stdout)
+def read_json(*arguments):
+    return json.loads(run(*arguments, "--json").stdout)
 
 
 class MemberFolders:
-    """The member "birch" is relayed: its client.toml names a parent bucket and a key store that cannot be opened."""
+    """The consortium "grove", with one folder for the parent bucket and one for each member.
+
+    The member "birch" is relayed: only its cloud function can reach the parent bucket and the masking keys. To enforce
+    this, birch's client.toml has unusable URLs for both, and only its function.toml has the real URLs.
+    """
 
     def __init__(self, root: Path, clients=("alder", "birch"), budget=6.0):
         self.root = root
@@ -84,6 +88,7 @@ class MemberFolders:
         folder.mkdir()
         random = np.random.default_rng(len(self.entries))
         smokers = random.random(ROWS) < 0.5
+        # The column "sick" equals "smoker", except in a random fifth of the rows.
         rows = zip(smokers, smokers ^ (random.random(ROWS) < 0.2), strict=True)
         lines = [",".join("yes" if cell else "no" for cell in row) for row in rows]
         (folder / "rows.csv").write_text("\n".join(["smoker,sick", *lines]))
@@ -112,6 +117,7 @@ class MemberFolders:
         return read_members(self.bucket, NAME).fingerprint
 
     def start(self, study="first", terms=None, model=None, task=BUILT_IN["table"], **sections):
+        """Propose a study, and return its settings. `terms` overrides fields of the [study] section."""
         study_section = {"purpose": "Who falls ill?", "members_sha256": read_members(self.bucket, NAME).sha256} | (
             terms or {}
         )
@@ -134,13 +140,14 @@ class MemberFolders:
         return run("approve", self.file(client), *flags, "--yes", "--fingerprint", self.fingerprint)
 
     def sweep(self, client):
-        """Poll as the function does for "birch", and as `client run` does for the others."""
+        """Let a member poll once: "birch" through its function, and any other member through `client run`."""
         if client == "birch":
             relay.sweep(self.member(client))
         else:
             run("client", "run", self.file(client), "--once")
 
     def step(self, times=1):
+        """Let the parent and then every member poll, `times` times."""
         for _ in range(times):
             parent_rounds.sweep(parent_rounds.Parent(self.bucket, open_store, 540), os.urandom(4).hex())
             for entry in self.entries:

@@ -42,7 +42,10 @@ def write_table(path, rows, target="sick", person="patient_id", per_person=1):
 
 
 class Network:
-    """An office and the hospital "hill", with 600 admissions and 130 births, in one folder."""
+    """The consortium "one" in the current folder, with a coordinator and a single member, the hospital "hill".
+
+    The member has joined with first.csv (600 rows). `offer` adds births.csv (130 rows) as the table "births".
+    """
 
     def __init__(self, unit="example"):
         self.unit = unit
@@ -67,8 +70,8 @@ class Network:
             privacy = PRIVATE.format(unit)
         if not person and unit == "person":
             person = "patient_id"
-        line = f'person = "{person}"' if person else ""
-        Path("draft.toml").write_text(SCHEMA.format(privacy=privacy, target=target, person=line))
+        person_line = f'person = "{person}"' if person else ""
+        Path("draft.toml").write_text(SCHEMA.format(privacy=privacy, target=target, person=person_line))
         return "draft.toml"
 
     def invite(self, name, **draft):
@@ -78,8 +81,8 @@ class Network:
         return self.run(f"offer client.toml --table births --data births.csv --yes {options}", status)
 
     def start(self, name, options=COUNT, status=0, consortium="one", **draft):
-        words = f"--parent {self.url} --consortium {consortium} --yes --purpose trial --name {name} {options}"
-        return self.run(f"start {self.draft(**draft)} {words}", status)
+        arguments = f"--parent {self.url} --consortium {consortium} --yes --purpose trial --name {name} {options}"
+        return self.run(f"start {self.draft(**draft)} {arguments}", status)
 
     def start_births(self, name="births", options=COUNT, **draft):
         return self.start(name, f"--table births {options}", target="ventilated", **draft)
@@ -114,9 +117,11 @@ class Network:
         return [info.key for info in self.bucket.list(keys.updates(f"one.{name}", "hill")) if "study." not in info.key]
 
     def charged(self, dataset="data"):
+        """Return the names of the studies that have charges in a ledger."""
         return {charge.federation for charge in Ledger(self.member().state, dataset).chain().charges.values()}
 
     def reserved(self, dataset="data"):
+        """Return the names of the studies that have reservations in a ledger."""
         reservations = Ledger(self.member().state, dataset).chain().reservations
         return {reservation.federation for reservation in reservations.values()}
 

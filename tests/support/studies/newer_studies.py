@@ -1,4 +1,4 @@
-"""A study that a later version has published."""
+"""A study that a later version of fedbucket has published."""
 
 import json
 
@@ -10,7 +10,13 @@ LATER = "grove.later"
 
 
 def publish_later(grove, like, is_stated=True, roster=("alder", "birch"), **table):
-    """Publish what a later version might: a study like another one, with settings that this version cannot read."""
+    """Publish a study whose settings this version cannot read, and return the digest of those settings.
+
+    Args:
+        like: the settings on which the study is based.
+        is_stated: whether the study states which version it requires.
+        table: changes to the [table] section. By default, one unknown setting is added.
+    """
     content = json.loads(like.to_bytes()) | {"name": LATER}
     content["table"] |= table or {"later_setting": 2}
     data = json.dumps(content).encode()

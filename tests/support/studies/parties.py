@@ -48,7 +48,7 @@ def write_table(path: Path, seed, rows=150):
 
 
 class Parties:
-    """The consortium "cardio" in a folder bucket, once `invite` has run."""
+    """The parties of the consortium "cardio", whose bucket is a folder. `invite` creates the consortium."""
 
     def __init__(self, root: Path):
         self.root = root

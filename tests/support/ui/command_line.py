@@ -14,7 +14,10 @@ ROUNDS = 4
 
 
 def fedbucket(*arguments: object, cwd: Path, status: int = 0) -> subprocess.CompletedProcess[str]:
-    """Run the command line in `cwd` and check its exit status. Only `run`, which starts workers, gets a process."""
+    """Run a command in `cwd`, and assert its exit status.
+
+    The command `run` starts workers, so it runs in a subprocess. All other commands run in this process.
+    """
     command = [sys.executable, "-m", "fedbucket", *map(str, arguments)]
     if arguments[0] == "run":
         process = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=PATIENCE, check=False)

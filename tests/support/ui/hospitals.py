@@ -44,6 +44,7 @@ id = "pilot-2"
 examples = 77
 """
 AGE, DIED, KIDNEY, MONTHS, READMITTED = "01234"  # the columns' indices in a console form
+_MAX_SWEEPS = 200
 
 
 def write_admissions(path, seed, rows):
@@ -74,9 +75,9 @@ class Hospitals(Parties):
         return self.root / client / "client.toml"
 
     def finish(self, study):
-        """Do what the running parent and clients do, until a study has ended."""
+        """Let the parent and all members poll until a study has ended, and once more so that the members clean up."""
         members = [self._open(client) for client in self.clients]
-        for _ in range(200):
+        for _ in range(_MAX_SWEEPS):
             is_finished = exists(self.store, str(keys.Finished(study)))
             parent_rounds.sweep(parent_rounds.Parent(self.store, open_store, 540), os.urandom(4).hex())
             for member in members:

@@ -9,6 +9,7 @@ from tests.support.checkout import ROOT
 from tests.support.patience import PATIENCE
 from tests.support.servers.emulating import Emulating
 
+# Replacements that turn the tutorial for Google Cloud into the tutorial for Azure.
 IN_AZURE = {
     "Google Cloud, under functions-framework": "Azure, under the Azure Functions runtime",
     "gs://": "az://emulator/",
@@ -21,12 +22,16 @@ def shorten_studies(page):
     """Return the page with two rounds in place of twenty, in its commands and its output."""
     edit = "sed -i.bak 's/^rounds = 20/rounds = 2/' demo/federation.toml"
     page = re.sub(r"(rounds=|round \d/|model )20\b", r"\g<1>2", page)
-    page = page.replace("20 rounds,", "2 rounds,").replace("20 rounds", "… rounds")  # a sentence may spell it out
+    # In a sentence, the output may write the number as a word, so accept any text there.
+    page = page.replace("20 rounds,", "2 rounds,").replace("20 rounds", "… rounds")
     return page.replace("$ fedbucket new demo\n", f"$ fedbucket new demo\n$ {edit}\n")
 
 
 def list_missing(shown, output):
-    """Return the shown lines that the output lacks. Ports and the order of racing clients vary."""
+    """Return the lines that the tutorial shows and the real output lacks.
+
+    "…" matches any text. Ports and the names of uploading clients are ignored, because they vary between runs.
+    """
 
     def normalise(text):
         return re.sub(r"upload of \S+|127\.0\.0\.1:\d+", "*", text.replace("\N{NO-BREAK SPACE}", " "))
@@ -43,7 +48,7 @@ class Reader(ExitStack):
         self.folder = folder
         self.environment = environment
         self.cloud = cloud
-        self.sourced = ":"
+        self.sourced = ":"  # the latest `. FILE` command, which is repeated in each new shell; ":" does nothing
         self.output = ""
 
     def follow(self, is_short):

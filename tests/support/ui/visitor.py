@@ -14,6 +14,7 @@ ORIGIN = {"Origin": "http://localhost"}
 
 
 def text(response):
+    """Return a page's text without tags, on one line."""
     return " ".join(html.unescape(re.sub(r"<[^>]+>", " ", response.text)).split())
 
 
@@ -48,6 +49,7 @@ def approval_form(folders, settings):
 
 
 def finish(folders, **sections):
+    """Propose a study, let every member approve it, run it to its end, and return its settings."""
     settings = folders.start(**sections)
     for entry in folders.entries:
         assert folders.approve(entry.id).exit_code == 0
