@@ -1,7 +1,7 @@
 """Benchmarks, in one package per subject. Run them from the checkout.
 
-Each also runs by its short name: `python -m benchmarks.aggregate` runs `benchmarks/aggregation/aggregate.py`. Libraries
-that fedbucket is compared with are installed on first use (`benchmarks.environments`).
+A benchmark also runs by its short name: `python -m benchmarks.aggregate` runs `benchmarks/aggregation/aggregate.py`.
+The libraries that fedbucket is compared with, its "peers", are installed on first use (`benchmarks.environments`).
 """
 
 import sys
@@ -35,7 +35,7 @@ class _ShortNameFinder:
         file = next(_FOLDER.glob(f"*/{module}.py"), None)
         if file is None:
             return None
-        import_module(f"{package}.{file.parent.name}")  # a subject checks its own requirements
+        import_module(f"{package}.{file.parent.name}")  # the subject's __init__.py checks its requirements
         return spec_from_file_location(name, file)
 
 

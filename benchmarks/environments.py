@@ -1,4 +1,7 @@
-"""One virtual environment for each library that fedbucket is compared with. Each is created on first use."""
+"""One virtual environment for each library that fedbucket is compared with.
+
+Each environment is created on first use, and shares torch and NumPy with the current environment.
+"""
 
 import subprocess
 import sysconfig
@@ -14,27 +17,27 @@ NVFLARE = ("nvflare==2.9.0",)
 
 
 def opacus_python(cache: Path) -> Path:
-    """Return the interpreter of an environment with Opacus and with this environment's torch, made if it is missing."""
+    """Return the interpreter of the environment with Opacus."""
     return _ensure_environment(cache.resolve() / "opacus-1.6", OPACUS)
 
 
 def flower_python(cache: Path) -> Path:
-    """Return the interpreter of an environment with Flower and this one's NumPy."""
+    """Return the interpreter of the environment with Flower."""
     return _ensure_environment(cache.resolve() / "flower-1.42", FLOWER)
 
 
 def flower_simulation_python(cache: Path) -> Path:
-    """Return the interpreter of an environment with all of Flower's simulation, and this one's torch."""
+    """Return the interpreter of the environment with Flower and its simulation extra."""
     return _ensure_environment(cache.resolve() / "flower-simulation-1.42", FLOWER_SIMULATION)
 
 
 def pfl_python(cache: Path) -> Path:
-    """Return the interpreter of an environment with pfl-research, and this one's torch."""
+    """Return the interpreter of the environment with pfl-research."""
     return _ensure_environment(cache.resolve() / "pfl-0.6", PFL)
 
 
 def nvflare_python(cache: Path) -> Path:
-    """Return the interpreter of an environment with NVFlare and this one's NumPy."""
+    """Return the interpreter of the environment with NVFlare."""
     return _ensure_environment(cache.resolve() / "nvflare-2.9", NVFLARE)
 
 
@@ -43,17 +46,17 @@ def _ensure_environment(home: Path, packages: tuple[str, ...]) -> Path:
     # The peer borrows this environment's packages, so both sides run the same build of torch and NumPy. pip adds the
     # dependencies that are missing here, and runs again whenever the borrowed packages have changed.
     python = home / "bin" / "python"
-    ready = home / "ready"
-    borrowed = sysconfig.get_path("purelib")
-    installed = sorted(f"{package.name}=={package.version}" for package in distributions(path=[borrowed]))
-    state = "\n".join([borrowed, *packages, *installed])
-    if ready.exists() and ready.read_text() == state:
+    ready_marker = home / "ready"
+    borrowed_packages = sysconfig.get_path("purelib")
+    installed = sorted(f"{package.name}=={package.version}" for package in distributions(path=[borrowed_packages]))
+    state = "\n".join([borrowed_packages, *packages, *installed])
+    if ready_marker.exists() and ready_marker.read_text() == state:
         return python
 
     venv.create(home, with_pip=True, clear=True)
-    site = next((home / "lib").glob("python*/site-packages"))
-    # addsitedir reads the .pth files there too: an editable fedbucket is one.
-    (site / "borrowed.pth").write_text(f"import site; site.addsitedir({borrowed!r})\n")
+    site_packages = next((home / "lib").glob("python*/site-packages"))
+    # Unlike a plain path, addsitedir also reads that folder's .pth files, which an editable fedbucket needs.
+    (site_packages / "borrowed.pth").write_text(f"import site; site.addsitedir({borrowed_packages!r})\n")
     pins = []
     for requirement in installed:
         if requirement.startswith(("numpy==", "torch==")):
@@ -62,5 +65,5 @@ def _ensure_environment(home: Path, packages: tuple[str, ...]) -> Path:
     pip = subprocess.run([python, "-m", "pip", "install", *options, *packages, *pins], check=False)
     if pip.returncode:
         raise RuntimeError(f"could not install {', '.join(packages)} into {home}; see pip's message above")
-    ready.write_text(state)
+    ready_marker.write_text(state)
     return python

@@ -46,7 +46,7 @@ def format_exponent(value: float) -> str:
 
 
 def picture(title: str, description: str, height: float, parts: Sequence[Markup]) -> str:
-    """Return the SVG file."""
+    """Return an SVG file with `parts` in a frame. The title and the description are for screen readers."""
     frame = tag("rect", class_="page", x=0.5, y=0.5, width=WIDTH - 1, height=height - 1, rx=10)
     head = [tag("title", title, id="title"), tag("desc", description, id="description"), tag("style", Markup(STYLE))]
     attributes = {"role": "img", "aria_labelledby": "title description", "width": WIDTH, "height": height}
@@ -86,14 +86,14 @@ class Plot:
         return parts
 
     def marks(self, values: Sequence[tuple[float, str]]) -> list[Markup]:
-        """Labels along the bottom."""
+        """The x axis, with a label for each (x, text)."""
         bottom = self.top + self.height
         line = tag("line", class_="axis", x1=self.left, x2=self.left + self.width, y1=bottom, y2=bottom)
         labels = [text(label, class_="small dim middle", x=self.x(value), y=bottom + 20) for value, label in values]
         return [line, *labels]
 
     def curve(self, points: Sequence[tuple[float, float]], class_: str) -> Markup:
-        """A line through the means, in order."""
+        """A line through the (x, y) points, in order."""
         path = "M" + " ".join(f"{self.x(x)},{self.y(y)}" for x, y in points)
         return tag("path", class_=f"line {class_}", d=path)
 

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 Weights = Mapping[str, Tensor]
+_PATTERN_SEED = 12345  # fixes the relation between inputs and classes, which all clients share
 
 
 @dataclass(frozen=True)
@@ -43,25 +44,26 @@ class Training:
     test: int = 500
 
     def data(self, client: int) -> tuple[Tensor, Tensor]:
-        """Return the rows of a client, counted from 0; the test set comes after the last."""
+        """Return the rows of a client, counted from 0. The number `self.clients` selects the test set."""
         rows = self.test if client == self.clients else self.rows
         return self.examples(np.random.default_rng(client), rows)
 
 
 def _classes(random: np.random.Generator, rows: int, features: int) -> tuple[Tensor, Tensor]:
-    plane = np.random.default_rng(12345).standard_normal((features, 10))
+    true_weights = np.random.default_rng(_PATTERN_SEED).standard_normal((features, 10))
     inputs = random.standard_normal((rows, features)).astype(np.float32)
-    return torch.from_numpy(inputs), torch.from_numpy((inputs @ plane).argmax(1))
+    return torch.from_numpy(inputs), torch.from_numpy((inputs @ true_weights).argmax(1))
 
 
 def _images(random: np.random.Generator, rows: int) -> tuple[Tensor, Tensor]:
     classes = random.integers(10, size=rows)
-    patterns = np.random.default_rng(12345).standard_normal((10, 3, 32, 32))
+    patterns = np.random.default_rng(_PATTERN_SEED).standard_normal((10, 3, 32, 32))
     images = patterns[classes] + 2 * random.standard_normal((rows, 3, 32, 32))
     return torch.from_numpy(images.astype(np.float32)), torch.from_numpy(classes)
 
 
 def _sequences(random: np.random.Generator, rows: int) -> tuple[Tensor, Tensor]:
+    """Return random sequences of 64 tokens. The class is the number of tokens below 512, modulo 4."""
     words = random.integers(4096, size=(rows, 64))
     return torch.from_numpy(words), torch.from_numpy((words < 512).sum(1) % 4)
 
@@ -89,6 +91,7 @@ class _Residual(nn.Module):
 
 def resnet(*first: nn.Module) -> nn.Module:
     """Return ResNet-18 with group norm (11.2 million weights). The layers `first` map an image to 64 channels."""
+    # Each stage is (input channels, output channels, stride).
     stages = [(64, 64, 1), (64, 64, 1), (64, 128, 2), (128, 128, 1), (128, 256, 2), (256, 256, 1), (256, 512, 2)]
     blocks = [_Residual(*stage) for stage in [*stages, (512, 512, 1)]]
     norm = [nn.GroupNorm(32, 64), nn.ReLU()]

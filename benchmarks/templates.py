@@ -2,8 +2,9 @@
 
     python -m benchmarks.templates [CASE]... [--sites 10] [--runs 3]
 
-A case is a template on its synthetic data, or a task on public data, whose classes are dealt to the sites by
-Dirichlet(0.5). Fashion-MNIST needs Debian's dataset-fashion-mnist, and the opinions need `make lora-text`.
+A case is a template on its synthetic data, or a task on public data. Each class of the public data is divided among the
+sites in Dirichlet(0.5) proportions. Fashion-MNIST needs Debian's dataset-fashion-mnist, and the "opinions" cases need
+`make lora-text`.
 """
 
 import csv
@@ -36,7 +37,14 @@ Examples = tuple[NDArray[Any], NDArray[np.int64]]
 
 
 class Case(NamedTuple):
-    """A template's settings, optionally with public data and another task."""
+    """A template's settings, optionally with public data and another task.
+
+    Attributes:
+        template: the template's name, or None for the default template.
+        load: returns the public data that replace the template's synthetic data.
+        rows: the number of training rows to take from the public data.
+        task: a file that replaces the template's task.py.
+    """
 
     template: str | None
     load: Callable[[], Examples] | None = None
@@ -45,7 +53,7 @@ class Case(NamedTuple):
 
 
 def load_fashion() -> Examples:
-    """Return the images that nothing was tuned on."""
+    """Return the Fashion-MNIST training images that were not used for tuning, and their labels."""
     from examples.pretrained import read_fashion  # needs Pillow
 
     images, labels = read_fashion("train", 60_000)

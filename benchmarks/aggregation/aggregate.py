@@ -1,4 +1,4 @@
-"""How fast updates become a global model, beside Flower's and NVFlare's own code on the same numbers.
+"""The speed of aggregation, compared with Flower and NVFlare on the same updates.
 
     python -m benchmarks.aggregate --clients 10 --parameters 25000000 --json OUT
     python -m benchmarks.aggregate --clients 100 --parameters 1000000 --rule median
@@ -8,7 +8,7 @@ process, and the contenders take turns, so that other load on the machine affect
 thread and with two. Each contender's result is first compared with fedbucket's, element by element. The peers are
 installed under --cache on first use. The robust rules are compared only with Flower's, because NVFlare has none.
 
-`peak_mib` is what aggregating added to the process's resident memory, without the received bytes.
+`peak_mib` is the growth of the process's resident memory during aggregation. It excludes the received bytes.
 """
 
 import json
@@ -31,7 +31,7 @@ from benchmarks.environments import FLOWER, NVFLARE, flower_python, nvflare_pyth
 from benchmarks.printing import publish
 
 RULES = ("mean", "median", "trimmed-mean", "multi-krum")
-TOLERANCE = 1e-5  # between two results; the peers add up to a hundred clients in float32
+TOLERANCE = 1e-5  # the largest accepted difference between two results; the peers sum up to 100 updates in float32
 
 
 @dataclass(frozen=True)
@@ -91,23 +91,23 @@ def run(contender: Contender, task: Task, result: Path | None = None) -> dict[st
 
 
 def check(entrants: list[Contender], task: Task) -> Iterator[str]:
-    """Run each contender once, and yield how far its result is from the first one's; raise if it is too far."""
+    """Run each contender once, and describe its result's distance from fedbucket's. Raise if that exceeds TOLERANCE."""
     with TemporaryDirectory() as folder:
-        ours = None
+        reference = None
         for contender in entrants:
             path = Path(folder) / "result.npy"
             run(contender, task, path)
             values = np.load(path)
-            if ours is None:
-                ours = values
-            difference = float(np.max(np.abs(values - ours)))
+            if reference is None:
+                reference = values
+            difference = float(np.max(np.abs(values - reference)))
             if not difference <= TOLERANCE:
                 raise RuntimeError(f"{contender.label}: {difference} from ours, expected at most {TOLERANCE}")
             yield f"{contender.label}: at most {difference:.1e} from ours"
 
 
 def measure(entrants: list[Contender], task: Task, runs: int) -> list[dict[str, Any]]:
-    """Return a row for each contender: medians over `runs` in which they take turns."""
+    """Run the contenders in turn, `runs` times, and return a row with each contender's medians."""
     by_contender: dict[Contender, list[dict[str, float]]] = {contender: [] for contender in entrants}
     for _ in range(runs):
         for contender in entrants:
@@ -116,15 +116,15 @@ def measure(entrants: list[Contender], task: Task, runs: int) -> list[dict[str, 
     rows: list[dict[str, Any]] = []
     for contender, samples in by_contender.items():
         medians = {figure: median(sample[figure] for sample in samples) for figure in samples[0]}
-        base = rows[0] if rows else medians
+        fedbucket_figures = rows[0] if rows else medians
         row = {
             "name": contender.name,
             "threads": contender.threads,
             "seconds": round(medians["seconds"], 4),
             "cpu_seconds": round(medians["cpu_seconds"], 4),
             "peak_mib": round(medians["peak_mib"], 1),
-            "ratio_to_fedbucket": round(medians["seconds"] / base["seconds"], 2),
-            "cpu_ratio_to_fedbucket": round(medians["cpu_seconds"] / base["cpu_seconds"], 2),
+            "ratio_to_fedbucket": round(medians["seconds"] / fedbucket_figures["seconds"], 2),
+            "cpu_ratio_to_fedbucket": round(medians["cpu_seconds"] / fedbucket_figures["cpu_seconds"], 2),
             "all_seconds": [round(sample["seconds"], 4) for sample in samples],
         }
         rows.append(row)

@@ -17,7 +17,7 @@ def vector(seed: int, parameters: int) -> Vector:
 
 
 def examples(client: int) -> int:
-    """Return how many examples client `client` declares."""
+    """Return the number of examples that a client declares. It varies, so that the mean is a weighted one."""
     return 100 + 7 * (client % 13)
 
 
@@ -37,7 +37,7 @@ class Task:
 
     @property
     def received(self) -> Iterator[tuple[dict[str, Vector], int]]:
-        """Each client's tensors and examples."""
+        """Each client's tensors and its number of examples."""
         for client in range(1, self.clients + 1):
             yield self.parts(client), examples(client)
 

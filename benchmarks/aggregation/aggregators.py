@@ -27,6 +27,8 @@ from benchmarks.aggregation.aggregation_task import Prepared, Task, examples
 from benchmarks.aggregation.flower_aggregation import flower_aggregate, flower_arrayrecords
 from benchmarks.aggregation.nvflare_aggregation import nvflare_in_time
 
+_MEMORY_POLL_SECONDS = 0.005
+
 
 class Sink:
     """A preallocated buffer in place of a store's writer, which also knows the file's size in advance."""
@@ -41,7 +43,7 @@ class Sink:
 
 
 def fedbucket(task: Task) -> Prepared:
-    """Prepare fedbucket's aggregation, from an in-memory store whose reads are copies to the next model's file."""
+    """Prepare fedbucket's aggregation, which copies the updates from an in-memory store and writes a model file."""
     from fedbucket.aggregator.strategies.mean import mean_of
     from fedbucket.aggregator.strategies.multi_krum import select_nearest
     from fedbucket.aggregator.strategies.robust import median_of, trimmed_mean_of
@@ -51,13 +53,13 @@ def fedbucket(task: Task) -> Prepared:
     from fedbucket.protocol.weights.file import open_weights
     from fedbucket.protocol.weights.layout import TensorCache
 
-    class Received(MemoryStore):
+    class CopyingStore(MemoryStore):
         def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
             # NumPy copies without the interpreter's lock, as reading from a socket does.
             data = self.read(key, version, sys.maxsize)
             np.frombuffer(buffer, np.uint8)[:] = np.frombuffer(data, np.uint8, len(buffer), offset)
 
-    store = Received(lambda: 0.0)
+    store = CopyingStore(lambda: 0.0)
     store.create("model", layout.dump(task.parts(0), {}))
     for client, (arrays, _) in enumerate(task.received, start=1):
         store.create(str(client), layout.dump(arrays, {"client": str(client)}))
@@ -77,7 +79,7 @@ def fedbucket(task: Task) -> Prepared:
             case "trimmed-mean":
                 rule = trimmed_mean_of(files, byzantine)
             case _:
-                # `record` has the norms from the pass that it makes over every update anyway.
+                # Computing the norms is not timed: in production, they are known from validating each update.
                 norms = [float(task.parameters) ** 0.5] * clients
                 selected = select_nearest(model, files, norms, byzantine, clients - byzantine, task.threads)
                 rule = mean_of([(files[index], 1) for index in selected])
@@ -120,7 +122,7 @@ class PeakMemory:
         self._watcher.join()
 
     def _watch(self) -> None:
-        while not self._done.wait(0.005):
+        while not self._done.wait(_MEMORY_POLL_SECONDS):
             self.highest = max(self.highest, _resident_mib())
 
     @property

@@ -49,11 +49,11 @@ def flower_arrayrecords(task: Task) -> Prepared:
     from flwr.app import Array, ArrayRecord, MetricRecord, RecordDict
     from flwr.serverapp.strategy import fedtrimmedavg, multikrum, strategy_utils
 
-    key = "num-examples"
+    weight_key = "num-examples"
 
     def encode_update(arrays: dict[str, Vector], count: int) -> Bodies:
         record = ArrayRecord({name: Array(array) for name, array in arrays.items()})
-        return encode_responses(RecordDict({"arrays": record, "metrics": MetricRecord({key: count})}))
+        return encode_responses(RecordDict({"arrays": record, "metrics": MetricRecord({weight_key: count})}))
 
     received = [encode_update(arrays, count if task.rule == "mean" else 1) for arrays, count in task.received]
     clients = task.clients
@@ -78,7 +78,7 @@ def flower_arrayrecords(task: Task) -> Prepared:
             return by_layer(records, lambda stacked: fedtrimmedavg.trim_mean(stacked, byzantine / clients))
         if task.rule == "multi-krum":
             records = multikrum.select_multikrum(records, byzantine, clients - byzantine)
-        return strategy_utils.aggregate_arrayrecords(records, key)
+        return strategy_utils.aggregate_arrayrecords(records, weight_key)
 
     def aggregate() -> list[bytes]:
         model = apply_rule([pull(bodies) for bodies in received])
@@ -114,10 +114,10 @@ def pull(bodies: Bodies) -> Any:
     from flwr.supercore.inflatable.inflatable_protobuf_utils import make_pull_object_fn_protobuf
     from flwr.supercore.inflatable.inflatable_utils import inflate_object_from_contents, pull_objects
 
-    def ask(request: Any) -> Any:
+    def serve_pull(request: Any) -> Any:
         return PullObjectResponse.FromString(bodies.by_id.pop(request.object_id))
 
-    contents = pull_objects(list(bodies.by_id), make_pull_object_fn_protobuf(ask, Node(), 0))
+    contents = pull_objects(list(bodies.by_id), make_pull_object_fn_protobuf(serve_pull, Node(), 0))
     return inflate_object_from_contents(bodies.root, contents)
 
 
@@ -131,12 +131,12 @@ def push(record: Any) -> list[bytes]:
 
     bodies: list[bytes] = []
 
-    def take(request: Any) -> Any:
+    def accept_push(request: Any) -> Any:
         bodies.append(request.SerializeToString(deterministic=True))
         return PushObjectResponse(stored=True)
 
     with no_object_id_recompute():
-        push_objects(get_all_nested_objects(record), make_push_object_fn_protobuf(take, Node(), 0, ""))
+        push_objects(get_all_nested_objects(record), make_push_object_fn_protobuf(accept_push, Node(), 0, ""))
     return bodies
 
 

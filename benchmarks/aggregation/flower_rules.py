@@ -1,11 +1,11 @@
-"""Flower's strategies on given numbers, in Flower's own environment; `tests/benchmarks/test_flower.py` compares.
+"""Apply Flower's strategies to given updates. `tests/benchmarks/test_flower.py` compares the results with fedbucket's.
 
-`python -m benchmarks.flower_rules IN.npz OUT.npz`: IN holds `model`, `updates` (rounds × clients × elements) and
-`examples`; OUT holds, for each rule, the model after each round. Flower's strategies are driven through their own
-`aggregate_train`, or, where that wants a running server's messages, through the functions that it calls.
+Run `python -m benchmarks.flower_rules IN.npz OUT.npz` in Flower's environment. IN holds `model`, `updates` (rounds ×
+clients × elements) and `examples`. OUT holds each rule's model after each round. A strategy is called through its
+`aggregate_train`. If that method needs the messages of a running server, the functions that it calls are used instead.
 
-Three of its choices are set to the paper's (Reddi et al. 2021, algorithm 2), which are ours: v starts at τ² and not at
-0, FedAdam's bias correction is taken out of its learning rate, and FedAdagrad's β₁ is given.
+fedbucket follows algorithm 2 of Reddi et al. (2021), so Flower is adjusted to match that paper in three ways. The
+second moment v starts at τ² instead of 0, FedAdam's bias correction is cancelled, and FedAdagrad gets a momentum β₁.
 """
 
 import sys
@@ -43,6 +43,7 @@ def run_optimizer(strategy: Any, model: Vector, means: list[Vector]) -> list[Vec
             strategy.current_arrays = {"w": model}
             strategy.v_t = strategy.v_t or {"w": np.full_like(model, TAU**2)}
         if isinstance(strategy, FedAdam):
+            # Divide by the bias correction by which Flower multiplies the learning rate.
             strategy.eta = ETA * (1 - BETA_1 ** (round_ + 1)) / np.sqrt(1 - BETA_2 ** (round_ + 1))
         FedAvg.aggregate_train = lambda *_, mean=mean: (record(mean), None)
         arrays, _ = strategy.aggregate_train(round_, [])

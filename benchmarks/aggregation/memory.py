@@ -49,7 +49,7 @@ _FLOATS_PER_MB = 250_000
 
 
 class Bucket(FileStore):
-    """A folder that stands for a bucket in a cloud, whose versions nobody can forge: updates are not hashed again."""
+    """A folder that declares its versions unforgeable, as a cloud bucket does, so that updates are not hashed again."""
 
     def stat(self, key: str) -> ObjectInfo:
         return replace(super().stat(key), forgeable=False)
@@ -92,14 +92,14 @@ def _member(bucket: FileStore, client: str, key: str) -> StoredUpdate:
 
 
 def work(root: Path, workers: int) -> dict[str, float]:
-    """Commit round 0; return the seconds that it took and this process's peak."""
+    """Commit round 0, and return the time taken and this process's peak memory before and after."""
     bucket = Bucket(root)
     settings = FederationSettings.from_bytes(bucket.read("memory/public/federation.json"), "federation.json")
     cohort = Cohort.from_bytes(bucket.read(str(keys.Cohort("memory", 0))), "cohort.json")
-    imported = peak_mib()
+    mib_after_imports = peak_mib()
     start = time.perf_counter()
     commit(bucket, settings, cohort, workers)
-    return {"seconds": round(time.perf_counter() - start, 2), "imported_mib": imported, "peak_mib": peak_mib()}
+    return {"seconds": round(time.perf_counter() - start, 2), "imported_mib": mib_after_imports, "peak_mib": peak_mib()}
 
 
 def peak_mib() -> float:
@@ -111,20 +111,20 @@ def peak_mib() -> float:
 
 def computed_mib(strategy: str, clients: int, workers: int) -> float:
     """Return the memory that docs/specification/architecture.md predicts for float32 stripes, without the imports."""
-    stripe = 8 * STRIPE_ELEMENTS / MIB
-    gathered = 4 * MAX_GATHERED_VALUES / MIB
+    stripe_mib = 8 * STRIPE_ELEMENTS / MIB
+    gathered_mib = 4 * MAX_GATHERED_VALUES / MIB
     per_update = MAX_GATHERED_VALUES / clients / MIB  # elements of each update that are gathered, in units of 2²⁰
-    mean = workers * (2.5 * stripe + 1)
+    mean_mib = workers * (2.5 * stripe_mib + 1)
     match strategy:
         case "fedavg":
-            return mean
+            return mean_mib
         case "fedadam":
-            return workers * 14 * stripe / 2 + 1
+            return workers * 14 * stripe_mib / 2 + 1
         case "multi-krum":
-            # The threads do not return the selection's memory before the mean is computed.
-            return workers * (gathered + _ROUNDED_MIB + 12 * per_update) + mean
+            # The threads keep the memory from selecting the updates while the mean is computed, so both add up.
+            return workers * (gathered_mib + _ROUNDED_MIB + 12 * per_update) + mean_mib
         case _:
-            return workers * (gathered + 20 * per_update + 2)
+            return workers * (gathered_mib + 20 * per_update + 2)
 
 
 @click.command()

@@ -28,13 +28,15 @@ def nvflare_in_time(task: Task, downloads: bool) -> Prepared:
     common_decomposers.register()
     aggregator = InTimeAccumulateWeightedAggregator(expected_data_kind=DataKind.WEIGHTS)
     aggregator._initialize({f"client-{client}": 1.0 for client in range(1, task.clients + 1)}, None, DataKind.WEIGHTS)
-    logging.disable()  # it would log the missing engine for every client
+    logging.disable()  # NVFlare would log for every client that it has no engine
     context = FLContext()
     context.set_prop(AppConstants.CURRENT_ROUND, 0)
 
     def encode_update(client: int, arrays: dict[str, Vector], count: int) -> tuple[bytes, list[bytes]]:
-        embedded = {} if downloads else arrays
-        shareable = DXO(DataKind.WEIGHTS, data=embedded, meta={MetaKey.NUM_STEPS_CURRENT_ROUND: count}).to_shareable()
+        arrays_in_message = {} if downloads else arrays
+        shareable = DXO(
+            DataKind.WEIGHTS, data=arrays_in_message, meta={MetaKey.NUM_STEPS_CURRENT_ROUND: count}
+        ).to_shareable()
         shareable.set_peer_props({ReservedKey.IDENTITY_NAME: f"client-{client}"})
         shareable.add_cookie(AppConstants.CONTRIBUTION_ROUND, 0)
         payloads = encode_payloads(arrays) if downloads else []

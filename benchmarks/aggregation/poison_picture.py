@@ -22,12 +22,14 @@ def draw(measurements: dict[str, Any]) -> str:
     """Return the SVG of the output of `benchmarks.poison`."""
     conditions = measurements["conditions"]
     rows = measurements["rows"]
-    honest = {row["strategy"]: row["mean"] for row in rows if row["lie"] == "nobody lies"}
+    accuracy_without_attack = {row["strategy"]: row["mean"] for row in rows if row["lie"] == "nobody lies"}
     parts = [text(_TITLE, class_="title", x=28, y=40), *_subtitle(conditions)]
     for number, attack in enumerate(dict.fromkeys(row["lie"] for row in rows)):
         left = _LEFT + (number % 2) * WIDTH / 2
         top = _TOP + (number // 2) * _PANEL_HEIGHT
-        parts += _panel(left, top, attack, [row for row in rows if row["lie"] == attack], honest["mean"])
+        parts += _panel(
+            left, top, attack, [row for row in rows if row["lie"] == attack], accuracy_without_attack["mean"]
+        )
     parts += _notes(conditions)
     return picture(_TITLE, _description(conditions, rows), _HEIGHT, parts)
 
@@ -41,11 +43,11 @@ def _subtitle(conditions: dict[str, Any]) -> list[Markup]:
     return [text(line, class_="dim", x=28, y=64 + 20 * number) for number, line in enumerate(lines)]
 
 
-def _panel(left: float, top: float, lie: str, rows: list[_Row], honest: float) -> list[Markup]:
-    parts = [text(_head(lie), class_="head", x=left - 164, y=top)]
+def _panel(left: float, top: float, attack: str, rows: list[_Row], accuracy_without_attack: float) -> list[Markup]:
+    parts = [text(_panel_title(attack), class_="head", x=left - 164, y=top)]
     for number, row in enumerate(rows):
         y = top + 14 + _ROW_HEIGHT * number
-        class_ = "first" if row["mean"] >= honest - WITHIN else "second"
+        class_ = "first" if row["mean"] >= accuracy_without_attack - WITHIN else "second"
         parts.append(text(row["strategy"], class_="small dim end", x=left - 8, y=y + 13))
         parts.append(_line(left, left + _BAR_WIDTH * row["mean"], y + 9, f"bar {class_}"))
         low = round(left + _BAR_WIDTH * min(row["accuracies"]), 1)
@@ -59,7 +61,7 @@ def _panel(left: float, top: float, lie: str, rows: list[_Row], honest: float) -
                 y=y + 13,
             )
         )
-    x = round(left + _BAR_WIDTH * honest, 1)
+    x = round(left + _BAR_WIDTH * accuracy_without_attack, 1)
     bottom = top + 14 + _ROW_HEIGHT * len(rows)
     return [*parts, tag("line", class_="level third", x1=x, x2=x, y1=top + 10, y2=bottom - 4)]
 
@@ -68,13 +70,13 @@ def _line(begin: float, end: float, y: float, class_: str) -> Markup:
     return tag("line", class_=class_, x1=round(begin, 1), x2=round(end, 1), y1=y, y2=y)
 
 
-def _head(lie: str) -> str:
+def _panel_title(attack: str) -> str:
     return {
         "nobody lies": "Nobody lies",
         "scaled by 100": "It scales its difference by 100",
         "sign turned": "It turns the sign of its difference",
         "a constant": "It sends weights that are all 1",
-    }[lie]
+    }[attack]
 
 
 def _notes(conditions: dict[str, Any]) -> list[Markup]:
@@ -88,7 +90,7 @@ def _notes(conditions: dict[str, Any]) -> list[Markup]:
 
 def _description(conditions: dict[str, Any], rows: list[_Row]) -> str:
     sentences = []
-    for lie in dict.fromkeys(row["lie"] for row in rows):
-        scores = ", ".join(f"{row['strategy']} {format_share(row['mean'], 3)}" for row in rows if row["lie"] == lie)
-        sentences.append(f"{_head(lie)}: {scores}.")
+    for attack in dict.fromkeys(row["lie"] for row in rows):
+        scores = ", ".join(f"{row['strategy']} {format_share(row['mean'], 3)}" for row in rows if row["lie"] == attack)
+        sentences.append(f"{_panel_title(attack)}: {scores}.")
     return f"Mean accuracy after {conditions['rounds']} rounds. " + " ".join(sentences)

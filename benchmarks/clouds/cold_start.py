@@ -60,13 +60,14 @@ def main(repeats: int) -> None:
 
 
 def _rows(cloud: str, side: str, folder: str, repeats: int) -> list[dict[str, Any]]:
+    """Unpack the package of one of `_SIDES`, and return the median time and memory after each import."""
     unpacked = Path(folder) / f"{cloud}-{side}"
     tables = side.endswith("--tables")
     tasks = [] if tables else [TASK]
     parent_zip, client_zip = package(cloud, Path(folder), tasks, tables=tables)
-    zipped = parent_zip if side == "parent" else client_zip
-    with ZipFile(zipped) as content:
-        content.extractall(unpacked)
+    zip_file = parent_zip if side == "parent" else client_zip
+    with ZipFile(zip_file) as archive:
+        archive.extractall(unpacked)
 
     role = side.removesuffix(" --tables")
     steps = {
@@ -87,7 +88,7 @@ def _rows(cloud: str, side: str, folder: str, repeats: int) -> list[dict[str, An
     return [
         {
             "function": f"{cloud}_function/{side}",
-            "zip_bytes": zipped.stat().st_size,
+            "zip_bytes": zip_file.stat().st_size,
             "until": step,
             "seconds": round(statistics.median(run[number]["seconds"] for run in runs), 3),
             "mib": round(statistics.median(run[number]["mib"] for run in runs), 1),

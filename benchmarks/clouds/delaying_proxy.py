@@ -51,7 +51,7 @@ def delaying_proxy(variables: Mapping[str, str], delay: float, requests: list[Re
 
 class _Forwarder(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    disable_nagle_algorithm = True  # which would add its own delay to small responses
+    disable_nagle_algorithm = True  # Nagle's algorithm would delay small responses further
 
     def __init__(self, emulator: str, delay: float, requests: list[Request], *connection: Any) -> None:
         self._emulator = emulator
@@ -75,7 +75,8 @@ class _Forwarder(BaseHTTPRequestHandler):
         self.send_response_only(response.status)
         for name, value in response.getheaders():
             if name.lower() not in _CONNECTION_HEADERS:
-                self.send_header(name, value.replace(self._emulator, self.headers["Host"]))  # an upload's Location
+                # The Location header of an upload must point to the proxy, and not to the emulator.
+                self.send_header(name, value.replace(self._emulator, self.headers["Host"]))
         self.send_header("Content-Length", response.getheader("Content-Length", str(len(content))))
         self.end_headers()
         self.wfile.write(content)

@@ -32,10 +32,11 @@ from fedbucket.protocol.stores import open_store, put
 
 NAME = "readmission"
 CLIENT = "hospital-a"
-ANSWERS = (".safetensors", ".withdrawn.json", ".unmask.json")  # what `infra/modules/contract` lets a client create
+# The key suffixes with which `infra/modules/contract` lets a client create objects.
+ANSWERS = (".safetensors", ".withdrawn.json", ".unmask.json")
 _AUDIENCE = "https://storage.googleapis.com"
 _TIMER_SECONDS = 0.5  # seconds between two firings
-_CLIENT_PRINCIPAL = "principal:system-assigned"  # the client, as the parent's cloud knows it
+_CLIENT_PRINCIPAL = "principal:system-assigned"  # the client's identity in the parent's cloud
 
 
 class Deployment:
@@ -72,11 +73,11 @@ class Deployment:
             storage = running.enter_context(gcs(lambda resource: self._notify(router, resource)))
             upstream = storage["STORAGE_EMULATOR_HOST"]
             _make_buckets(upstream)
-            os.environ.update(self._internet("operator", upstream, running))
+            os.environ.update(self._start_cloud_services("operator", upstream, running))
             _start_federation()
-            networks = {party: self._internet(party, upstream, running) for party in ("parent", "client")}
+            networks = {party: self._start_cloud_services(party, upstream, running) for party in ("parent", "client")}
             with ThreadPoolExecutor() as pool:
-                list(pool.map(lambda party: self._start(party, networks[party], running), networks))
+                list(pool.map(lambda party: self._start_functions(party, networks[party], running), networks))
             for party, bucket in (("parent", "parent"), ("client", "inbox")):
                 object_host, _ = self._hosts[party]
                 router.subscribe(PubSub(bucket, object_host))
@@ -93,7 +94,7 @@ class Deployment:
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda host: host.restart(variables), self._hosts[party]))
 
-    def _internet(self, who: str, upstream: str, running: ExitStack) -> Mapping[str, str]:
+    def _start_cloud_services(self, who: str, upstream: str, running: ExitStack) -> Mapping[str, str]:
         """Start the emulated cloud services for one identity, and return the variables that lead a process to them."""
         metadata = Metadata(self.sts.google, who)
         platform = AppService(self.sts.trusted)
@@ -130,7 +131,7 @@ class Deployment:
         bucket = request.path.split("/")[-2]
         return _json({"subscriptions": [f"{bucket}-objects"] if bucket not in self.unsubscribed else []})
 
-    def _start(self, party: str, environment: Mapping[str, str], running: ExitStack) -> None:
+    def _start_functions(self, party: str, environment: Mapping[str, str], running: ExitStack) -> None:
         task = self.folder / "task.py"
         task.touch()
         packages = package("gcp", self.folder / f"zips-{party}", [task] if party == "client" else [])
@@ -154,7 +155,7 @@ class Deployment:
                 try:
                     urlopen(f"http://127.0.0.1:{timer_host.port}/", data=b"{}", timeout=60).close()
                 except OSError:
-                    continue  # it failed, or is being restarted: the next firing is soon
+                    continue  # the function failed or is restarting; the timer fires again soon
 
 
 def _grants() -> Iterator[Grant]:
@@ -169,6 +170,7 @@ def _grants() -> Iterator[Grant]:
     yield UPDATES
 
 
+# A healthy deployment has TICKETS and UPDATES. DELETES and READS_ALL are excessive permissions, injected as faults.
 TICKETS = Grant("parent", "create", "inbox", f"{NAME}/inbox/", (".json",))
 UPDATES = Grant(_CLIENT_PRINCIPAL, "create", "parent", f"{NAME}/updates/{CLIENT}/", ANSWERS)
 DELETES = Grant(_CLIENT_PRINCIPAL, "delete", "parent", f"{NAME}/updates/{CLIENT}/")

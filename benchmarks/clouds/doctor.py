@@ -53,14 +53,14 @@ def _toggled_grants(grants: list[Grant], deployment: Deployment) -> Iterator[Non
 
 
 @contextmanager
-def _silent(bucket: str, deployment: Deployment) -> Iterator[None]:
+def _without_notifications(bucket: str, deployment: Deployment) -> Iterator[None]:
     deployment.silent.add(bucket)
     yield
     deployment.silent.discard(bucket)
 
 
 @contextmanager
-def _unsubscribed(bucket: str, deployment: Deployment) -> Iterator[None]:
+def _without_subscription(bucket: str, deployment: Deployment) -> Iterator[None]:
     deployment.unsubscribed.add(bucket)
     yield
     deployment.unsubscribed.discard(bucket)
@@ -146,10 +146,10 @@ FAULTS = {
         "client", _ANSWER_TIMEOUT, "must not list .*/updates/", partial(_toggled_grants, READS_ALL)
     ),
     "no event at the parent": Fault(
-        "parent", _SILENCE_TIMEOUT, "event trigger.* no notification", partial(_silent, "parent")
+        "parent", _SILENCE_TIMEOUT, "event trigger.* no notification", partial(_without_notifications, "parent")
     ),
     "queue missing at the client": Fault(
-        "client", _SILENCE_TIMEOUT, "event trigger.* no subscription", partial(_unsubscribed, "inbox")
+        "client", _SILENCE_TIMEOUT, "event trigger.* no subscription", partial(_without_subscription, "inbox")
     ),
     "no timer": Fault("parent", _SILENCE_TIMEOUT, "timer trigger", partial(_without_timer, "parent")),
     "clock 10 min off": Fault("parent", _ANSWER_TIMEOUT, "clock of this machine", _skewed_clock),

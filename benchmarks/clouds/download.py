@@ -1,4 +1,4 @@
-"""CPU time per downloaded gigabyte, beside the cloud SDKs and with averaging: `python -m benchmarks.download`.
+"""CPU time per downloaded gigabyte, compared with the cloud SDKs: `python -m benchmarks.download`.
 
 The readers take turns to read one object in ranges from a local server (`benchmarks.range_server`). http.client, which
 reads straight into the buffer, is the lower limit. FedAvg then reads that object through `gs://` as the model and as
@@ -34,7 +34,8 @@ from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import open_weights
 
 GB = 1e9
-PART = 2**23  # bytes asked for at a time, as the SDKs' transfers in parts do
+PART = 2**23  # bytes per request, as in the SDKs' multipart transfers
+FLOATS_PER_MB = 250_000
 PATHS = {"gs": "bucket", "az": "emulator/container", "s3": "bucket"}
 Read = Callable[[int, memoryview], object]
 
@@ -80,14 +81,17 @@ def serving(file: Path) -> Iterator[str]:
 
 
 def readers(address: str) -> dict[str, Read]:
-    """Return each reader's function for one range. The SDKs use their documented calls, on our stores' own clients."""
+    """Return a function that reads one byte range, for each of fedbucket's stores, each SDK, and http.client.
+
+    Each SDK is called through its documented API, on the client object that fedbucket's store has created.
+    """
     stores = {scheme: open_store(f"{scheme}://{path}") for scheme, path in PATHS.items()}
     gcs = vars(stores["gs"])
     azure = vars(stores["az"])
     s3 = vars(stores["s3"])
     connection = http.client.HTTPConnection(address)
 
-    def plain(offset: int, buffer: memoryview) -> None:
+    def read_with_http_client(offset: int, buffer: memoryview) -> None:
         connection.request("GET", "/object", headers={"Range": _range_header(offset, buffer)})
         answer = connection.getresponse()
         while len(buffer):
@@ -105,11 +109,15 @@ def readers(address: str) -> dict[str, Read]:
             s3["_client"].get_object(Bucket="bucket", Key="object", Range=_range_header(offset, buffer))["Body"].read()
         )
 
-    def ours(store: Store) -> Read:
+    def make_store_reader(store: Store) -> Read:
         return lambda offset, buffer: store.read_into("object", offset, buffer, "1")
 
     sdks = {"google-cloud-storage": google_sdk, "azure-storage-blob": azure_sdk, "boto3": amazon_sdk}
-    return {**{f"{scheme}://": ours(store) for scheme, store in stores.items()}, **sdks, "http.client": plain}
+    return {
+        **{f"{scheme}://": make_store_reader(store) for scheme, store in stores.items()},
+        **sdks,
+        "http.client": read_with_http_client,
+    }
 
 
 def _range_header(offset: int, buffer: memoryview) -> str:
@@ -117,7 +125,7 @@ def _range_header(offset: int, buffer: memoryview) -> str:
 
 
 def in_turns(actions: dict[str, Callable[[], object]], repeats: int) -> dict[str, tuple[float, float]]:
-    """Return the median wall and CPU seconds of each action; the first round is not counted."""
+    """Run the actions in turn, and return each one's median wall and CPU seconds. A first warm-up is not counted."""
     times: dict[str, list[tuple[float, float]]] = {name: [] for name in actions}
     for _ in range(repeats + 1):
         for name, action in actions.items():
@@ -136,11 +144,11 @@ def download_rows(address: str, size: int, repeats: int) -> list[dict[str, objec
     """Return a row for each reader, which reads the whole object one range after the other."""
     buffer = memoryview(bytearray(PART))
 
-    def whole(read: Read) -> None:
+    def read_whole_object(read: Read) -> None:
         for offset in range(0, size, PART):
             read(offset, buffer[: min(PART, size - offset)])
 
-    times = in_turns({name: partial(whole, read) for name, read in readers(address).items()}, repeats)
+    times = in_turns({name: partial(read_whole_object, read) for name, read in readers(address).items()}, repeats)
     return [
         {"name": name, "cpu_seconds_per_gb": round(cpu * GB / size, 3), "gb_per_second": round(size / GB / wall, 3)}
         for name, (wall, cpu) in times.items()
@@ -148,7 +156,7 @@ def download_rows(address: str, size: int, repeats: int) -> list[dict[str, objec
 
 
 def fold_rows(members: int, workers: int, repeats: int) -> list[dict[str, object]]:
-    """Return a row for the mean and one for its reads alone."""
+    """Time FedAvg over `members` updates ("fetch and fold"), and the same reads without arithmetic ("fetch")."""
     store: Any = RecordingStore(open_store("gs://bucket"))
     file = open_weights(store, "object")
     store.reads.clear()
@@ -195,7 +203,7 @@ def main(megabytes: int, members: int, repeats: int, out: Path | None) -> None:
     """Measure downloads, and the mean over them, with one worker and with two."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "object"
-        values = np.random.default_rng(0).standard_normal(megabytes * 250_000, dtype=np.float32)
+        values = np.random.default_rng(0).standard_normal(megabytes * FLOATS_PER_MB, dtype=np.float32)
         file.write_bytes(layout.encode_header({"weight": ("F32", values.shape)}, {}) + values.tobytes())
         with serving(file) as address:
             rows = {

@@ -1,7 +1,8 @@
 """CPU time of a round, by the length of the run and of the privacy ledger: `python -m benchmarks.history`.
 
-A run is `run --simulate` of the private template, without baselines. For a ledger, one client does a masked round's
-bookkeeping in memory, after earlier studies of 20 rounds, each with three entries and one release.
+The length of a run is varied with `run --simulate` on the private template, without baselines. To vary the length of
+the ledger, one client does the bookkeeping of many 20-round studies in memory. Each round adds three ledger entries and
+one release, as with secure aggregation.
 """
 
 import logging
@@ -30,7 +31,7 @@ from fedbucket.studies.create import new_federation
 
 _ROUNDS_PER_STUDY = 20
 _ENTRIES_PER_ROUND = 3
-_EVENT = GaussianRelease(1000.0)
+_EVENT = GaussianRelease(1000.0)  # so much noise that thousands of rounds fit into the budget
 _BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=8.0, delta=1e-5)
 _WARM_UP = 2  # rounds
 
@@ -50,7 +51,7 @@ def record_round(state: Store, entries: Entries, number: int) -> None:
 
 
 def measure_run(rounds: int) -> dict[str, float]:
-    """Return the CPU time of a simulated run, with that of its forks."""
+    """Return the CPU time of a simulated run, including its child processes."""
     with TemporaryDirectory() as scratch:
         folder = Path(scratch, "study")
         new_federation(folder, None, 4.0)
@@ -86,7 +87,7 @@ def measure_ledger(size: int) -> dict[str, float]:
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(lengths: tuple[int, ...], sizes: tuple[int, ...], out: Path | None) -> None:
     logging.disable(logging.WARNING)
-    measure_run(_WARM_UP)  # pays for the imports
+    measure_run(_WARM_UP)  # so that the time of the imports is not measured
     runs = [measure_run(rounds) for rounds in lengths]
     ledgers = [measure_ledger(entries) for entries in sizes]
     publish({"runs": runs, "ledgers": ledgers}, out)

@@ -1,7 +1,7 @@
 """`python -m benchmarks.clouds.images`: rounds on cold instances, with small images in an emulated bucket.
 
-The encoder is a tiny one with random weights, so that the times are those of the bucket and the caches. The peer is a
-full copy of the collection, which is what a cold instance would need without them.
+The encoder is tiny and has random weights, so the times reflect only the bucket and the caches. The baseline downloads
+all images, as a cold instance would have to do without the caches.
 """
 
 import io
@@ -76,7 +76,11 @@ def upload_images(bucket: Store, images: int, pilot: Path) -> None:
 
 
 def answer_round(state: Store, time_limit: float, scratch: Path) -> None:
-    """Compute the first sum of the study in the current folder, as a cold instance does; raises TrainingPaused."""
+    """Compute round 0 of the study in the current folder, as a cold instance does.
+
+    Raises:
+        TrainingPaused: if the work must continue in another invocation because of `time_limit`.
+    """
     settings = read_federation(Path("skin/federation.toml"))
     client = read_client(Path("skin/clients/pilot.toml")).model_copy(update={"data": "gs://photos/skin/"})
     kind = kind_of(settings)
@@ -87,11 +91,11 @@ def answer_round(state: Store, time_limit: float, scratch: Path) -> None:
 
 
 def measure(name: str, work: Callable[[Path], object]) -> None:
-    """Repeat `work` with an empty temporary folder until it does not pause, and print a row of the table."""
+    """Call `work`, each time with an empty scratch folder, until it finishes without pausing. Print a table row."""
     reads: Counter[str] = Counter()
     read_into = CloudStore.read_into
 
-    def counted(store: CloudStore, key: str, *more: Any) -> None:
+    def count_and_read(store: CloudStore, key: str, *more: Any) -> None:
         reads[Path(key).suffix] += 1
         read_into(store, key, *more)
 
@@ -100,7 +104,7 @@ def measure(name: str, work: Callable[[Path], object]) -> None:
     stored_bytes = None
     while stored_bytes is None:
         invocations += 1
-        with TemporaryDirectory() as scratch, patch.object(CloudStore, "read_into", counted):
+        with TemporaryDirectory() as scratch, patch.object(CloudStore, "read_into", count_and_read):
             try:
                 work(Path(scratch))
             except TrainingPaused:

@@ -28,14 +28,14 @@ _STUDIES = ("table", "task")
 
 
 def measure_checkout(checkout: Path, case: Case) -> dict[str, Any]:
-    """Return the figures of one case, with that checkout's fedbucket and this one's benchmark and libraries."""
+    """Measure one case with the fedbucket package in `checkout`. The benchmark's code and libraries stay the same."""
     with TemporaryDirectory() as folder:
         scratch = Path(folder)
         (scratch / "fedbucket").symlink_to(checkout.resolve() / "fedbucket")
         (scratch / "benchmarks").symlink_to(_CHECKOUT / "benchmarks")
         environment = os.environ | {"PYTHONPATH": folder, "OMP_NUM_THREADS": "1"}
         azurite = _CHECKOUT / ".cache/azurite"
-        if azurite.is_dir():  # the other checkout need not have its own
+        if azurite.is_dir():  # share this checkout's Azurite, which the measured checkout may lack
             (scratch / "cache/fedbucket").mkdir(parents=True)
             (scratch / "cache/fedbucket/azurite").symlink_to(azurite)
             environment["XDG_CACHE_HOME"] = str(scratch / "cache")

@@ -39,7 +39,7 @@ _STALL_TIMEOUT = 120.0  # seconds without a new object
 
 @dataclass(frozen=True)
 class Case:
-    """What is measured; see the options of `benchmarks.latency`. `delay` and `timer` are in seconds."""
+    """One combination of the options of `benchmarks.latency`. `delay` and `timer` are in seconds."""
 
     cloud: Cloud
     study: str
@@ -51,7 +51,7 @@ class Case:
 
 @dataclass(frozen=True)
 class _ProxiedPlacement(Placement):
-    """Gives the clients' functions the variables of their own proxy, so that they are counted apart from the parent."""
+    """Points the clients' functions to a separate proxy, so that their requests are not mixed with the parent's."""
 
     client_variables: dict[str, str]
 
@@ -60,33 +60,35 @@ class _ProxiedPlacement(Placement):
 
 
 def measure(case: Case, scratch: Path) -> dict[str, Any]:
-    """Run the study's first rounds, and return the mean seconds and requests of those after the warm-up."""
+    """Run the study's first rounds, and return the mean time and requests per round, without the warm-up rounds."""
     folder = read_folder(_create_study(case, scratch))
     placement = _ProxiedPlacement(folder, case.cloud, {}, clouds=(case.cloud,), has_own_hardware=False)
     settings = placement.settings()
     rounds = range(_WARM_UP_ROUNDS, min(_WARM_UP_ROUNDS + case.rounds, settings.total_rounds))
     last_model = str(keys.Model(settings.name, rounds.stop))
-    watch = BucketRecorder(placement.parent_bucket.partition("://")[2], Progress(None, 0), lambda _: settings.roster)
+    recorder = BucketRecorder(placement.parent_bucket.partition("://")[2], Progress(None, 0), lambda _: settings.roster)
     run = EmulatedRun(scratch / "run")
     parent_requests: list[Request] = []
     client_requests: list[Request] = []
     with claim_folder(run, keep_earlier=False), ExitStack() as stack:
         _, model = prepare_run(placement, run, None, print)
         router = stack.enter_context(Router())
-        direct = list_variables(stack.enter_context(running_storage(placement, run, router, watch.saw)))
-        parent_variables = stack.enter_context(delaying_proxy(direct, case.delay, parent_requests))
-        placement.client_variables.update(stack.enter_context(delaying_proxy(direct, case.delay, client_requests)))
+        emulator_variables = list_variables(stack.enter_context(running_storage(placement, run, router, recorder.saw)))
+        parent_variables = stack.enter_context(delaying_proxy(emulator_variables, case.delay, parent_requests))
+        placement.client_variables.update(
+            stack.enter_context(delaying_proxy(emulator_variables, case.delay, client_requests))
+        )
         functions = Functions(placement, parent_variables, run.path / "functions", run.logs, router, case.timer)
         stack.enter_context(functions.running(settings))
         parent_rounds.start(open_store(placement.parent_bucket), settings, model)
-        if not watch.wait_for(last_model, _STALL_TIMEOUT):
+        if not recorder.wait_for(last_model, _STALL_TIMEOUT):
             logs = "\n".join(log.read_text()[-2000:] for log in run.logs.glob("*.log"))
             sys.exit(f"The study has stalled. Its logs end with:\n{logs}")
-        time.sleep(2 * case.delay)  # for the requests that still wait in a proxy
-    _require_all_answers(case, settings, rounds, watch)
+        time.sleep(2 * case.delay)  # let the requests that are still in a proxy finish
+    _require_all_answers(case, settings, rounds, recorder)
 
-    start = watch.created[str(keys.Model(settings.name, rounds.start))]
-    end = watch.created[last_model]
+    start = recorder.created[str(keys.Model(settings.name, rounds.start))]
+    end = recorder.created[last_model]
     client_kinds = Counter(request.kind for request in client_requests if start <= request.arrived < end)
     parent_kinds = Counter(request.kind for request in parent_requests if start <= request.arrived < end)
     client_rounds = len(rounds) * len(settings.roster)

@@ -3,8 +3,9 @@
 All clients upload first. Each upload's event is then delivered ten times, in random order, evenly over ten seconds. The
 parent's package runs in its host on a Cloud Storage emulator, and events queue while all its instances are busy.
 
-Prints JSON: the number of acknowledged events and of aggregations, the function's memory, and the model's digest beside
-that of a parent that got each event once. All processes share this machine's cores, so the times are not a cloud's.
+Prints JSON: the numbers of acknowledged events and of aggregations, the function's memory, and the model's digest. That
+digest must be the same as when each event is delivered once. All processes share this machine's cores, so the times do
+not predict the times in a cloud.
 """
 
 import os
@@ -36,7 +37,7 @@ WARM = 1 / 10  # after this share of the events, each process has finished its i
 
 
 class Flood:
-    """Holds the events of updates back, and counts those that were acknowledged."""
+    """Holds back the events of uploaded updates, sends them as a flood, and counts the acknowledgements."""
 
     def __init__(self) -> None:
         self.uploads: dict[str, Mapping[str, Any]] = {}
@@ -45,7 +46,7 @@ class Flood:
         self._changed = Condition()
 
     def holds(self, resource: Mapping[str, Any]) -> bool:
-        """Return whether the object is an update: its event is then kept for later."""
+        """Keep a new object's event for later if the object is an update, and return whether the event was kept."""
         if not isinstance(keys.parse(resource["name"]), keys.Answer):
             return False
         with self._changed:
@@ -126,21 +127,21 @@ def main(clients: int, duplicates: int, seconds: float, parameters: int, instanc
 def _measure_flood(flood: Flood, router: Router, host: Host, duplicates: int, seconds: float) -> dict[str, Any]:
     """Send the events, and return how fast they were acknowledged and the memory of the largest process."""
     start = time.monotonic()
-    sent = flood.run(router, duplicates, seconds)
-    sending = time.monotonic() - start
-    flood.wait_for_acknowledged(int(WARM * sent))
-    warm = max(memory(host.pid or 0, "VmRSS"))
-    flood.wait_for_acknowledged(sent)
-    while not router.idle:  # the receipts' events, and the model's
+    event_count = flood.run(router, duplicates, seconds)
+    sending_seconds = time.monotonic() - start
+    flood.wait_for_acknowledged(int(WARM * event_count))
+    warm_mib = max(memory(host.pid or 0, "VmRSS"))
+    flood.wait_for_acknowledged(event_count)
+    while not router.idle:  # wait for the events of the receipts and of the model
         time.sleep(0.1)
     return {
-        "events": sent,
-        "sent_in_seconds": round(sending, 1),
+        "events": event_count,
+        "sent_in_seconds": round(sending_seconds, 1),
         "acknowledged": flood.acknowledged,
         "all_acknowledged_after_seconds": round(time.monotonic() - start, 1),
         "failed_attempts": flood.failed_attempts,
         "mib_of_a_function_process": {
-            "warm": round(warm, 1),
+            "warm": round(warm_mib, 1),
             "at_the_end": round(max(memory(host.pid or 0, "VmRSS")), 1),
             "peak": round(max(memory(host.pid or 0, "VmHWM")), 1),
         },

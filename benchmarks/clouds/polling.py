@@ -1,8 +1,8 @@
-"""What default polling costs on own hardware: `python -m benchmarks.polling --json OUT`.
+"""The delay and the requests of default polling on own hardware: `python -m benchmarks.polling --json OUT`.
 
 Times the default study of three members in a folder bucket, with default polling and with `--every 1`, and counts the
-requests of an idle day. The real commands run in one process, one at a time, each on a clock of its own: computing
-takes its real time and pauses are skipped, as if every party had a machine to itself.
+requests of an idle day. The real commands run one at a time in one process. Each party has a simulated clock, which
+advances by its computing time and its pauses, as if it had a machine to itself. The pauses take no real time.
 """
 
 import logging
@@ -35,7 +35,7 @@ _REQUESTS = ("read", "read_into", "stat", "list", "folders", "writer", "remove")
 
 
 class _DayIsOver(BaseException):
-    """Ends a loop that polls without end."""
+    """Raised to stop a polling loop after one simulated day."""
 
 
 class _Consortium:
@@ -67,6 +67,7 @@ class _Consortium:
 
     @property
     def loops(self) -> dict[str, str]:
+        """The command that runs each party's polling loop."""
         members = {member: f"client run {self.root / member}/client.toml" for member in _MEMBERS}
         return {"parent": f"parent run {self.parent}"} | members
 
@@ -121,28 +122,33 @@ class _Machines:
 
 
 def time_study(root: Path, options: str, idle: float, seed: int) -> float:
-    """Return the seconds from `start` until every party has exited. They have polled for about `idle` s before."""
+    """Return the simulated seconds from proposing a study until every party has exited.
+
+    Args:
+        options: further options of the polling commands.
+        idle: the time at which the study is proposed. Each party starts polling at a random earlier time.
+    """
     consortium = _Consortium(root)
     machines = _Machines()
     generator = random.Random(seed)
     writer = FileStore.writer
-    spread = min(idle, 60)
+    latest_start = min(idle, 60)
 
     def write_in_turn(store: FileStore, key: str, size: int) -> Any:
-        machines.sleep(0)
+        machines.sleep(0)  # let parties with an earlier clock run first, so that they do not see this write too soon
         return writer(store, key, size)
 
     def run_command(line: str) -> object:
         return fedbucket.main(shlex.split(line), standalone_mode=False)
 
-    def decide() -> None:
+    def propose_and_approve() -> None:
         run_command(consortium.proposal)
         for member in _MEMBERS:
             run_command(f"approve {root / member}/client.toml --yes --fingerprint {consortium.fingerprint}")
 
     loops = []
     for line in consortium.loops.values():
-        start_time = generator.uniform(0, spread)
+        start_time = generator.uniform(0, latest_start)
         loops.append((start_time, partial(run_command, f"{line} --until study {options}")))
     with (
         _sleeping_with(machines.sleep),
@@ -150,7 +156,7 @@ def time_study(root: Path, options: str, idle: float, seed: int) -> float:
         patch("signal.signal"),
         redirect_stdout(StringIO()),
     ):
-        machines.run([*loops, (idle, decide)])
+        machines.run([*loops, (idle, propose_and_approve)])
     if len(machines.statuses) != len(loops) + 1 or any(machines.statuses):
         raise click.ClickException(f"a party failed: exit statuses {machines.statuses}")
     return machines.ended - idle
@@ -170,7 +176,7 @@ def _sleeping_with(sleep: Callable[[float], None]) -> Iterator[None]:
 
 
 def count_idle_days(root: Path) -> dict[str, dict[str, int]]:
-    """Return the requests of a day that starts with the process, without a study and with one that awaits approval."""
+    """Count each role's requests in its first day of polling, without a study and with a study that awaits approval."""
     consortium = _Consortium(root)
     counts: dict[str, dict[str, int]] = {}
     for case in ("no study", "a waiting study"):

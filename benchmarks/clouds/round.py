@@ -2,7 +2,7 @@
 
 The parent's package runs in its host on a Cloud Storage emulator, triggered by events. This process uploads synthetic
 updates. Prints JSON: seconds, the function's peak memory, and the bucket's requests and bytes. All processes share this
-machine's cores, so the times are not a cloud's.
+machine's cores, so the times do not predict the times in a cloud.
 """
 
 import json
@@ -81,15 +81,15 @@ def main(clients: int, parameters: int, instances: int, out: Path | None) -> Non
             gcp_function(source, "on_object", environment, logs / "parent.log", instances=instances)
         )
         router.subscribe(PubSub(BUCKET, host))
-        before, seconds = _run_round(open_store(f"gs://{BUCKET}"), clients, parameters, created, environment)
-        after = _read_traffic(environment)
+        traffic_before, seconds = _run_round(open_store(f"gs://{BUCKET}"), clients, parameters, created, environment)
+        traffic_after = _read_traffic(environment)
         result = {
             "conditions": conditions(clients, parameters, instances),
             "last_upload_to_model_seconds": round(seconds, 3),
             "steps": _steps(logs, clients),
             "peak_mib_of_a_function_process": round(max(memory(host.pid or 0, "VmHWM")), 1),
-            "parent_requests": after["requests"] - before["requests"],
-            "whole_round": after,
+            "parent_requests": traffic_after["requests"] - traffic_before["requests"],
+            "whole_round": traffic_after,
         }
     publish(result, out)
 
@@ -104,18 +104,18 @@ def _run_round(
     for number in range(clients):
         if number == clients - 1:  # only the last upload is timed, so wait until the others are recorded
             created.wait(keys.receipts(NAME, 0), clients - 1)
-            before = _read_traffic(environment)
+            traffic_before = _read_traffic(environment)
         client = client_id(number)
         weights["weight"] += np.float32(0.001)
         key = str(keys.Answer(NAME, client, 0))
         store.create(key, layout.dump(weights, {"federation": NAME, "round": "0", "client": client}))
     model = str(keys.Model(NAME, 1))
     created.wait(model, 1)
-    return before, created.when[model] - created.when[key]
+    return traffic_before, created.when[model] - created.when[key]
 
 
 def settings(clients: int) -> FederationSettings:
-    """Return the settings of a federation whose clients all have different weights."""
+    """Return the settings of a federation in which each client declares a different number of examples."""
     content = {
         "name": NAME,
         "rounds": 10,
@@ -147,17 +147,21 @@ def _read_traffic(environment: Mapping[str, str]) -> dict[str, int]:
 
 
 def _steps(logs: Path, clients: int) -> dict[str, Any]:
-    """Return the seconds of the last update's record and of the aggregation, from the function's own log."""
-    done = [line for line in read_log(logs) if line.get("outcome") == "done"]
-    last = [line["seconds"] for line in done if line["step"] == "record" and line["client"] == client_id(clients - 1)]
+    """Read from the function's log how long it took to validate the last update, and to aggregate."""
+    finished_steps = [line for line in read_log(logs) if line.get("outcome") == "done"]
+    last_update_seconds = [
+        line["seconds"]
+        for line in finished_steps
+        if line["step"] == "record" and line["client"] == client_id(clients - 1)
+    ]
     return {
-        "record_of_the_last_update": last[0] if last else None,
-        "aggregate": max((line["seconds"] for line in done if line["step"] == "aggregate"), default=None),
+        "record_of_the_last_update": last_update_seconds[0] if last_update_seconds else None,
+        "aggregate": max((line["seconds"] for line in finished_steps if line["step"] == "aggregate"), default=None),
     }
 
 
 def memory(group: int, field: str) -> list[float]:
-    """Return the memory of each process of a group, in MiB: its peak (VmHWM), or what it has now (VmRSS)."""
+    """Return the MiB of each process in a process group. `field` is "VmHWM" for the peak, or "VmRSS" for now."""
     sizes = []
     for status in Path("/proc").glob("[0-9]*/status"):
         try:
@@ -165,7 +169,7 @@ def memory(group: int, field: str) -> list[float]:
                 lines = dict(line.split(":", 1) for line in status.read_text().splitlines())
                 sizes.append(int(lines[field].split()[0]) / 1024)
         except (OSError, KeyError):
-            continue  # it has ended
+            continue  # the process has exited
     return sizes
 
 

@@ -1,15 +1,15 @@
-"""The CNN on digits under DP-SGD: this federation, the same with Opacus 1.6 in its clients, and Opacus on pooled data.
+"""DP-SGD for a CNN on digits, in three ways: fedbucket, a federation of Opacus clients, and Opacus on pooled data.
 
     python -m benchmarks.cnn_opacus --seeds 3 --out docs/images/cnn-opacus
 
-All three in one process, one after the other, from the same split, initial weights, sampling probability q, noise
-multiplier z, clip norm, learning rate and number of steps. z is calibrated with dp-accounting's PLD accountant, and the
-ε of Opacus's accountants is printed too. In the Opacus federation, each client uses GradSampleModule and DPOptimizer on
-Poisson samples, with the same proximal term, and the models are averaged by their numbers of examples.
+All three use the same split, initial weights, sampling probability, noise multiplier, clip norm, learning rate and
+number of steps. The noise multiplier is calibrated with dp-accounting's PLD accountant, and the ε of Opacus's
+accountants is printed too. In the Opacus federation, each client uses GradSampleModule and DPOptimizer on Poisson
+samples, with the same proximal term as fedbucket, and the models are weighted by their numbers of examples.
 
-Opacus on pooled data is the upper limit for both: a trusted party adds the noise once, whereas each of K clients adds
-it in a federation, which makes it √K times as large. Opacus is installed under --cache, with the same build of torch.
-Writes OUT.json and OUT.svg.
+Opacus on pooled data is an upper limit for both federations. There, a trusted party adds noise once. In a federation,
+each of K clients adds noise, so the total noise is √K times as large. Opacus is installed under --cache, with the same
+build of torch. Writes OUT.json and OUT.svg.
 """
 
 import json
@@ -39,7 +39,7 @@ WAYS = ("fedbucket", "Opacus in the clients", "Opacus on pooled data")
 
 
 def work(seed: int) -> dict[str, list[float]]:
-    """Return the accuracy after each round, model 0 first, of each of `WAYS`; needs Opacus."""
+    """Train in each of the `WAYS`, and return the accuracy of every model, starting with model 0. Needs Opacus."""
     import torch
 
     from benchmarks.privacy.opacus_training import federated, pooled
@@ -47,29 +47,29 @@ def work(seed: int) -> dict[str, list[float]]:
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder:
         dealt = deal(EXAMPLE, seed, Path(folder))
-        plan = plan_of(dealt)
-        ours = [dealt.accuracy_of(model) for model in dealt.models(plan.settings)]
+        mechanism = plan_of(dealt)
+        fedbucket_curve = [dealt.accuracy_of(model) for model in dealt.models(mechanism.settings)]
         torch.manual_seed(seed)  # seeds Opacus's samples and noise
-        theirs = [dealt.accuracy(model) for model in federated(dealt, plan)]
-        together = [dealt.accuracy(model) for model in pooled(dealt, plan)]
-    return dict(zip(WAYS, (ours, theirs, together), strict=True))
+        opacus_curve = [dealt.accuracy(model) for model in federated(dealt, mechanism)]
+        pooled_curve = [dealt.accuracy(model) for model in pooled(dealt, mechanism)]
+    return dict(zip(WAYS, (fedbucket_curve, opacus_curve, pooled_curve), strict=True))
 
 
 def plan_of(dealt: Dealt) -> DpSgdMechanism:
     """Return a client's DP-SGD mechanism at the benchmark's ε."""
     settings = dealt.settings(EPSILON)
-    plan = mechanism_of(settings, settings.roster[0])
-    assert isinstance(plan, DpSgdMechanism)
-    return plan
+    mechanism = mechanism_of(settings, settings.roster[0])
+    assert isinstance(mechanism, DpSgdMechanism)
+    return mechanism
 
 
-def accounts(plan: DpSgdMechanism) -> dict[str, float]:
+def accounts(mechanism: DpSgdMechanism) -> dict[str, float]:
     """Return the ε of a whole run by fedbucket's accountant and by Opacus's, at the settings' δ; needs Opacus."""
     from opacus.accountants import PRVAccountant, RDPAccountant
 
-    event = plan.event
-    rounds = plan.settings.rounds
-    delta = plan.privacy.delta
+    event = mechanism.event
+    rounds = mechanism.settings.rounds
+    delta = mechanism.privacy.delta
     epsilons = {"fedbucket": epsilon([event] * rounds, delta)}
     for name, accountant in {"Opacus, PRV": PRVAccountant(), "Opacus, RDP": RDPAccountant()}.items():
         accountant.history = [(event.noise_multiplier, event.sampling_probability, rounds * event.steps)]
@@ -84,19 +84,19 @@ def conditions(seeds: int) -> dict[str, Any]:
 
     with tempfile.TemporaryDirectory() as folder:
         dealt = deal(EXAMPLE, 0, Path(folder))
-        plan = plan_of(dealt)
+        mechanism = plan_of(dealt)
         return {
             "seeds": seeds,
-            "unit": plan.privacy.unit,
-            "adjacency": plan.privacy.adjacency,
-            "delta": plan.privacy.delta,
-            "epsilon": accounts(plan),
-            "noise_multiplier": plan.event.noise_multiplier,
-            "sampling_probability": plan.event.sampling_probability,
-            "steps_in_a_round": plan.event.steps,
-            "rounds": plan.settings.rounds,
-            "clip_norm": plan.privacy.clip_norm,
-            "learning_rate": plan.settings.train.learning_rate,
+            "unit": mechanism.privacy.unit,
+            "adjacency": mechanism.privacy.adjacency,
+            "delta": mechanism.privacy.delta,
+            "epsilon": accounts(mechanism),
+            "noise_multiplier": mechanism.event.noise_multiplier,
+            "sampling_probability": mechanism.event.sampling_probability,
+            "steps_in_a_round": mechanism.event.steps,
+            "rounds": mechanism.settings.rounds,
+            "clip_norm": mechanism.privacy.clip_norm,
+            "learning_rate": mechanism.settings.train.learning_rate,
             "clients": len(dealt.clients),
             "training_examples": sum(len(part) for part in dealt.clients.values()),
             "test_examples": len(dealt.test),
@@ -113,15 +113,22 @@ def table(runs: list[dict[str, list[float]]]) -> list[dict[str, Any]]:
     """Return a row for each way: its accuracy after the last round by seed, and the mean after every round."""
     rows = []
     for way in WAYS:
-        last = [round(run[way][-1], 4) for run in runs]
+        final_accuracies = [round(run[way][-1], 4) for run in runs]
         curves = [run[way] for run in runs]
         by_round = [round(statistics.mean(accuracies), 4) for accuracies in zip(*curves, strict=True)]
-        rows.append({"name": way, "mean": round(statistics.mean(last), 4), "accuracies": last, "by_round": by_round})
+        rows.append(
+            {
+                "name": way,
+                "mean": round(statistics.mean(final_accuracies), 4),
+                "accuracies": final_accuracies,
+                "by_round": by_round,
+            }
+        )
     return rows
 
 
 def run_worker(python: Path, *arguments: str) -> Iterator[str]:
-    """Yield the lines that this program prints under `python`."""
+    """Run this module as a worker with the interpreter `python`, and yield its output line by line."""
     root = Path(__file__).parents[2]
     command = [str(python), "-W", "ignore", "-m", "benchmarks.privacy.cnn_opacus", "--worker", *arguments]
     with subprocess.Popen(command, cwd=root, stdout=subprocess.PIPE, text=True) as process:
@@ -137,8 +144,8 @@ def worker(seeds: int) -> None:
     runs = []
     for seed in range(seeds):
         runs.append(work(seed))
-        last = ", ".join(f"{way} {curve[-1]:.3f}" for way, curve in runs[-1].items())
-        print(f"{time.perf_counter() - start:5.0f} s  seed {seed}: {last}", flush=True)
+        final_accuracies = ", ".join(f"{way} {curve[-1]:.3f}" for way, curve in runs[-1].items())
+        print(f"{time.perf_counter() - start:5.0f} s  seed {seed}: {final_accuracies}", flush=True)
     rows = table(runs)
     difference = round(rows[0]["mean"] - rows[1]["mean"], 4)
     verdict = {"difference": difference, "within": WITHIN, "kept": abs(difference) <= WITHIN}

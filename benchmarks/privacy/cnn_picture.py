@@ -68,6 +68,6 @@ def _notes(conditions: dict[str, Any]) -> list[Markup]:
 
 
 def _description(conditions: dict[str, Any], rows: list[dict[str, Any]]) -> str:
-    ends = ", ".join(f"{row['name']} {format_share(row['mean'], 3)}" for row in rows)
+    final_accuracies = ", ".join(f"{row['name']} {format_share(row['mean'], 3)}" for row in rows)
     guarantee = f"unit one {conditions['unit']}, δ = {format_exponent(conditions['delta'])}"
-    return f"Mean accuracy after {conditions['rounds']} rounds, {guarantee}: {ends}."
+    return f"Mean accuracy after {conditions['rounds']} rounds, {guarantee}: {final_accuracies}."

@@ -1,11 +1,11 @@
-"""What privacy costs deep models: one that is trained from scratch, and an adapter. Writes OUT.json and OUT.svg.
+"""The accuracy that privacy costs a deep model trained from scratch, and an adapter. Writes OUT.json and OUT.svg.
 
     python -m benchmarks.deep_price --seeds 3 --out docs/images/deep-price
 
-`examples/images` and `examples/lora_text` as `benchmarks.privacy_price` measures the small ones, for the unit of one
-example. "Alone" is each client by itself, for as many epochs and without noise. Two processes share the work. A seed of
-the images takes three quarters of an hour of one core, and one of the texts eight minutes. Finished seeds are saved in
-OUT.json, and the same command with more seeds resumes from there.
+Measures `examples/images` and `examples/lora_text` as `benchmarks.privacy_price` measures the small examples, with
+example-level privacy. "Alone" is local-only training, for the same number of epochs and without noise. Two processes
+share the work. On one core, a seed takes 45 minutes for the images and 8 minutes for the texts. Finished seeds are
+saved in OUT.json, and the same command with more seeds resumes from there.
 """
 
 import json
@@ -33,7 +33,7 @@ EXAMPLES = {
     "images, from scratch": Example(Path(str(images.__file__)).parent, images.dealt),
     "texts, an adapter": Example(Path(str(lora_text.__file__)).parent, lora_text.dealt),
 }
-CURVES = (("alone", None), ("no noise", None), ("example", 2.0), ("example", 8.0))  # each with its ε
+CURVES = (("alone", None), ("no noise", None), ("example", 2.0), ("example", 8.0))  # (curve, ε)
 
 
 def draw(measurements: dict[str, Any]) -> str:
@@ -64,12 +64,12 @@ def _alone(settings: FederationSettings, client: str) -> FederationSettings:
     return settings.model_copy(update={"client": entries, "round": settings.round.model_copy(update={"quorum": 1})})
 
 
-def _read_saved_points(figures: Path, about: dict[str, Any]) -> dict[tuple[str, int], list[Point]]:
-    """Return the saved points by example and seed; none if they were measured under other conditions than `about`."""
-    if not figures.exists():
+def _read_saved_points(json_file: Path, current_conditions: dict[str, Any]) -> dict[tuple[str, int], list[Point]]:
+    """Return the saved points by (example, seed). The result is empty if they were measured under other conditions."""
+    if not json_file.exists():
         return {}
-    saved = json.loads(figures.read_text(encoding="utf-8"))
-    if any(saved["conditions"].get(name) != about[name] for name in ("delta", "examples")):
+    saved = json.loads(json_file.read_text(encoding="utf-8"))
+    if any(saved["conditions"].get(name) != current_conditions[name] for name in ("delta", "examples")):
         return {}
     points: dict[tuple[str, int], list[Point]] = {}
     for row in saved["rows"]:
@@ -79,14 +79,14 @@ def _read_saved_points(figures: Path, about: dict[str, Any]) -> dict[tuple[str, 
     return points
 
 
-def _write(figures: Path, about: dict[str, Any], measured: dict[tuple[str, int], list[Point]]) -> None:
+def _write(json_file: Path, current_conditions: dict[str, Any], measured: dict[tuple[str, int], list[Point]]) -> None:
     seeds_per_example = Counter(example for example, _ in measured)
     complete_seeds = min(seeds_per_example[name] for name in EXAMPLES)
     points = []
     for key in sorted(measured):
         points += measured[key]
-    content = {"conditions": about | {"seeds": list(range(complete_seeds))}, "rows": table(points)}
-    figures.write_text(json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+    content = {"conditions": current_conditions | {"seeds": list(range(complete_seeds))}, "rows": table(points)}
+    json_file.write_text(json.dumps(content, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
 
 
 @click.command()
@@ -95,13 +95,13 @@ def _write(figures: Path, about: dict[str, Any], measured: dict[tuple[str, int],
 @click.option("--redraw", is_flag=True, help="Draw the figures in OUT.json again, and measure nothing.")
 def main(seeds: int, out: Path, redraw: bool) -> None:
     """Measure, and draw."""
-    figures = out.with_suffix(".json")
-    picture = out.with_suffix(".svg")
+    json_file = out.with_suffix(".json")
+    svg_file = out.with_suffix(".svg")
     if not redraw:
         require_modules("images", "mlxtend")
         require_modules("lora-text", "peft", "transformers")
-        about = conditions(EXAMPLES, range(seeds))
-        measured = _read_saved_points(figures, about)
+        current_conditions = conditions(EXAMPLES, range(seeds))
+        measured = _read_saved_points(json_file, current_conditions)
         with ProcessPoolExecutor(2, get_context("spawn")) as pool:
             jobs = {}
             for seed, name in product(range(seeds), EXAMPLES):
@@ -109,10 +109,10 @@ def main(seeds: int, out: Path, redraw: bool) -> None:
                     jobs[name, seed] = [pool.submit(_measure_point, name, seed, *curve) for curve in CURVES]
             for (name, seed), futures in jobs.items():  # in order, so that the saved seeds have no gaps
                 measured[name, seed] = [future.result() for future in futures]
-                _write(figures, about, measured)
+                _write(json_file, current_conditions, measured)
                 print(f"{name}, seed {seed}", flush=True)
-    picture.write_text(draw(json.loads(figures.read_text(encoding="utf-8"))), encoding="utf-8")
-    print(f"{figures}\n{picture}")
+    svg_file.write_text(draw(json.loads(json_file.read_text(encoding="utf-8"))), encoding="utf-8")
+    print(f"{json_file}\n{svg_file}")
 
 
 if __name__ == "__main__":

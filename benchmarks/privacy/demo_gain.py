@@ -1,4 +1,4 @@
-"""What the sites of `make demo` gain on their own class mix, and how long it takes, over several seeds.
+"""The accuracy that each site of `make demo` gains on its own class mix, and the demo's run time, over several seeds.
 
 python -m benchmarks.demo_gain --seeds 10 --json OUT
 """
@@ -24,17 +24,17 @@ def run_demo(seed: int) -> dict[str, float]:
         subprocess.run(command, check=True, capture_output=True)
         seconds = time.monotonic() - start
         summary = json.loads(Path(scratch, "summary.json").read_text(encoding="utf-8"))
-    sites = [site["metrics"] for site in summary["by_client"].values()]
-    rows = [site["rows"] for site in summary["by_client"].values()]
+    site_metrics = [site["metrics"] for site in summary["by_client"].values()]
+    row_counts = [site["rows"] for site in summary["by_client"].values()]
     figures = {}
     for model in ("alone", "federated", "pooled"):
-        figures[f"own_{model}"] = fmean([site[model]["accuracy"] for site in sites], weights=rows)
-    figures["sites_that_gain"] = sum(site["federated"]["accuracy"] > site["alone"]["accuracy"] for site in sites)
+        figures[f"own_{model}"] = fmean([site[model]["accuracy"] for site in site_metrics], weights=row_counts)
+    figures["sites_that_gain"] = sum(site["federated"]["accuracy"] > site["alone"]["accuracy"] for site in site_metrics)
 
-    common = summary["metrics"]
-    figures["common_alone"] = fmean(scores["accuracy"] for scores in common["alone"].values())
-    figures["common_federated"] = common["federated"]["accuracy"]
-    figures["common_pooled"] = common["pooled"]["accuracy"]
+    common_test_metrics = summary["metrics"]
+    figures["common_alone"] = fmean(scores["accuracy"] for scores in common_test_metrics["alone"].values())
+    figures["common_federated"] = common_test_metrics["federated"]["accuracy"]
+    figures["common_pooled"] = common_test_metrics["pooled"]["accuracy"]
     return figures | {"seconds": seconds}
 
 

@@ -2,10 +2,13 @@
 
     python -m benchmarks.dp_sgd --json OUT
 
-Each takes whole steps: a Poisson sample of 256 examples on average out of 2,560, their gradients clipped and summed,
-noise, and the optimizer's step. fedbucket pads each sample to a fixed number of slots (`slot_overhead`), but only real
-examples are counted. Its noise comes from the operating system (`noise_share` of the time). Opacus uses its default,
-torch's generator, and its own attention and LSTM layers. It is installed under --cache, with the same build of torch.
+Each system takes whole steps: it draws a Poisson sample of about 256 out of 2,560 examples, clips and sums their
+gradients, adds noise, and updates the weights. fedbucket pads each sample to a fixed number of slots (`slot_overhead`),
+but only real examples are counted. Its noise comes from the operating system, which takes `noise_share` of the time.
+
+Opacus draws noise from torch's generator, as it does by default, and uses its own attention and LSTM layers. It is
+installed under --cache, with the same build of torch.
+
 Every run is a new process, the systems take turns, and the medians are printed as JSON.
 """
 
@@ -58,7 +61,7 @@ def small() -> nn.Module:
 
 
 def large() -> nn.Module:
-    """Return ResNet-18 with group norm, as it is for large images."""
+    """Return ResNet-18 with group norm, and with the downsampling first layers that are usual for large images."""
     return resnet(nn.Conv2d(3, 64, 7, 2, padding=3, bias=False), nn.MaxPool2d(3, 2, 1))
 
 
@@ -68,7 +71,7 @@ NETWORKS: dict[str, tuple[Callable[[], nn.Module], Callable[[], Tensor], int]] =
     "transformer-1m": (Transformer, lambda: torch.randint(4096, (EXAMPLES, 64)), 4),
     "resnet-11m": (large, lambda: torch.randn(EXAMPLES, 3, 32, 32), 10),
 }
-"""By name: the model, its inputs, and how many classes there are."""
+"""For each network: a function that builds it, a function that draws its inputs, and its number of classes."""
 
 
 def ours(model: nn.Module, x: Tensor, y: Tensor) -> Callable[[int], float]:
@@ -102,7 +105,8 @@ def opacus(model: nn.Module, x: Tensor, y: Tensor, ghost: bool) -> Callable[[int
         options = {"grad_sample_mode": "ghost", "criterion": nn.CrossEntropyLoss()}
     else:
         options = {}
-    private, optimizer, *loss, loader = PrivacyEngine().make_private(
+    # Only ghost clipping returns a loss function, so `loss` has one element or none.
+    private_model, optimizer, *loss, loader = PrivacyEngine().make_private(
         module=model,
         optimizer=torch.optim.SGD(model.parameters(), lr=0.1),
         data_loader=DataLoader(TensorDataset(x, y), batch_size=BATCH),
@@ -116,7 +120,7 @@ def opacus(model: nn.Module, x: Tensor, y: Tensor, ghost: bool) -> Callable[[int
         examples = 0
         for _, (inputs, targets) in zip(range(steps), loader, strict=False):
             optimizer.zero_grad()
-            criterion(private(inputs), targets).backward()
+            criterion(private_model(inputs), targets).backward()
             optimizer.step()
             examples += len(inputs)
         return examples

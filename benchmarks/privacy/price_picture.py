@@ -18,14 +18,14 @@ _UNITS = {
     "client": ("second", "one client", "its data replaced"),
 }
 # For each example: the bottom of its y axis, and the position (ε, accuracy) of each curve's label.
-_PLACES = {
+_PANEL_LAYOUTS = {
     "digits": (0.0, {"example": (2.2, 0.66), "client": (48.0, 0.24)}),
     "digits, CNN": (0.0, {"example": (2.6, 0.55), "client": (44.0, 0.2)}),
     "breast cancer": (0.4, {"example": (0.45, 0.74), "client": (40.0, 0.8)}),
     "images, from scratch": (0.0, {"example": (2.6, 0.7)}),
     "texts, an adapter": (0.4, {"example": (2.6, 0.62)}),
 }
-_LEVELS = {"pooled": "all data pooled", "no noise": "together, no noise", "alone": "a client alone"}
+_BASELINE_LABELS = {"pooled": "all data pooled", "no noise": "together, no noise", "alone": "a client alone"}
 _Row = dict[str, Any]
 
 
@@ -35,11 +35,11 @@ def draw(measurements: dict[str, Any], title: str, notes: Sequence[str]) -> str:
     rows = measurements["rows"]
     height = _MARGINS + _ROW_HEIGHT * ceil(len(conditions["examples"]) / 2)
     parts = [text(title, class_="title", x=28, y=40), *_subtitle(conditions, rows)]
-    for number, (name, about) in enumerate(conditions["examples"].items()):
+    for number, (name, sizes) in enumerate(conditions["examples"].items()):
         left = 62 + 482 * (number % 2)
         top = 122 + _ROW_HEIGHT * (number // 2)
         example_rows = [row for row in rows if row["example"] == name]
-        parts += _panel(left, top, name, about, example_rows, in_full=number == 0)
+        parts += _panel(left, top, name, sizes, example_rows, shows_adjacency=number == 0)
     for number, line in enumerate(notes):
         parts.append(text(line, class_="small dim", x=28, y=height - 62 + 20 * number))
     return picture(title, _description(conditions, rows), height, parts)
@@ -57,32 +57,34 @@ def _subtitle(conditions: dict[str, Any], rows: list[_Row]) -> list[Markup]:
     return [text(line, class_="dim", x=28, y=64 + 20 * number) for number, line in enumerate(lines)]
 
 
-def _panel(left: float, top: float, name: str, about: dict[str, Any], rows: list[_Row], in_full: bool) -> list[Markup]:
+def _panel(
+    left: float, top: float, name: str, sizes: dict[str, Any], rows: list[_Row], shows_adjacency: bool
+) -> list[Markup]:
     budgets = sorted({row["epsilon"] for row in rows if row["epsilon"] is not None})
-    lowest, places = _PLACES[name]
+    lowest, label_positions = _PANEL_LAYOUTS[name]
     x_range = (log2(budgets[0]) - 0.5, log2(budgets[-1]) + 0.5)
     plot = Plot(left, top + 38, width=285, height=300, across=x_range, up=(lowest, 1.0))
-    head = f"{name[0].upper()}{name[1:]}: {about['clients']} clients, {about['training_examples']:,} examples"
+    head = f"{name[0].upper()}{name[1:]}: {sizes['clients']} clients, {sizes['training_examples']:,} examples"
     parts = [text(head, class_="head", x=left, y=top)]
-    parts += [text(f"{about['weights']:,} weights, {about['rounds']} rounds", class_="small dim", x=left, y=top + 20)]
+    parts += [text(f"{sizes['weights']:,} weights, {sizes['rounds']} rounds", class_="small dim", x=left, y=top + 20)]
     if budgets[-1] > _WEAK_EPSILON:
         parts += plot.band(log2(_WEAK_EPSILON), "a weak promise")
     tenths_per_line = 1 if lowest else 2
     parts += plot.levels([tenths / 10 for tenths in range(round(10 * lowest), 11, tenths_per_line)])
     parts += plot.marks([(log2(budget), f"{budget:g}".removeprefix("0")) for budget in budgets])
     parts.append(text("ε", class_="dim strong", x=plot.left + plot.width + 8, y=plot.top + plot.height + 20))
-    parts += _levels(plot, [row for row in rows if row["epsilon"] is None])
-    for unit, place in places.items():
+    parts += _baselines(plot, [row for row in rows if row["epsilon"] is None])
+    for unit, position in label_positions.items():
         parts += _curve(plot, unit, [row for row in rows if row["curve"] == unit])
-        parts += _label_curve(plot, unit, place, in_full)
+        parts += _label_curve(plot, unit, position, shows_adjacency)
     return parts
 
 
-def _levels(plot: Plot, rows: list[_Row]) -> list[Markup]:
-    places = spread_labels([plot.y(row["mean"]) for row in rows], 17)
+def _baselines(plot: Plot, rows: list[_Row]) -> list[Markup]:
+    label_positions = spread_labels([plot.y(row["mean"]) for row in rows], 17)
     parts = [plot.level(row["mean"], "third") for row in rows]
-    for row, y in zip(rows, places, strict=True):
-        label = f"{format_share(row['mean'])} {_LEVELS[row['curve']]}"
+    for row, y in zip(rows, label_positions, strict=True):
+        label = f"{format_share(row['mean'])} {_BASELINE_LABELS[row['curve']]}"
         parts.append(text(label, class_="small dim", x=plot.left + plot.width + 6, y=round(y + 4, 1)))
     return parts
 
@@ -96,13 +98,13 @@ def _curve(plot: Plot, unit: str, rows: list[_Row]) -> list[Markup]:
     return parts
 
 
-def _label_curve(plot: Plot, unit: str, place: tuple[float, float], in_full: bool) -> list[Markup]:
+def _label_curve(plot: Plot, unit: str, position: tuple[float, float], shows_adjacency: bool) -> list[Markup]:
     class_, label, adjacency = _UNITS[unit]
-    epsilon, accuracy = place
+    epsilon, accuracy = position
     x = plot.x(log2(epsilon))
     y = plot.y(accuracy)
     parts = [text(label, class_=f"strong {class_}", x=x, y=y)]
-    if in_full:
+    if shows_adjacency:
         return [*parts, text(adjacency, class_=f"small {class_}", x=x, y=y + 17)]
     return parts
 
@@ -112,7 +114,9 @@ def _description(conditions: dict[str, Any], rows: list[_Row]) -> str:
     for name in conditions["examples"]:
         example_rows = [row for row in rows if row["example"] == name]
         parts = [
-            f"{_LEVELS[row['curve']]} {format_share(row['mean'])}" for row in example_rows if row["epsilon"] is None
+            f"{_BASELINE_LABELS[row['curve']]} {format_share(row['mean'])}"
+            for row in example_rows
+            if row["epsilon"] is None
         ]
         for unit, (_, label, adjacency) in _UNITS.items():
             points = [

@@ -1,13 +1,13 @@
-"""What privacy costs: accuracy by ε, for one example and for one whole client. Writes OUT.json and OUT.svg.
+"""Accuracy by ε, with example-level and with client-level privacy. Writes OUT.json and OUT.svg.
 
     python -m benchmarks.privacy_price --seeds 5 --out docs/images/privacy-price
 
-Three examples run with their own splits, tasks and settings, through the production handlers, with buckets in memory.
+Three studies from `examples/` run through the production handlers, with buckets in memory.
 
-- Unit "example": the example's private settings (one full-batch step per round, or DP-SGD).
-- Unit "client": its settings without privacy, with each update clipped to `CLIP_NORM`. That norm was chosen among 0.3,
-  1 and 3 on seed 100, which is not used here.
-- "No noise": its run without privacy. "Alone" and "pooled" are trained to convergence.
+- Unit "example": the study's private settings (one full-batch step per round, or DP-SGD).
+- Unit "client": the study's non-private settings, with noise added and each update clipped to `CLIP_NORM`. That norm
+  was chosen among 0.3, 1 and 3 on seed 100, which is not used here.
+- "No noise": the study without privacy. "Alone" (local-only) and "pooled" are trained to convergence.
 
 A seed fixes the split, the initial weights and the batch order. The noise comes from the operating system.
 """
@@ -56,7 +56,7 @@ class Point:
 
 
 def settings_of(dealt: Dealt, unit: str, epsilon: float) -> FederationSettings:
-    """Return the example's settings under ε (at `DELTA`, for `unit`)."""
+    """Return the study's settings with a guarantee of (`epsilon`, DELTA) for the privacy unit `unit`."""
     if unit == "example":
         return dealt.settings(epsilon)
     privacy = {"mechanism": "ornstein-uhlenbeck", "unit": "client", "epsilon": epsilon, "delta": DELTA}
@@ -121,12 +121,12 @@ def table(points: list[Point]) -> list[dict[str, Any]]:
 
 def conditions(examples: Mapping[str, Example], seeds: range) -> dict[str, Any]:
     """Return the examples' sizes, the machine and the versions."""
-    described = {}
+    sizes = {}
     for name, example in examples.items():
         with tempfile.TemporaryDirectory() as folder:
             dealt = deal(example, seeds[0], Path(folder))
             settings = dealt.settings(1.0)
-            described[name] = {
+            sizes[name] = {
                 "clients": len(settings.client),
                 "training_examples": sum(entry.examples for entry in settings.client),
                 "test_examples": len(dealt.test),
@@ -136,7 +136,7 @@ def conditions(examples: Mapping[str, Example], seeds: range) -> dict[str, Any]:
     return {
         "seeds": list(seeds),
         "delta": DELTA,
-        "examples": described,
+        "examples": sizes,
         "machine": platform.processor() or platform.machine(),
         "cores": os.cpu_count(),
         "python": platform.python_version(),
@@ -176,8 +176,8 @@ def main(seeds: int, out: Path, redraw: bool) -> None:
                 budget = f" ε = {point.epsilon:g} (δ = {DELTA:g})"
             elapsed = time.perf_counter() - start
             print(f"{elapsed:5.0f} s  seed {point.seed}  {point.example}, {point.curve}{budget}: {point.accuracy:.3f}")
-        about = conditions(EXAMPLES, range(seeds)) | {"client_clip_norm": CLIP_NORM}
-        measurements = {"conditions": about, "rows": table(points)}
+        run_conditions = conditions(EXAMPLES, range(seeds)) | {"client_clip_norm": CLIP_NORM}
+        measurements = {"conditions": run_conditions, "rows": table(points)}
         json_file.write_text(json.dumps(measurements, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
     svg_file.write_text(draw(json.loads(json_file.read_text(encoding="utf-8"))), encoding="utf-8")
     print(f"{json_file}\n{svg_file}")

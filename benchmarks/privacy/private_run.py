@@ -2,9 +2,9 @@
 
     python -m benchmarks.private_run --json OUT
 
-Five clients with 2,000 rows each train for ten rounds of one epoch. An epoch has four steps, as in the examples,
-or ten: each private step draws noise for every weight. Whole commands are timed, in turn, with and without the
-baselines that a run trains at its end. Medians are reported.
+Five clients with 2,000 rows each train for ten rounds of one epoch. An epoch has four steps, as in the examples, or
+ten. The number of steps matters, because each private step draws noise for every weight. Whole commands are timed in
+turn, with and without the baselines that a run trains at its end. Medians are reported.
 """
 
 import os
@@ -24,7 +24,7 @@ from benchmarks.real_tasks import TRAININGS
 from benchmarks.training.real_models import write_federation
 
 MODELS = {"650 weights": "clients-1000", "74 thousand weights": "table-74k"}
-STEPS = (4, 10)  # in a round
+STEPS = (4, 10)  # steps per round
 _GUARANTEE = 'unit = "example"\nadjacency = "add-or-remove"\nepsilon = 4.0\ndelta = 1e-5\n'
 
 

@@ -1,4 +1,4 @@
-"""How long a release takes: noise from the operating system, put on the lattice. Prints JSON.
+"""The time to add the operating system's noise to an update, and to round the result to a lattice. Prints JSON.
 
 python -m benchmarks.release --parameters 1000000
 """
@@ -20,7 +20,7 @@ _BLOCK = 2**14  # values per call of os.urandom, at 8 bytes each
 
 
 def milliseconds(action: Callable[[], object], repeats: int) -> list[float]:
-    """Return the wall time of each of `repeats` runs, after one that is not counted."""
+    """Return the wall time of each of `repeats` runs, after one warm-up run."""
     action()
     times = []
     for _ in range(repeats):

@@ -29,7 +29,7 @@ CHROMIUM = which("chromium") or which("google-chrome")
 _LOADS = 5
 _MODEL_BYTES = 4_000_000
 _GROUPS = 20  # groups of test rows, from which a comparison computes its intervals
-_LOADED = "performance.getEntriesByType('navigation')[0].loadEventEnd"  # ms since the navigation began
+_LOAD_TIME_SCRIPT = "performance.getEntriesByType('navigation')[0].loadEventEnd"  # ms since the navigation began
 
 
 def _settings(clients: int, rounds: int) -> FederationSettings:
@@ -89,23 +89,23 @@ def _scores(accuracy: float) -> Scores:
 def _summary(settings: FederationSettings) -> dict[str, Any]:
     constant = ConstantScores(**_scores(0.1).model_dump(), answer="majority class")
     alone = {client: {"": _scores(0.4 + number / 1000)} for number, client in enumerate(settings.roster)}
-    compared = Comparison(
+    comparison = Comparison(
         constant={"": constant}, federated={"": _scores(0.9)}, pooled={"": _scores(0.95)}, alone=alone
     )
-    account = {"epsilon_spent": 3.99, "epsilon_budget": 4.0, "delta": 1e-5}
+    spending = {"epsilon_spent": 3.99, "epsilon_budget": 4.0, "delta": 1e-5}
     return {
         "name": settings.name,
         "planned_rounds": settings.rounds,
         "clients": settings.roster,
-        **in_summary(compared, settings.roster),
-        "privacy": privacy_of(settings) | {"by_client": dict.fromkeys(settings.roster, account)},
+        **in_summary(comparison, settings.roster),
+        "privacy": privacy_of(settings) | {"by_client": dict.fromkeys(settings.roster, spending)},
         "declared_examples": {entry.id: entry.examples for entry in settings.client},
         "finished": {"reason": "rounds", "round": settings.rounds},
     }
 
 
 def measure(browser: "Browser", clients: int, rounds: int) -> dict[str, Any]:
-    """Return how large the page of such a run is, and how long it takes to load."""
+    """Return the size and the loading time of the report page, for a run with these numbers of clients and rounds."""
     settings = _settings(clients, rounds)
     page = render(_summary(settings), [_line(settings, round_) for round_ in range(rounds)])
     loads = []
@@ -115,7 +115,7 @@ def measure(browser: "Browser", clients: int, rounds: int) -> dict[str, Any]:
         for _ in range(_LOADS):
             with browser.new_page() as tab:
                 tab.goto(file.as_uri())
-                loads.append(round(tab.evaluate(_LOADED)))
+                loads.append(round(tab.evaluate(_LOAD_TIME_SCRIPT)))
     return {
         "clients": clients,
         "rounds": rounds,

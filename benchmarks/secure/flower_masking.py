@@ -2,10 +2,11 @@
 
     python -m benchmarks.flower_masking CLIENTS DROPPED PARAMETERS
 
-It runs in the environment that `benchmarks.environments.flower_python` makes, and prints JSON. A client's seconds are
-those of `secaggplus_mod` in all four exchanges, the mean of three clients; the server's are those of the workflow
-without its clients. With up to twenty clients, the mean is checked. With more, only the three timed clients compute
-their masks, and the others reuse one fixed mask. That saves minutes, and leaves the server's work unchanged.
+This module runs in Flower's environment, and prints JSON. The client time is the time in `secaggplus_mod` over all four
+exchanges, averaged over three clients. The server time is the workflow's time minus the time of all clients.
+
+With up to twenty clients, the aggregated mean is checked. With more clients, only the three timed clients compute their
+masks, and the others reuse one fixed mask. That saves minutes, and leaves the server's work unchanged.
 """
 
 import json
@@ -27,7 +28,8 @@ from flwr.server.compat.legacy_context import LegacyContext
 from flwr.server.workflow import SecAggPlusWorkflow
 from flwr.supercore.task_identity import TaskIdentity
 
-mod: Any = import_module("flwr.client.mod.secure_aggregation.secaggplus_mod")  # its package has a function of that name
+# A plain import would find the package's function of the same name, instead of the module.
+mod: Any = import_module("flwr.client.mod.secure_aggregation.secaggplus_mod")
 TIMED = 3  # the number of clients whose time is reported
 ALL_REAL = 20  # up to this many clients, all compute their masks
 EXAMPLES = 100
@@ -50,7 +52,7 @@ class Clients:
         self._dropped = dropped
         self._contexts = [Context(1, node, {}, RecordDict(), {}) for node in range(clients)]
         numbers = np.random.default_rng(1).integers(0, 2**32, parameters)
-        self._mask = [numbers[0], numbers]  # that of the weight, and that of the update
+        self._mask = [numbers[0], numbers]  # Flower masks the client's weighting factor as well as its update
 
     def send_and_receive(self, messages: list[Message], *, timeout: float | None = None) -> list[Message]:
         """Return the clients' answers to one exchange; the dropped ones send no update."""
@@ -59,17 +61,17 @@ class Clients:
         return [self._answer(message, stage) for message in messages if message.metadata.dst_node_id >= first_present]
 
     def timed(self) -> list[float]:
-        """Return the seconds of the clients that are counted."""
+        """Return the CPU seconds of each timed client."""
         return self.seconds[self._dropped : self._dropped + TIMED]
 
     def _answer(self, message: Message, stage: str) -> Message:
         node = message.metadata.dst_node_id
-        real = len(self._contexts) <= ALL_REAL or node < self._dropped + TIMED
+        computes_masks = len(self._contexts) <= ALL_REAL or node < self._dropped + TIMED
         start = time.process_time()
         message.content = deepcopy(message.content)  # several messages share one content, which a client changes
         self.sending += time.process_time() - start
         start = time.process_time()
-        with self._masks(real):
+        with self._masks(computes_masks):
             answer = mod.secaggplus_mod(message, self._contexts[node], self._train)
         self.seconds[node] += time.process_time() - start
         if stage == Stage.COLLECT_MASKED_VECTORS:
@@ -77,9 +79,9 @@ class Clients:
         return answer
 
     @contextmanager
-    def _masks(self, real: bool) -> Iterator[None]:
+    def _masks(self, computes_masks: bool) -> Iterator[None]:
         original = mod.pseudo_rand_gen
-        if not real:
+        if not computes_masks:
             mod.pseudo_rand_gen = lambda *_: self._mask
         yield
         mod.pseudo_rand_gen = original

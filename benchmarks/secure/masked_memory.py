@@ -3,9 +3,9 @@
     python -m benchmarks.masked_memory --clients 100 --absent 2 --megabytes 100 --json OUT
 
 Creates a parent bucket in a folder, with receipts for all clients that are not absent. A new process freezes the cohort
-and requests the unmasking shares, as a cloud function would. This process answers for the clients. Another new process
-checks the answers and writes the model. Both print their peak resident memory, including Python and NumPy. The updates
-are sparse files, with zeros for the masked values and with real shares.
+and requests the unmasking shares, as a cloud function would. The main process answers for the clients. A second new
+process checks the answers and writes the model. Both new processes report their peak resident memory, including Python
+and NumPy. The updates are sparse files, with zeros for the masked values and with real shares.
 """
 
 import json
@@ -40,6 +40,7 @@ from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import digest, open_weights
 
 _NAME = "memory"
+_FLOATS_PER_MB = 250_000
 _BODY_DIGEST = "0" * 64  # the digest that the shares are bound to; the parent does not recompute it
 
 
@@ -60,7 +61,9 @@ def settings_of(clients: int, absent: int) -> FederationSettings:
 
 def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, absent: int) -> dict[str, Party]:
     """Fill the bucket up to the receipts of round 0, and return each client's masking state."""
-    header = layout.encode_header({"layer": ("F32", (megabytes * 250_000,))}, {"federation": _NAME, "round": "0"})
+    header = layout.encode_header(
+        {"layer": ("F32", (megabytes * _FLOATS_PER_MB,))}, {"federation": _NAME, "round": "0"}
+    )
     bucket.create(str(keys.Settings(_NAME)), settings.to_bytes())
     _write_sparse(bucket, str(keys.Model(_NAME, 0)), header, {})
     model = open_model(bucket, _NAME, 0)

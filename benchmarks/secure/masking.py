@@ -1,13 +1,13 @@
-"""The CPU time of secure aggregation, beside Flower's SecAgg+, for `benchmarks.secure_aggregation`.
+"""The CPU time of secure aggregation, compared with Flower's SecAgg+, for `benchmarks.secure_aggregation`.
 
 One round with a float32 model runs in one process with one thread. The `dropped` clients send no update. A round of up
 to ten clients runs nine times, with both systems in turn, and the medians are returned.
 
-fedbucket: a client's seconds are those of `masked_file` and `answer_for`, the mean of three clients. The parent's are
-those of its handler `aggregate`: it freezes the cohort, asks for shares, checks them, removes the masks and writes the
-next model. Drawing the noise is timed separately (`noise_s`), because Flower adds none.
+For fedbucket, the client time covers `masked_file` and `answer_for`, averaged over three clients. The server time
+covers the parent's handler `aggregate`, which freezes the cohort, requests and checks the shares, removes the masks and
+writes the next model. Drawing the noise is timed separately (`noise_s`), because Flower adds no noise.
 
-Flower: `benchmarks.flower_masking`, in an environment of its own.
+Flower is measured by `benchmarks.flower_masking`, in a separate environment.
 """
 
 import json
@@ -55,7 +55,7 @@ SETTINGS: dict[str, Any] = {
     },
     "secure_aggregation": {"colluding": 1},
 }
-_TIMED_CLIENTS = 3  # clients whose seconds are counted
+_TIMED_CLIENTS = 3  # the client time is the mean over this many clients
 _FEW_CLIENTS = 10  # a round with up to this many clients is repeated
 _REPEATS = 9
 
@@ -127,14 +127,14 @@ class _Round:
 
     def __init__(self, task: Task) -> None:
         names = [f"client-{number:03d}" for number in range(task.clients)]
-        self._secrets = {name: X25519PrivateKey.generate() for name in names}
+        self._private_keys = {name: X25519PrivateKey.generate() for name in names}
         self._sum = np.zeros(task.parameters)
         self.present = names[task.dropped :]
         self.noise_seconds = list[float]()
         self.time = 0.0
-        roster = [{"id": name, "examples": EXAMPLES, "key": public_line(self._secrets[name])} for name in names]
-        quorum = {"quorum": len(self.present), "deadline": 60}
-        self.settings = validate(FederationSettings, SETTINGS | {"client": roster, "round": quorum}, NAME)
+        roster = [{"id": name, "examples": EXAMPLES, "key": public_line(self._private_keys[name])} for name in names]
+        round_settings = {"quorum": len(self.present), "deadline": 60}
+        self.settings = validate(FederationSettings, SETTINGS | {"client": roster, "round": round_settings}, NAME)
         self.store = MemoryStore(lambda: self.time)
         self._parent = Parent(self.store, lambda _: self.store, time_limit=0)
         weights = {"weights": np.zeros(task.parameters, np.float32)}
@@ -142,7 +142,7 @@ class _Round:
         parent_rounds.start(self.store, self.settings, self._model)
 
     def upload(self, client: str) -> float:
-        """Upload a client's masked update, have it recorded, and return the seconds that the masks took."""
+        """Upload a client's masked update, and let the parent validate it. Return the CPU seconds of the masking."""
         mechanism = mechanism_of(self.settings, client)
         assert mechanism is not None, "the settings have one"
         learned = {"weights": np.random.default_rng().uniform(-1e-3, 1e-3, self._sum.size)}
@@ -164,7 +164,7 @@ class _Round:
         parent_rounds.aggregate(self._parent, NAME, 0, "event")
 
     def answer(self, client: str) -> float:
-        """Upload a client's shares of the masks, and return the seconds that they took."""
+        """Upload a client's shares of the masks, and return the CPU seconds of computing them."""
         request_key = str(keys.UnmaskRequest(NAME, client, 0))
         start = time.process_time()
         request = UnmaskRequest.from_bytes(self.store.read(request_key), request_key)
@@ -174,13 +174,13 @@ class _Round:
         return seconds
 
     def check(self) -> None:
-        """Raise AssertionError unless the next model is the mean."""
+        """Raise AssertionError unless the next model is the mean of the noisy updates."""
         model = layout.load(self.store.read(str(keys.Model(NAME, 1))))["weights"]
         np.testing.assert_allclose(model, self._sum / (EXAMPLES * len(self.present)), rtol=0, atol=1e-3)
 
     def _party(self, client: str) -> Party:
         binding = Binding(self.settings.sha256, 0, sha256(self._model))
-        return Party(self.settings, client, self._secrets[client], binding)
+        return Party(self.settings, client, self._private_keys[client], binding)
 
 
 def _seconds(work: Callable[[], None]) -> float:

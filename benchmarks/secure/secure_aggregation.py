@@ -1,13 +1,18 @@
-"""What secure aggregation gains in accuracy, and what it costs beside Flower's.
+"""The accuracy that secure aggregation gains, and its CPU time compared with Flower's SecAgg+.
 
     python -m benchmarks.secure_aggregation --quick --json OUT
 
-Accuracy: under each client's own noise, under shared noise, and without any. Handwritten digits of examples/digits (ten
-clients) and examples/breast_cancer (five), unit one example (add-or-remove), δ = 1e-5. Masked: all take part, the
-quorum is one less, and one client may collude. Everything runs in one process with buckets in memory, through the
-production handlers. A seed fixes split, initial weights and batch order; noise and masks are never seeded.
+Accuracy is measured on examples/digits (ten clients) and examples/breast_cancer (five clients), with example-level
+privacy (add-or-remove, δ = 1e-5). There are three kinds of noise:
 
-Cost: `benchmarks.masking` says what is measured.
+- "local": each client adds the full noise.
+- "masked": the clients share the noise. All take part, the quorum is all but one, and one client may collude.
+- "none": there is no noise.
+
+The production handlers run in one process, with buckets in memory. A seed fixes the split, the initial weights and the
+batch order. Noise and masks are never seeded.
+
+`benchmarks.masking` describes how the CPU time is measured.
 """
 
 import os
@@ -94,7 +99,7 @@ def _measure(data: str, dealt: Dealt, epsilons: tuple[float, ...], accuracies: A
     noiseless = dealt.federated(dealt.settings(None))
     for epsilon in epsilons:
         local = dealt.federated(dealt.settings(epsilon))
-        masked = _masked(dealt, epsilon)
+        masked = _measure_masked_accuracy(dealt, epsilon)
         accuracies[data, epsilon, "none"].append(noiseless)
         accuracies[data, epsilon, "local"].append(local)
         accuracies[data, epsilon, "masked"].append(masked)
@@ -102,15 +107,15 @@ def _measure(data: str, dealt: Dealt, epsilons: tuple[float, ...], accuracies: A
         click.echo(f"{data}, ε = {epsilon:g} (unit: one example, add-or-remove; δ = 1e-5): {scores}", err=True)
 
 
-def _masked(dealt: Dealt, epsilon: float) -> float:
-    plain = dealt.settings(epsilon)
-    secrets = {client: X25519PrivateKey.generate() for client in plain.roster}
-    content = plain.model_dump(mode="json")
+def _measure_masked_accuracy(dealt: Dealt, epsilon: float) -> float:
+    unmasked_settings = dealt.settings(epsilon)
+    private_keys = {client: X25519PrivateKey.generate() for client in unmasked_settings.roster}
+    content = unmasked_settings.model_dump(mode="json")
     for entry in content["client"]:
-        entry["key"] = public_line(secrets[entry["id"]])
-    content["round"]["quorum"] = len(secrets) - 1
+        entry["key"] = public_line(private_keys[entry["id"]])
+    content["round"]["quorum"] = len(private_keys) - 1
     settings = validate(FederationSettings, content | {"secure_aggregation": {"colluding": 1}}, "masked")
-    return dealt.accuracy_of(dealt.models(settings, secrets=secrets)[-1])
+    return dealt.accuracy_of(dealt.models(settings, secrets=private_keys)[-1])
 
 
 def _conditions(seeds: int) -> dict[str, Any]:

@@ -1,7 +1,10 @@
-"""Do private predictions of amounts add up? `python -m benchmarks.tables.amounts FOLDER… --json OUT`.
+"""Compare the total of privately predicted amounts with the observed total.
 
-The folders are those of `benchmarks.tables.public_tables`. Each run holds out another fifth of the rows. Coverage is
-how often the released interval contains the uncapped ratio of predicted to observed on all of the sites' rows.
+    python -m benchmarks.tables.amounts FOLDER… --json OUT
+
+`benchmarks.tables.public_tables` writes the folders. Each run holds out a different random fifth of the rows. Coverage
+is how often the released interval contains the true ratio of the predicted to the observed total. That ratio is
+computed on all rows of all sites, without capping large amounts.
 """
 
 from pathlib import Path
@@ -26,7 +29,14 @@ _HIGHEST_RATIO = 1.25
 
 
 class Measured(NamedTuple):
-    """One run. `interval` is None if it was withheld, and `is_warned` counts only warnings that `predict` repeats."""
+    """The results of one run.
+
+    Attributes:
+        ratio: the predicted total divided by the observed total.
+        deviance: the share of the test rows' deviance that the model explains, averaged over the sites.
+        interval: the released interval of `ratio`, or None if it was withheld.
+        is_warned: whether the model has a warning of clipped values or excess noise, which `predict` also prints.
+    """
 
     ratio: float
     deviance: float

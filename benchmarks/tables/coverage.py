@@ -1,12 +1,14 @@
-"""How often the intervals of evaluations and baseline tables contain the exact figure, and how many are given.
+"""How often the intervals of evaluations and baseline tables contain the exact figure, and how many are withheld.
 
     python -m benchmarks.tables.coverage FOLDER … --runs 40 --json OUT
 
-A folder holds one `site-*.csv` per client, with the target last. The schema is that of `fedbucket new --from`. The
-learners run in memory, each client adding its own noise. With narrow criteria, about a seventh of the rows is included
-while all stay declared, as in a consortium. The exact figure is that of the same rows; for a mean, of their values
-clipped to the stated range. The error is that of the given figures, relative to the column's standard deviation for
-means and quantiles, and to the number of rows for counts.
+A folder holds one `site-*.csv` per client, with the target last. `fedbucket new --from` proposes the schema. The
+learners run in memory, and each client adds its own noise. With narrow inclusion criteria, only about a seventh of the
+rows is used, while the sites still declare all their rows, as in a consortium.
+
+The exact figure is computed without noise on the same rows. For a mean, the values are clipped to the stated range.
+The error is averaged over the figures that are not withheld ("given"). It is relative to the column's standard
+deviation for means and quantiles, and to the number of rows for counts.
 """
 
 import json
@@ -43,7 +45,12 @@ _QUARTILES = {"lower quartile": 0.25, "median": 0.5, "upper quartile": 0.75}
 
 
 class Trial(NamedTuple):
-    """One figure of one run. `covers` and `error` are None if it was withheld."""
+    """The comparison of one released figure with its exact value.
+
+    Attributes:
+        covers: whether the figure's interval contains the exact value, or None if the figure was withheld.
+        error: the scaled absolute error, or None if the figure was withheld.
+    """
 
     kind: str
     covers: bool | None = None
@@ -51,7 +58,7 @@ class Trial(NamedTuple):
 
 
 def judge(kind: str, estimate: Estimate | None, exact: float, unit: float = 1.0) -> Trial:
-    """Return the trial of an estimate: whether its interval contains the exact figure, and its error in `unit`."""
+    """Compare an estimate with the exact figure. The error is measured in multiples of `unit`."""
     if estimate is None:
         return Trial(kind)
     low, high = estimate.ends
@@ -61,7 +68,7 @@ def judge(kind: str, estimate: Estimate | None, exact: float, unit: float = 1.0)
 
 
 def judge_evaluation(evaluation: Evaluation, outputs: Floats, targets: Floats) -> Iterator[Trial]:
-    """Yield the trials of an evaluation of these predictions."""
+    """Compare each figure of a private evaluation with its exact value for these predictions and targets."""
     exact = {name: value for name, value in measure(outputs, targets).items() if name in ("auc", "log_loss", "r2")}
     if outputs.shape[1] == 2 and targets.any():  # `outputs` has one column per class, or a single one for a regression
         exact["predicted_over_observed"] = outputs[:, 1].sum() / targets.sum()
@@ -69,7 +76,7 @@ def judge_evaluation(evaluation: Evaluation, outputs: Floats, targets: Floats) -
     yield judge("held-out rows", evaluation.row_count, len(targets), unit=max(len(targets), 1))
 
     classes = outputs.shape[1]
-    if classes > 1:  # this trial only records whether the plot is given
+    if classes > 1:  # this trial only records whether the plot was released or withheld
         if len(evaluation.calibration) > 1:
             yield Trial("calibration plot", covers=True, error=0.0)
         else:
@@ -86,7 +93,7 @@ def judge_evaluation(evaluation: Evaluation, outputs: Floats, targets: Floats) -
 
 
 def judge_baseline(baseline: dict[str, Any], table: Table, rows: Columns) -> Iterator[Trial]:
-    """Yield the trials of a baseline table of these rows. Dates and lines of unlisted levels are not judged."""
+    """Compare each cell of a baseline table with its exact value for `rows`. Dates and unlisted levels are skipped."""
     group_column = baseline["by"]
     levels = getattr(table.columns.get(group_column), "levels", ())
     groups = {"all": rows}
@@ -134,7 +141,7 @@ def _judge_cell(line: dict[str, Any], cell: dict[str, Any], table: Table, rows: 
 
 
 def evaluate_repeatedly(settings: FederationSettings, split: Split, runs: int, seed: int) -> Iterator[Trial]:
-    """Yield the trials of `runs` evaluations. Several share one fitted model, and each has fresh noise."""
+    """Yield the trials of `runs` evaluations with fresh noise. To save time, several evaluations share one fit."""
     learner = choose_learner(study_of(settings))
     normals = np.random.default_rng(seed).standard_normal
     table = learner.study.table
@@ -154,7 +161,10 @@ def evaluate_repeatedly(settings: FederationSettings, split: Split, runs: int, s
 
 
 def tabulate_repeatedly(settings: FederationSettings, rows: Columns, runs: int, seed: int) -> Iterator[Trial]:
-    """Yield the trials of `runs` baseline tables. Half use only bins, and half also have means by the target."""
+    """Yield the trials of `runs` baseline tables.
+
+    Every second table is computed from histograms only. The others also have means, grouped by a binary target.
+    """
     assert settings.guarantee is not None, "without noise there is nothing to repeat"
     table = study_of(settings).table
     normals = np.random.default_rng(seed).standard_normal
@@ -170,7 +180,7 @@ def tabulate_repeatedly(settings: FederationSettings, rows: Columns, runs: int, 
 
 
 def summarise_trials(trials: list[Trial]) -> dict[str, dict[str, Any]]:
-    """Return, by kind of figure, the share that is not withheld, and the coverage and mean error of that share."""
+    """For each kind of figure, return the share that was released, and the released figures' coverage and error."""
     by_kind = defaultdict(list)
     for trial in trials:
         by_kind[trial.kind].append(trial)
@@ -191,7 +201,7 @@ def read_sites(files: list[Path], table: Table) -> Split:
 
 
 def _find_target(folder: Path, file: Path) -> str:
-    """Return the column that --target or --event names in the folder's options.txt, or else the file's last one."""
+    """Return the column that --target or --event names in the folder's options.txt, or else the last column."""
     options = []
     if (folder / "options.txt").exists():
         options = (folder / "options.txt").read_text().split()
@@ -205,7 +215,10 @@ def _find_target(folder: Path, file: Path) -> str:
 def list_studies(
     folder: Path, epsilons: tuple[float, ...], method: int
 ) -> Iterator[tuple[dict[str, Any], FederationSettings, Split]]:
-    """Yield a folder's studies: for each ε, with all rows and with a narrow criterion on the most varied input."""
+    """Yield the labels, the settings and the rows of a folder's studies.
+
+    Each ε has one study of all rows, and one with a narrow criterion on the numeric input with most distinct values.
+    """
     files = sorted(folder.glob("site-*.csv"))
     target = _find_target(folder, files[0])
     with TemporaryDirectory() as scratch:
@@ -239,15 +252,15 @@ def list_studies(
 def main(folders: tuple[Path, ...], epsilons: tuple[float, ...], runs: int, method: int, out: Path | None) -> None:
     """Measure, and print JSON."""
     cases: list[dict[str, Any]] = []
-    pooled: dict[str, list[Trial]] = defaultdict(list)
+    trials_by_setting: dict[str, list[Trial]] = defaultdict(list)
     for folder in folders:
         for case, settings, split in list_studies(folder, epsilons, method):
-            described = join_columns(list(split)) if method > 1 else split.training
+            baseline_rows = join_columns(list(split)) if method > 1 else split.training
             trials = list(evaluate_repeatedly(settings, split, runs, seed=len(cases)))
-            trials += tabulate_repeatedly(settings, described, runs, seed=len(cases))
+            trials += tabulate_repeatedly(settings, baseline_rows, runs, seed=len(cases))
             cases.append(case | {"figures": summarise_trials(trials)})
-            pooled[f"ε = {case['epsilon']:g}, criteria: {case['criteria']}"] += trials
-    together = {name: summarise_trials(trials) for name, trials in pooled.items()}
+            trials_by_setting[f"ε = {case['epsilon']:g}, criteria: {case['criteria']}"] += trials
+    together = {name: summarise_trials(trials) for name, trials in trials_by_setting.items()}
     publish({"privacy": "each ε is for one example at δ = 1e-5", "together": together, "cases": cases}, out)
 
 

@@ -2,8 +2,9 @@
 
     python -m benchmarks.tables.few_events --runs 200 [--json OUT]
 
-A site has 1,000 generated rows whose predictions expect 60 events. The true risks are a fraction of these, so that on
-average 0, 1, 3, 8 or 20 events occur. The summary is over four sites with the same true ratio.
+A site has 1,000 generated rows whose predicted risks add up to 60 events. The true risks are a fraction of the
+predicted risks, so that on average 0, 1, 3, 8 or 20 events occur. The figure "summary" pools the ratios of observed to
+expected events of four such sites.
 """
 
 from collections import defaultdict
@@ -19,42 +20,45 @@ from fedbucket.learners.results.intervals import Estimate
 from fedbucket.learners.validation.results import ValidationResults
 from fedbucket.tables.rows.columns import Columns
 
-RISKS = np.tile([0.02, 0.04, 0.06, 0.08, 0.10], 200)
-EVENTS = (0, 1, 3, 8, 20)
-_THRESHOLD = 0.05
+RISKS = np.tile([0.02, 0.04, 0.06, 0.08, 0.10], 200)  # each row's predicted risk
+EVENTS = (0, 1, 3, 8, 20)  # the mean numbers of events at a site
+_THRESHOLD = 0.05  # the predicted risk at which sensitivity is measured
 
 
 def draw_site(events: float, is_survival: bool, generator: np.random.Generator) -> Columns:
-    """Return rows with `events` events on average up to time 1. For survival, a third is censored before that."""
-    risks = RISKS * events / RISKS.sum()
-    hazards = np.maximum(-np.log1p(-risks), 1e-12)
-    times = generator.exponential(size=len(risks)) / hazards
+    """Return rows with a mean of `events` events by time 1. For survival, a third of the rows is censored earlier."""
+    true_risks = RISKS * events / RISKS.sum()
+    hazards = np.maximum(-np.log1p(-true_risks), 1e-12)
+    times = generator.exponential(size=len(true_risks)) / hazards
     if is_survival:
-        censoring = generator.uniform(0, 3, len(risks))
+        censoring = generator.uniform(0, 3, len(true_risks))
     else:
-        censoring = np.ones(len(risks))
+        censoring = np.ones(len(true_risks))
     values = {"y": (times <= censoring).astype(np.int32), "t": np.minimum(times, censoring), "p": RISKS}
-    return Columns(values, np.ones(len(risks)))
+    return Columns(values, np.ones(len(true_risks)))
 
 
 def compute_truth(events: float, is_survival: bool) -> dict[str, float]:
     """Return the figures of the distribution that `draw_site` draws from."""
-    risks = RISKS * events / RISKS.sum()
+    true_risks = RISKS * events / RISKS.sum()
     truth = {"observed_over_expected": events / RISKS.sum()}
     if is_survival:
-        return truth | {"observed_risk": risks.mean()}
-    truth["brier"] = (risks * (1 - RISKS) ** 2 + (1 - risks) * RISKS**2).mean()
+        return truth | {"observed_risk": true_risks.mean()}
+    truth["brier"] = (true_risks * (1 - RISKS) ** 2 + (1 - true_risks) * RISKS**2).mean()
     if events:
         wins = (1 + np.sign(RISKS[:, None] - RISKS)) / 2  # 1 if row i is ranked above row j, and 1/2 for a tie
-        truth["auc"] = risks @ wins @ (1 - risks) / (risks.sum() * (1 - risks).sum())
-        truth[f"sensitivity_at_{_THRESHOLD}"] = risks[RISKS >= _THRESHOLD].sum() / risks.sum()
+        truth["auc"] = true_risks @ wins @ (1 - true_risks) / (true_risks.sum() * (1 - true_risks).sum())
+        truth[f"sensitivity_at_{_THRESHOLD}"] = true_risks[RISKS >= _THRESHOLD].sum() / true_risks.sum()
     return truth
 
 
 def judge_sites(
     events: float, is_survival: bool, epsilon: float | None, runs: int
 ) -> Iterator[tuple[str, bool | None]]:
-    """Yield each site's figures in `runs` studies: the name, and whether the interval covers (None if withheld)."""
+    """Run `runs` studies, and yield (figure's name, whether its interval contains the truth) for every site.
+
+    The second value is None if the figure was withheld.
+    """
     survival = {"time": "t", "horizon": 1.0} if is_survival else {}
     table = make_table(is_class=True, thresholds=[_THRESHOLD], **survival)
     truth = compute_truth(events, is_survival)

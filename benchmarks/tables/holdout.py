@@ -2,9 +2,9 @@
 
     python -m benchmarks.tables.holdout TABLE.csv … --runs 100 --json OUT
 
-Each table, whose last column is the target, stands for a population. A run draws rows from it with replacement, deals
-them to the sites, and gives each site a fresh hold-out key. The default additive model is fitted and evaluated in
-memory, each site adding its own noise. The truth is that model's figure on the whole table.
+Each table, whose last column is the target, stands for a population. A run draws each site's rows from the table with
+replacement, and gives each site a fresh hold-out key. The default additive model is fitted and evaluated in memory,
+and each site adds its own noise. The truth is the fitted model's metric on the whole table.
 """
 
 import csv
@@ -63,7 +63,7 @@ def draw_split(lines: list[str], rows: int, settings: FederationSettings, genera
 def judge_run(
     settings: FederationSettings, split: Split, population: Columns, generator: np.random.Generator
 ) -> Iterator[Trial]:
-    """Yield the trials of one fit and its evaluation."""
+    """Fit and evaluate a model, and compare each released metric with its value on the whole population."""
     learner = learner_of(settings)
     table = learner.study.table
     state = run_in_memory(learner, split, generator.standard_normal)
@@ -93,7 +93,7 @@ def main(
 ) -> None:
     """Measure, and print JSON."""
     cases: list[dict[str, Any]] = []
-    pooled: dict[str, list[Trial]] = defaultdict(list)
+    trials_by_setting: dict[str, list[Trial]] = defaultdict(list)
     for table, sites, epsilon in product(tables, site_counts, epsilons):
         settings = propose(table, rows, sites, epsilon, holdout)
         generator = np.random.default_rng(len(cases))
@@ -105,8 +105,8 @@ def main(
             trials += judge_run(settings, split, population, generator)
         cases.append({"table": table.stem, "sites": sites, "epsilon": epsilon, "figures": summarise_trials(trials)})
         privacy = f"ε = {epsilon:g}" if epsilon else "no privacy"
-        pooled[f"{sites} sites, {privacy}"] += trials
-    together = {name: summarise_trials(trials) for name, trials in pooled.items()}
+        trials_by_setting[f"{sites} sites, {privacy}"] += trials
+    together = {name: summarise_trials(trials) for name, trials in trials_by_setting.items()}
     publish({"privacy": "each ε is for one example at δ = 1e-5", "together": together, "cases": cases}, out)
 
 

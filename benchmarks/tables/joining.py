@@ -1,11 +1,12 @@
 """Whether a site gains from joining a study: `python -m benchmarks.tables.joining [FOLDER …] --json OUT`.
 
-A folder holds one `site-NAME.csv` per client and a `test.csv`, with the target last. A site that has a `test-NAME.csv`
-is scored on that. Without folders, the tables that scikit-learn ships are used. Figures are means over sites and runs.
+A folder holds one `site-NAME.csv` per client and a `test.csv`, with the target last. A site is scored on its
+`test-NAME.csv` if that file exists. Without folders, the tables that scikit-learn ships are used. Figures are means
+over sites and runs.
 
-The federated models have the settings of `fedbucket new --from`. Their rounds run in memory, with Gaussian noise of the
-size that the parent would see. They train on four fifths of the rows. The rivals (`benchmarks.tables.rival`) and the
-personalised model, which is the one that `client personalize` saves, train on all rows.
+The federated models have the settings of `fedbucket new --from`. Their rounds run in memory, with as much Gaussian
+noise as in a real study. They train on four fifths of the rows. The local-only and pooled baselines
+(`benchmarks.tables.rival`) train on all rows, as does the personalised model that `client personalize` would save.
 """
 
 from pathlib import Path
@@ -31,6 +32,9 @@ from fedbucket.studies.create.trial import federation_from
 from fedbucket.tables.rows.columns import Columns, Split, join_columns, read_split
 from fedbucket.tables.rows.encoding import Floats
 
+_TWEEDIE_POWER = 1.5
+_SMALLEST_PREDICTION = 0.01  # as a share of the mean amount; the deviance needs positive predictions
+
 
 def simulate(settings: FederationSettings, splits: dict[str, Split], seed: int) -> list[AdditiveModel]:
     """Return the study's model for each site."""
@@ -53,12 +57,16 @@ def run_rounds(settings: FederationSettings, splits: dict[str, Split], seed: int
 
 
 def explain_deviance(outputs: Floats, amounts: Floats) -> float:
-    """Return the explained share of Tweedie's deviance (power 1.5), with predictions of at least 1 % of the mean."""
-    return float(d2_tweedie_score(amounts, np.maximum(outputs[:, 0], 0.01 * amounts.mean()), power=1.5))
+    """Return the share of Tweedie's deviance that the predictions explain."""
+    return float(
+        d2_tweedie_score(
+            amounts, np.maximum(outputs[:, 0], _SMALLEST_PREDICTION * amounts.mean()), power=_TWEEDIE_POWER
+        )
+    )
 
 
 def read_sites(folder: Path, epsilon: float) -> tuple[FederationSettings, dict[str, Split], list[Columns]]:
-    """Return the default study of a folder, and each site's own and test rows."""
+    """Return the default study's settings, each site's training and held-out rows, and each site's test rows."""
     files = sorted(folder.glob("site-*.csv"))
     target = read_last_column(folder / "test.csv")
     with TemporaryDirectory() as scratch:
@@ -105,7 +113,7 @@ def compare(folder: Path, epsilon: float, repeats: int) -> dict[str, Any]:
 
 
 def _summarize(table: Table, runs: list[list[Floats]], tests: list[Columns]) -> dict[str, Any]:
-    """Return the mean quality and loss, and by site the quality and the predicted over the observed mean."""
+    """Return the mean quality and loss, and each site's quality and its ratio of predicted to observed mean."""
     quality = "auc" if table.classes else "r2"
     loss = "log_loss" if table.classes else "mae"
     if table.has_log_link:

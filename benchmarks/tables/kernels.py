@@ -1,6 +1,6 @@
 """A client's CPU time for the sums of a whole study, beside an earlier release: `python -m benchmarks.tables.kernels`.
 
-The earlier release proposes the settings, and both versions run them. It is taken from the checkout's Git history.
+The earlier release is taken from the checkout's Git history. It proposes the settings, and both versions run them.
 """
 
 import os
@@ -64,18 +64,20 @@ def main(rows: int, against: str, study: Path | None) -> None:
         return
     from benchmarks.tables.reading import write_table
 
-    with TemporaryDirectory() as earlier, TemporaryDirectory() as scratch:
+    with TemporaryDirectory() as earlier_source, TemporaryDirectory() as scratch:
         folder = Path(scratch)
         archive = subprocess.check_output(["git", "archive", against, "fedbucket"], cwd=ROOT)
-        subprocess.run(["tar", "-x", "-C", earlier], input=archive, check=True)
+        subprocess.run(["tar", "-x", "-C", earlier_source], input=archive, check=True)
         write_table(folder / "site.csv", rows)
         click.echo(f"{'CPU seconds':<13}{against:>10}{'now':>8}{'ratio':>8}")
         for index, (label, options) in enumerate(STUDIES.items()):
             name = f"study-{index}"
-            _run_python(Path(earlier), folder, "-m", "fedbucket", "new", name, "--from", "site.csv", *options)
-            before = float(_run_python(Path(earlier), folder, __file__, "--study", name))
-            now = float(_run_python(ROOT, folder, __file__, "--study", name))
-            click.echo(f"{label:<13}{before:10.1f}{now:8.1f}{now / before:8.2f}")
+            _run_python(Path(earlier_source), folder, "-m", "fedbucket", "new", name, "--from", "site.csv", *options)
+            earlier_seconds = float(_run_python(Path(earlier_source), folder, __file__, "--study", name))
+            current_seconds = float(_run_python(ROOT, folder, __file__, "--study", name))
+            click.echo(
+                f"{label:<13}{earlier_seconds:10.1f}{current_seconds:8.1f}{current_seconds / earlier_seconds:8.2f}"
+            )
 
 
 if __name__ == "__main__":

@@ -1,11 +1,13 @@
 """What each of four lenders gains: `python -m benchmarks.loans --seeds 20 --json examples/lenders/gains.json`.
 
-AUC and accuracy of examples/lenders, lender by lender, on two sets of loans that nobody trained on: those of all
-lenders, and the lender's own. *Majority class* predicts the lender's more frequent outcome for every loan.
-*Alone* and *pooled* are trained to convergence without noise; *federated* is the example's own federation, with its
-noise and without. The handlers and the training are those of production, the buckets are in memory. A seed fixes which
-loans are held out, the initial weights and the batch order; the noise is drawn from the operating system and never the
-same.
+Measures AUC and accuracy for each lender of examples/lenders, on two test sets: the held-out loans of all lenders, and
+the lender's own held-out loans.
+
+- "Majority class" predicts the lender's more frequent outcome for every loan.
+- "Alone" (local-only) and "pooled" are trained to convergence without noise.
+- "Federated" is the example's federation, with and without noise. It uses the production code, with buckets in memory.
+
+A seed fixes the held-out loans, the initial weights and the batch order. The noise is never seeded.
 """
 
 from collections.abc import Iterator
@@ -41,7 +43,7 @@ Row = dict[str, Any]
 
 
 def measure(seed: int) -> Iterator[Row]:
-    """Yield each training method's scores for every lender, on all lenders' loans and on its own."""
+    """Yield each training method's scores for every lender, on both test sets."""
     lenders = read_folder(EXAMPLE)
     task = _load_task(lenders.settings.table)
     splits = _split_loans(lenders, np.random.default_rng(seed))
@@ -74,14 +76,14 @@ def _split_loans(lenders: FederationFolder, random: np.random.Generator) -> dict
     return splits
 
 
-def _train_federated(seed: int, trained: dict[str, Data]) -> dict[str, Module]:
-    """Return the last model of the example's federation with its noise, and of the same without."""
-    entries = [{"id": lender, "examples": len(train)} for lender, train in trained.items()]
+def _train_federated(seed: int, training_sets: dict[str, Data]) -> dict[str, Module]:
+    """Run the example's federation with and without noise, and return both final models."""
+    entries = [{"id": lender, "examples": len(train)} for lender, train in training_sets.items()]
     changes = {"train.seed": seed, "client": entries}
     models = {}
     with TemporaryDirectory() as folder:
-        write_data(Path(folder), trained)
-        data = {lender: f"{folder}/{lender}.npz" for lender in trained}
+        write_data(Path(folder), training_sets)
+        data = {lender: f"{folder}/{lender}.npz" for lender in training_sets}
         variants = {"federated, noise": changes, "federated, no noise": changes | {"privacy": {"mechanism": "none"}}}
         for way, variant in variants.items():
             settings = read_federation(EXAMPLE, variant)
@@ -91,9 +93,9 @@ def _train_federated(seed: int, trained: dict[str, Data]) -> dict[str, Module]:
     return models
 
 
-def _train_baseline(lenders: FederationFolder, task: Task, trained: list[Data], seed: int) -> Module:
+def _train_baseline(lenders: FederationFolder, task: Task, training_sets: list[Data], seed: int) -> Module:
     assert lenders.local.baseline_train is not None
-    return train_to_convergence(task, [_dataset(trained)], lenders.local.baseline_train, seed, "cpu")
+    return train_to_convergence(task, [_dataset(training_sets)], lenders.local.baseline_train, seed, "cpu")
 
 
 def _dataset(parts: list[Data]) -> TensorDataset:
@@ -102,10 +104,10 @@ def _dataset(parts: list[Data]) -> TensorDataset:
     return TensorDataset(torch.from_numpy(inputs), torch.from_numpy(targets))
 
 
-def _majority_accuracy(trained: Data, test: list[Data]) -> float:
-    """Return the accuracy on `test` of always predicting the most frequent class of `trained`."""
+def _majority_accuracy(training_set: Data, test: list[Data]) -> float:
+    """Return the accuracy on `test` of always predicting the training set's most frequent class."""
     targets = np.concatenate([part.targets for part in test])
-    return float(np.mean(targets == np.bincount(trained.targets).argmax()))
+    return float(np.mean(targets == np.bincount(training_set.targets).argmax()))
 
 
 def table(rows: list[Row], seeds: int) -> list[Row]:
@@ -126,10 +128,10 @@ def table(rows: list[Row], seeds: int) -> list[Row]:
 
 
 def interval(gain: float, deviation: float, splits: int) -> dict[str, float]:
-    """Return a mean gain over splits with its 95 % interval, for other loans of the same kinds.
+    """Return the mean gain with a 95 % interval for new loans. `deviation` is the standard deviation over the splits.
 
     All splits use the same loans, so their spread understates the variation between samples of loans. Nadeau and
-    Bengio (2003) therefore add the ratio of tested to trained rows to 1/n.
+    Bengio (2003) therefore multiply the variance by 1 / splits + test rows / training rows, instead of 1 / splits.
     """
     error = deviation * sqrt(1 / splits + TEST_SHARE / (1 - TEST_SHARE))
     half_width = float(stdtrit(splits - 1, 0.975)) * error
@@ -145,8 +147,8 @@ def main(seeds: int, out: Path | None) -> None:
     rows = [row for seed in range(seeds) for row in measure(seed)]
     privacy = read_federation(EXAMPLE).guarantee
     assert privacy is not None
-    stated = {"epsilon": privacy.epsilon, "of": privacy.in_words}
-    publish({"seeds": seeds, "privacy": stated, "rows": table(rows, seeds)}, out)
+    guarantee = {"epsilon": privacy.epsilon, "of": privacy.in_words}
+    publish({"seeds": seeds, "privacy": guarantee, "rows": table(rows, seeds)}, out)
 
 
 if __name__ == "__main__":

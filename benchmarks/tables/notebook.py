@@ -3,8 +3,9 @@
     python -m benchmarks.tables.notebook DATA/telco --target Churn
     python -m benchmarks.tables.notebook DATA/telco --target Churn --against ../other-checkout
 
-The folder holds one site-*.csv per site. Each case runs twice in a new process: the first call includes the imports
-that it triggers, and the second is a cell that is run again. The checkouts take turns, and medians are reported.
+The folder holds one site-*.csv per site. Each case runs twice in a new process. The first call includes the imports
+that it triggers, and the second call is like running a notebook cell again. The checkouts take turns, and medians are
+reported.
 """
 
 import json

@@ -8,14 +8,16 @@ import pandas as pd
 
 _MAX_ROWS = 20_000
 _SITES = "abcde"
+_LATE_MINUTES = 15  # a flight with a longer arrival delay is late
 
 
 class PublicTable(NamedTuple):
     """A table of an R package.
 
     Attributes:
-        inputs: their names, separated by spaces; empty for all other columns.
-        site: the column whose five most frequent values are the sites; None deals the rows out at random.
+        source: PACKAGE::TABLE.
+        inputs: the names of the input columns, separated by spaces. If empty, all other columns are inputs.
+        site: the column whose five most frequent values are the sites. With None, rows get random sites.
     """
 
     source: str
@@ -73,12 +75,15 @@ def read_table(table: PublicTable) -> pd.DataFrame:
     frame = data(*table.source.split("::")).drop(columns="rownames")
     if table.target == "late":
         frame = frame.dropna(subset="arr_delay")
-        frame = frame.assign(late=frame.arr_delay > 15)
+        frame = frame.assign(late=frame.arr_delay > _LATE_MINUTES)
     return frame.dropna(subset=table.target).sample(frac=1, random_state=1).head(_MAX_ROWS)
 
 
 def write_sites(table: PublicTable, folder: Path) -> None:
-    """Write `site-*.csv`, and a quarter of the rows as `test.csv`. Each real site also gets its own `test-*.csv`."""
+    """Write a quarter of the rows to `test.csv`, and the rest to `site-*.csv`.
+
+    If a column defines the sites, each site also gets its own `test-*.csv`.
+    """
     frame = read_table(table)
     inputs = table.inputs.split() or [name for name in frame if name not in (table.target, table.site)]
     test = frame[: len(frame) // 4]

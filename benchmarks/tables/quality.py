@@ -1,10 +1,14 @@
 """The default table model beside its alternatives: `python -m benchmarks.tables [FOLDER …] --json OUT`.
 
 A folder holds one `site-*.csv` per client and a `test.csv`, with the target last. Without folders, tables that
-scikit-learn ships are dealt out to four sites. The federated model is that of `fedbucket new --from` and `fedbucket
-run` with no setting changed but ε, each client adding its own noise. Local-only is the same learner without noise on
-one site's rows. The pooled models are scikit-learn's, with their defaults and without privacy, on all rows of all
-sites. The metric is the AUC (for several classes, the mean over classes against the rest), or r² for a regression.
+scikit-learn ships are divided among four sites.
+
+- The federated model comes from `fedbucket new --from` and `fedbucket run`, with default settings except for ε. Each
+  client adds its own noise.
+- A local-only model is the same learner without noise, on one site's rows.
+- The pooled models are scikit-learn's, with their defaults and without privacy, on all rows of all sites.
+
+The metric is the AUC (the one-vs-rest mean for several classes), or r² for a regression.
 """
 
 import csv
@@ -46,7 +50,7 @@ def read_last_column(path: Path) -> str:
 
 
 def write_shipped_tables(folder: Path) -> list[Path]:
-    """Write the tables that scikit-learn ships as folders of sites, and return those."""
+    """Write one folder of site files for each of three scikit-learn tables, and return the folders."""
     tables = {"breast-cancer": load_breast_cancer(), "diabetes": load_diabetes(scaled=False), "digits": load_digits()}
     for name, data in tables.items():
         rows = np.random.default_rng(0).permutation(np.column_stack([data.data, data.target]))
@@ -68,24 +72,24 @@ def compare(folder: Path, epsilons: tuple[float, ...], repeats: int) -> dict[str
         _, proposal = federation_from(study, files, target)
         table = proposal.table
         test = _read_all_rows(folder / "test.csv", table)
-        private = {}
+        runs_by_epsilon = {}
         for epsilon in epsilons:
-            private[epsilon] = [_run_federated(study, table, test, epsilon, run) for run in range(repeats)]
+            runs_by_epsilon[epsilon] = [_run_federated(study, table, test, epsilon, run) for run in range(repeats)]
 
     sites = [_read_all_rows(file, table) for file in files]
     metric = "auc" if table.classes else "r2"
     local_models = [fit_without_noise(table, site) for site in sites]
-    local = [_measure(table, test, model.outputs(test.values))[metric] for model in local_models]
-    pooled = {
+    local_scores = [_measure(table, test, model.outputs(test.values))[metric] for model in local_models]
+    pooled_scores = {
         kind: _measure(table, test, outputs)[metric] for kind, outputs in _predict_pooled(table, sites, test).items()
     }
     return {
         "rows": sum(map(len, sites)),
         "sites": len(sites),
         "metric": metric,
-        "federated": {f"{epsilon:g}": _summarize(runs, metric) for epsilon, runs in private.items()},
-        "local_only": {"mean": round(mean(local), 4), "best": round(max(local), 4)},
-        **{kind: round(value, 4) for kind, value in pooled.items()},
+        "federated": {f"{epsilon:g}": _summarize(runs, metric) for epsilon, runs in runs_by_epsilon.items()},
+        "local_only": {"mean": round(mean(local_scores), 4), "best": round(max(local_scores), 4)},
+        **{kind: round(value, 4) for kind, value in pooled_scores.items()},
     }
 
 
@@ -105,9 +109,10 @@ def _measure(table: Table, test: Columns, outputs: Floats) -> dict[str, float]:
     return measure(outputs, targets) | ratio
 
 
-def _summarize(runs: list[dict[str, float]], name: str) -> dict[str, float]:
+def _summarize(runs: list[dict[str, float]], main_metric: str) -> dict[str, float]:
+    """Return each metric's mean over the runs and, with several runs, the main metric's standard deviation."""
     if len(runs) > 1:
-        spread = {"sd": round(stdev(run[name] for run in runs), 4)}
+        spread = {"sd": round(stdev(run[main_metric] for run in runs), 4)}
     else:
         spread = {}
     return {metric: round(mean(run[metric] for run in runs), 4) for metric in runs[0]} | spread

@@ -2,8 +2,9 @@
 
     python -m benchmarks.tables.random_effects --studies 4000 [--json OUT]
 
-Each site treats half of its rows, and its true log odds ratio is normal around that of 0.6. A logistic regression on
-the treatment alone has a closed form, which stands in for the site's fit. As in a study, a separated site is left out.
+Each site treats half of its rows. Its true log odds ratio is normal with mean log(0.6) and standard deviation τ. A
+logistic regression on only the treatment has a closed form, which replaces the site's fit. As in a real study, a site
+is left out if its outcomes are perfectly separated.
 """
 
 from itertools import product
@@ -20,12 +21,12 @@ from fedbucket.learners.results.pooling import pool
 _MEAN_EFFECT = np.log(0.6)
 _SITES = (2, 3, 5, 10, 20)
 _TAUS = (0.0, 0.2, 0.5)
-# The rows of the first site, those of each other site, and the risk without treatment.
+# Each design is (rows of the first site, rows of each other site, risk without treatment).
 DESIGNS = {"equal": (500, 500, 0.3), "one large": (5000, 200, 0.3), "few events": (200, 200, 0.05)}
 
 
 def draw_estimates(design: str, sites: int, tau: float, generator: np.random.Generator) -> list[Estimate]:
-    """Return the log odds ratio of each site that can be fitted. `tau` is the standard deviation of the true ones."""
+    """Return the estimated log odds ratio of each site that can be fitted."""
     first_rows, other_rows, risk = DESIGNS[design]
     arm_sizes = np.array([first_rows] + [other_rows] * (sites - 1)) // 2
     true_effects = generator.normal(_MEAN_EFFECT, tau, sites)
@@ -45,7 +46,7 @@ def draw_estimates(design: str, sites: int, tau: float, generator: np.random.Gen
 
 
 def measure_coverage(design: str, sites: int, tau: float, studies: int) -> float:
-    """Return the coverage among the studies that have a summary."""
+    """Return the share of intervals that contain the mean effect. Studies that cannot be pooled are skipped."""
     generator = np.random.default_rng(0)
     summaries = (pool(draw_estimates(design, sites, tau, generator), "identity") for _ in range(studies))
     intervals = [summary.mean.ends for summary in summaries if summary is not None]

@@ -1,8 +1,8 @@
 """The cost of a large table, beside pandas and scikit-learn: `python -m benchmarks.tables.reading`.
 
-The table has 24 numbers, 4 categories, a date and a class. It is measured at `--rows` and at a tenth of that. Each step
-runs in a new process with one thread and is timed after its imports, in CPU seconds of that process and the children it
-waited for. Memory is the largest peak among them, with imports.
+The table has 24 numeric columns, 4 categorical columns, a date and a binary target. It is measured with `--rows` rows
+and with a tenth as many. Each step runs in a new process with one thread. Its time is the CPU time of that process and
+its finished children, without imports. Its memory is the largest peak of any of these processes, with imports.
 """
 
 import json
@@ -20,11 +20,13 @@ import numpy as np
 
 from benchmarks.usage import cpu_seconds
 
+_CLOCK_RESOLUTION = 0.01  # seconds
+# For each of fedbucket's steps, the step that it is compared with.
 _PEERS = {"new": "read_csv", "check": "read_csv", "client": "read_csv", "study": "scikit-learn"}
 
 
 def write_table(path: Path, rows: int, seed: int = 0) -> None:
-    """Write the table, in which one value in fifty of every fourth number is missing."""
+    """Write the table. In every fourth numeric column, 2 % of the values are missing."""
     import pyarrow as pa
     from pyarrow import csv
 
@@ -63,13 +65,13 @@ def prepare_step(step: str, rows: int) -> Callable[[], object]:
         "check": (check.command, ["study/clients/site.toml"]),
         "study": (run.command, ["study/federation.toml", "--simulate", "--no-baselines"]),
     }
-    command, words = commands[step]
-    return lambda: _run_command(command, words)
+    command, arguments = commands[step]
+    return lambda: _run_command(command, arguments)
 
 
-def _run_command(command: click.Command, words: list[str]) -> None:
+def _run_command(command: click.Command, arguments: list[str]) -> None:
     try:
-        command.main(words)
+        command.main(arguments)
     except SystemExit as exit_:
         if exit_.code:
             raise
@@ -135,15 +137,15 @@ def main(rows: int, study: bool, step: str | None) -> None:
     large = measure_steps(rows, steps)
     click.echo(f"{'CPU seconds':<13}{rows // 10:>11,}{rows:>11,}{'growth':>9}{'peak':>10}")
     for name in steps:
-        at_tenth, _ = small[name]
+        small_seconds, _ = small[name]
         seconds, megabytes = large[name]
         ratio = ""
         if name in _PEERS:
             peer = _PEERS[name]
             peer_seconds, _ = large[peer]
             ratio = f"{seconds / peer_seconds:.1f} × {peer}"
-        growth = seconds / max(at_tenth, 0.01)  # the clock's resolution
-        click.echo(f"{name:<13}{at_tenth:11.2f}{seconds:11.2f}{growth:7.1f} ×{megabytes:7.0f} MB  {ratio}")
+        growth = seconds / max(small_seconds, _CLOCK_RESOLUTION)
+        click.echo(f"{name:<13}{small_seconds:11.2f}{seconds:11.2f}{growth:7.1f} ×{megabytes:7.0f} MB  {ratio}")
 
 
 if __name__ == "__main__":

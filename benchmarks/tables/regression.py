@@ -26,7 +26,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 CLIENTS = 5
 DELTA = 1e-5
-# Centre, scale and coefficient per scale. The first two are correlated, and the third is skewed.
+# Each input's centre, scale, and coefficient per unit of scale. Age and pressure are correlated; creatinine is skewed.
 NUMBERS = {"age": (60, 12, 0.5), "pressure": (130, 18, 0.3), "creatinine": (1.1, 0.5, -0.3), "weight": (78, 14, 0.0)}
 # The share and the coefficient of each level.
 CATEGORIES = {"sex": {"f": (0.5, 0.0), "m": (0.5, 0.4)}, "stage": {"1": (0.5, 0.0), "2": (0.3, 0.5), "3": (0.2, 0.9)}}
@@ -70,43 +70,50 @@ def simulated_table(kind: str, public_scales: bool = True, **more: Any) -> Table
 
 
 def true_survival(linear: Floats, time: float | Floats) -> Floats:
-    """Return the Weibull survival of rows, whose hazard rises with time."""
+    """Return the probability of surviving until `time`, for rows with the linear predictors `linear`."""
     return np.asarray(np.exp(-_WEIBULL_RATE * time**_WEIBULL_SHAPE * np.exp(linear)))
 
 
 def simulate_rows(kind: str, count: int, random: np.random.Generator) -> tuple[Columns, Floats]:
-    """Return rows, and the linear predictor from which each one's outcome was drawn."""
-    standard = random.standard_normal((len(NUMBERS), count))
-    standard[1] = 0.5 * standard[0] + 0.87 * standard[1]  # correlated with the first
-    standard[2] = (random.gamma(4, size=count) - 4) / 2  # skewed
+    """Return simulated rows, and each row's true linear predictor."""
+    standardised = random.standard_normal((len(NUMBERS), count))
+    standardised[1] = 0.5 * standardised[0] + 0.87 * standardised[1]  # correlation 0.5; 0.87 keeps the variance near 1
+    standardised[2] = (random.gamma(4, size=count) - 4) / 2  # skewed, with mean 0 and variance 1
     values: dict[str, Any] = {}
-    for name, z_scores in zip(NUMBERS, standard, strict=True):
+    for name, z_scores in zip(NUMBERS, standardised, strict=True):
         centre, scale, _ = NUMBERS[name]
         values[name] = centre + scale * z_scores
     coefficients = np.array([coefficient for _, _, coefficient in NUMBERS.values()])
-    linear = coefficients @ standard - 1
+    linear_predictor = coefficients @ standardised - 1
     for name, levels in CATEGORIES.items():
         shares, effects = np.array(list(levels.values())).T
         values[name] = random.choice(len(levels), count, p=shares).astype(np.int32)
-        linear += effects[values[name]]
+        linear_predictor += effects[values[name]]
 
     if kind == "survival":
-        event = (random.exponential(size=count) / _WEIBULL_RATE / np.exp(linear)) ** (1 / _WEIBULL_SHAPE)
-        censoring = random.uniform(1, 9, count)
-        values |= {"years": np.minimum(event, censoring), "y": (event <= censoring).astype(np.int32)}
+        event_time = (random.exponential(size=count) / _WEIBULL_RATE / np.exp(linear_predictor)) ** (1 / _WEIBULL_SHAPE)
+        censoring_time = random.uniform(1, 9, count)
+        values |= {
+            "years": np.minimum(event_time, censoring_time),
+            "y": (event_time <= censoring_time).astype(np.int32),
+        }
     elif kind == "poisson":
         values["years"] = random.uniform(0.5, 1.5, count)
-        values["y"] = random.poisson(values["years"] * np.exp(linear)).astype(np.float64)
+        values["y"] = random.poisson(values["years"] * np.exp(linear_predictor)).astype(np.float64)
     else:
-        binary = (linear + random.logistic(size=count) > 0).astype(np.int32)
-        values["y"] = binary if kind == "binomial" else linear + random.standard_normal(count)
-    return Columns(values, np.ones(count)), linear
+        binary = (linear_predictor + random.logistic(size=count) > 0).astype(np.int32)
+        values["y"] = binary if kind == "binomial" else linear_predictor + random.standard_normal(count)
+    return Columns(values, np.ones(count)), linear_predictor
 
 
 def fit_sites(
     table: Table, sites: list[Columns], noise_sd: float, random: np.random.Generator, rounds: int = PRIVATE_ROUNDS
 ) -> RegressionModel:
-    """Return the model of a whole study. `noise_sd` is that of a total that spent the whole budget."""
+    """Run all rounds of a study in memory, and return the model.
+
+    Args:
+        noise_sd: the standard deviation that a sum's noise would have if that one sum spent the whole privacy budget.
+    """
     units = round(sum(rows.weights.sum() for rows in sites))
     learner = learner_for(StudyParameters(table, rounds, units, noise_sd))
     state = learner.initial_state()
@@ -119,7 +126,10 @@ def fit_sites(
 
 
 def total_noise(epsilon: float, masked: bool, clients: int = CLIENTS) -> float:
-    """Return the standard deviation of a total's noise. With masks, it is shared and tolerates one colluding client."""
+    """Return the standard deviation of the noise in a sum over all clients that spends all of `epsilon`.
+
+    With secure aggregation (`masked`), the clients share the noise, and add enough to tolerate one colluding client.
+    """
     variance_factor = clients / (clients - 1) if masked else clients
     return float(np.sqrt(variance_factor) / gaussian_mu(epsilon, DELTA))
 

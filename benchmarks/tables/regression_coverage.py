@@ -4,7 +4,7 @@
     python -m benchmarks.tables.regression_coverage --studies 100 [--masked] [--json OUT] [MODEL]...
 
 Each study resamples every site's rows, or persons, and runs all rounds in memory with the settings that `fedbucket new`
-proposes. The pooled estimate is that of the original rows without noise; for survival, of Cox's model.
+proposes. The pooled estimate comes from a fit to the original rows without noise. For survival, that is a Cox model.
 """
 
 import tempfile
@@ -48,8 +48,9 @@ class Coverage:
 
     Attributes:
         widths: each interval's width, relative to the pooled robust interval's; NaN where it is withheld.
-        bands: whether each point of a survival curve contains the exact one.
-        medians: whether each interval of a median survival time contains Kaplan and Meier's median.
+        covers: whether each interval contains the pooled estimate.
+        bands: whether the interval at each point of a survival curve contains the noiseless curve's value.
+        medians: whether each interval of a median survival time contains the Kaplan-Meier median.
     """
 
     terms: list[str]
@@ -60,7 +61,7 @@ class Coverage:
     medians: list[bool]
 
     def select(self, intercepts: bool) -> "Coverage":
-        """Return the part for intercepts and site effects, or that for all other terms."""
+        """Keep only the intercepts and site effects if `intercepts` is true, and otherwise only the other terms."""
         is_intercept = np.array([term.startswith(("(intercept)", "site: ")) for term in self.terms])
         selected = is_intercept if intercepts else ~is_intercept
         terms = [term for term, is_selected in zip(self.terms, selected, strict=True) if is_selected]
@@ -68,11 +69,11 @@ class Coverage:
 
     @property
     def is_given(self) -> NDArray[np.bool_]:
-        """Where there is an interval."""
+        """Whether each interval was released, and not withheld."""
         return np.asarray(~np.isnan(self.widths))
 
     def by_term(self) -> dict[str, float]:
-        """Return the coverage of each term that often gets an interval."""
+        """Return the coverage of each term that gets an interval in at least _MIN_INTERVAL_SHARE of the studies."""
         counts = zip(self.terms, self.covers.sum(axis=0), self.is_given.sum(axis=0), strict=True)
         return {
             term: float(hits / intervals)
@@ -127,15 +128,15 @@ def _exact_medians(table: Table, sites: list[Columns]) -> dict[str, float]:
 
 
 def fit_pooled(table: Table, sites: list[Columns]) -> Estimates:
-    """Return the fit without noise, with robust errors. A Cox model is stratified only for site effects."""
+    """Return the noiseless fit with robust errors. For survival, site effects are replaced by stratifying by site."""
     section = table.regression
     changes: dict[str, Any] = {"robust": True, "version": 2}
     if table.survival and section.site_effects:
         changes["site_effects"] = ()
     elif table.survival:
         sites = [_join(sites)]
-    exact = table.model_copy(update={table.model: section.model_copy(update=changes)})
-    return estimate(fit_sites(exact, sites, 0.0, np.random.default_rng(0), rounds=12))
+    reference_table = table.model_copy(update={table.model: section.model_copy(update=changes)})
+    return estimate(fit_sites(reference_table, sites, 0.0, np.random.default_rng(0), rounds=12))
 
 
 def _exact_curves(table: Table, sites: list[Columns]) -> dict[tuple[str, float], float]:
@@ -158,7 +159,10 @@ def _join(sites: list[Columns]) -> Columns:
 
 
 def _resample(sites: list[Columns], random: np.random.Generator) -> Columns:
-    """Return all sites' rows, drawn with replacement within each. To save time, a row's weight counts its copies."""
+    """Draw a bootstrap sample of each site's rows or persons, and join the samples.
+
+    Without persons, a row that is drawn several times gets that count as its weight, which is faster than copying it.
+    """
     samples = []
     for rows in sites:
         if rows.persons is None:
@@ -174,7 +178,7 @@ def _resample(sites: list[Columns], random: np.random.Generator) -> Columns:
 
 
 def summarise(parts: Sequence[Coverage]) -> dict[str, Any]:
-    """Return the share of intervals that is given, their coverage and median width, and the worst term's coverage."""
+    """Return the share of released intervals, their coverage and median width, and the worst term's coverage."""
     widths = np.concatenate([part.widths.ravel() for part in parts])
     intervals = np.count_nonzero(~np.isnan(widths))
     if not intervals:

@@ -19,11 +19,12 @@ from fedbucket.tables.schema.sites import Sites
 
 @dataclass(frozen=True)
 class RealModel:
-    """A model as a user would ask `fedbucket new` for it.
+    """A regression on a public table, with the options that a user would pass to `fedbucket new`.
 
     Attributes:
         source: PACKAGE::TABLE.
         sites: the column that names each row's site, or the number of sites to divide the rows among at random.
+        person: the column that identifies a person, if a person can have several rows.
         prepare: a pandas expression that adds the target.
     """
 
@@ -90,7 +91,7 @@ DEVELOPMENT = _PLAIN | {
     "ohio, persons": glm("geepack::ohio", 2, "resp ~ age smoke", person="id"),
     "nmes, site effects": vary(_PLAIN["nmes"], site_effects=True),
 }
-"""The models that were looked at while the method was written."""
+"""The models that were used to develop and tune the private regression."""
 
 _DEFAULT = glm("ISLR::Default", 4, "default ~ student balance income")
 _WAGE = glm("ISLR::Wage", 3, "wage ~ year age education jobclass health", **numbers(0, 350))
@@ -111,7 +112,7 @@ HELD_OUT = {
     "berkeley, site effects": glm("datasets::UCBAdmissions", "Dept", "Admit ~ Gender", site_effects=True),
     "nwtco, site effects": _survival("survival::nwtco", "study", "edrel rel ~ histol age", site_effects=True),
 }
-"""The models that no part of the method was chosen on."""
+"""The test models, which had no influence on the design or tuning of the private regression."""
 
 _REAL_SITES = {name: _PLAIN[name] for name in ("nwtco", "nmes", "rwm", "nass", "cps")} | {
     "insurance": HELD_OUT["insurance"],
@@ -149,7 +150,8 @@ def load_model(model: RealModel, folder: Path) -> tuple[Table, list[Columns]]:
         frame = frame.loc[frame.index.repeat(frame["Freq"])]
     row_sites = _assign_sites(model, frame)
 
-    has_site_effects = bool(model.request.site_effects)  # other models keep each category's first level as reference
+    # Only models with site effects let fedbucket choose reference levels. The others use each category's first level.
+    has_site_effects = bool(model.request.site_effects)
     request = replace(model.request, site_effects=has_site_effects, chooses_references=has_site_effects)
     names = [model.target, model.person, request.time, request.event, request.exposure, *request.inputs]
     frame = frame[[name.removeprefix("log(").removesuffix(")") for name in names if name]]

@@ -21,6 +21,7 @@ from fedbucket.tables.rows.encoding import Floats
 _PENALTIES = (1.0, 10.0, 100.0, 1000.0)  # the linear candidates, with penalties relative to the summed loss
 _BOOSTING = None  # the boosting candidate, which has no penalty
 _FOLDS = 3
+_TWEEDIE_POWER = 1.5
 
 
 def predict_rival(table: Table, sites: list[Columns], tests: list[Columns]) -> list[Floats]:
@@ -52,7 +53,8 @@ def _fit_and_predict(table: Table, penalty: float | None, inputs: Floats, target
     inputs = np.where(is_empty_column, 0.0, inputs)
     if table.classes:
         counts = np.bincount(targets, minlength=len(table.classes))
-        cannot_stop_early = penalty is _BOOSTING and 1 in counts  # its split needs two rows of each class
+        # Early stopping makes a stratified split, which needs two rows of each class.
+        cannot_stop_early = penalty is _BOOSTING and 1 in counts
         if np.count_nonzero(counts) < 2 or cannot_stop_early:
             class_shares = (counts + 0.5) / (counts + 0.5).sum()
             return np.tile(class_shares, (len(test_inputs), 1))
@@ -80,16 +82,17 @@ def _make_boosting(table: Table, is_category: np.ndarray) -> Any:
 
 
 def _make_linear(table: Table, is_category: np.ndarray, penalty: float, rows: int) -> Any:
-    numbers = [SimpleImputer(add_indicator=True), StandardScaler()]
+    numeric_steps = [SimpleImputer(add_indicator=True), StandardScaler()]
     if table.classes:
         model = LogisticRegression(C=1 / penalty, max_iter=300)
     elif table.has_log_link:
-        model = TweedieRegressor(power=1.5, link="log", alpha=penalty / rows, max_iter=300)
-        numbers.insert(1, QuantileTransformer(n_quantiles=min(rows, 50), random_state=0))  # or outliers would explode
+        model = TweedieRegressor(power=_TWEEDIE_POWER, link="log", alpha=penalty / rows, max_iter=300)
+        # Bound the inputs, because the log link would turn an outlier into a huge prediction.
+        numeric_steps.insert(1, QuantileTransformer(n_quantiles=min(rows, 50), random_state=0))
     else:
         model = Ridge(alpha=penalty)
     categories = OneHotEncoder(handle_unknown="ignore", sparse_output=False)
-    encoder = make_column_transformer((categories, is_category), (make_pipeline(*numbers), ~is_category))
+    encoder = make_column_transformer((categories, is_category), (make_pipeline(*numeric_steps), ~is_category))
     return make_pipeline(encoder, model)
 
 
@@ -97,4 +100,4 @@ def _measure_loss(table: Table, outputs: Floats, targets: Any) -> float:
     if table.classes:
         likelihoods = outputs[np.arange(len(targets)), targets]
         return float(-np.log(np.maximum(likelihoods, 1e-6)).mean())
-    return float(mean_tweedie_deviance(targets, outputs[:, 0], power=1.5 if table.has_log_link else 0))
+    return float(mean_tweedie_deviance(targets, outputs[:, 0], power=_TWEEDIE_POWER if table.has_log_link else 0))

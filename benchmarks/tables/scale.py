@@ -1,6 +1,9 @@
-"""Tables beyond memory: `python -m benchmarks.tables.scale study`, and `… workers`.
+"""Studies of tables that do not fit into memory.
 
-The tables are those of `benchmarks.tables.reading`, with 30 columns. One site has all rows but 10,000.
+    python -m benchmarks.tables.scale study
+    python -m benchmarks.tables.scale workers
+
+`benchmarks.tables.reading` writes the tables, with 30 columns. A small site has 10,000 rows, and a large site the rest.
 """
 
 import os
@@ -27,7 +30,7 @@ from fedbucket.protocol.model_file import model_file
 from fedbucket.protocol.settings import Agreement, ClientSettings, FederationSettings, read_federation, validate
 from fedbucket.protocol.sums import SUM, Total
 
-_SMALL_SITE = 10_000
+_SMALL_SITE_ROWS = 10_000
 _PART_ROWS = 250_000  # rows that are generated at once
 _COMMANDS = {
     "new": "new study --from large.csv small.csv --target target",
@@ -35,11 +38,11 @@ _COMMANDS = {
     "run": "run study/federation.toml --set rounds=3 --out run",
     "predict": "predict run large.csv --out predicted.csv",
 }
-_SHORTER = {"new": " --no-pairs", "run": " --no-baselines"}
+_TIME_SAVING_OPTIONS = {"new": " --no-pairs", "run": " --no-baselines"}
 
 
 class Cost(NamedTuple):
-    """The CPU seconds of all of a command's processes, and the largest peak of one of them."""
+    """The total CPU seconds of a command's processes, and the largest peak memory of any single process."""
 
     seconds: float
     megabytes: float
@@ -47,9 +50,9 @@ class Cost(NamedTuple):
 
 def write_sites(folder: Path, rows: int) -> None:
     """Write large.csv and small.csv, without a repeated row."""
-    write_table(folder / "small.csv", _SMALL_SITE)
+    write_table(folder / "small.csv", _SMALL_SITE_ROWS)
     with (folder / "large.csv").open("wb") as whole:
-        for start in range(_SMALL_SITE, rows, _PART_ROWS):
+        for start in range(_SMALL_SITE_ROWS, rows, _PART_ROWS):
             write_table(folder / "part.csv", min(_PART_ROWS, rows - start), seed=start)
             with (folder / "part.csv").open("rb") as part:
                 if whole.tell():
@@ -57,13 +60,16 @@ def write_sites(folder: Path, rows: int) -> None:
                 shutil.copyfileobj(part, whole)
 
 
-def measure_command(folder: Path, words: str) -> Cost:
-    """Run a command. Its processes are polled, because nobody waits for a fork server's children."""
+def measure_command(folder: Path, arguments: str) -> Cost:
+    """Run a command, and return its CPU time and peak memory.
+
+    The processes are polled. `getrusage` would miss the workers of a fork server, which the command does not wait for.
+    """
     seconds = {}
     peak = 0
     environment = os.environ | {"OMP_NUM_THREADS": "1"}
     with TemporaryFile("w+") as output:
-        command = [sys.executable, "-m", "fedbucket", *words.split()]
+        command = [sys.executable, "-m", "fedbucket", *arguments.split()]
         process = psutil.Popen(command, cwd=folder, env=environment, stdout=output, stderr=subprocess.STDOUT)
         while process.poll() is None:
             with suppress(psutil.Error, OSError):
@@ -73,14 +79,14 @@ def measure_command(folder: Path, words: str) -> Cost:
                     peak = max(peak, _read_peak(member))
             time.sleep(0.2)
         output.seek(0)
-        click.echo(f"$ fedbucket {words}\n{output.read()}", err=True)
+        click.echo(f"$ fedbucket {arguments}\n{output.read()}", err=True)
     if process.returncode:
-        raise click.ClickException(f"fedbucket {words} failed")
+        raise click.ClickException(f"fedbucket {arguments} failed")
     return Cost(sum(seconds.values()), peak / 1e6)
 
 
 def _read_peak(process: psutil.Process) -> int:
-    """Return the peak of resident memory on Linux, and elsewhere its present size."""
+    """Return a process's peak resident memory in bytes. Outside Linux, return its current resident memory."""
     status = Path(f"/proc/{process.pid}/status")
     if status.exists():
         for line in status.read_text().splitlines():
@@ -91,7 +97,11 @@ def _read_peak(process: psutil.Process) -> int:
 
 
 def time_client(folder: Path, settings: FederationSettings, workers: int) -> tuple[list[float], str]:
-    """Return the seconds that a client takes to start its workers, build its blocks and sum, and its sums' digest."""
+    """Time a client that has `workers` Dask workers.
+
+    Returns:
+        The seconds to start the workers, to build the blocks, and to compute all sums; and the digest of the sums.
+    """
     client = validate(ClientSettings, {"id": "large", "data": "large.csv", "dask": {"workers": workers}}, "client.toml")
     learn = TableSums(client, folder, None)
     learner = learner_of(settings)
@@ -126,7 +136,9 @@ def main() -> None:
 
 
 @main.command()
-@click.option("--rows", type=click.IntRange(2 * _SMALL_SITE), multiple=True, default=[10**6, 10**7], show_default=True)
+@click.option(
+    "--rows", type=click.IntRange(2 * _SMALL_SITE_ROWS), multiple=True, default=[10**6, 10**7], show_default=True
+)
 @click.option("--full", is_flag=True, help="Also fit pairwise interactions and baselines, as a default study does.")
 def study(rows: tuple[int, ...], full: bool) -> None:
     """Print the CPU time and peak memory of a private study with three fitting rounds, at each size."""
@@ -135,10 +147,10 @@ def study(rows: tuple[int, ...], full: bool) -> None:
         with TemporaryDirectory() as folder:
             write_sites(Path(folder), size)
             totals.append(0.0)
-            for name, words in _COMMANDS.items():
+            for name, arguments in _COMMANDS.items():
                 if not full:
-                    words += _SHORTER.get(name, "")
-                cost = measure_command(Path(folder), words)
+                    arguments += _TIME_SAVING_OPTIONS.get(name, "")
+                cost = measure_command(Path(folder), arguments)
                 totals[-1] += cost.seconds
                 click.echo(f"{size:>11,} rows  {name:<8}{cost.seconds:7.1f} CPU s{cost.megabytes:6.0f} MB")
         click.echo(f"{size:>11,} rows  {'all':<8}{totals[-1]:7.1f} CPU s, {totals[-1] / totals[0]:.1f} × the first")
@@ -151,15 +163,17 @@ def workers(rows: int) -> None:
     with TemporaryDirectory() as name:
         folder = Path(name)
         write_sites(folder, rows)
-        measure_command(folder, _COMMANDS["new"] + _SHORTER["new"])
+        measure_command(folder, _COMMANDS["new"] + _TIME_SAVING_OPTIONS["new"])
         settings = read_federation(folder / "study" / "federation.toml")
-        one, first_digest = time_client(folder, settings, workers=1)
-        two, second_digest = time_client(folder, settings, workers=2)
+        serial_seconds, first_digest = time_client(folder, settings, workers=1)
+        parallel_seconds, second_digest = time_client(folder, settings, workers=2)
     if first_digest != second_digest:
         raise click.ClickException("the sums of one and of two workers differ")
     click.echo(f"{'seconds':<12}{'1 worker':>10}{'2 workers':>11}{'ratio':>7}")
     steps = ("start", "blocks", f"{settings.total_rounds} rounds", "all")
-    for step, serial, parallel in zip(steps, [*one, sum(one)], [*two, sum(two)], strict=True):
+    for step, serial, parallel in zip(
+        steps, [*serial_seconds, sum(serial_seconds)], [*parallel_seconds, sum(parallel_seconds)], strict=True
+    ):
         click.echo(f"{step:<12}{serial:10.1f}{parallel:11.1f}{parallel / serial:7.2f}")
 
 

@@ -82,7 +82,7 @@ SKEWED_DEVELOPMENT = {
     "rainfall": glm("modeldata::Chicago", 2, "percip ~ WhiteSox_Home Blackhawks_Home", **numbers(0, 0.15)),
     "trainees' earnings": glm("wooldridge::jtrain3", 3, "trre74 ~ black unem74 unem78 re74", **numbers(0, 40)),
 }
-"""The models that were looked at while version 3 was written."""
+"""The models that were used to develop and tune version 3 of the private regression."""
 
 SKEWED_HELD_OUT = {
     "hourly earnings, interaction": glm(
@@ -127,4 +127,4 @@ SKEWED_HELD_OUT = {
         "wooldridge::twoyear", 2, "jc ~ female subvlg phsrank", interactions=["female:phsrank"], **numbers(0, 4)
     ),
 }
-"""The models that no part of the method was chosen on: outcomes with a skewness above 2, and arbitrary inputs."""
+"""The test models, which had no influence on the method. They have arbitrary inputs, and a skewness above 2."""

@@ -1,7 +1,7 @@
 """`python -m benchmarks.tables.trees [ROWS ...]`: the clients' CPU time for boosted trees, beside pooled scikit-learn.
 
-Both use one thread, and fit as many trees on generated rows with 20 numeric and 10 categorical columns. "Warm" clients
-keep their parsed rows. "Cold" ones read their CSV file in every round, like a function that always starts cold.
+Both use one thread, and fit the same number of trees on generated rows with 20 numeric and 10 categorical columns.
+"Warm" clients keep their parsed rows. "Cold" clients read their CSV file in every round, as after a cold start.
 """
 
 import argparse
@@ -46,16 +46,16 @@ def measure(files: list[Path]) -> tuple[float, float, float]:
     table = propose(files, "target", "trees", "").table
     start = time.process_time()
     splits = [read_split(file, table) for file in files]
-    reading = time.process_time() - start
+    read_seconds = time.process_time() - start
 
     rows = join_columns([split.training for split in splits])
     learner = TreesKind.make_learner(StudyParameters(table, TreesKind.default_rounds, len(rows), 0.0))
     state = learner.initial_state()
-    summing = 0.0
+    sum_seconds = 0.0
     for round_, planned in enumerate(learner.plan):
         start = time.process_time()
         total = sum((learner.row_sum(round_, state, split) for split in splits), np.zeros(planned.size))
-        summing += time.process_time() - start
+        sum_seconds += time.process_time() - start
         state = learner.advance(round_, state, Total(total, 0.0))
 
     inputs = np.column_stack([rows.values[name] for name in table.features])
@@ -65,7 +65,7 @@ def measure(files: list[Path]) -> tuple[float, float, float]:
     )
     start = time.process_time()
     peer.fit(inputs, rows.values[table.target])
-    return summing, reading * len(learner.plan), time.process_time() - start
+    return sum_seconds, read_seconds * len(learner.plan), time.process_time() - start
 
 
 def main() -> None:

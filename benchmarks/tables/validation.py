@@ -3,9 +3,10 @@
     python -m benchmarks.tables.validation FOLDER[:TARGET[:TIME]] … --runs 40 --json OUT
 
 A folder holds one `site-*.csv` per client. The target is the last column unless it is named, and with TIME it marks
-the events of a survival study, whose horizon is the median time. The predictions are those of scikit-learn's boosting
-on the other half of the rows. Each site adds its full noise, and the exact figures are those of scikit-learn and
-statsmodels. Without noise, the intervals of 500 resampled rows are to contain the figures of the whole table.
+the events of a survival study, whose horizon is the median time. Each half of the rows is predicted by scikit-learn's
+boosting, trained on the other half. Each site adds its full noise. scikit-learn and statsmodels give the exact figures.
+
+The intervals without noise are checked too: for a sample of 500 rows, they should contain the whole table's figures.
 """
 
 import math
@@ -37,7 +38,9 @@ from fedbucket.protocol.sums import Total
 from fedbucket.tables.rows.columns import Columns, Split, join_columns
 
 ALL = "all"
-_MIN_INTERVALS = 20  # a table with fewer intervals of a kind cannot be named as the worst
+_MIN_INTERVALS = 20  # a table needs this many intervals for a figure to be reported as that figure's worst table
+_SAMPLE_ROWS = 500
+_RANDOM_EFFECTS_RUNS = 2000
 
 
 def make_table(is_class: bool, **section: Any) -> Table:
@@ -98,7 +101,7 @@ def compute_risk(table: Table, rows: Columns) -> float:
 
 
 def judge_calibration(table: Table, findings: Findings, rows: Columns) -> Iterator[bool | None]:
-    """Yield for each group of a calibration curve whether its interval contains the risk of these rows in it."""
+    """For each bin of a calibration curve, yield whether its interval contains the exact risk of the bin's rows."""
     predictions = rows.values["p"]
     for group in findings.calibration:
         is_below = (predictions < group.predicted_below) | (group.predicted_below == 1)
@@ -108,42 +111,59 @@ def judge_calibration(table: Table, findings: Findings, rows: Columns) -> Iterat
 
 def compute_exact(table: Table, rows: Columns) -> dict[str, float]:
     """Return the figures of these rows by scikit-learn and statsmodels."""
-    y = rows.values["y"]
-    p = rows.values["p"]
+    targets = rows.values["y"]
+    predictions = rows.values["p"]
     section = table.validation
     assert section is not None
     if section.horizon is not None:
         risk = compute_risk(table, rows)
-        return {"observed_risk": risk, "predicted_risk": p.mean(), "observed_over_expected": risk / p.mean()}
+        return {
+            "observed_risk": risk,
+            "predicted_risk": predictions.mean(),
+            "observed_over_expected": risk / predictions.mean(),
+        }
     if not table.classes:
-        errors = {"mae": metrics.mean_absolute_error(y, p), "rmse": metrics.root_mean_squared_error(y, p)}
-        return {"r2": metrics.r2_score(y, p), "mean_error": (p - y).mean(), **errors}
-    exact = {"brier": np.square(p - y).mean(), "observed_over_expected": y.sum() / p.sum()}
-    if 0 < y.sum() < len(y):
-        exact["auc"] = metrics.roc_auc_score(y, p)
+        errors = {
+            "mae": metrics.mean_absolute_error(targets, predictions),
+            "rmse": metrics.root_mean_squared_error(targets, predictions),
+        }
+        return {"r2": metrics.r2_score(targets, predictions), "mean_error": (predictions - targets).mean(), **errors}
+    exact = {
+        "brier": np.square(predictions - targets).mean(),
+        "observed_over_expected": targets.sum() / predictions.sum(),
+    }
+    if 0 < targets.sum() < len(targets):
+        exact["auc"] = metrics.roc_auc_score(targets, predictions)
         for threshold in section.thresholds:
-            exact[f"sensitivity_at_{threshold:g}"] = metrics.recall_score(y, p >= threshold)
-            exact[f"specificity_at_{threshold:g}"] = metrics.recall_score(y, p >= threshold, pos_label=0)
+            exact[f"sensitivity_at_{threshold:g}"] = metrics.recall_score(targets, predictions >= threshold)
+            exact[f"specificity_at_{threshold:g}"] = metrics.recall_score(
+                targets, predictions >= threshold, pos_label=0
+            )
     return exact
 
 
 def judge_study(
     table: Table, sites: Mapping[str, Columns], epsilon: float, runs: int
 ) -> Iterator[tuple[str, bool | None]]:
-    """Yield each figure's kind, and whether its interval contains the exact one; None if it is withheld."""
-    sets = {ALL: join_columns(list(sites.values())), **sites}
-    exact = {name: compute_exact(table, rows) for name, rows in sets.items()}
+    """Yield (kind of figure, whether its interval contains the exact value) for `runs` private studies.
+
+    The second value is None if the figure was withheld.
+    """
+    row_sets = {ALL: join_columns(list(sites.values())), **sites}
+    exact = {name: compute_exact(table, rows) for name, rows in row_sets.items()}
     generator = np.random.default_rng(0)
     for _ in range(runs):
         for name, findings in run_study(table, sites, epsilon, generator).items():
             level = "overall" if name == ALL else "by site"
-            yield from ((f"calibration, {level}", covers) for covers in judge_calibration(table, findings, sets[name]))
+            yield from (
+                (f"calibration, {level}", covers) for covers in judge_calibration(table, findings, row_sets[name])
+            )
             for figure, value in exact[name].items():
                 yield f"{_without_threshold(figure)}, {level}", _judge(findings.figures[figure], value)
 
 
 def judge_sampling(table: Table, rows: Columns, size: int, runs: int) -> Iterator[tuple[str, bool | None]]:
-    """Yield each figure's kind, and whether the exact interval of a sample contains the figure of all `rows`."""
+    """Yield (kind of figure, whether a sample's noiseless interval contains the figure's value for all `rows`)."""
     exact = compute_exact(table, rows)
     generator = np.random.default_rng(0)
     if table.validation is not None and table.validation.time:
@@ -157,7 +177,10 @@ def judge_sampling(table: Table, rows: Columns, size: int, runs: int) -> Iterato
 
 
 def cover_random_effects(sites: int, spread: float, runs: int) -> float:
-    """Return how often the summary's interval contains the mean, for errors from 0.05 to 0.3 and this true sd."""
+    """Return how often the random-effects interval contains the true mean.
+
+    The sites' standard errors are between 0.05 and 0.3, and their true effects have the standard deviation `spread`.
+    """
     generator = np.random.default_rng(0)
     covered = 0
     for _ in range(runs):
@@ -229,7 +252,7 @@ def _contains(estimate: Estimate, value: float) -> bool:
 
 
 def _summarize(by_table: Mapping[str, list[bool | None]]) -> dict[str, Any]:
-    """Return a figure's coverage over all tables and in the worst one, and the share that is not withheld."""
+    """Return a figure's coverage over all tables and in the worst table, and the share of released intervals."""
     all_released = []
     coverages = []
     for name, trials in by_table.items():
@@ -258,13 +281,13 @@ def main(folders: tuple[str, ...], runs: int, out: Path | None) -> None:
         for epsilon in (1.0, 4.0):
             for kind, covers in judge_study(table, sites, epsilon, runs):
                 trials[epsilon, kind][Path(folder).name].append(covers)
-        for kind, covers in judge_sampling(table, join_columns(list(sites.values())), 500, runs):
+        for kind, covers in judge_sampling(table, join_columns(list(sites.values())), _SAMPLE_ROWS, runs):
             trials[math.inf, kind][Path(folder).name].append(covers)
     lines = []
     for (epsilon, kind), by_table in sorted(trials.items()):
         lines.append({"ε": f"{epsilon:g}", "figure": kind, **_summarize(by_table)})
     for count in (2, 3, 5, 10):
-        lowest = min(cover_random_effects(count, spread, 2000) for spread in (0.0, 0.2, 0.6))
+        lowest = min(cover_random_effects(count, spread, _RANDOM_EFFECTS_RUNS) for spread in (0.0, 0.2, 0.6))
         lines.append(dict.fromkeys(lines[0]) | {"figure": f"random effects, {count} sites", "coverage": lowest})
     publish(lines, out)
 

@@ -1,6 +1,6 @@
 """Flower's quickstart for PyTorch, federated by fedbucket and by Flower's simulation: `python -m benchmarks.bridge`.
 
-The app is the template of Flower's release 1.23, the last that has it in the package. Its client runs unchanged.
+The app is the template from Flower 1.23, the last release whose package includes it. The app's client runs unchanged.
 """
 
 import json
@@ -22,6 +22,7 @@ from fedbucket.ui.cli import main as fedbucket
 
 _RELEASE = "flwr==1.23.0"
 _TEMPLATES = "flwr/cli/new/templates/app/code"
+# Stand-in modules, and the names that each takes from `flower_quickstart`.
 _STAND_INS = {
     "flwr_datasets/__init__.py": "FederatedDataset",
     "flwr_datasets/partitioner.py": "IidPartitioner",
@@ -88,7 +89,7 @@ def _write(folder: Path, files: dict[str, str]) -> None:
 
 
 def accuracies(folder: Path, cache: Path, rounds: int) -> dict[str, Any]:
-    """Return the accuracy of both models on the same images."""
+    """Train with fedbucket and with Flower, and return each model's accuracy on the same test images."""
     python = flower_simulation_python(cache)
     root = Path(__file__).parents[2]
     write_app(folder, cache)

@@ -1,11 +1,14 @@
-"""Common architectures: whether they train, and their clipped sums and CPU time beside a plain loop.
+"""Check that common architectures train, and compare their clipped gradient sums and CPU time with a plain loop.
 
     pip install --no-deps -r benchmarks/training/architectures/requirements.txt
     python -m benchmarks.training.census [NAME ...] [--runs]
 
-The plain loop takes one backward pass per example, and clips and sums in float64. Sums are compared without random
-draws, and times are the least of three sums of 64 examples in training mode. `--runs` adds two rounds at three sites,
-with the settings of `fedbucket new`, with and without `--epsilon 4`.
+The plain loop takes one backward pass per example, and clips and sums in float64. fedbucket has two ways ("paths") to
+compute the sum: a vectorised path, and a general path that takes one example at a time.
+
+The sums are compared with dropout and other randomness turned off. Each time is the fastest of three sums over 64
+examples in training mode. `--runs` also trains for two rounds at three sites, with the settings of `fedbucket new`,
+with and without `--epsilon 4`.
 """
 
 import logging
@@ -66,7 +69,7 @@ def sum_privately(sums: RowSums) -> Tensor:
 
 
 def sum_generally(sums: RowSums) -> Tensor:
-    """Return the sum as if no shape could be vectorised."""
+    """Return fedbucket's clipped sum, with every example forced onto the general path."""
     with patch.object(PathChooser, "is_vectorised", lambda *_: False):
         return sum_privately(sums)
 
@@ -99,27 +102,30 @@ def compare(name: str) -> dict[str, Any]:
     def bind() -> RowSums:
         return bind_rows(model, task.loss, 1.0, None, *private_rows(task, examples, "cpu", None))
 
-    sum_privately(bind())  # loads kernels
+    sum_privately(bind())  # a warm-up, which loads torch's kernels
     default = bind()
     general = bind()
     ways = (lambda: sum_plainly(task, model, examples), lambda: sum_privately(default), lambda: sum_generally(general))
     seconds = np.array([[measure_seconds(way) for way in ways] for _ in range(_REPEATS)])
-    loop, by_default, one_by_one = seconds.min(axis=0).tolist()
-    first_default = seconds.item(0, 1)  # the first repeat includes the trials that choose a path
+    loop_seconds, default_seconds, general_seconds = seconds.min(axis=0).tolist()
+    first_default_seconds = seconds.item(0, 1)  # the first repeat includes the trials that choose a path
     with without_draws(model):
         expected = sum_plainly(task, model, examples)
         error = max((way(bind()) - expected).norm() / expected.norm() for way in (sum_privately, sum_generally))
     return {
         "path": {0: "vectorised", _ROWS: "general"}.get(default.lazy.singles, "both"),
-        "default": round(by_default / loop, 2),
-        "default, with trials": round(first_default / loop, 2),
-        "general": round(one_by_one / loop, 2),
+        "default": round(default_seconds / loop_seconds, 2),
+        "default, with trials": round(first_default_seconds / loop_seconds, 2),
+        "general": round(general_seconds / loop_seconds, 2),
         "error": float(f"{error:.1e}"),
     }
 
 
 def create_study(folder: Path, examples: int, *options: str) -> Path:
-    """Return the folder of `fedbucket new`, whose three sites have the sources "1" to "3"; the test set is "4"."""
+    """Create a study with `fedbucket new`, and return its folder.
+
+    The three sites' data sources are "1", "2" and "3", and the test set's source is "4".
+    """
     subprocess.run(
         [sys.executable, "-m", "fedbucket", "new", "study", *options], cwd=folder, check=True, capture_output=True
     )

@@ -35,7 +35,7 @@ def collate(texts: list[Tensor]) -> tuple[dict[str, Tensor], Tensor]:
 
 
 def measure(lengths: tuple[int, int], micro_batch: int | None) -> float:
-    """Return the CPU seconds of the second of two clipped sums. The first one also inspects the model."""
+    """Return the CPU seconds of a clipped sum. The second of two sums is timed, as the first inspects the model."""
     random = np.random.default_rng(0)
     texts: Any = [torch.from_numpy(random.integers(1, 999, size)) for size in random.integers(*lengths, _TEXTS)]
     task = task_of({"model": model, "data": lambda *_: texts, "collate": collate}, "")

@@ -1,6 +1,8 @@
 """`python -m benchmarks.training.encoders FILE.npz ...`: the private classifier on stored embeddings, over five seeds.
 
-A file has `rows`, shape (n, width), and `labels`. `--embed FOLDER` writes those of Fashion-MNIST and the opinions.
+A file has the embeddings `rows`, of shape (n, width), and `labels`. `--embed FOLDER` writes such files for
+Fashion-MNIST and for the rated texts of examples/lora_text.
+
 The sums of all sites add up to the sum over all rows, so the result does not depend on how the rows are divided.
 """
 
@@ -28,9 +30,10 @@ from fedbucket.protocol.settings.tables.encoder import ENCODER_FILES
 from fedbucket.tables.rows.columns import Columns, Split
 
 SITES = 5
-TESTED = 1000
+TESTED = 1000  # test rows
 RUNS = 5
-ROWS = 5000
+ROWS = 5000  # the number of images, and of texts, that `--embed` embeds
+# The standard deviation of the noise in each setting. None stands for the pooled baseline.
 NOISES = {
     "ε = 4, secure aggregation": 1 / gaussian_mu(4, 1e-5),
     "ε = 4, each site's noise": math.sqrt(SITES) / gaussian_mu(4, 1e-5),

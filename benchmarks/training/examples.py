@@ -64,7 +64,7 @@ def _row(name: str, command: list[str], seeds: int) -> dict[str, Any]:
 
 
 def _aucs(summaries: list[dict[str, Any]], model: str) -> list[float]:
-    """Return a model's AUC for each seed. For "alone", return that of each client's model."""
+    """Return a model's AUC for each seed. For "alone", return the AUC of every client's local-only model."""
     aucs = []
     for summary in summaries:
         metrics = summary["metrics"][model]

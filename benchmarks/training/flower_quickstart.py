@@ -1,7 +1,7 @@
 """The part of `benchmarks.bridge` that runs in Flower's environment: the data, and the app in Flower's simulation.
 
-The quickstart downloads CIFAR-10 with `flwr_datasets` and `torchvision`. This module replaces the names that it imports
-from those libraries, and gives it scikit-learn's digits in the same shape.
+The quickstart downloads CIFAR-10 with `flwr_datasets` and `torchvision`. This module has stand-ins for the names that
+the quickstart imports from those libraries. They supply scikit-learn's digits, in the shape of CIFAR-10.
 """
 
 import json
@@ -15,13 +15,13 @@ from sklearn.datasets import load_digits
 from torch.utils.data import DataLoader, Dataset
 
 CLIENTS = 5
-TRAINED = 1500  # of the 1,797 images; the rest are the test set
+TRAINED = 1500  # the clients have this many of the 1,797 images; the rest are the test set
 CONFIG = {"local-epochs": 2, "lr": 0.001}
 Transform = Callable[[Any], Any]
 
 
 def images() -> tuple[NDArray[np.float32], NDArray[np.int64]]:
-    """Return images of shape (n, 3, 32, 32) from 0 to 1, and their classes, in an order that is always the same."""
+    """Return images of shape (n, 3, 32, 32) with values from 0 to 1, and their classes, in a fixed shuffled order."""
     pixels, classes = load_digits(return_X_y=True)
     order = np.random.default_rng(0).permutation(len(classes))
     large = np.kron(pixels[order].reshape(-1, 8, 8), np.ones((4, 4))) / 16  # each pixel becomes 4 × 4 pixels
@@ -29,7 +29,7 @@ def images() -> tuple[NDArray[np.float32], NDArray[np.int64]]:
 
 
 class Rows(Dataset[dict[str, Any]]):
-    """Some images, as the library `datasets` gives them."""
+    """A slice of the images, with the interface of a Hugging Face data set."""
 
     def __init__(self, selection: slice, transform: Transform = lambda batch: batch) -> None:
         pixels, classes = images()
@@ -53,7 +53,7 @@ class Rows(Dataset[dict[str, Any]]):
 
 
 class Split(NamedTuple):
-    """Parts of a client's images."""
+    """The training and test parts of a client's images."""
 
     parts: Mapping[str, slice]
 
@@ -80,7 +80,7 @@ class FederatedDataset:
 
 
 def Compose(steps: list[Transform]) -> Transform:  # noqa: N802 - torchvision's name, like the two below
-    """Return all steps as one."""
+    """Return a transform that applies the steps in order."""
 
     def composed(image: Any) -> Any:
         for step in steps:
@@ -126,14 +126,16 @@ def main() -> None:
 
     @server.main()  # type: ignore[untyped-decorator]
     def serve(grid: Grid, context: Context) -> None:
-        first = ArrayRecord({name: torch.from_numpy(array) for name, array in run.weights(0).items()})
+        initial_arrays = ArrayRecord({name: torch.from_numpy(array) for name, array in run.weights(0).items()})
         strategy = FedAvg(
             fraction_train=1.0, fraction_evaluate=0.0, min_available_nodes=CLIENTS, min_train_nodes=CLIENTS
         )
         config = ConfigRecord({"lr": CONFIG["lr"]})
-        last = strategy.start(grid=grid, initial_arrays=first, train_config=config, num_rounds=len(run.rounds))
+        final_result = strategy.start(
+            grid=grid, initial_arrays=initial_arrays, train_config=config, num_rounds=len(run.rounds)
+        )
         model = Net()
-        model.load_state_dict(last.arrays.to_torch_state_dict())
+        model.load_state_dict(final_result.arrays.to_torch_state_dict())
         _, accuracies["flower"] = test(model, test_loader, "cpu")
 
     run_simulation(server, client, CLIENTS, backend_config={"client_resources": {"num_cpus": 1, "num_gpus": 0.0}})

@@ -26,11 +26,11 @@ from fedbucket.learners.neural.tensor_digests import checksum_of, digest_of
 from fedbucket.local.run import run_federation
 from fedbucket.studies.create import new_federation
 
-_SMALL_MIB = 32  # the size of one tensor, and of the base that the growth is measured from
+_SMALL_MIB = 32  # the size of one frozen tensor; growth is measured against a base of one such tensor
 
 
 class Model(nn.Module):
-    """A head on a base whose first row scales the inputs."""
+    """A linear head, and a frozen base of `mib` MiB. Only eight values of the base are used, to scale the inputs."""
 
     def __init__(self, mib: int) -> None:
         super().__init__()
@@ -63,15 +63,15 @@ def train(system: str, mib: int) -> None:
 
 
 def time_checks(mib: int) -> dict[str, float]:
-    """Return the CPU seconds of a round's digest, and of its two checksums."""
+    """Return the CPU seconds of checking the frozen weights in a round, which takes one digest and two checksums."""
     base = list_frozen(Model(mib))
     start = time.process_time()
     digest_of(base)
-    hashed = time.process_time()
+    digest_end = time.process_time()
     for _ in range(2):
         for tensor in base.values():
             checksum_of(tensor)
-    return {"digest": round(hashed - start, 2), "checksums": round(time.process_time() - hashed, 2)}
+    return {"digest": round(digest_end - start, 2), "checksums": round(time.process_time() - digest_end, 2)}
 
 
 @click.command()

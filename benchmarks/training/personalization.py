@@ -1,8 +1,8 @@
 """Personalised models beside the federated and local-only ones: `python -m benchmarks.personalization RUN…`.
 
-Each RUN is the folder of a finished run with baselines. Runs of one federation are averaged. "own" is the mean over
-clients on their own held-out rows, and "test" the mean over their models on the common test set. A client counts only
-where all three models have the metric.
+Each RUN is the folder of a finished run with baselines. Runs of one federation are averaged. "own" scores each client's
+models on that client's held-out rows, and "test" scores them on the common test set. Both are means over the clients.
+A client is left out unless all three of its models have the metric.
 """
 
 from collections import defaultdict
@@ -24,11 +24,11 @@ def list_scores(comparison: Comparison, metric: str, on_test_set: bool) -> dict[
     """Return, by client, the metric of each of `_MODELS`."""
     scores = {}
     for client, personalized in comparison.personalized.items():
-        rows = "" if on_test_set else client  # the key of the rows that were scored
+        rows_key = "" if on_test_set else client  # a comparison stores the test set's scores under ""
         values = []
         for model in (comparison.alone[client], comparison.federated, personalized):
-            if rows in model and metric in model[rows].metrics:
-                values.append(model[rows].metrics[metric])
+            if rows_key in model and metric in model[rows_key].metrics:
+                values.append(model[rows_key].metrics[metric])
         if len(values) == len(_MODELS):
             scores[client] = values
     return scores

@@ -1,6 +1,6 @@
 """A private round under torchrun, with one rank and with two: `python -m benchmarks.training.ranks`.
 
-It needs two idle cores. Each rank has one thread. The time is that of the job's second round, from its own log: it
+It needs two idle cores. Each rank has one thread. The job's second round is timed, by the job's own log. That time
 includes loading, digests, noise, the ledger and the upload, but not imports or the calibration of the noise.
 """
 
@@ -82,16 +82,17 @@ def time_job(folder: Path, client: str, ranks: int) -> tuple[float, float]:
     command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}", "--local-addr=127.0.0.1"]
     command += ["--rdzv-backend=c10d", "--rdzv-conf=store_type=file", "-m", "fedbucket", "client", "job"]
     parent = rounds.Parent(open_store((folder / "parent").as_uri()), open_store, time_limit=0)
-    sweeps = []
+    sweep_seconds = []
     start = time.monotonic()
     with subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True) as job:
         for entry in map(json.loads, job.stdout or ()):
             if entry.get("outcome") == "done":
-                sweeps.append(entry["seconds"])
-                rounds.sweep(parent, f"timer:{len(sweeps)}")
+                sweep_seconds.append(entry["seconds"])
+                rounds.sweep(parent, f"timer:{len(sweep_seconds)}")
     if job.returncode:
         raise click.ClickException(f"the job with {ranks} ranks failed; see the messages above")
-    return max(sweeps[1:]), time.monotonic() - start
+    # The first sweep trains the first round. Of the later sweeps, the longest trains the second round.
+    return max(sweep_seconds[1:]), time.monotonic() - start
 
 
 @click.command()

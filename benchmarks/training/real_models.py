@@ -1,15 +1,19 @@
-"""Whole federations of real models: here, in Flower's and pfl-research's simulations, and in a plain PyTorch loop.
+"""Whole federations of real models in fedbucket, in Flower's and pfl-research's simulations, and in a plain loop.
 
     python -m benchmarks.real_models --quick --json OUT
     python -m benchmarks.real_models --task resnet-11m --system fedbucket --system limit
     python -m benchmarks.real_models --task clients-1000 --system fedbucket-simulate --json OUT
 
-Every system runs in a process of its own, in turn; medians are reported. "limit" is the faster of the plain loop in one
-process and in two, each with one thread, as fedbucket's workers have. All evaluate each global model on the same test
-rows; nobody trains a baseline. Flower and pfl-research live in environments of their own under --cache, which borrow
-this one's torch; one that cannot be installed is skipped with a message. `fedbucket-simulate` is `fedbucket run
---simulate`.
-`lora` needs transformers and peft here (`fedbucket new --template lora-text` says how).
+The systems take turns, each in a separate process, and medians are reported. Every system evaluates each global model
+on the same test rows, and trains no baseline.
+
+- "limit" is a plain PyTorch loop in one or in two processes, whichever is faster. Like a fedbucket worker, each process
+  has one thread.
+- "fedbucket-simulate" is `fedbucket run --simulate`.
+- Flower and pfl-research are installed under --cache, with the same build of torch. A system that cannot be installed
+  is skipped with a message.
+
+The task `lora` needs transformers and peft. `fedbucket new --template lora-text` prints how to install them.
 """
 
 import ctypes
@@ -67,12 +71,13 @@ def fedbucket(name: str, folder: Path, options: Sequence[str] = ()) -> dict[str,
     _, usage = _measure_command([*command, *options, "--no-baselines", "--out", str(folder / "run")])
     summary = json.loads((folder / "run/summary.json").read_text())
     lines = [json.loads(line) for line in (folder / "run/rounds.jsonl").read_text().splitlines()]
-    ends = []
+    round_ends = []
     for line in lines:
-        ends.append(max(end for kind, _, _, end, *_ in line["spans"] if kind == "aggregate"))
+        round_ends.append(max(end for kind, _, _, end, *_ in line["spans"] if kind == "aggregate"))
     update = next((folder / "run/buckets/parent" / name / "updates").rglob("*.safetensors"), None)
-    return usage | {  # the usage of the command alone: this process has imported torch to write the data
-        "round_s": statistics.median(np.diff(ends)),
+    # Report only the command's usage. This process's usage would include importing torch to write the data.
+    return usage | {
+        "round_s": statistics.median(np.diff(round_ends)),
         "accuracy": summary["federated_accuracy"],
         "left_mb": sum(file.stat().st_size for file in (folder / "run").rglob("*") if file.is_file()) / 1e6,
         "update_mb": update.stat().st_size / 1e6 if update else None,
@@ -102,7 +107,7 @@ def plain(name: str, processes: int) -> dict[str, Any]:
     """Run the same trainings in a loop, on `processes` processes."""
     training = TRAININGS[name]
     weights = begin(name)
-    ends = [time.perf_counter()]
+    round_ends = [time.perf_counter()]
     accuracy = 0.0
     with ProcessPoolExecutor(processes, get_context("spawn"), torch.set_num_threads, (1,)) as pool:
         map_clients = pool.map if processes > 1 else map
@@ -110,8 +115,8 @@ def plain(name: str, processes: int) -> dict[str, Any]:
             train_client = partial(trained, name, weights=weights)
             weights = _average(list(map_clients(train_client, range(training.clients))))
             accuracy = accuracy_of(name, weights)
-            ends.append(time.perf_counter())
-    return {"round_s": statistics.median(np.diff(ends[1:])), "accuracy": accuracy}
+            round_ends.append(time.perf_counter())
+    return {"round_s": statistics.median(np.diff(round_ends[1:])), "accuracy": accuracy}
 
 
 def _average(updates: list[Weights]) -> Weights:
@@ -186,20 +191,20 @@ def _measure_command(command: Sequence[str], monitors_memory: bool = True) -> tu
 
 
 def _become_subreaper() -> None:
-    """Become the parent of all processes that outlive the one which started them, so that `os.wait` counts them."""
+    """Adopt all orphaned descendants, so that this process can wait for them and count their CPU time."""
     if ctypes.CDLL(None).prctl(_SUBREAPER, 1, 0, 0, 0):
         raise OSError("prctl: expected Linux")
 
 
 def measure(name: str, system: str, cache_folder: Path) -> dict[str, Any]:
-    """Return the row of one run, in a process of its own."""
+    """Run a task once with `system`, in a new process, and return its time, memory and accuracy."""
     if system in _PEERS:
         python = _PEERS[system](cache_folder)
         script = [f"benchmarks.training.{system}_simulation"]
     else:
         python = Path(sys.executable)
         script = ["benchmarks.training.real_models", "--worker", system]
-    monitors_memory = not system.startswith("fedbucket")  # that worker monitors its command itself
+    monitors_memory = not system.startswith("fedbucket")  # fedbucket's worker measures its own command's memory
     output, usage = _measure_command([str(python), "-W", "ignore", "-m", *script, "--task", name], monitors_memory)
     json_line = next(line for line in output.splitlines() if '"round_s"' in line)
     figures: dict[str, Any] = json.loads(json_line)
@@ -239,7 +244,7 @@ def _compare_systems(name: str, systems: list[str], repeats: int, cache_folder: 
     workers = []
     for system in systems:
         if system == "limit":
-            workers += ["1", "2"]
+            workers += ["1", "2"]  # the plain loop in one process and in two
         elif name != "lora" or system not in _PEERS:
             workers.append(system)
     runs: dict[str, list[dict[str, Any]]] = {worker: [] for worker in workers}

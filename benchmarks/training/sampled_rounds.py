@@ -1,4 +1,4 @@
-"""What sampled rounds save and cost: the clients' CPU time and the accuracy on Fashion-MNIST. Prints JSON.
+"""The clients' CPU time and the accuracy on Fashion-MNIST, when each round uses a sample of the rows. Prints JSON.
 
     python -m benchmarks.sampled_rounds --examples 50000 --sites 5 --runs 3
 
@@ -35,7 +35,7 @@ def read_rows(split: str, count: int) -> Rows:
 
     images, labels = read_fashion(split, count)
     halved = torch.nn.functional.avg_pool2d(torch.from_numpy(images.astype(np.float32)).unsqueeze(1), 2)
-    return (halved / 255 - 0.3) / 0.3, torch.from_numpy(labels)
+    return (halved / 255 - fashion_task.PIXEL_MEAN) / fashion_task.PIXEL_SD, torch.from_numpy(labels)
 
 
 def start_study(file: Path, bucket: str) -> list[Connection]:
@@ -73,8 +73,8 @@ def measure(folder: Path, sites: dict[str, Rows], test: Rows, share: float, seed
     return (model(images).argmax(dim=1) == labels).float().mean().item(), seconds
 
 
-def _run_command(*words: str) -> None:
-    result = CliRunner().invoke(fedbucket_command, words, catch_exceptions=False)
+def _run_command(*arguments: str) -> None:
+    result = CliRunner().invoke(fedbucket_command, arguments, catch_exceptions=False)
     if result.exit_code:
         raise click.ClickException(result.output)
 
