@@ -19,7 +19,8 @@ from tests.support.settings import client_settings
 from tests.support.stores.buckets import contents
 
 ROUND = 2
-ENTRIES_PER_ROUND = 3
+OPENING_ENTRIES = 1  # a ledger starts with one entry that opens it
+ENTRIES_PER_ROUND = 3  # the charge, the digest of the release, and the unmasked cohort
 
 
 @pytest.fixture
@@ -29,9 +30,10 @@ def federation():
     return federation
 
 
-def charge_elsewhere(federation, multiplier):
+def charge_elsewhere(federation, noise_multiplier):
+    """Charge another study to alder's ledger, whatever the budget, and return the digest of the new entry."""
     budget = client_settings("alder", federation.settings).budget.model_copy(update={"epsilon": 1e9})
-    spending = Spending("meadow", "e" * 64, 0, "test", (GaussianRelease(multiplier),))
+    spending = Spending("meadow", "e" * 64, 0, "test", (GaussianRelease(noise_multiplier),))
     return Ledger(federation.states["alder"], "data").charge(budget, spending)
 
 
@@ -46,8 +48,9 @@ def remove_an_entry(federation):
 
 
 def truncate(federation):
+    """Remove all entries after round 0 from alder's ledger."""
     state = federation.states["alder"]
-    for info in list(state.list(keys.LEDGERS))[1 + ENTRIES_PER_ROUND :]:
+    for info in list(state.list(keys.LEDGERS))[OPENING_ENTRIES + ENTRIES_PER_ROUND :]:
         state.remove(info.key)
 
 
@@ -59,9 +62,9 @@ def restore_a_backup(federation):
 
 
 def lose_the_charge_of_another_process(federation):
-    """The ledger is again exactly what the warm instance remembers."""
+    """Add another study's release, and remove its charge, so that the ledger matches the warm instance's cache."""
     state = federation.states["alder"]
-    charge = charge_elsewhere(federation, 1000.0)
+    charge = charge_elsewhere(federation, noise_multiplier=1000.0)  # a negligible cost
     state.create(str(keys.Release("meadow", 0)), layout.dump(FIRST, {ENTRY: charge}))
     state.remove(list(state.list(keys.LEDGERS))[-1].key)
 
@@ -105,7 +108,7 @@ def test_a_backup_that_is_restored_during_training_is_detected(federation):
 
 
 def test_budget_that_another_process_spent_is_counted(federation):
-    charge_elsewhere(federation, 0.01)
+    charge_elsewhere(federation, noise_multiplier=0.01)  # exhausts the budget
     assert rounds.train(federation.client("alder"), "orchard", ROUND).withdrawn
 
 
@@ -134,7 +137,9 @@ def test_only_new_entries_are_verified(federation, monkeypatch):
 
     monkeypatch.setattr(Chain, "add", add_and_note)
     rounds.train(federation.client("alder"), "orchard", ROUND)
-    assert verified == [7, 8]
+    charge_number = OPENING_ENTRIES + ROUND * ENTRIES_PER_ROUND
+    release_number = charge_number + 1
+    assert verified == [charge_number, release_number]
 
 
 def test_rollback_after_the_charge_leaves_no_gap(federation):
@@ -147,4 +152,4 @@ def test_rollback_after_the_charge_leaves_no_gap(federation):
     with pytest.raises(LedgerError):
         rounds.train(replace(client, normals=restore_and_draw, known_entries=client.entries), "orchard", ROUND)
     assert not exists(federation.parent_bucket, str(keys.Answer("orchard", "alder", ROUND)))
-    assert Ledger(federation.states["alder"], "data").chain().length == 1 + ENTRIES_PER_ROUND
+    assert Ledger(federation.states["alder"], "data").chain().length == OPENING_ENTRIES + ENTRIES_PER_ROUND

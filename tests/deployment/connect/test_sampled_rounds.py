@@ -1,4 +1,4 @@
-"""Rounds on a secret Poisson sample: their step, their noise, and their accounting beside dp-accounting."""
+"""Rounds on a secret Poisson sample: their step, their noise, and their ε, which is compared with dp-accounting's."""
 
 import json
 import math
@@ -35,7 +35,7 @@ def test_step_sums_a_fresh_sample_over_its_expected_size(tmp_path, call):
     assert len(set(is_sampled.sum(axis=1))) > 1
 
 
-def test_warning_counts_unusable_examples_out_of_the_sample(tmp_path, caplog):
+def test_warning_reports_the_sample_size(tmp_path, caplog):
     inputs, targets = draw_rows(300)
     inputs[100:] = np.nan
     compute_step(start(tmp_path, *SAMPLED), "train", (inputs, targets))
@@ -51,12 +51,13 @@ def test_masked_total_has_the_calibrated_noise(tmp_path):
     rows = np.zeros((10, 10_000), np.float32), np.zeros((10, 1), np.float32)
     federation.answer_round(lambda client, round_: answer(round_, "submit_gradients", rows))
     excess_noise = math.sqrt(3 / 2)  # any two of the three sites add all of the noise
-    expected = federation.settings.privacy.noise_multiplier * excess_noise / (0.25 * 600)
+    total_examples = sum(EXAMPLES.values())
+    expected = federation.settings.privacy.noise_multiplier * excess_noise / (0.25 * total_examples)
     assert federation.model(1)["weight"].std() == pytest.approx(expected, rel=0.03)
-    assert largest_sum(federation.settings, list(EXAMPLES.values()), 1) > 600 / 0.25
+    assert largest_sum(federation.settings, list(EXAMPLES.values()), 1) > total_examples / 0.25
 
 
-def test_ledger_has_both_epsilons_in_the_released_format(tmp_path):
+def test_ledger_records_both_epsilons(tmp_path):
     federation = start(tmp_path, *SAMPLED)
     for _ in range(2):
         federation.answer_round(lambda client, round_: answer(round_, "submit_gradients", draw_rows(100)))
@@ -66,6 +67,8 @@ def test_ledger_has_both_epsilons_in_the_released_format(tmp_path):
     assert 3.98 < ledger["epsilon_spent"] <= 4
     unmasked = oracle_epsilon([], [(0.25, multiplier / math.sqrt(2), 2)])
     assert ledger["epsilon_spent_if_masks_fail"] == pytest.approx(unmasked, rel=1e-3)
+
+    # Earlier versions of fedbucket read this entry, so its format must not change.
     (event,) = json.loads((tmp_path / "north/ledger/data/000001.json").read_text())["events"]
     assert event == {"kind": "sampled-steps", "sampling_probability": 0.25, "noise_multiplier": multiplier, "steps": 1}
 
@@ -149,7 +152,7 @@ def test_only_add_or_remove_is_sampled(tmp_path):
         read_federation(tmp_path / "loop/federation.toml", {"privacy.adjacency": "replace-one"})
 
 
-def test_task_runs_with_other_rounds(tmp_path):
+def test_rounds_can_be_overridden(tmp_path):
     run_successfully("new", tmp_path / "task", "--epsilon", 4, *SAMPLED)
     file = tmp_path / "task/federation.toml"
     summary = read_json("run", file, "--rounds", 20, "--simulate", "--no-baselines", "--out", tmp_path / "run")

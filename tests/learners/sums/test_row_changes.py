@@ -1,4 +1,4 @@
-"""A table that is refreshed during the fit gets a warning, and noise or an absence does not."""
+"""A result warns if a table changed during the fit. Neither noise nor an absent site triggers that warning."""
 
 import numpy as np
 import pytest
@@ -16,14 +16,23 @@ from tests.support.data.tables import PATIENTS, PRIVACY, TableFederation, patien
 from tests.support.federations.sum_rounds import NO_PRIVACY, run_with_absences
 
 MODELS = {"additive": {}, "glm": {"model": "glm", "glm": {"family": "binomial", "version": 2}}}
+ORIGINAL_ROWS = 1000  # the size of each site's table at the start
+TRIALS = 300
+NOISE_SD = 5.0
 
 
 def list_codes(*arguments, **options):
     return [notice.code for notice in run_study(*arguments, **options).notices]
 
 
-def run_study(folder, model, privacy, rows=1000, at=-2, absent="", masked=False):
-    """Return a study's result. At the fitting round `at`, site a gets `rows` and `absent` misses it."""
+def run_study(folder, model, privacy, rows=ORIGINAL_ROWS, at=-2, absent="", masked=False):
+    """Run a study during which site a's table is replaced, and return the result.
+
+    Args:
+        rows: the number of rows in the new table.
+        at: the round in which the table is replaced, as an index into the fitting rounds.
+        absent: the name of a site that sends nothing in that round, if any.
+    """
     table = schema(PATIENTS, method=2, **MODELS[model])
     quorum = 3 if masked else 2
     settings = table_settings(rounds=8, quorum=quorum, masked=masked, table=table, privacy=privacy)
@@ -45,22 +54,27 @@ def run_study(folder, model, privacy, rows=1000, at=-2, absent="", masked=False)
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize(
     ("privacy", "rows", "at", "masked"),
-    [(NO_PRIVACY, 1000, 1, True), (NO_PRIVACY, 900, -1, False), (PRIVACY, 1000, 4, True), (PRIVACY, 2000, 4, False)],
+    [
+        (NO_PRIVACY, ORIGINAL_ROWS, 1, True),
+        (NO_PRIVACY, 900, -1, False),
+        (PRIVACY, ORIGINAL_ROWS, 4, True),
+        (PRIVACY, 2000, 4, False),
+    ],
 )
 def test_a_result_warns_once_if_a_table_changed_its_size(tmp_path, model, privacy, rows, at, masked):
     codes = list_codes(tmp_path, model, privacy, rows, at, masked=masked)
-    assert codes.count("changed-rows") == (0 if rows == 1000 else 1)
+    assert codes.count("changed-rows") == (0 if rows == ORIGINAL_ROWS else 1)
 
 
 @pytest.mark.lengthy
 def test_failed_fit_mentions_a_late_refresh(tmp_path):
-    result = run_study(tmp_path, "glm", NO_PRIVACY, 900, at=-1)
+    result = run_study(tmp_path, "glm", NO_PRIVACY, rows=900, at=-1)
     assert any("If a table changed in the last rounds" in warning for warning in result.warnings)
 
 
 @pytest.mark.lengthy
 def test_one_more_row_shows_in_an_exact_fit(tmp_path):
-    assert "changed-rows" in list_codes(tmp_path, "glm", NO_PRIVACY, 1001, at=1)
+    assert "changed-rows" in list_codes(tmp_path, "glm", NO_PRIVACY, rows=ORIGINAL_ROWS + 1, at=1)
 
 
 @pytest.mark.lengthy
@@ -84,22 +98,23 @@ def test_a_result_opens_without_the_earlier_models(tmp_path):
     assert results["row_flow"]["rows_changed"] is None
 
 
-@pytest.mark.parametrize(("shift", "alarms"), [(0, 0), (6, 300)])
-def test_shift_is_detected_and_noise_is_not(shift, alarms):
+@pytest.mark.parametrize(("shift_in_sds", "alarms"), [(0, 0), (6, TRIALS)])
+def test_shift_is_detected_and_noise_is_not(shift_in_sds, alarms):
     learner = learner_of(table_settings(rounds=12, table=schema(PATIENTS, method=2)))
-    fits = [index for index, planned in enumerate(learner.plan) if planned.kind == "fit"]
-    compared = list_compared_models(learner.plan, len(learner.plan))
+    fit_rounds = [index for index, planned in enumerate(learner.plan) if planned.kind == "fit"]
+    last_unchanged_round = fit_rounds[5]
+    compared_models = list_compared_models(learner.plan, len(learner.plan))
     random = np.random.default_rng(0)
     alarm_count = 0
-    initial = learner.initial_state()
-    for _ in range(300):
-        states = {fits[0]: initial}
-        for round_ in fits:
+    initial_state = learner.initial_state()
+    for _ in range(TRIALS):
+        states = {fit_rounds[0]: initial_state}
+        for round_ in fit_rounds:
             counts = random.standard_normal(len(FATES))
-            if round_ > fits[5]:
-                counts[-1] += shift
-            states[round_ + 1] = learner.step(round_, states[round_], Total(5 * counts, 5.0))
-        final_state = states[fits[-1] + 1]
-        if any(counts_differ(states[model], final_state) for model in compared):
+            if round_ > last_unchanged_round:
+                counts[-1] += shift_in_sds
+            states[round_ + 1] = learner.step(round_, states[round_], Total(NOISE_SD * counts, NOISE_SD))
+        final_state = states[fit_rounds[-1] + 1]
+        if any(counts_differ(states[model], final_state) for model in compared_models):
             alarm_count += 1
     assert alarm_count == alarms

@@ -24,6 +24,12 @@ from tests.support.settings import PRIVATE, federation_settings
 TEN = [f"client-{number}" for number in range(10)]
 EXAMPLE = PRIVATE | {"unit": "example", "epsilon": 1.0}
 UNIFORM = {"name": "fedavg", "weights": "uniform"}
+LOW_ORDER_OR_NON_CANONICAL_KEYS = (
+    "0" * 64,
+    "01" + "0" * 62,
+    "e0eb7a7c3b41b8ae1656e3faf19fc46ada098deb9c32b1fd866205165f49b800",
+    "f" * 64,
+)
 
 
 @pytest.mark.parametrize(
@@ -36,20 +42,22 @@ def test_number_of_honest_noise_shares(clients: int, quorum: int, colluding: int
 
 
 def smallest_readable_sum(clients: int, quorum: int, colluding: int, t: int) -> int:
-    """Return the fewest honest clients in a sum that a parent can read, over all ways to show clients other cohorts.
+    """Return the fewest honest clients in any sum that a dishonest parent can read, if the threshold is `t`.
 
-    Each honest client answers once, for a cohort that lacks at most K − q clients. The sum over A can be read only if
-    t − f of the honest answers count each of A present, and t − f count each other honest client absent.
+    The parent may show each honest client a different cohort, which lacks at most `clients - quorum` clients. Each
+    honest client answers once. The sum over a set of honest clients can be read only if `t - colluding` honest answers
+    count each client of that set as present, and as many count each other honest client as absent.
     """
     honest = range(clients - colluding)
-    needed = t - colluding
-    lacking = [set(absent) for size in range(clients - quorum + 1) for absent in combinations(honest, size)]
+    votes_needed = t - colluding
+    possible_absentees = [set(absent) for size in range(clients - quorum + 1) for absent in combinations(honest, size)]
     fewest = len(honest)
-    for views in combinations_with_replacement(lacking, len(honest)):
-        absences = [sum(client in absent for absent in views) for client in honest]
-        inside = [len(honest) - count for count in absences if count < needed]
-        if inside and min(inside) >= needed:
-            fewest = min(fewest, len(inside))
+    for views in combinations_with_replacement(possible_absentees, len(honest)):
+        absence_votes = [sum(client in absent for absent in views) for client in honest]
+        # A client stays in the sum if too few answers count it as absent.
+        presence_votes = [len(honest) - count for count in absence_votes if count < votes_needed]
+        if presence_votes and min(presence_votes) >= votes_needed:
+            fewest = min(fewest, len(presence_votes))
     return fewest
 
 
@@ -83,12 +91,14 @@ def test_sum_that_could_overflow_gets_64_bit_words() -> None:
 
 
 def test_lattice_out_of_range_is_refused() -> None:
-    fits = fixed_point_of(masked_settings(privacy=EXAMPLE)).exponent
-    finer = masked_settings(privacy=EXAMPLE, secure_aggregation={"colluding": 1, "lattice": fits - 2})
-    assert fixed_point_of(finer).exponent == fits - 2
-    for unfit in (fits + 1, -60, -2000):
-        settings = masked_settings(privacy=EXAMPLE, secure_aggregation={"colluding": 1, "lattice": unfit})
-        with pytest.raises(SettingsError, match=rf"lattice: expected from -\d+ to {fits}, got {unfit}"):
+    default_exponent = fixed_point_of(masked_settings(privacy=EXAMPLE)).exponent
+    finer = masked_settings(privacy=EXAMPLE, secure_aggregation={"colluding": 1, "lattice": default_exponent - 2})
+    assert fixed_point_of(finer).exponent == default_exponent - 2
+    for invalid_exponent in (default_exponent + 1, -60, -2000):
+        settings = masked_settings(privacy=EXAMPLE, secure_aggregation={"colluding": 1, "lattice": invalid_exponent})
+        with pytest.raises(
+            SettingsError, match=rf"lattice: expected from -\d+ to {default_exponent}, got {invalid_exponent}"
+        ):
             mechanism_of(settings, "alder")
 
 
@@ -131,12 +141,7 @@ def test_each_client_needs_a_valid_distinct_key() -> None:
         )
     with pytest.raises(SettingsError, match="which is missing"):
         federation_settings(FIVE, quorum=4, client=entries)
-    for weak in (
-        "0" * 64,
-        "01" + "0" * 62,
-        "e0eb7a7c3b41b8ae1656e3faf19fc46ada098deb9c32b1fd866205165f49b800",
-        "f" * 64,
-    ):
+    for weak in LOW_ORDER_OR_NON_CANONICAL_KEYS:
         with pytest.raises(SettingsError, match="fedbucket keygen"):
             federation_settings(
                 FIVE, quorum=4, secure_aggregation={}, client=[entries[0] | {"key": f"x25519:{weak}"}, *entries[1:]]
@@ -149,7 +154,7 @@ def test_settings_with_keys_round_trip() -> None:
 
 
 def test_the_bound_on_a_sum_holds_for_the_worst_honest_clients() -> None:
-    """All clients differ by the largest update that clipping leaves, in one direction, and each adds its noise."""
+    """Every client sends the largest update that clipping allows, all in the same direction, and adds its noise."""
     settings = masked_settings(privacy=PRIVATE, strategy=UNIFORM)
     generator = np.random.default_rng(0)
     elements = 500
@@ -160,7 +165,8 @@ def test_the_bound_on_a_sum_holds_for_the_worst_honest_clients() -> None:
         total[0] += 5 * PRIVATE["clip_norm"]
         norms.append(np.linalg.norm(total))
     assert max(norms) < bound < 1.7 * np.mean(norms)
-    assert fixed_point_of(settings).step * 2**31 > 100 * bound / np.sqrt(elements), "random words lie far outside"
+    # A sum whose masks did not cancel is spread over the whole range of a word, and must far exceed the bound.
+    assert fixed_point_of(settings).step * 2**31 > 100 * bound / np.sqrt(elements)
 
 
 def test_without_noise_no_sum_is_refused() -> None:

@@ -27,7 +27,8 @@ from fedbucket.learners.results.study import Answer
 
 
 def first_category(table):
-    return next((name, each) for name, each in table.features.items() if isinstance(each, Category))
+    """Return the name and the declaration of the table's first categorical feature."""
+    return next((name, column) for name, column in table.features.items() if isinstance(column, Category))
 
 
 @dataclass(frozen=True)
@@ -36,25 +37,33 @@ class Frequencies:
     counts: np.ndarray
 
     def outputs(self, rows):
-        counts = np.maximum(self.counts, 0)[rows[first_category(self.table)[0]]] + self.table.means.smoothing
+        name, _ = first_category(self.table)
+        counts_by_level = np.maximum(self.counts, 0)  # noise can make a count negative
+        counts = counts_by_level[rows[name]] + self.table.means.smoothing
         return counts / counts.sum(axis=1, keepdims=True)
 
 
 class CountingLearner(SumLearner):
     @cached_property
     def shape(self):
-        return len(first_category(self.study.table)[1].levels) + 1, len(self.study.table.classes)
+        _, category = first_category(self.study.table)
+        level_count = len(category.levels) + 1  # one more for values that are not among the levels
+        return level_count, len(self.study.table.classes)
 
     @cached_property
     def plan(self):
-        return (SumRound(FIT, int(np.prod(self.shape)), 1 / self.study.rounds),) * self.study.rounds
+        cell_count = int(np.prod(self.shape))
+        budget_share = 1 / self.study.rounds
+        return (SumRound(FIT, cell_count, budget_share),) * self.study.rounds
 
     def initial_state(self):
         return {"model.counts": np.zeros(self.shape), FITTED_ROUNDS: np.zeros(1)}
 
     def sum_rows(self, round_, state, rows):
         table = self.study.table
-        cells = rows.values[first_category(table)[0]] * self.shape[1] + rows.values[table.target]
+        name, _ = first_category(table)
+        _, class_count = self.shape
+        cells = rows.values[name] * class_count + rows.values[table.target]
         return np.bincount(cells, rows.weights, self.plan[round_].size)
 
     def step(self, round_, state, total):
@@ -74,19 +83,25 @@ class MeansKind(SumKind):
         return Frequencies(table, state["model.counts"])
 
     def read_results(self, store, round_):
-        counts, levels = self.read_model(store, round_).predictor.counts, first_category(self.table)[1].levels
-        rows = tuple((level, *row) for level, row in zip(levels, counts.tolist()))
+        _, category = first_category(self.table)
+        counts = self.read_model(store, round_).predictor.counts
+        rows = tuple((level, *class_counts) for level, class_counts in zip(category.levels, counts.tolist()))
         table = ResultTable(name="counts", title="Rows by level", columns=("level", *self.table.classes), rows=rows)
         return {"tables": [table.model_dump(mode="json")]}
 
     def present(self, fields):
-        result, tables = super().present(fields), tables_in(fields)
+        result = super().present(fields)
+        tables = tables_in(fields)
         if not tables:  # as in a review, which asks only for the title
             return result
-        rows = tables[0].rows
-        dots = DotPlot("First class", Axis("Rows"), ("rows",), tuple((row[0], (Mark(row[1]),)) for row in rows))
-        answer = Answer("The first class is most frequent at ", max(rows, key=lambda row: row[1])[0], ".")
-        return replace(result, answer=answer, exhibits=(*result.exhibits, Figure("first", "Rows of a class", (dots,))))
+
+        first_class_counts = {level: count for level, count, *_ in tables[0].rows}
+        marks = tuple((level, (Mark(count),)) for level, count in first_class_counts.items())
+        dots = DotPlot("First class", Axis("Rows"), ("rows",), marks)
+        figure = Figure("first", "Rows of a class", (dots,))
+        top_level = max(first_class_counts, key=first_class_counts.get)
+        answer = Answer("The first class is most frequent at ", top_level, ".")
+        return replace(result, answer=answer, exhibits=(*result.exhibits, figure))
 '''
 
 PROPOSAL = '''"""The request for class frequencies."""
@@ -121,13 +136,18 @@ from pathlib import Path
 from fedbucket.protocol.settings import read_federation
 from tests.support.studies.member_folders import TABLE, MemberFolders, read_json, run, text
 
-def succeed(*words):
-    result = run(*words)
-    assert result.exit_code == 0, (words, result.output, result.exception)
+def succeed(*arguments):
+    result = run(*arguments)
+    assert result.exit_code == 0, (arguments, result.output, result.exception)
     return result.stdout
 
+rows = []
+for number in range(400):
+    ward = "east" if number % 2 else "west"
+    is_ill = ward == "east" or number % 10 == 0
+    outcome = "ill" if is_ill else "well"
+    rows.append(f"{ward},{number % 7},{outcome}")
 for site in "ab":
-    rows = (f"{'east' if n % 2 else 'west'},{n % 7},{'ill' if (n % 2) ^ (n % 10 == 0) else 'well'}" for n in range(400))
     Path(f"{site}.csv").write_text("ward,days,outcome\\n" + "\\n".join(rows))
 succeed("new", "toy", "--from", "a.csv", "b.csv", "--model", "means", "--smoothing", "1000")
 succeed("check", "toy/clients/a.toml")
@@ -193,8 +213,10 @@ def test_new_model_needs_one_folder_and_two_edits(tmp_path):
     assert local["setting"] == 1000
     assert "--smoothing: expected greater than 0" in local["invalid"]
     assert "--smoothing needs --model means" in local["misplaced"]
-    most_certain = max(float(line.split(",")[1]) for line in local["predicted"].splitlines()[1:])
-    assert most_certain < 0.7  # without the smoothing it is near 1: no row in the east is well
+    probabilities = [float(line.split(",")[1]) for line in local["predicted"].splitlines()[1:]]
+    # Without the smoothing, some probabilities would be near 0 or 1, because no row in the east is well.
+    assert min(probabilities) > 0.3
+    assert max(probabilities) < 0.7
     assert min(local["scores"][model]["auc"] for model in ("federated", "alone", "pooled")) > 0.8
     assert local["scores"]["constant"]["auc"] == 0.5
     assert [line.split(",")[0] for line in local["predicted"].splitlines()[1:3]] == ["well", "ill"]

@@ -24,9 +24,15 @@ def test_the_silent_member_is_named_with_the_real_wait(step, awaited):
     assert report.blocking == Blocking(awaited, ["cedar"], 3 * DAY, 14 * DAY)
     assert report.parent_due is None
     assert "of cedar: for 3 days so far, and at most 14 days" in status_table(report)
-    assert ("only once there is a quorum" in status_table(report)) == (awaited == "update")
-    consortium.clock.advance(12 * DAY)
-    assert status(consortium, settings).parent_due == DAY
+    mentions_quorum = "only once there is a quorum" in status_table(report)
+    if awaited == "update":
+        assert mentions_quorum
+    else:
+        assert not mentions_quorum
+
+    consortium.clock.advance(12 * DAY)  # 15 days in all: the parent should have ended the wait a day ago
+    seconds_overdue = status(consortium, settings).parent_due
+    assert seconds_overdue == DAY
 
 
 def test_undecided_members_are_named():

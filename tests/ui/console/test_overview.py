@@ -24,14 +24,22 @@ def folders(tmp_path_factory):
     return folders
 
 
+def read_study_rows(response):
+    """Return an overview's text after "Answer", which is the last heading of the table of studies."""
+    _, _, rows = text(response).partition("Answer")
+    return rows
+
+
 @pytest.mark.parametrize("party", ["alder", "birch", "coordinator"])
 def test_overview_lists_the_newest_study_first(folders, party):
     visitor = Visitor(folders.bucket.url if party == "coordinator" else folders.file(party))
-    page = text(visitor.overview()).partition("Answer")[2]
-    assert re.findall(r"grove\.([\w-]+) [CNP]", page)[:4] == ["a-new", "exact", "c-next", "b-old"]
+    page = read_study_rows(visitor.overview())
+    # A study's name is followed by its kind, or by the warning that it has no DP.
+    study_names = re.findall(r"grove\.([\w-]+) (?:Count|Prediction|No differential privacy)", page)
+    assert study_names[:4] == ["a-new", "exact", "c-next", "b-old"]
     row = r"Exactly\? grove.exact No differential privacy Count (rows.csv )?\d+ \w+ \d{4} Finished 800 rows"
     assert re.search(row, page)
-    by_purpose = text(visitor.browser.get(f"{visitor.guard.prefix}/?sort=purpose")).partition("Answer")[2]
+    by_purpose = read_study_rows(visitor.browser.get(f"{visitor.guard.prefix}/?sort=purpose"))
     assert by_purpose.startswith(" And again?")
 
 
