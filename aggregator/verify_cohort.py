@@ -1,7 +1,7 @@
-"""Verify that a round followed its settings: which updates were accepted, their weights, and when it closed.
+"""Verify that a round followed its settings: which updates were accepted, their weights, and the quorum.
 
-Every decision is recomputed from what the clients sent. A bucket does not show when a receipt became visible, so a
-parent that closes a round as if an answer had not arrived yet is not detected.
+These decisions are recomputed from what the clients sent. The time at which the round closed is not verified. So a
+parent is not detected if it closes a round before its deadline, or records a client that answered in time as absent.
 """
 
 from collections.abc import Iterator
@@ -64,7 +64,8 @@ def _recompute_cohort(
 ) -> Cohort | None:
     if cohort.stopped:
         return discard(settings, cohort.round, asked, receipts, cohort.frozen_by, abandoned=bool(cohort.abandoned))
-    return close(settings, cohort.round, asked, receipts, settings.longest_wait, cohort.frozen_by)
+    # A cohort does not record when its round closed, so assume that every deadline had passed.
+    return close(settings, cohort.round, asked, receipts, age=settings.longest_wait, frozen_by=cohort.frozen_by)
 
 
 def find_ending_discrepancy(store: Store, settings: FederationSettings) -> str | None:
