@@ -34,7 +34,10 @@ class SumMechanism(Mechanism):
     planned: SumRound
 
     def check(self, dimension: int, largest: float = math.inf) -> None:
-        """Raise ValueError if the release is impossible. Its size comes from the plan, not from the model."""
+        """Raise ValueError if the largest allowed sum does not fit the noise's lattice.
+
+        Both arguments are ignored: they describe a model's weights, and this mechanism releases a sum.
+        """
         check_fits_lattice(longest_sum(self.entry.examples), self._process.debiased_sd)
 
     def release(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
@@ -52,6 +55,10 @@ class SumMechanism(Mechanism):
         return noised, statement
 
     def release_share(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
+        """Return the sum with this client's share of the noise, ready to be masked, and its privacy statement.
+
+        Unlike a difference of weights, a sum is not multiplied by n_k, because the parent needs the plain total.
+        """
         noised, statement = self.release(difference, normals)
         sharing_fields = {"noises": self.event.shared_by, "epsilon_if_masks_fail": epsilon_if_masks_fail(self.settings)}
         return noised, statement | sharing_fields
