@@ -48,9 +48,10 @@ def refuse_ledger_change(member: Member, draft: Draft, index: LedgerIndex) -> No
         is_same_table = use.table == draft.table or is_same_source(member.folder, use.source, table.data)
         if is_same_table or is_copy or is_moved:
             raise LedgerError(
-                f"the table {use.table!r} ({use.source}) has answered {use.federation}, so these data keep the ledger "
-                f"{use.ledger!r}: {table.dataset!r} would forget what they have spent. Leave out --new-ledger and "
-                "--dataset. For further studies, raise that ledger's budget. Nothing was changed"
+                f"the study {use.federation} has used the table {use.table!r} ({use.source}), so these data must stay "
+                f"on the ledger {use.ledger!r}. The ledger {table.dataset!r} has no record of that study. Leave out "
+                f"--new-ledger and --dataset. For further studies, raise the budget of {use.ledger!r}. "
+                "Nothing was changed"
             )
 
 
@@ -72,5 +73,6 @@ def _list_uses(member: Member) -> Iterator[_Use]:
             bound = find_bound_table(member, name)
         if bound is not None:
             yield _Use(name, bound.name, bound.source, bound.ledger)
-        elif ledger in list_unit_ledgers(client.dataset):  # agreements and early approvals know only the default table
+        elif ledger in list_unit_ledgers(client.dataset):
+            # Agreements, and approvals from older versions, record no table. They used the default table.
             yield _Use(name, DEFAULT_TABLE, client.data, ledger)

@@ -172,11 +172,11 @@ def test_a_used_table_keeps_its_ledger_under_any_name(alone, privacy):
     alone.step(2)
     before = alone.client.read_text()
     fresh = ("--new-ledger", "--budget", 4)
-    assert "has answered grove.first" in text(alone.offer("births", *fresh))
+    assert "grove.first has used the table" in text(alone.offer("births", *fresh))
     shutil.copy(births, copy)
-    assert "has answered grove.first" in text(alone.offer("copy", "--data", copy, *fresh))
+    assert "grove.first has used the table" in text(alone.offer("copy", "--data", copy, *fresh))
     births.unlink()
-    assert "has answered grove.first" in text(alone.offer("moved", "--data", copy, *fresh))
+    assert "grove.first has used the table" in text(alone.offer("moved", "--data", copy, *fresh))
     assert alone.client.read_text() == before
     assert alone.offer("other", "--data", other, *fresh).exit_code == 0
 

@@ -154,9 +154,8 @@ def _offer(
 
 def _retract(member: Member, draft: Draft, consortium: str, label: str, yes: bool) -> Draft:
     offering.require_offered(member, consortium, label)
-    confirm(
-        f"Retract {label!r} from {consortium}? Approved studies get nothing from it.", "--yes", yes, is_interactive()
-    )
+    question = f"Retract {label!r} from {consortium}? Studies that you have approved can then no longer use this table."
+    confirm(question, "--yes", yes, is_interactive())
     return offering.retract_offer(member, draft, consortium, label)
 
 

@@ -58,7 +58,10 @@ def command(sql: Path, out: str | None) -> None:
             echo_notice(Notice("writable-database", problem))
         keyword = query.find_row_limit()
         if keyword:
-            problem = f"{keyword} lets one person decide whether another is in the table, which ε does not cover"
+            problem = (
+                f"with {keyword}, adding one person's row can push another person's row out of the table, "
+                "which ε does not cover"
+            )
             echo_notice(Notice("dependent-rows", problem))
 
         with _show_progress() as on_rows:
@@ -72,8 +75,8 @@ def command(sql: Path, out: str | None) -> None:
             echo_notice(Notice("no-usable-rows", "the query returned no rows, so the table is empty"))
         if earlier_digest not in (None, query.sha256):
             detail = (
-                "Only studies that were approved on this query get anything from the table: "
-                "`fedbucket studies client.toml` names the others"
+                "Studies that were approved with another query can no longer use this table. "
+                "List them with `fedbucket studies client.toml`"
             )
             echo_notice(Notice("table-changed", "the query has changed", detail))
 
@@ -81,14 +84,25 @@ def command(sql: Path, out: str | None) -> None:
 def _choose_target(sql: Path, out: str | None) -> str:
     if out is None:
         return str(sql.with_suffix(_SUFFIX))
-    if "://" in out and in_bucket(f"{out}/name") is None:
+    is_url = "://" in out
+    if is_url and not _is_cloud_url(out):
         raise click.BadParameter("expected a path, or a gs://, az:// or s3:// URL", param_hint="--out")
     if out.lower().endswith(_SUFFIX) and not Path(out).is_dir():
         return out
-    is_bucket = "://" in out and in_bucket(out) is None and split(out) is not None
+    is_bucket = is_url and _is_bucket_root(out)
     if out.endswith("/") or is_bucket or Path(out).is_dir():
         return f"{out.rstrip('/')}/{sql.stem}{_SUFFIX}"
     raise click.BadParameter(f"expected a name that ends in {_SUFFIX}, or a folder that ends in /", param_hint="--out")
+
+
+def _is_cloud_url(url: str) -> bool:
+    """Return whether a URL names a cloud bucket, or anything in one."""
+    return in_bucket(f"{url}/name") is not None  # `in_bucket` needs an object's name after the bucket
+
+
+def _is_bucket_root(url: str) -> bool:
+    """Return whether a cloud URL is valid, and has no path after the bucket."""
+    return in_bucket(url) is None and split(url) is not None
 
 
 def _ask_for_database() -> "Database":
