@@ -180,7 +180,7 @@ def test_follow_up_study_adds_a_client(tmp_path: Path):
     first = PrivateFederation(federation_settings(("alder", "birch"), rounds=2, privacy=PRIVATE))
     first.run()
     second = start_follow_up(first, federation_settings(rounds=2, privacy=PRIVATE, name="orchard-2"), tmp_path)
-    second.granted(2 * EPSILON, "alder", "birch")
+    second.set_budget(2 * EPSILON, "alder", "birch")
     second.run()
     assert [second.summary(round_).averaged for round_ in range(2)] == [CLIENTS] * 2
     assert {client: spent(second, client)[0] for client in CLIENTS} == {"alder": 4, "birch": 4, "cedar": 2}
@@ -228,7 +228,7 @@ def test_exhausted_budget_withdraws_a_client_until_raised():
     settings = federation_settings(rounds=15, privacy=PRIVATE)
     plan = mechanism_of(settings, "birch")
     federation = PrivateFederation(settings)
-    federation.granted(gaussian_epsilon(12**0.5 / plan.event.noise_multiplier, DELTA) * 1.0001, "birch")
+    federation.set_budget(gaussian_epsilon(12**0.5 / plan.event.noise_multiplier, DELTA) * 1.0001, "birch")
     federation.start().run_rounds(14)
     withdrawn = [federation.summary(round_).withdrawn for round_ in range(14)]
     assert withdrawn == [()] * 12 + [("birch",)] * 2
@@ -236,7 +236,7 @@ def test_exhausted_budget_withdraws_a_client_until_raised():
         12,
         pytest.approx(private.gaussian_epsilon([plan.event.noise_multiplier] * 12)),
     )
-    federation.granted(EPSILON, "birch")
+    federation.set_budget(EPSILON, "birch")
     federation.run()
     assert federation.summary(14).averaged == CLIENTS
     assert federation.ending().reason == "rounds"
@@ -250,7 +250,7 @@ def test_extension_continues_the_model_and_the_ledger(tmp_path: Path):
     final_weights = layout.load(first.models[-1])
     initial_weights = layout.load(second.models[0])
     assert all((final_weights[name] == initial_weights[name]).all() for name in final_weights)
-    second.granted(2 * EPSILON, *CLIENTS)
+    second.set_budget(2 * EPSILON, *CLIENTS)
     second.run()
     assert [second.summary(round_).averaged for round_ in range(10)] == [CLIENTS] * 10
     multipliers = [noise(first, round_) for round_ in range(3)]

@@ -95,7 +95,7 @@ def spent(federation: PrivateFederation, client: str = "alder") -> float:
 def test_extra_rounds_are_refused_despite_spare_budget(mechanism: str):
     """The parent never marks the run as finished, and keeps opening rounds."""
     federation = PrivateFederation(agreed_settings(mechanism, rounds=2)).opened()
-    federation.granted(GENEROUS_BUDGET)
+    federation.set_budget(GENEROUS_BUDGET)
     for round_ in range(2):
         publish(federation, round_)
         federation.train(round_=round_)
@@ -111,7 +111,7 @@ def test_extra_rounds_are_refused_despite_spare_budget(mechanism: str):
 
 def test_reordered_rounds_cost_only_the_agreed_epsilon():
     federation = PrivateFederation(agreed_settings("client", rounds=5)).opened()
-    federation.granted(GENEROUS_BUDGET)
+    federation.set_budget(GENEROUS_BUDGET)
     for round_ in [3, 0, 4, 1, 4, 2, 5, 0, 9]:  # out of order, with repeats, and past the last round
         for info in list(federation.parent_bucket.list("orchard/public/models/")):
             federation.parent_bucket.remove(info.key)
@@ -170,11 +170,11 @@ def test_repeatedly_aborted_training_releases_nothing(mechanism: str):
 
 def test_deleted_withdrawal_is_sent_again():
     federation = PrivateFederation(agreed_settings("client")).opened()
-    federation.granted(0.01)
+    federation.set_budget(0.01)
     federation.train()
     (withdrawn,) = federation.uploads()
     federation.parent_bucket.remove(withdrawn)
-    federation.granted(GENEROUS_BUDGET)
+    federation.set_budget(GENEROUS_BUDGET)
     federation.train()
     assert federation.uploads().keys() == {withdrawn}
 

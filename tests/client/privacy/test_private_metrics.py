@@ -52,7 +52,7 @@ def with_metrics(rounds: int = 2) -> FederationSettings:
 
 
 def with_correct_count(federation: PrivateFederation, correct: int) -> PrivateFederation:
-    federation.learning(Learned({"layer.bias": np.zeros(3)}, correct=correct))
+    federation.stub_training(Learned({"layer.bias": np.zeros(3)}, correct=correct))
     return federation
 
 
@@ -241,7 +241,7 @@ def test_unshared_metrics_are_not_computed(tmp_path: Path, mechanism: str):
 
 def test_open_metrics_are_sent_if_both_sides_agree():
     federation = PrivateFederation(agreed_settings("example", metrics={"share": "open"})).opened()
-    federation.learning(Learned({"layer.bias": np.zeros(3)}, metrics={"accuracy": 0.775}))
+    federation.stub_training(Learned({"layer.bias": np.zeros(3)}, metrics={"accuracy": 0.775}))
     federation.train()
     assert json.loads(federation.update()[1]["metrics"]) == {"accuracy": 0.775}
     assert outcome(federation, "alder") == (None, "accepted")
@@ -261,7 +261,7 @@ def test_open_metrics_need_the_clients_consent():
 
 def test_parent_rejects_unagreed_metrics():
     federation = PrivateFederation(agreed_settings("example")).opened()
-    federation.learning(Learned({"layer.bias": np.zeros(3)}, metrics={"accuracy": 0.775}))
+    federation.stub_training(Learned({"layer.bias": np.zeros(3)}, metrics={"accuracy": 0.775}))
     federation.train()
     assert outcome(federation, "alder") == ("metadata", "rejected")
 

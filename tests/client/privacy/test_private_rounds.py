@@ -141,7 +141,7 @@ def assert_nothing_unpaid(federation: PrivateFederation) -> None:
 def test_withdrawal_survives_a_crash_at_any_call():
     def prepare() -> Scene:
         scene = by_ticket("example")
-        scene.federation.granted(0.5)
+        scene.federation.set_budget(0.5)
         return scene
 
     for scene, plan in crashes(prepare):
@@ -167,11 +167,11 @@ def test_ledger_composes_different_mechanisms():
     scene = by_ticket("dp-sgd")
     z = mechanism_of(scene.federation.settings, "alder").event.noise_multiplier
     truth = oracle_epsilon([50.0], [(0.5, z, 2)])
-    scene.federation.granted(truth * 0.999)
+    scene.federation.set_budget(truth * 0.999)
     scene.act()
     assert scene.federation.uploads().keys() == {UPDATE_WITHDRAWN}
     scene = by_ticket("dp-sgd")
-    scene.federation.granted(truth * 1.001)
+    scene.federation.set_budget(truth * 1.001)
     scene.act()
     assert scene.federation.uploads().keys() == {UPDATE}
 
@@ -218,7 +218,7 @@ def test_round_reads_each_ledger_entry_once():
     budget = federation.client("alder").settings.budget
     for round_ in range(40):
         ledger.charge(budget, Spending("meadow", "e" * 64, round_, "test", (GaussianRelease(1000.0),)))
-    federation.granted(1.1 * EPSILON)
+    federation.set_budget(1.1 * EPSILON)
     federation.watch = lambda store: CrashingStore(store, log)
     federation.train()
     assert federation.charges()[-1] == ("orchard", 0)
@@ -280,7 +280,7 @@ class CorruptingStore(WatchedStore):
 @pytest.mark.parametrize("epsilon", [9.0, 0.5], ids=["released", "withdrawn"])
 def test_upload_is_read_back_from_private_state(epsilon: float):
     federation = PrivateFederation(agreed_settings("example")).opened()
-    federation.granted(epsilon)
+    federation.set_budget(epsilon)
     client = federation.client("alder")
     client_rounds.train(replace(client, state=CorruptingStore(client.state)), "orchard", 0)
     if epsilon > EPSILON:
@@ -302,7 +302,7 @@ def test_retry_reuses_the_charge_with_fresh_noise():
     assert plan.crashed
     paid = federation.charges()
     assert paid[-1] == ("orchard", 0)
-    federation.granted(0.1)  # a paid round is not rechecked against the budget
+    federation.set_budget(0.1)  # a paid round is not rechecked against the budget
     scene.retry()
     assert federation.charges() == paid
     assert federation.learners["alder"].calls == [0, 0]
@@ -347,7 +347,7 @@ def test_two_federations_cannot_spend_the_same_budget():
         federations = prepare()
         turns = Turns()
         for federation in federations:
-            federation.granted(EPSILON)  # each asks for all of it
+            federation.set_budget(EPSILON)  # each asks for all of it
             federation.watch = turns.watch
         turns.run([federation.train for federation in federations], Random(seed).choice)
         assert turns.errors == [None, None]
@@ -362,7 +362,7 @@ def test_two_federations_cannot_spend_the_same_budget():
 def test_client_that_cannot_pay_withdraws(caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.ERROR, "fedbucket.client.release")
     federation = PrivateFederation(agreed_settings("example", quorum=1))
-    federation.granted(2.0)
+    federation.set_budget(2.0)
     federation.run()
     assert federation.learners["alder"].calls == []
     assert answers(federation.states["alder"]).keys() == {f"{LEDGER}000000.json"} | {
@@ -385,7 +385,7 @@ def test_client_takes_part_until_its_budget_is_spent():
     settings = agreed_settings("example", rounds=3, quorum=1)
     z = mechanism_of(settings, "alder").event.noise_multiplier
     federation = PrivateFederation(settings)
-    federation.granted(gaussian_epsilon([z, z]) * 1.0001)
+    federation.set_budget(gaussian_epsilon([z, z]) * 1.0001)
     federation.run(duplicates=True)
     assert federation.charges() == [("orchard", 0), ("orchard", 1)]
     assert [federation.summary(round_).withdrawn for round_ in range(3)] == [(), (), ("alder",)]
@@ -394,9 +394,9 @@ def test_client_takes_part_until_its_budget_is_spent():
 
 def test_raising_the_budget_does_not_undo_a_withdrawal():
     federation = PrivateFederation(agreed_settings("example")).opened()
-    federation.granted(0.5)
+    federation.set_budget(0.5)
     federation.train()
-    federation.granted(50.0)
+    federation.set_budget(50.0)
     federation.train()
     federation.parent_bucket = Bucket(federation.clock)  # the parent's copy was lost, and with it the answer
     federation.start()

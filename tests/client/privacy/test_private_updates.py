@@ -74,7 +74,7 @@ def wide_federation(unit: str, learned: Mapping[str, Any], **privacy: Any) -> Pr
     settings = federation_settings(PAIR, rounds=30, quorum=2, privacy=MECHANISMS[unit] | privacy)
     federation = PrivateFederation(settings)
     parent_rounds.start(federation.parent_bucket, settings, model_file(settings, 0, WIDE))
-    federation.learning(Learned({name: np.asarray(array, np.float64) for name, array in learned.items()}))
+    federation.stub_training(Learned({name: np.asarray(array, np.float64) for name, array in learned.items()}))
     return federation
 
 
@@ -199,7 +199,7 @@ def test_noise_is_drawn_once_per_uploaded_weight():
 
 def test_dp_sgd_update_is_not_noised_again():
     federation = PrivateFederation(agreed_settings("dp-sgd")).opened()
-    federation.learning(Learned({"layer.bias": np.array([1.0, 2.0, 3.0])}))
+    federation.stub_training(Learned({"layer.bias": np.array([1.0, 2.0, 3.0])}))
     federation.train()
     assert federation.drawn == []
     assert federation.update()[0]["layer.bias"] == pytest.approx(FIRST["layer.bias"] + [1.0, 2.0, 3.0])
@@ -208,7 +208,7 @@ def test_dp_sgd_update_is_not_noised_again():
 @every_mechanism
 def test_only_trained_floating_tensors_change(mechanism: str):
     federation = PrivateFederation(agreed_settings(mechanism)).opened()
-    federation.learning(Learned({"layer.bias": np.array([0.1, 0.2, 0.3])}))
+    federation.stub_training(Learned({"layer.bias": np.array([0.1, 0.2, 0.3])}))
     federation.train()
     weights = federation.update()[0]
     assert weights.keys() == {"layer.bias", "layer.weight"}

@@ -28,7 +28,7 @@ class Site:
         caplog.set_level(logging.INFO)
         self.caplog = caplog
         self.federation = PrivateFederation(agreed_settings("example", rounds=8, **sections)).opened()
-        self.federation.granted(100.0)
+        self.federation.set_budget(100.0)
         self.federation.offline = {"alder"}
         self.state = self.federation.states["alder"]
         self.requests = []

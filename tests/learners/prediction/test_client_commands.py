@@ -1,6 +1,7 @@
 """What a client gets from a finished federation: `client run`, `client evaluate`, `predict client.toml`."""
 
 import json
+import re
 import shutil
 
 import pytest
@@ -79,10 +80,16 @@ def test_client_evaluate_agrees_with_the_local_run(trained, tmp_path):
         assert evaluation[model]["metrics"] == pytest.approx(expected["metrics"][model])
 
 
+def replace_settings_digest(client, digest):
+    """Pin another digest in a client.toml."""
+    client.write_text(re.sub(r'settings_sha256 = "\w+"', f'settings_sha256 = "{digest}"', client.read_text()))
+
+
 def test_predict_takes_a_client_file_and_checks_its_pin(trained, tmp_path, awkward):
+    """`awkward` is a CSV file with missing, unknown, unreadable and extreme cells."""
     client = deploy(trained(), tmp_path)
     assert run_predict(client, awkward) == run_predict(trained(), awkward)
-    client.write_text(client.read_text()[:-66] + "0" * 64 + '"')
+    replace_settings_digest(client, "0" * 64)
     assert "settings_sha256" in cli("predict", client, awkward, status=1).stderr
 
 
@@ -92,7 +99,7 @@ def test_client_run_reports_missing_torch(trained, tmp_path):
     study = trained("logistic").parents[1] / "study/federation.toml"
     shutil.rmtree(tmp_path / "parent")
     cli("start", study, "--parent", (tmp_path / "parent").as_uri(), "--task", "table")
-    client.write_text(client.read_text()[:-66] + read_federation(study).sha256 + '"')
+    replace_settings_digest(client, read_federation(study).sha256)
     done = without_torch("client", "run", client)
     assert done.returncode == 1
     assert "fedbucket[client]" in done.stderr

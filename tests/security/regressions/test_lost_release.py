@@ -117,14 +117,14 @@ def test_release_without_its_charge_is_not_uploaded(answered: PrivateFederation)
 
 def test_a_lost_withdrawal_is_made_again_and_costs_nothing() -> None:
     federation = PrivateFederation(agreed_settings("example")).opened()
-    federation.granted(0.5)
+    federation.set_budget(0.5)
     for _ in range(2):
         federation.train()
         federation.states["alder"].remove(WITHDRAWN)
         federation.parent_bucket.remove(str(keys.Answer("orchard", "alder", 0, withdrawn=True)))
     assert [len(digests) for digests in federation.uploads().values()] == [1]
     assert federation.charges() == []
-    federation.granted(50.0)
+    federation.set_budget(50.0)
     federation.train()
     assert federation.charges() == [("orchard", 0)], "with more budget the round is released after all, and paid for"
 

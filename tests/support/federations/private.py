@@ -92,7 +92,7 @@ class PrivateFederation(Federation):
     def train(self, client: str = "alder", round_: int = 0) -> None:
         client_rounds.train(self.client(client), self.settings.name, round_)
 
-    def granted(self, epsilon: float, *clients: str) -> None:
+    def set_budget(self, epsilon: float, *clients: str) -> None:
         """Set the budget of these clients, by default of alder."""
 
         def change(client: Client) -> Client:
@@ -104,7 +104,7 @@ class PrivateFederation(Federation):
 
         self.change = change
 
-    def learning(self, learned: Learned) -> None:
+    def stub_training(self, learned: Learned) -> None:
         """Make every client's training return `learned`."""
         self.change = lambda client: replace(client, learn=lambda *_: learned)
 
@@ -131,10 +131,11 @@ class PrivateFederation(Federation):
 
 def with_history(federation: PrivateFederation) -> PrivateFederation:
     """Add a small charge of another federation to alder's ledger, and raise alder's budget to cover it."""
-    earlier = Spending("meadow", "e" * 64, 0, "test", (GaussianRelease(50.0),))
+    release = GaussianRelease(noise_multiplier=50.0)  # much noise, and so a small ε
+    earlier = Spending(federation="meadow", settings_sha256="e" * 64, round=0, mechanism="test", events=(release,))
     budget = federation.client("alder").settings.budget
     Ledger(federation.states["alder"], "data").charge(budget, earlier)
-    federation.granted(1.1 * EPSILON)
+    federation.set_budget(1.1 * EPSILON)
     return federation
 
 

@@ -9,6 +9,7 @@ from fedbucket.ui.console.guard import Guard
 from tests.support.studies.member_folders import TABLE
 
 STUDY = "grove.first"
+# The [table] section of a study of counts. Method 2 counts all rows, so the section has no rule for holding rows out.
 COUNT = {name: value for name, value in TABLE.items() if name != "holdout"} | {"model": "counts", "method": 2}
 ORIGIN = {"Origin": "http://localhost"}
 
@@ -53,6 +54,7 @@ def finish(folders, **sections):
     settings = folders.start(**sections)
     for entry in folders.entries:
         assert folders.approve(entry.id).exit_code == 0
-    folders.sweep("birch")
+    folders.sweep("birch")  # birch's function must relay its approval to the parent
+    # In each step, the parent opens a round and the members answer. One more closes the last round, and one is spare.
     folders.step(settings.total_rounds + 2)
     return settings

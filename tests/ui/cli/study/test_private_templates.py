@@ -21,6 +21,8 @@ from fedbucket.reports.runs.folder import read_folder
 from fedbucket.ui.cli import main
 from tests.support.neural.tasks import make_task
 
+TEMPLATE_WEIGHT_COUNT = 178  # the default template's layers, 8 → 16 → 2, with their biases
+
 
 def invoke(*words, status=0):
     result = CliRunner().invoke(main, list(map(str, words)))
@@ -89,7 +91,8 @@ def test_image_labels_are_stable_when_a_class_is_absent(tmp_path):
         (tmp_path / "site" / name).mkdir(parents=True)
         image.fromarray(np.full((40, 30), pixels)).save(tmp_path / "site" / name / "scan.PNG")
     inputs, labels = load_task(tmp_path / "own").data(str(tmp_path / "site"), "test").tensors
-    assert labels.tolist() == [1, 3]
+    template_classes = ["disc", "square", "cross", "stripes"]
+    assert labels.tolist() == [template_classes.index("square"), template_classes.index("stripes")]
     assert inputs.mean(dim=(1, 2, 3)).tolist() == pytest.approx([1.0, 0.2])
 
 
@@ -98,13 +101,23 @@ def test_predicted_drift_matches_training_on_pure_noise(private):
     settings = read_federation(private)
     random = np.random.default_rng(0)
     noise = find_step_noise(settings)
+    total_examples = sum(client.examples for client in settings.client)
+    inputs = torch.zeros(1, 50)  # zero inputs give the weights zero gradients, so only the noise moves them
+    targets = torch.zeros(1)
     mean = 0
     for client in settings.client:
-        steps = DpSgd(1.0, noise.multiplier, 0.25, noise.steps, 1.0, client.examples)
-        rows = torch.zeros(1, 50), torch.zeros(1)
+        steps = DpSgd(
+            clip_norm=1.0,
+            noise_multiplier=noise.multiplier,
+            sampling_probability=0.25,
+            steps=noise.steps,
+            learning_rate=1.0,
+            declared_examples=client.examples,
+        )
         model = torch.nn.Linear(50, 40)
         draws = {"normals": random.standard_normal, "uniforms": random.random}
-        mean += dp_sgd(model, lambda out, _: out.sum(), *rows, steps, **draws)["weight"] * client.examples / 450
+        difference = dp_sgd(model, lambda out, _: out.sum(), inputs, targets, steps, **draws)
+        mean += difference["weight"] * client.examples / total_examples
     assert mean.std() == pytest.approx(noise.drift, rel=0.06)
 
 
@@ -112,10 +125,10 @@ def test_predicted_drift_matches_training_on_pure_noise(private):
 @pytest.mark.parametrize(
     ("changes", "weights", "remedy"),
     [
-        ({}, 178, None),
+        ({}, TEMPLATE_WEIGHT_COUNT, None),
         ({}, 10**7, "fewer weights"),
-        ({"train.learning_rate": 40.0}, 178, "learning rate"),
-        ({"privacy.clip_norm": 1000.0, "train.optimizer": "adam"}, 178, "Lower the clip norm"),
+        ({"train.learning_rate": 40.0}, TEMPLATE_WEIGHT_COUNT, "learning rate"),
+        ({"privacy.clip_norm": 1000.0, "train.optimizer": "adam"}, TEMPLATE_WEIGHT_COUNT, "Lower the clip norm"),
     ],
 )
 def test_excessive_noise_is_reported_with_a_remedy(private, changes, weights, remedy):
@@ -140,10 +153,19 @@ def test_calibrate_gives_the_noise_that_the_federation_will_have(private):
 
 
 def test_gradient_norms_are_per_example_and_unclipped():
-    task = make_task(model=print, data=print, loss=lambda output, _: output.sum())
-    rows = [(torch.tensor([[float(size), 0.0]] * (1 + size % 2)), 0) for size in range(5)]
+    def unused(*_):
+        """Stand in for the functions that every task must have."""
+
+    task = make_task(model=unused, data=unused, loss=lambda output, _: output.sum())
+    rows = []
+    expected_norms = []
+    for value, length in [(0.0, 1), (1.0, 2), (2.0, 1), (3.0, 2), (4.0, 1)]:
+        sequence = torch.tensor([[value, 0.0]] * length)
+        rows.append((sequence, 0))
+        # Each position adds the gradient (value, 0) for the weights, and 1 for the bias.
+        expected_norms.append(math.hypot(value, 1) * length)
     norms = measure_gradient_norms(task, torch.nn.Linear(2, 1), rows, 9, "cpu")
-    assert sorted(norms) == pytest.approx(sorted(math.hypot(size, 1) * (1 + size % 2) for size in range(5)))
+    assert sorted(norms) == pytest.approx(sorted(expected_norms))
 
 
 @pytest.mark.parametrize("on_test_set", [True, False])
