@@ -10,6 +10,8 @@ from fedbucket.learners.site import Site
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.errors import TooFewRows
 
+_TEST_SET = ""  # the test set's name among the evaluation sets; the others are named after their sites
+
 
 class OwnScores(Document):
     """The scores of a site's boosted trees and of its better local model, by evaluation set."""
@@ -51,13 +53,13 @@ def score_pooled_boosting(sites: Sequence[Site[Any]], test: str | None) -> dict[
     by_set = {site.id: site.score_predictor(model) for site, model in zip(sites, models, strict=True)}
     if test is not None:
         model_without_site, *_ = fit_pooled_boosting(table, training, knows_site=False)  # the same for every site
-        by_set[""] = sites[0].score_predictor(model_without_site, test)
+        by_set[_TEST_SET] = sites[0].score_predictor(model_without_site, test)
     return {name: scores for name, scores in by_set.items() if scores is not None}
 
 
 def _score(site: Site[Any], model: Predictor, test: str | None) -> dict[str, Scores]:
-    """Return a model's scores on the site's held-out rows and, under the name "", on the test set."""
+    """Return a model's scores on the site's held-out rows and on the test set, by evaluation set."""
     by_set = {site.id: site.score_predictor(model)}
     if test:
-        by_set[""] = site.score_predictor(model, test)
+        by_set[_TEST_SET] = site.score_predictor(model, test)
     return {name: scores for name, scores in by_set.items() if scores is not None}

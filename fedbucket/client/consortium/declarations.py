@@ -39,7 +39,12 @@ def read_declarations(declared: FileFormat | None, table: Table | None) -> Decla
 
 
 def compare_declarations(bound: Declarations, current: Declarations) -> Iterator[str]:
-    """Yield each difference in words."""
+    """Yield each difference in words.
+
+    Args:
+        bound: the declarations that were recorded with the study's approval.
+        current: the declarations in the site's settings now.
+    """
     for name in sorted({*bound.columns, *current.columns}):
         before = bound.columns.get(name, {})
         after = current.columns.get(name, {})

@@ -11,7 +11,11 @@ from fedbucket.protocol.notices import Notice
 log = logging.getLogger(__name__)
 
 AZURE_CLI = (2, 87)
-"""The minimum version. Older ones retry the health check of `config-zip` for ever, as the app denies all requests."""
+"""The minimum version.
+
+Older versions hang after `config-zip` has uploaded the code: they poll the function app's health over HTTP, and the app
+blocks all inbound requests.
+"""
 
 # Google adds regions: https://cloud.google.com/scheduler/docs/locations. An explicit --timer-region is never refused.
 _SCHEDULER_REGIONS = {

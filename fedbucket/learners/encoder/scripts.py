@@ -28,6 +28,8 @@ _MANY_TEXTS = 0.1  # the share of a site's texts from which a warning is given
 def warn_of_script(encoder: str, tokenizer: Mapping[str, Any], sites: Iterable[Sequence[str]]) -> str | None:
     """Return a warning if many texts of some site are in a script that the encoder lacks; None otherwise.
 
+    The warning has no subject. The caller puts the text column's name before it: "'note' has 40 % of a site's texts …".
+
     Args:
         encoder: the encoder's name.
         tokenizer: the content of the encoder's tokenizer.json.

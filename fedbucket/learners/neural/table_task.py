@@ -30,6 +30,7 @@ def data(source: str, split: str) -> Dataset[tuple[torch.Tensor, ...]]:
     """Return a split of the file `source`. The split "test" has all of its rows."""
     table = TABLE
     if split == "test":
+        # A test file is neither split nor grouped by person, so it needs no person column.
         table = TABLE.model_copy(update={"person": None})
     rows = read_rows(source, table)
     masks = {"train": ~rows.held_out, "validation": rows.held_out, "test": np.ones_like(rows.held_out)}
@@ -49,6 +50,7 @@ def metrics(output: torch.Tensor, target: torch.Tensor) -> dict[str, float]:
         errors = target - output[:, 0]
         spread = target - target.mean()
         low, high = range_ends(TABLE.columns[TABLE.target])
+        # Targets are scaled from [low, high] to [−1, 1]. Convert the error back to the column's unit.
         mae = errors.abs().mean() * (high - low) / 2
         values = {"r2": float(1 - errors.square().sum() / spread.square().sum()), "mae": float(mae)}
     else:

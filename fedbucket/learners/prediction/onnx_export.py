@@ -172,8 +172,10 @@ def _list_spellings(name: str, column: Category, version: int, declared: FileFor
         for text in list(spellings):
             for variant in (text, text.lower(), text.upper(), text.title(), text.capitalize()):
                 spellings |= {normalize("NFC", variant), normalize("NFD", variant)}
-        texts = sorted(spellings)
-        cells = parse_raw({name: column}, RawBlock({name: RawColumn(texts)}, ""), declared)[name]
+        # Parse each spelling as `predict` would, so that the graph gives it the same level.
+        block = RawBlock({name: RawColumn(sorted(spellings))}, separator="")
+        parsed = parse_raw({name: column}, block, declared)
+        cells = parsed[name]
     indices = zip(cells, parse_level_indices(column, cells).tolist(), strict=True)
     return {text: index for text, index in indices if index < len(column.levels)}
 
@@ -194,7 +196,10 @@ def within_agreed_range(graph: Graph, column: Numeric | Date, values: str, fill:
 
 
 def _add_outputs(graph: Graph, model: TableModel, scores: str) -> list[ValueInfoProto]:
-    """Add the outputs `prediction` and, for classes, `probabilities`. A name that an input has gets an underscore."""
+    """Add the outputs `prediction` and, for classes, `probabilities`.
+
+    If an input has the same name as an output, underscores are appended to the output's name until it is unique.
+    """
 
     def output(name: str, value: str, kind: int, *shape: int) -> ValueInfoProto:
         while name in model.table.features:
@@ -203,7 +208,8 @@ def _add_outputs(graph: Graph, model: TableModel, scores: str) -> list[ValueInfo
         return helper.make_tensor_value_info(name, kind, ["rows", *shape])
 
     if not model.classes:
-        if model.table.never_negative and not model.table.is_regression:
+        reports_coefficients = model.table.is_regression  # such as a GLM; a numeric target alone does not make it true
+        if model.table.never_negative and not reports_coefficients:
             scores = graph.op("Where", graph.op("Less", scores, 0.0), 0.0, scores)
         return [output("prediction", graph.op("Squeeze", scores, [1]), TensorProto.DOUBLE)]
     if model.table.reverses_outputs:

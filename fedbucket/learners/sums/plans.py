@@ -9,7 +9,7 @@ from fedbucket.learners.sums.learner import StudyParameters, SumLearner
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FedAvg, FederationSettings, MetricsSettings, StopSettings, TrainSettings
-from fedbucket.protocol.settings.federation import UNUSED_RATE
+from fedbucket.protocol.settings.federation import DEFAULT_LEARNING_RATE
 from fedbucket.protocol.settings.tables.models import NEWEST_METHOD, NEWEST_SOLVER
 from fedbucket.wording import series
 
@@ -64,7 +64,7 @@ def unused_settings(settings: FederationSettings) -> list[str]:
 
 def _warn_of_unused_training(settings: FederationSettings) -> list[str]:
     overrides = settings.train.model_dump(exclude={"untrained", "tied"}, exclude_defaults=True)
-    if settings.train.learning_rate == UNUSED_RATE:
+    if settings.train.learning_rate == DEFAULT_LEARNING_RATE:
         del overrides["learning_rate"]
     if not overrides:
         return []
@@ -97,7 +97,7 @@ def _find_unused_settings(settings: FederationSettings) -> Iterator[str]:
     uses_seed = settings.table is not None and settings.table.holdout == "secret"  # for a public hold-out key
     seed = settings.train.seed if uses_seed else 0
     defaults = {
-        "train": TrainSettings(learning_rate=UNUSED_RATE, seed=seed),
+        "train": TrainSettings(learning_rate=DEFAULT_LEARNING_RATE, seed=seed),
         "strategy": FedAvg(name="fedavg"),
         "stop": StopSettings(),
         "metrics": MetricsSettings(),

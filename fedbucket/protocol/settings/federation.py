@@ -31,7 +31,7 @@ from fedbucket.protocol.settings.tables.table import Table
 from fedbucket.protocol.settings.train import TrainSettings
 
 MAX_ROUNDS = 10_000  # far more than any real run; keeps round numbers within the key grammar
-UNUSED_RATE = 1.0  # train.learning_rate of a model that does not read it
+DEFAULT_LEARNING_RATE = 1.0  # train.learning_rate of sum models and scripts, which need not set it
 # The share of the declared examples by which a table may grow or shrink before the first round.
 _TOLERATED_SIZE_CHANGE = 0.1
 
@@ -274,5 +274,5 @@ def with_default_learning_rate(content: Mapping[str, Any]) -> Mapping[str, Any]:
     uses_sums = isinstance(table, dict) and table.get("model") in SUM_MODELS
     is_rate_optional = uses_sums or content.get("trainer") == EXTERNAL
     if isinstance(train, dict) and is_rate_optional:
-        return {**content, "train": {"learning_rate": UNUSED_RATE} | train}
+        return {**content, "train": {"learning_rate": DEFAULT_LEARNING_RATE} | train}
     return content

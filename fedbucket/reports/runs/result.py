@@ -95,7 +95,8 @@ def remove_exact_figures(result: Result, model_fields: Collection[str]) -> Resul
         return result
     notices = tuple(remove_exact_count(notice) for notice in result.notices)
     released = Result(select_released(result._recorded, model_fields, notices))
-    released.notices = notices  # in their first order and wording
+    # The new result has rebuilt its notices from the reduced summary, which can reorder and reword them. Restore them.
+    released.notices = notices
     released._found = replace(released._found, notices=notices)
     return released
 

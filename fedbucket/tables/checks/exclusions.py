@@ -16,6 +16,8 @@ from fedbucket.wording import SPACE, join_first_few
 MANY = 0.1  # losing a larger share of the included rows gets a warning
 _MIN_SHARE_DIFFERENCE = 0.1  # the smallest difference between two outcomes' shares of left-out rows that gets a warning
 _SIGNIFICANT_Z = 3.3  # standard errors: one false alarm in a thousand tables
+_MIN_LOST_ROWS = 3  # of one outcome; with fewer, the normal approximation gives false alarms for rare outcomes
+_MIN_CAUSE_SHARE = 0.1  # a warning names each column whose unusable cells exceed this share of the left-out rows
 _REMEDY = "Fill in or declare these cells, or choose other columns."
 
 
@@ -105,7 +107,9 @@ class OutcomeLosses:
             other_loss = 1 - (self.usable - usable) / other_rows
             # The standard error of the difference between two proportions.
             error = math.sqrt(overall_loss * (1 - overall_loss) * (1 / rows + 1 / other_rows))
-            if loss - other_loss > max(_MIN_SHARE_DIFFERENCE, _SIGNIFICANT_Z * error) and rows - usable > 2:
+            is_significant = loss - other_loss > max(_MIN_SHARE_DIFFERENCE, _SIGNIFICANT_Z * error)
+            lost_rows = rows - usable
+            if is_significant and lost_rows >= _MIN_LOST_ROWS:
                 yield loss, other_loss, outcome
 
     def _list_outcomes(self) -> Iterator[tuple[str, float, float]]:
@@ -134,7 +138,7 @@ def _count_gaps(table: Table, rows: Columns) -> Counter[str]:
 
 
 def _name_causes(gaps: Counter[str], lost: int) -> str:
-    columns = [repr(name) for name, cells in gaps.most_common() if cells > MANY * lost]
+    columns = [repr(name) for name, cells in gaps.most_common() if cells > _MIN_CAUSE_SHARE * lost]
     if columns:
         return f", mainly for lack of a valid {join_first_few(columns)}"
     return ""

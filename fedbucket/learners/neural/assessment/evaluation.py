@@ -171,9 +171,10 @@ def run_batches(task: Task, module: Module, dataset: Dataset[Any], device: str) 
     while True:
         # The yield stays outside, so that the caller's own errors are not reported as the task's.
         with task.blamed("evaluation"):
-            results = [(batch, run(batch)) for batch in next(loader, [])]
-        if not results:
-            return
+            parts = next(loader, None)  # a batch has several parts if its examples differ in shape
+            if parts is None:
+                return
+            results = [(part, run(part)) for part in parts]
         yield from results
 
 

@@ -23,12 +23,13 @@ from fedbucket.tables.rows.encoding import Floats
 # A term with a larger standard error is withheld, because the normal approximation fails. The error is on the log or
 # logit scale, for one level of a category or one `scale` of a number.
 LARGEST_ERROR = 0.4
-# The same limit, after adding the allowance for a long tail. It is higher because otherwise intervals would be given
-# mainly in the studies whose noise happened to hide the tail.
+# The same limit, after adding the allowance for a long tail. That allowance is itself noisy, so `LARGEST_ERROR` would
+# pass mainly the fits that underestimate it, and their intervals are too narrow.
 _LARGEST_TAIL_ERROR = 0.7
 _LARGEST_REACH = 1000.0  # an input with outliers beyond this many scales withholds all intervals
-# `_widen` multiplies a standard error by about 1 + this × error², because a noised small count is skewed on the log
-# scale.
+_MAX_UNMEASURED_SHARE = 0.5  # of a term's variance; see `_judge_terms`
+# `_widen` multiplies a standard error by 1 + this × the error × the noise's sd, up to a limit, because a noised small
+# count is skewed on the log scale.
 _WIDENING_RATE = 4.0
 _NEAR_THRESHOLD = 0.62  # an event's score counts as clipped from this share of the threshold
 _MIN_INFORMATION = 0.5  # relative to the information that the whitening expects
@@ -88,8 +89,11 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
 
 
 def _to_terms(sums: ClippedSums) -> Floats:
-    """Return the matrix that puts the parameters in the order of the terms. A survival model's intercept is 0."""
-    matrix = np.eye(sums.slopes + 1, sums.parameters, -1)
+    """Return the matrix that reorders the parameters, [slopes, intercepts], as the terms, [intercept, slopes].
+
+    A survival model's intercept term is 0.
+    """
+    matrix = np.eye(sums.slopes + 1, sums.parameters, k=-1)  # slope i becomes term i + 1
     if sums.design.table.survival is None:
         matrix[0, sums.slopes] = 1.0
     return matrix
@@ -119,19 +123,25 @@ def _has_clipped_events(design: Design, fit: ClippedState, bread: Floats, to_ter
 
 def _widen(covariance: Floats, noise: Floats) -> Floats:
     """Return the covariance with larger errors for the terms that are both uncertain and noisy."""
-    squares = np.sqrt(np.abs(np.diag(covariance) * np.diag(noise)))
-    factors = 1 + _WIDENING_RATE * np.minimum(squares, LARGEST_ERROR**2)
+    sd_products = np.sqrt(np.abs(np.diag(covariance) * np.diag(noise)))  # each term's total sd × its noise's sd
+    factors = 1 + _WIDENING_RATE * np.minimum(sd_products, LARGEST_ERROR**2)
     return np.asarray(covariance * np.outer(factors, factors))
 
 
 def _judge_terms(design: Design, covariance: Floats, step: Floats, bread: Floats, unmeasured: Floats) -> Floats:
-    """Return a `Withheld` for each standardised term. A term with NaN fails the checks, and is withheld."""
+    """Return a `Withheld` for each standardised term. A term with NaN fails the checks, and is withheld.
+
+    A term is TOO_WIDE if its error, including the last step, reaches `LARGEST_ERROR`. Gaussian models are exempt.
+    It has NO_INFORMATION if at least `_MAX_UNMEASURED_SHARE` of its variance comes from the `unmeasured` directions,
+    whose information is within the noise. That share assumes a whitened score of equal variance in all directions.
+    """
     withheld = np.zeros(len(step))
     if design.table.family != "gaussian":
         is_precise = np.diag(covariance) + np.square(step) < LARGEST_ERROR**2
         withheld[~is_precise] = Withheld.TOO_WIDE
     unmeasured_variances = np.square(bread @ unmeasured).sum(axis=1)
-    is_measured = unmeasured_variances < np.square(bread).sum(axis=1) / 2
+    total_variances = np.square(bread).sum(axis=1)
+    is_measured = unmeasured_variances < _MAX_UNMEASURED_SHARE * total_variances
     withheld[~is_measured] = Withheld.NO_INFORMATION
     if design.table.survival is not None:
         withheld[0] = Withheld.GIVEN  # the intercept is not reported
@@ -143,9 +153,10 @@ def _withhold_dependents(design: Design, state: State, withheld: Floats) -> Floa
 
     Converting to the columns' own units mixes slopes into the intercept, and interactions into their main effects.
     """
-    enters = (design.to_own_units(state) != 0) | (design.from_balanced() != 0)
+    # depends_on[i, j] is whether the reported term i uses the fitted term j.
+    depends_on = (design.to_own_units(state) != 0) | (design.from_balanced() != 0)
     has_interval = withheld == Withheld.GIVEN
-    depends_on_withheld = enters[:, ~has_interval].any(axis=1)
+    depends_on_withheld = depends_on[:, ~has_interval].any(axis=1)
     return np.where(has_interval & depends_on_withheld, Withheld.DEPENDS_ON_WITHHELD, withheld)
 
 
