@@ -118,10 +118,12 @@ class OutcomeLosses:
         for index, level in enumerate(self._table.classes):
             yield f"{name!r} = {level!r}", index - 1, index
         if not self._table.classes:
-            quartile_ranks = np.floor(np.array([0.25, 0.75]) * (self._all.total - 1))
-            low, high = find_ranked(self._all, quartile_ranks)
-            yield f"a low {name!r}", -math.inf, low
-            yield f"a high {name!r}", high, math.inf
+            ranks = np.floor(np.array([0.25, 0.75, 1.0]) * (self._all.total - 1))
+            lower_quartile, upper_quartile, maximum = find_ranked(self._all, ranks)
+            # Ties can put a quartile at the maximum. A cut there would leave no rows above it to compare.
+            highest_cut = math.nextafter(maximum, -math.inf)
+            yield f"a low {name!r}", -math.inf, min(lower_quartile, highest_cut)
+            yield f"a high {name!r}", min(upper_quartile, highest_cut), math.inf
 
 
 def _count_gaps(table: Table, rows: Columns) -> Counter[str]:

@@ -1,0 +1,35 @@
+"""Warnings of exclusions that depend on a numeric outcome."""
+
+import numpy as np
+import pytest
+
+from fedbucket.protocol.settings import Table
+from fedbucket.tables.checks.exclusions import OutcomeLosses
+from fedbucket.tables.rows.columns import Columns
+
+NUMBER = {"kind": "numeric", "range": (0.0, 100.0)}
+TABLE = Table(task="regression", target="score", model="linear", columns={"score": NUMBER, "age": NUMBER})
+ROWS = 1000
+
+
+def list_warnings(rows_at_maximum, lost_rows):
+    """Return the warnings for ascending scores that end in a tie, if the slice `lost_rows` has no age."""
+    scores = np.concatenate([np.linspace(0, 99, ROWS - rows_at_maximum), np.full(rows_at_maximum, 100.0)])
+    ages = np.full(ROWS, 50.0)
+    ages[lost_rows] = np.nan
+    rows = Columns({"score": scores, "age": ages}, weights=np.ones(ROWS))
+    losses = OutcomeLosses(TABLE)
+    losses.add(rows, usable=rows.take(~np.isnan(ages)))
+    return list(losses.warn())
+
+
+@pytest.mark.parametrize("rows_at_maximum", [1, 400, 800])
+@pytest.mark.parametrize(("end", "lost_rows"), [("low", slice(None, 90)), ("high", slice(-90, None))])
+def test_losses_at_either_end_get_a_warning(rows_at_maximum, end, lost_rows):
+    (warning,) = list_warnings(rows_at_maximum, lost_rows)
+    assert f"a {end} 'score'" in warning.detail
+
+
+@pytest.mark.parametrize("rows_at_maximum", [1, 400, 800, ROWS])
+def test_evenly_spread_losses_get_no_warning(rows_at_maximum):
+    assert list_warnings(rows_at_maximum, lost_rows=slice(None, None, 5)) == []
