@@ -25,6 +25,8 @@ $train_config
 """)
 # The node config with which the app is asked for its initial weights. It must work for every party, on no real data.
 INITIAL_NODE_CONFIG = "partition-id=0 num-partitions=2"
+# The round number that the app's evaluate() gets. It is fixed, because a task is not told which round it evaluates.
+EVALUATION_ROUND = 1
 
 Weights = dict[str, np.ndarray]
 
@@ -53,9 +55,8 @@ def initial_weights() -> Weights:
 
 def train(weights: Weights, source: str, config: dict[str, Any]) -> Weights:
     """Return the weights after the app's fit()."""
-    rounds = dict.fromkeys(["server-round", "server_round", "current_round"], config["round"] + 1)
     arrays = ArrayRecord(list(weights.values()))
-    fit_config = ConfigRecord(RUN_CONFIG | rounds | TRAIN_CONFIG)
+    fit_config = make_config(config["round"] + 1)
     reply = send("train", {"fitins.parameters": arrays, "fitins.config": fit_config}, source)
     status = reply["fitres.status"]
     if status["code"] != Code.OK.value:
@@ -66,7 +67,7 @@ def train(weights: Weights, source: str, config: dict[str, Any]) -> Weights:
 def evaluate(weights: Weights, source: str, split: str) -> tuple[dict[str, float], int] | None:
     """Return the loss and the metrics of the app's evaluate(), if it has one."""
     arrays = ArrayRecord(list(weights.values()))
-    config = ConfigRecord(RUN_CONFIG | TRAIN_CONFIG)
+    config = make_config(EVALUATION_ROUND)
     reply = send("evaluate", {"evaluateins.parameters": arrays, "evaluateins.config": config}, source)
     if reply["evaluateres.status"]["code"] != Code.OK.value:
         return None
@@ -74,6 +75,12 @@ def evaluate(weights: Weights, source: str, split: str) -> tuple[dict[str, float
     loss = reply["evaluateres.loss"]["loss"]
     examples = reply["evaluateres.num_examples"]["num_examples"]
     return {"loss": loss, **metrics}, examples
+
+
+def make_config(server_round: int) -> ConfigRecord:
+    """Return the config that the ServerApp would send. Flower counts rounds from 1."""
+    rounds = dict.fromkeys(["server-round", "server_round", "current_round"], server_round)
+    return ConfigRecord(RUN_CONFIG | rounds | TRAIN_CONFIG)
 
 
 def named(arrays: list[np.ndarray]) -> Weights:

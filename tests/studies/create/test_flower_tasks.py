@@ -1,0 +1,44 @@
+"""The tasks that `fedbucket bridge flower` writes: what they send to an app, and how they find its model.
+
+Flower is not a dependency, so it is mocked here. tests/benchmarks/test_bridge.py uses the real package.
+"""
+
+import sys
+from types import ModuleType
+from unittest.mock import MagicMock
+
+import pytest
+
+from fedbucket.studies.create import fill
+
+
+@pytest.fixture
+def flower(monkeypatch):
+    """A mock of Flower's modules, whose records are plain dicts."""
+    flower = MagicMock(ConfigRecord=dict, RecordDict=dict, ClientApp=MagicMock)
+    flower.NumPyClient = type("NumPyClient", (), {"get_parameters": None})
+    for name in ("flwr", "flwr.app", "flwr.client", "flwr.common"):
+        monkeypatch.setitem(sys.modules, name, flower)
+    return flower
+
+
+@pytest.fixture
+def load_template(flower, monkeypatch):
+    """A function that loads a template as the task of a mock app, whose module also holds `app_source`."""
+
+    def load(template, app_source=""):
+        app_module = ModuleType("my_client")
+        app_module.app = MagicMock()
+        exec(app_source, vars(app_module))
+        monkeypatch.setitem(sys.modules, "my_client", app_module)
+        task = ModuleType("task")
+        exec(fill(template, module="my_client", app="app", config="", train_config="lr = 0.5"), vars(task))
+        return task
+
+    return load
+
+
+def test_evaluate_sends_a_round_number(flower, load_template):
+    load_template("flower_numpy_task.py").evaluate({}, "partition-id=0", "validation")
+    config = flower.Message.call_args.kwargs["content"]["evaluateins.config"]
+    assert config == {"lr": 0.5, "server-round": 1, "server_round": 1, "current_round": 1}
