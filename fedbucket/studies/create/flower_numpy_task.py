@@ -40,7 +40,8 @@ def initial_weights() -> Weights:
     """
     torch = sys.modules.get("torch")
     if torch:
-        model_classes = list_subclasses(torch.nn.Module)
+        # PyTorch's own classes, such as an imported Linear, are not the app's model.
+        model_classes = [cls for cls in list_subclasses(torch.nn.Module) if not cls.__module__.startswith("torch.")]
         if len(model_classes) == 1 and not implements("get_parameters"):
             model = model_classes[0]()
             return named([tensor.numpy() for tensor in model.state_dict().values()])

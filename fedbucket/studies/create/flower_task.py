@@ -27,7 +27,8 @@ code = import_module(MODULE)
 def model() -> torch.nn.Module:
     """Return the only PyTorch model in the app's module. If there are several, return yours here."""
     classes = [value for value in vars(code).values() if isinstance(value, type)]
-    models = [cls for cls in classes if issubclass(cls, torch.nn.Module)]
+    # PyTorch's own classes, such as an imported Linear, are not the app's model.
+    models = [cls for cls in classes if issubclass(cls, torch.nn.Module) and not cls.__module__.startswith("torch.")]
     if len(models) != 1:
         raise ValueError(f"{MODULE} has {len(models)} PyTorch model classes, expected one: return your model here")
     return models[0]()

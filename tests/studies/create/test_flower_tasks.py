@@ -42,3 +42,29 @@ def test_evaluate_sends_a_round_number(flower, load_template):
     load_template("flower_numpy_task.py").evaluate({}, "partition-id=0", "validation")
     config = flower.Message.call_args.kwargs["content"]["evaluateins.config"]
     assert config == {"lr": 0.5, "server-round": 1, "server_round": 1, "current_round": 1}
+
+
+ONE_MODEL = """
+from torch.nn import Linear, Module
+
+class Net(Module):
+    def __init__(self):
+        super().__init__()
+        self.layer = Linear(3, 2)
+"""
+
+
+def test_numpy_task_ignores_classes_imported_from_torch(load_template):
+    weights = load_template("flower_numpy_task.py", ONE_MODEL).initial_weights()
+    assert [array.shape for array in weights.values()] == [(2, 3), (2,)]
+
+
+def test_torch_task_ignores_classes_imported_from_torch(load_template):
+    task = load_template("flower_task.py", ONE_MODEL)
+    assert isinstance(task.model(), task.code.Net)
+
+
+def test_two_models_of_the_app_are_refused(load_template):
+    task = load_template("flower_task.py", ONE_MODEL + "class Other(Module): ...")
+    with pytest.raises(ValueError, match="2 PyTorch model classes"):
+        task.model()
