@@ -3,6 +3,7 @@
 The client's `data` setting is its node config, written as for flower-supernode: "partition-id=0 num-partitions=2".
 """
 
+import re
 import sys
 import time
 import tomllib
@@ -116,7 +117,7 @@ def client_app() -> ClientApp:
 
 def send(kind: str, records: dict[str, Any], source: str) -> Any:
     """Send the app a message as Flower's server would, and return the records of its reply."""
-    node_config = tomllib.loads("\n".join(source.split()))
+    node_config = parse_node_config(source)
     context = Context(run_id=1, node_id=1, node_config=node_config, state=RecordDict(), run_config=RUN_CONFIG)
     metadata = Metadata(1, "", 1, 1, "", "", time.time(), DEFAULT_TTL, message_type=kind)  # all ids are placeholders
     message = Message(content=RecordDict(records), metadata=metadata)
@@ -126,3 +127,11 @@ def send(kind: str, records: dict[str, Any], source: str) -> Any:
     except KeyError as error:
         place = "INITIAL_NODE_CONFIG" if kind == "get_parameters" else "the site's `data`"
         raise LookupError(f"{error}: if it is a setting, add it to TRAIN_CONFIG, RUN_CONFIG or {place}") from error
+
+
+def parse_node_config(source: str) -> dict[str, Any]:
+    """Parse key=value pairs that are separated by spaces. Values are TOML, and may contain spaces if quoted."""
+    double_quoted = r'"(?:\\.|[^"\\])*"'  # a backslash escapes the next character
+    single_quoted = r"'[^']*'"
+    pairs = re.findall(rf"(?:{double_quoted}|{single_quoted}|\S)+", source)
+    return tomllib.loads("\n".join(pairs))

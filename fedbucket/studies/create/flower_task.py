@@ -3,9 +3,11 @@
 The client's `data` setting is its node config, written as for flower-supernode: "partition-id=0 num-partitions=2".
 """
 
+import re
 import time
 import tomllib
 from importlib import import_module
+from typing import Any
 
 import torch
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, Metadata, RecordDict
@@ -40,7 +42,7 @@ def data(source: str, split: str) -> None:
 
 def train(model: torch.nn.Module, source: str, round_: int) -> None:
     """Train `model` in place, as the app does."""
-    node_config = tomllib.loads("\n".join(source.split()))
+    node_config = parse_node_config(source)
     context = Context(run_id=1, node_id=1, node_config=node_config, state=RecordDict(), run_config=RUN_CONFIG)
     rounds = dict.fromkeys(["server-round", "server_round", "current_round"], round_ + 1)
     config = ConfigRecord(RUN_CONFIG | rounds | TRAIN_CONFIG)
@@ -53,3 +55,11 @@ def train(model: torch.nn.Module, source: str, round_: int) -> None:
         remedy = "if it is a setting, add it to TRAIN_CONFIG, RUN_CONFIG or the site's `data`"
         raise LookupError(f"{error}: {remedy}") from error
     model.load_state_dict(reply.content["arrays"].to_torch_state_dict())
+
+
+def parse_node_config(source: str) -> dict[str, Any]:
+    """Parse key=value pairs that are separated by spaces. Values are TOML, and may contain spaces if quoted."""
+    double_quoted = r'"(?:\\.|[^"\\])*"'  # a backslash escapes the next character
+    single_quoted = r"'[^']*'"
+    pairs = re.findall(rf"(?:{double_quoted}|{single_quoted}|\S)+", source)
+    return tomllib.loads("\n".join(pairs))

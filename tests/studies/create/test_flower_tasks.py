@@ -68,3 +68,22 @@ def test_two_models_of_the_app_are_refused(load_template):
     task = load_template("flower_task.py", ONE_MODEL + "class Other(Module): ...")
     with pytest.raises(ValueError, match="2 PyTorch model classes"):
         task.model()
+
+
+NODE_CONFIGS = [
+    ('path="/my data"  partition-id=0', {"path": "/my data", "partition-id": 0}),
+    (r"path='C:\my data\' name='a b'", {"path": "C:\\my data\\", "name": "a b"}),
+    (r'name="a \" b=1" fast=true', {"name": 'a " b=1', "fast": True}),
+]
+
+
+@pytest.mark.parametrize(("source", "expected"), NODE_CONFIGS)
+def test_numpy_task_keeps_spaces_in_quoted_values(flower, load_template, source, expected):
+    load_template("flower_numpy_task.py").evaluate({}, source, "validation")
+    assert flower.Context.call_args.kwargs["node_config"] == expected
+
+
+@pytest.mark.parametrize(("source", "expected"), NODE_CONFIGS)
+def test_torch_task_keeps_spaces_in_quoted_values(flower, load_template, source, expected):
+    load_template("flower_task.py").train(MagicMock(), source, round_=0)
+    assert flower.Context.call_args.kwargs["node_config"] == expected
