@@ -33,11 +33,12 @@ SITES = 5
 TESTED = 1000  # test rows
 RUNS = 5
 ROWS = 5000  # the number of images, and of texts, that `--embed` embeds
+SHARED_NOISE = math.sqrt(SITES / (SITES - 1))  # by default, the noise suffices without one colluding site's share
 # The standard deviation of the noise in each setting. None stands for the pooled baseline.
 NOISES = {
-    "ε = 4, secure aggregation": 1 / gaussian_mu(4, 1e-5),
+    "ε = 4, secure aggregation": SHARED_NOISE / gaussian_mu(4, 1e-5),
     "ε = 4, each site's noise": math.sqrt(SITES) / gaussian_mu(4, 1e-5),
-    "ε = 1, secure aggregation": 1 / gaussian_mu(1, 1e-5),
+    "ε = 1, secure aggregation": SHARED_NOISE / gaussian_mu(1, 1e-5),
     "no noise": 0.0,
     "pooled": None,
 }
