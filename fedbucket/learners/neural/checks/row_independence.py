@@ -90,7 +90,7 @@ def _describe(task: Task, source: str, effect: Moved) -> Notice | None:
     return Notice(
         "dependent-rows",
         f"{task.path}: removing one row from {source} changes the values of other rows that data() gives.",
-        'It does if they are standardised by their own mean or largest value: unit "example" then protects nobody.',
+        'This happens if rows are scaled by their own mean or maximum: unit "example" then protects nobody.',
         "Use constants that all sites agree on.",
     )
 

@@ -238,7 +238,7 @@ def _list_notes(terms: TermTable) -> Iterator[str]:
     if any(terms.design.is_site_effect(term) and terms.effect(term) is None for term in terms.coefficients):
         yield "A site whose own figure is withheld is still adjusted for."
     if terms.design.table.regression.interactions:
-        yield "The row of an input that has an interaction holds where the other input is 0 or at its reference level."
+        yield "With an interaction, an input's estimate applies when the other input is 0 or at its reference level."
 
 
 def _list_data(estimates: Estimates) -> Iterator[DataTable]:
