@@ -189,7 +189,7 @@ def assert_confirmation_is_needed(consortium):
     refusal = " ".join(current(consortium.root, *start, expected=1).split())
     outdated = [site for site, member in consortium.members.items() if member is consortium.released]
     assert f"{' and '.join(outdated)} may still run 0.2.0" in refusal
-    assert ("the parent is unknown" in refusal) == (consortium.parent is consortium.released)
+    assert ("the coordinator is unknown" in refusal) == (consortium.parent is consortium.released)
     assert not (consortium.root / "parent/grove/public/newer").exists()
     current(consortium.root, *start, "--yes")
     stated = json.loads((consortium.root / "parent/grove/public/newer/version.json").read_text())

@@ -90,7 +90,7 @@ def parties(tmp_path_factory):
         Root(parties.root / "lyon/cloud").apply(auto_approve=True)
         parties.run("lyon", finish_command)
         libraries = f"--libraries {folder / 'libraries'}"
-        assert "will send a reply" in join(parties, "genoa", f"{AZURE} {libraries} {AZURE_JOB} --auto-approve")
+        assert "will reply" in join(parties, "genoa", f"{AZURE} {libraries} {AZURE_JOB} --auto-approve")
         parties.run("parent", f"admit {parties.card('lyon')} {parties.card('genoa')} --auto-approve")
         parties.run("genoa", f"join ../parent/genoa.reply.json {libraries} --auto-approve")
         parties.run("azure-parent", f"invite --name renal {AZURE} {LIBRARIES}")

@@ -73,12 +73,12 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.reports.content.facts import read
 from fedbucket.reports.content.privacy_section import describe_privacy
 from tests.support.federations.arithmetic import FIRST
-from tests.support.federations.private import Private
+from tests.support.federations.private import PrivateFederation
 from tests.support.settings import federation_settings
 
 privacy = {"mechanism": "gaussian", "epsilon": 8.0, "delta": 1e-5, "clip_norm": 1.0}
 settings = federation_settings(rounds=2, privacy=privacy)
-federation = Private(settings).start()
+federation = PrivateFederation(settings).start()
 federation.deliver_all()
 try:
     federation_settings(privacy=privacy, train={"momentum": 0.5})
@@ -124,6 +124,6 @@ def test_new_mechanism_needs_three_files(
     assert report["charges"] == [["orchard", 0], ["orchard", 1]]
     assert report["models"] == 3
     assert report["verdicts"] == ["good", "good"]
-    assert "the noise in the average of all 3 clients" in report["noise"]
+    assert "the noise in the average of all 3 sites" in report["noise"]
     assert "Gaussian noise, clip norm 1" in report["page"]
     assert "not with gaussian" in report["refused"]
