@@ -40,7 +40,7 @@ def model():
 
 
 clinic = clinic_folder.clinic
-run_cli = clinic_folder.said
+run_cli = clinic_folder.run_cli
 
 
 def append(path: Path, text: str) -> None:

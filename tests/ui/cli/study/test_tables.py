@@ -19,7 +19,7 @@ from fedbucket.tables.rows.columns import Split, read_split
 from tests.support.ui import loan_tables
 from tests.support.ui.loan_tables import RunCli, write
 
-run_cli = loan_tables.said
+run_cli = loan_tables.run_cli
 
 
 def test_new_federation_runs_without_edits(run_cli: RunCli) -> None:
