@@ -29,7 +29,7 @@ class Attempt(Document):
 def begin_attempt(state: Store, federation: str, round_: int) -> None:
     """Record that a training attempt has started."""
     first = Attempt(federation=federation, round=round_, number=0)
-    try:  # most rounds need one attempt, and then no listing
+    try:  # most rounds need only one attempt, so try number 0 before listing the markers
         state.create(str(keys.Attempt(federation, round_, 0)), first.to_bytes())
     except AlreadyExists:
         _append_marker(state, federation, round_, failed=None)

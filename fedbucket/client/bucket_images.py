@@ -44,7 +44,7 @@ class DigestCache:
         if state is not None:
             self._parts = CacheParts(state, keys.ImageDigests, federation)
         self._digests: dict[bytes, bytes] = {}
-        self._unsaved: list[bytes] = []
+        self._unsaved: list[bytes] = []  # each is a stamp followed by its digest
 
     def get(self, stamp: bytes) -> bytes | None:
         """Return the digest of the object with this stamp; None if it is not known."""

@@ -68,7 +68,8 @@ def bind_settings(state: Store, client: str, settings: FederationSettings) -> bo
     try:
         stored = state.read(key)
     except NotFound:
-        # Check for the file again after listing the releases: another process may have written both in between.
+        # A release without this file means that the file was lost. Check for the file again after listing the
+        # releases, because another process may have written both in between.
         has_released = any(
             isinstance(keys.parse(info.key), keys.Release) for info in state.list(keys.releases(settings.name))
         )

@@ -34,7 +34,8 @@ class StudyTerms:
         masking_context: the digest that covers these keys and the settings.
         is_approved: returns whether the approval is still in force; called before every charge.
         approved_rounds: how many rounds, from the first, both this client and a quorum have approved.
-        check_ledger: raises LedgerError if a ledger lacks charges that a parent bucket shows; called before training.
+        check_ledger: raises LedgerError if a parent bucket holds uploads whose charges the ledger lacks; called before
+            training.
         check_table: returns the digest of the approved table, or raises TableChanged; called before anything is sent.
         fix_table: runs `check_table`, and then forbids any change of the table; called before every charge.
     """

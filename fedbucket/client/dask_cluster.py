@@ -26,7 +26,7 @@ from fedbucket.tables.blocks.scratch import temporary_folder
 log = logging.getLogger(__name__)
 
 _LOOPBACK = "127.0.0.1"  # without a host, Dask finds its address by a route to a public server
-_TASKS_PER_THREAD = 4  # submitted ahead; it bounds the memory for results that wait for their turn
+_TASKS_PER_THREAD = 4  # the limit on pending tasks, which bounds the memory of results that finish out of order
 _LOCAL_CLUSTER_CONFIG = {
     "distributed.scheduler.http.routes": [],  # the HTTP servers start even without a dashboard
     "distributed.worker.http.routes": [],

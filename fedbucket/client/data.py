@@ -263,7 +263,7 @@ def _download_atomically(
         staged_copy.mkdir()
         is_prefix = all(info.key != name for info in objects.values())
         if is_prefix and _is_in_versioned_table(store, name):
-            (staged_copy / VERSIONED).touch()
+            (staged_copy / VERSIONED).touch()  # a marker for the table reader, because the copy lacks the table's log
         for path, info in objects.items():
             (staged_copy / path).parent.mkdir(parents=True, exist_ok=True)
             if path in paths_to_download:

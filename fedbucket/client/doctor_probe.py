@@ -82,7 +82,7 @@ def _permissions(client: Client) -> Iterator[Permission]:
 
 
 def _check_membership(client: Client, membership: Membership) -> Finding:
-    """Return whether the newest member list has the client's own signing key."""
+    """Check that the newest member list has the client's own signing key."""
     from fedbucket.client.consortium.private_keys import read_signing_key  # both need the extra "secure"
     from fedbucket.protocol.consortium.signatures import verifying_key
 
@@ -169,7 +169,7 @@ def _parent_permissions(client: str, federation: str, parent: Store) -> Iterator
 
 
 def _check_ledger(client: Client) -> Iterator[Finding]:
-    """Yield whether the privacy ledger exists and is intact. A client without a budget needs none."""
+    """Check that the privacy ledger exists, is intact and lacks no charge. A client without a budget needs none."""
     if client.settings.budget is None:
         return
     check = f"privacy ledger of {client.settings.dataset!r} in {client.state.url}"

@@ -55,7 +55,7 @@ def derive_partition_key(
     """
     try:
         key = given or _derive_key(settings, client, state)
-    except LedgerError:  # without a ledger, nothing is released
+    except LedgerError:  # the public key is safe here, because nothing can be released without a ledger
         key = public_holdout_key(client.id, settings.train.seed)
     return hmac.digest(key, b"fedbucket partition", "sha256")
 

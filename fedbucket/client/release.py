@@ -227,7 +227,7 @@ def _require_same_table(settings: FederationSettings, trained_sha256: str, curre
 
 
 def _check_first_charge(client: Client, settings: FederationSettings, round_: int, account: RoundAccount) -> bool:
-    """Return whether the federation has no charge yet; if so, warn if the budget cannot pay for its other rounds."""
+    """Return whether the federation has no charge yet. If so, warn if the budget cannot pay for all its rounds."""
     if settings.sha256 in account.chain().costs:
         return False
     chain = Ledger(client.state, client.settings.dataset, client.entries).chain()  # another process may have charged

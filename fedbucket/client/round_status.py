@@ -15,8 +15,12 @@ log = logging.getLogger(__name__)
 def is_round_open(client: Client, parent: Store, settings: FederationSettings, round_: int) -> bool:
     """Return whether the round accepts an update from this client.
 
-    That requires that its model is the newest and not the final one, that no cohort waits for unmasking, that the round
-    asks this client, that the approval is in force, and that the parent has not requested a stop.
+    All of these must hold:
+
+    - The round's model is the newest one, and not the final one.
+    - The client's approval is in force, and the client was selected for the round.
+    - The parent has neither finished the run nor requested a stop.
+    - With secure aggregation, the parent has not yet asked the client to unmask the round.
     """
     if find_newest_model_from(parent, settings.name, round_) != round_:
         return False

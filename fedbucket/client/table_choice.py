@@ -34,7 +34,7 @@ def select_table(client: ClientSettings, settings: FederationSettings) -> Client
 
 
 def select_named_table(client: ClientSettings, name: str) -> ClientSettings:
-    """Return the client's settings for the table that a person has named; raises SettingsError."""
+    """Return the client's settings with the table from `--table` selected; raises SettingsError if it is unknown."""
     if name not in client.list_tables():
         raise SettingsError("--table", [f"expected one of {', '.join(client.list_tables())}, got {name!r}"])
     return client.with_table(name)

@@ -161,7 +161,9 @@ def _check_epsilon_if_masks_fail(member: Member, settings: FederationSettings) -
     if settings.samples_rounds:
         unmasked = compute_sampled_epsilon(settings, delta, masks_fail=True)
     else:
-        unmasked = gaussian_epsilon(gaussian_mu(total.if_masks_fail, total.delta), delta)
+        # Convert ε from the study's δ to the budget's δ, through the μ of the equivalent Gaussian mechanism.
+        mu = gaussian_mu(total.if_masks_fail, total.delta)
+        unmasked = gaussian_epsilon(mu, delta)
     if unmasked > limit:
         raise ConsentRefused(
             f"if secure aggregation fails, {settings.name} has ε = {unmasked:.4g} "

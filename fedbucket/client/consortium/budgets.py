@@ -18,7 +18,7 @@ from fedbucket.protocol.errors import ConsentRefused
 from fedbucket.protocol.privacy.promise import TotalEpsilon, can_cost_both_totals
 from fedbucket.protocol.settings import Budget, ClientSettings, FederationSettings, Guarantee
 
-_LONGEST_STEM = 40  # characters of a data set's name that fit in a second ledger's name (at most 63)
+_LONGEST_STEM = 40  # a longer data set name is hashed, so that with its unit's suffix it has at most 63 characters
 
 
 @dataclass(frozen=True)
@@ -130,7 +130,9 @@ def plan_spending(client: str, settings: FederationSettings, chain: Chain | None
 
 def compute_total_epsilon(client: str, settings: FederationSettings, delta: float) -> TotalEpsilon:
     """Return the ε of the charges that a private study adds to a ledger, at the δ of its budget."""
-    events = events_of(charge_for(spending, settings.sha256) for spending in plan_spending(client, settings))
+    spendings = plan_spending(client, settings)
+    # These charges are never stored, so any digest can stand in for the previous entry's.
+    events = events_of(charge_for(spending, previous=settings.sha256) for spending in spendings)
     return TotalEpsilon(epsilon(events, delta), epsilon_without_masks(events, delta), delta)
 
 
@@ -143,7 +145,7 @@ def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: 
         charges = list(chain.charges.values())
         reserved = [charge for charge in chain.reserved_charges() if charge.settings_sha256 != settings.sha256]
     paid_rounds = {charge.round for charge in charges if charge.settings_sha256 == settings.sha256}
-    planned = [charge_for(spending, settings.sha256) for spending in plan_spending(client, settings, chain)]
+    planned = [charge_for(spending, previous=settings.sha256) for spending in plan_spending(client, settings, chain)]
 
     def events_after(rounds: int) -> list[PrivacyEvent]:
         unpaid = [charge for charge in planned[:rounds] if charge.round not in paid_rounds]

@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 def read_copied_proposal(member: Member, federation: str) -> FederationSettings:
     """Return the settings that `copy_proposal` has copied; raises NotFound before that, and UpgradeNeeded."""
-    member.state.stat(proposal_key(federation))
+    member.state.stat(proposal_key(federation))  # raises NotFound until the copy is complete
     return _read_study_settings(member.state, federation)
 
 
@@ -48,7 +48,7 @@ def copy_proposal(member: Member, federation: str) -> FederationSettings:
     member_lists = list_member_lists(parent, member.membership(federation).name)
     for key in [*member_lists, keys.Settings(federation)]:
         _copy(parent, member.state, str(key))
-    with suppress(NotFound):  # 0.2.0 states no version
+    with suppress(NotFound):  # a study that fedbucket 0.2.0 proposed has no such object
         _copy(parent, member.state, str(keys.RequiredVersion(federation)))
     if is_asked and not exists(parent, str(keys.Opening(federation))):
         fields = {"event_type": "approval_waiting", "federation": federation}

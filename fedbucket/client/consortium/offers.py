@@ -1,4 +1,7 @@
-"""A member's own offers. A person stores them beside the approvals, and the client relays them to the parent."""
+"""A member's offers: signed statements that it has a table for studies, and of that table's size.
+
+A person stores an offer beside the approvals, and the client relays it to the parent.
+"""
 
 from contextlib import suppress
 

@@ -76,7 +76,7 @@ def send_heartbeats(member: Member) -> None:
     Call this before reading any data, so that a missing or late heartbeat cannot reveal anything about the rows.
     """
     for membership in member.client.settings.consortium:
-        with suppress(FedbucketError, OSError):  # a bucket that cannot be opened fails the sweep itself
+        with suppress(FedbucketError, OSError):  # the sweep reports an unreachable bucket when it lists the studies
             parent = member.open_parent(membership.name)
             member.heartbeats.send(parent, membership.name, member.id, member.clock())
 
@@ -84,7 +84,11 @@ def send_heartbeats(member: Member) -> None:
 def sweep(
     member: Member, observe: rounds.Observer = lambda *_: None, on_ready: Callable[[], None] = lambda: None
 ) -> None:
-    """Advance every stand-alone federation and every study; raises an ExceptionGroup if some failed."""
+    """Advance every stand-alone federation and every study; raises an ExceptionGroup if some failed.
+
+    Args:
+        on_ready: called whenever this sweep sends the decision "ready" for a study.
+    """
     started_at = member.client.pace.clock()
     failures: list[Exception] = []
     with collect_failures(failures):
@@ -139,7 +143,7 @@ def _list_studies_if_admitted(member: Member, consortium: str) -> list[str]:
         return list_open_studies(member, consortium)
     except (NotFound, StoreUnavailable):
         raise
-    except StoreError as error:  # across clouds, the member has no credentials before the parent's reply
+    except StoreError as error:  # not only AccessDenied: across clouds, a member has no credentials until admission
         if list_studies(member.state, consortium):
             raise
         message = "%s: not admitted yet: waiting for access to the shared bucket (%s)"
@@ -179,7 +183,8 @@ def prepare_study(
     opening = find(member.state, str(keys.Opening(federation)), Opening)
     approval = find_approval(member, federation)
     is_ready = opening is not None and member.id in opening.ready
-    # A client can be ready without an approval only if a restored backup has lost that approval.
+    # A client can be ready without an approval only if a restored backup has lost that approval. Continue in that case,
+    # so that a departure is still relayed.
     if approval is None and not is_ready:
         return None
 
@@ -210,7 +215,8 @@ def _read_or_copy_proposal(member: Member, federation: str) -> FederationSetting
     try:
         return read_copied_proposal(member, federation)
     except NotFound:
-        compare_ledger(member.client, member.membership(federation))  # before an approver can see the study
+        # Detect missing charges before an approver can see the study and judge the remaining budget.
+        compare_ledger(member.client, member.membership(federation))
         return copy_proposal(member, federation)
 
 
@@ -225,6 +231,7 @@ def _relay_refusal(member: Member, federation: str) -> bool:
         return False
     if opening is None and has_ended(member, federation):
         check_approval_is_own(member, federation, approval)
+        # Here, an approval with the answer "ready" has expired or been withdrawn.
         answer = "declined" if approval.answer == "ready" else approval.answer
         _send_decision(member, federation, partial(_sign_decision, member, approval, answer))
         return True

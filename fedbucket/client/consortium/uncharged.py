@@ -59,6 +59,7 @@ class _LedgerSummary:
     rounds: set[tuple[str, int]]
 
     def covers(self, study: str, uploaded: tuple[int, ...]) -> bool:
+        """Return whether the ledgers know the study, and have a charge for each of its `uploaded` rounds."""
         return study in self.studies and all((study, round_) in self.rounds for round_ in uploaded)
 
 
@@ -225,7 +226,8 @@ def _make_uncharged_record(
 
     answers = (keys.Answer(study, client.settings.id, round_) for round_ in uploaded if round_ < settings.total_rounds)
     uploaded = tuple(answer.round for answer in answers if _names_a_charge(parent, answer))
-    if not uploaded:  # updates may have been pruned
+    # Without uploads, the study still counts if it started with this client, because its updates may have been pruned.
+    if not uploaded:
         if decision is None or decision.answer != "ready":
             return None
         opening = find(parent, str(keys.Opening(study)), Opening)

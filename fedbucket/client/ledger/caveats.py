@@ -18,7 +18,8 @@ def describe_caveats(state: Store, snapshot: LedgerSnapshot, chain: Chain, delta
     dataset = chain.genesis.dataset
     newly_charged = chain.federations.keys() - entries.copied_settings.keys()
     if newly_charged:
-        list_newest_headers(state, entries)  # another process may have made its first release during this step
+        # Refresh `entries.newest_releases`: another process may have made a federation's first release in this step.
+        list_newest_headers(state, entries)
     releases = list(entries.newest_releases.values())
     copies = _read_copied_settings(state, entries, chain)
     note_keys = _list_note_keys(snapshot)

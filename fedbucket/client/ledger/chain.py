@@ -232,7 +232,7 @@ class Chain:
         return any(round_ in self._list_unpaid(settings_sha256, rounds) for rounds in reservation.rounds)
 
     def reserves_both_totals(self, settings_sha256: str) -> bool:
-        """Return whether a study's reservation adds its evaluation rounds to its training rounds."""
+        """Return whether a study reserved the sum of its training and evaluation costs, and not only the larger."""
         reservation = self.reservations.get(settings_sha256)
         return reservation is not None and not any(rounds.held_out for rounds in reservation.rounds)
 

@@ -60,8 +60,8 @@ class Entries:
     def __init__(self, state: Store) -> None:
         self._state = state
         self._contents: dict[tuple[str, str], bytes] = {}  # by key and version
-        self._by_digest: dict[str, set[tuple[str, bytes]]] = {}
-        self._listings: dict[str, tuple[Listing, Folder]] = {}
+        self._by_digest: dict[str, set[tuple[str, bytes]]] = {}  # the keys and contents that have each SHA-256
+        self._listings: dict[str, tuple[Listing, Folder]] = {}  # the last listing of each prefix, and its contents
         self._lock = Lock()
         self.chains: dict[str, tuple[Folder, Chain]] = {}
         self.last_seen: dict[str, Folder] | None = None

@@ -313,7 +313,7 @@ class Ledger:
             return charge_sha256
 
         if spending.held_out and chain.reserves_both_totals(spending.settings_sha256):
-            spending = replace(spending, held_out=False)
+            spending = replace(spending, held_out=False)  # as in the reservation, add it to the training cost
         charge = charge_for(spending, chain.last)
         check_next_charge(budget, chain, charge)
         check_reservations(budget, chain, charge)

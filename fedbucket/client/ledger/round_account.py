@@ -33,7 +33,7 @@ class RoundAccount:
     """The ledger operations of one client in one round.
 
     Attributes:
-        check_consortiums: raises LedgerError if a ledger lacks the charges of a study that a parent bucket shows.
+        check_consortiums: raises LedgerError if a parent bucket shows a study whose charges the ledgers lack.
     """
 
     client: ClientSettings
@@ -56,6 +56,7 @@ class RoundAccount:
         """
         entries = self._snapshot.entries
         has_cached_ledger = entries.last_seen is not None
+        # A process lists all of the client's uploads at its first check, and afterwards starts with the recent ones.
         last_closed = None
         if has_cached_ledger and self.round > 0:
             last_closed = self.round - 1

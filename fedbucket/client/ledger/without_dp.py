@@ -56,6 +56,7 @@ def list_without_dp(state: Store, dataset: str) -> list[str]:
 def select_without_dp(dataset: str, note_keys: Iterable[str], newest_releases: Iterable[ReleaseHeader]) -> list[str]:
     """Compute `list_without_dp` from the keys of all ledgers' notes and each federation's newest release."""
     records = [key for key in map(keys.parse, note_keys) if isinstance(key, keys.WithoutDp)]
+    # Earlier versions stored no record, so the data set of such a federation is unknown. Report it for every data set.
     unrecorded = set(_list_unnoised(newest_releases)) - {key.name for key in records}
     recorded = {key.name for key in records if key.dataset == dataset}
     return sorted(unrecorded | recorded)

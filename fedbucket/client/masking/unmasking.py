@@ -85,6 +85,7 @@ def _open_ledger(client: Client, settings: FederationSettings) -> str:
         if any(client.state.list(prefix)):
             # The ledger must have existed and is lost. Creating it again would hide that, so let the next read fail.
             return name
+    # This ledger is never charged, so its unit and adjacency are only placeholders.
     with suppress(LedgerError):  # already opened by another process
         Ledger(client.state, name).open("client", "replace-one", nonce=client.random_bytes(32))
     return name

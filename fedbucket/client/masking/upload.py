@@ -1,4 +1,4 @@
-"""Build a masked update: words that look uniformly random, and the shares that remove its masks from a sum."""
+"""Build a masked update: integers ("words") that look uniformly random, and the secret shares that unmask a sum."""
 
 import hashlib
 from collections.abc import Mapping, Sequence
@@ -134,10 +134,11 @@ def deal_shares(
     """
     num_clients = len(party.settings.client)
     own_number = party.settings.roster.index(party.client) + 1
-    commitments = np.zeros((num_clients + 1, num_clients + 1, HASH_BYTES), np.uint8)  # by secret and by point
+    # Indexed by secret, and then by the point of its Shamir polynomial: 0 is the secret, and k is client k's share.
+    commitments = np.zeros((num_clients + 1, num_clients + 1, HASH_BYTES), np.uint8)
     rows = [bytearray() for _ in range(num_clients)]
     for secret_number, secret in enumerate(secrets):
-        if secret_number == own_number:
+        if secret_number == own_number:  # the client has no pair with itself, so deal zeros
             shares = [bytes(SHARE_BYTES)] * num_clients
         else:
             parts = split(secret, threshold(party.settings), num_clients, random_bytes)

@@ -120,6 +120,7 @@ def _split_in_half(name: str, scores: NDArray[np.float64]) -> list[NDArray[np.fl
 
 
 def _best_threshold(scores_in: NDArray[np.float64], scores_out: NDArray[np.float64]) -> float:
+    """Return the threshold that gives the highest lower bound on μ for these scores."""
     scores = np.concatenate([scores_in, scores_out])
     candidates = np.quantile(scores, np.linspace(0, 1, _NUM_THRESHOLDS), method="lower")
     above_in = len(scores_in) - np.searchsorted(np.sort(scores_in), candidates, side="right")

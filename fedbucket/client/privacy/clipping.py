@@ -55,7 +55,7 @@ def clip_l2(difference: Mapping[str, NDArray[Any]], clip_norm: float) -> Clipped
 
 
 def _relative_square(array: NDArray[np.float64], peak: float) -> float:
-    # Dividing by the peak prevents overflow, and only negligible squares underflow.
+    """Return the sum of (array / peak)². The division prevents overflow, and only negligible squares underflow."""
     if peak:
         return float(np.square(array / peak).sum())
     return 0.0

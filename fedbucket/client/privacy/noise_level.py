@@ -20,8 +20,9 @@ from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights import layout
 
-# The smallest √R·signal/noise at which a model was seen to learn. With ten clients of handwritten digits and unit
-# client, the accuracy is 0.11 (chance) at a ratio of 0.10, and 0.26 at 0.30 (benchmarks.privacy_price).
+# The smallest √R·signal/noise, for R rounds, at which a model is expected to learn. It lies between two measurements
+# with ten clients of handwritten digits and the unit "client": the accuracy is 0.11 (chance) at a ratio of 0.10, and
+# 0.26 at 0.30 (benchmarks.privacy.privacy_price).
 _MIN_SIGNAL_TO_NOISE = 0.2
 
 
@@ -57,7 +58,7 @@ def estimate_noise_level(settings: FederationSettings, dimension: int) -> NoiseL
         weight = weight_of(settings, entry.examples)
         weighted_variance += (weight * noise_sd) ** 2
         total_weight += weight
-        signal = bound
+        signal = bound  # the same for every client
 
     sampling_factor = len(settings.client) / settings.asked  # K/N
     noise = math.sqrt(sampling_factor * dimension * weighted_variance) / total_weight
@@ -91,7 +92,7 @@ def describe_site_noise(settings: FederationSettings, dimension: int) -> str:
     """Describe the noise of a federation with the unit "client", and suggest the unit "example" instead."""
     level = estimate_noise_level(settings, dimension)
     assert level is not None, "the mechanism of this unit knows its noise"
-    ratio = float(f"{level.noise / level.signal:.2g}")
+    ratio = float(f"{level.noise / level.signal:.2g}")  # two significant digits
     noise_per_weight = level.noise / math.sqrt(dimension)
     return (
         f"Hiding one whole site among {settings.asked} adds noise of about {noise_per_weight:.2g} to "
@@ -113,7 +114,8 @@ def list_noise_warnings(settings: FederationSettings, dimension: int) -> list[No
         return []
     if not _can_learn(settings, level):
         return [_describe_excess_noise(settings, dimension)]
-    if _submits_weights(settings) and level.noise > level.signal:  # no metric would show the damage
+    # Warn sooner if sites train with their own code, because fedbucket then computes no metric to show the damage.
+    if _submits_weights(settings) and level.noise > level.signal:
         return [Notice("excess-noise", "The model will be noisy.", describe_site_noise(settings, dimension))]
     return []
 

@@ -11,8 +11,8 @@ from fedbucket.protocol.settings import FederationSettings
 # Rules of thumb for warnings. A model that passes them can still be poor, because the mean gradient is usually much
 # shorter than the clip norm.
 _MIN_SIGNAL_TO_NOISE = 0.5
-_USUAL_GRADIENT = 10.0  # L2 norm for one example; a larger clip norm seldom admits more signal
-_MAX_DRIFT = 1.0  # most weights of a network are well below 1
+_USUAL_GRADIENT = 10.0  # one example's gradient seldom has a larger L2 norm, so a larger clip norm mostly adds noise
+_MAX_DRIFT = 1.0  # the limit on `StepNoise.drift`; most weights of a network are well below 1
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Noise in every step of local training (`learners.neural.private_steps.dp_sgd`)."""
+"""Noise in every step of local training (`learners.neural.privacy.private_steps.dp_sgd`)."""
 
 import logging
 import math
@@ -58,7 +58,7 @@ class DpSgdMechanism(Mechanism):
         examples = self.entry.examples
         dimension = sum(tensor.size for tensor in difference.values())
         norm_bound = masked_bound(self.settings, examples, dimension)
-        element_bound = masked_bound(self.settings, examples, 1)
+        element_bound = masked_bound(self.settings, examples, elements=1)
         clipped, norm, is_finite = clip_l2(difference, norm_bound)
         if not is_finite or norm > norm_bound:
             outcome = "is clipped" if is_finite else "is not finite and counts as 0"

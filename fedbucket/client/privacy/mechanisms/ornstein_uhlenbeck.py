@@ -138,11 +138,11 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         if self.privacy.unit == "client":
             return self.privacy.clip_norm
         if self.privacy.adjacency == "replace-one":
-            return self.sensitivity / 2
+            return self.sensitivity / 2  # replacing an example has twice the sensitivity of adding one
         return self.sensitivity
 
     def _enforce_sensitivity(self, difference: Difference) -> Difference:
-        """Return the difference with its sensitivity enforced."""
+        """Clip the whole update if the unit is "client". With the unit "example", return it unchanged."""
         if self.privacy.unit == "example":
             return difference  # training has already clipped each example's gradient
         clipped = clip_l2(difference, self.privacy.clip_norm)
