@@ -68,7 +68,7 @@ def describe_flow(
         if site_warning:
             site_warnings.append(site_warning)
         used_rows = site_counts["used"]
-        if not used_rows.error and not used_rows.value:
+        if not used_rows.error and not used_rows.value:  # an exact count of 0
             empty_sites.append(site)
 
     stored_counts = None

@@ -244,6 +244,7 @@ class Site(ABC, Generic[Model]):
         return [site.read_training_rows() for site in (self, *others)]
 
     def _find_holdout_key(self) -> bytes:
+        """Return the key that selects the held-out rows. A kind whose split uses a key overrides this."""
         return b""
 
     def score_predictor(self, model: Predictor, test: str | None = None) -> Scores | None:

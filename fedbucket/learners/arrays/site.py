@@ -30,7 +30,7 @@ class ArraySite(Site[Weights]):
     def __init__(self, kind: "ArrayKind", access: SiteAccess) -> None:
         super().__init__(kind.settings, access)
         self._kind = kind
-        self._training = ArrayTraining(access.client, access.folder, access.cache, lambda *_: kind.load_task())
+        self._training = ArrayTraining(access.client, access.folder, access.cache, load=lambda *_: kind.load_task())
 
     @property
     def _task(self) -> ArrayTask:

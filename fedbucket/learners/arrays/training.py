@@ -99,7 +99,7 @@ class ArrayTraining:
         task.refuse_unsupported(settings)
         source = client_source(self._folder, self._client, self._cache)
         before = task.initial_weights(settings.train.seed)
-        after = task.train(before, source, settings, self._client.id, 0)
+        after = task.train(before, source, settings, self._client.id, round_=0)
         non_finite = list_non_finite(after)
         if non_finite:
             raise TaskError(
@@ -117,7 +117,8 @@ class ArrayTraining:
         notes = []
         if not shared_metrics and settings.stop.patience is not None:
             notes.append("evaluate() gives no validation metrics, so this site does not count in early stopping")
-        return PreflightResult(notes, {name: array.shape for name, array in before.items()}, None)
+        shapes = {name: array.shape for name, array in before.items()}
+        return PreflightResult(notes, shapes, frozen=None)
 
     def _share_metrics(self, task: ArrayTask, weights: Weights, source: str, settings: FederationSettings) -> Metrics:
         if settings.metrics.share == "none":

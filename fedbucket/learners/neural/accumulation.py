@@ -1,4 +1,4 @@
-"""The gradient of one step of the built-in trainer: at once or accumulated, in the weights' precision or bfloat16."""
+"""Compute one training step's gradient, optionally accumulated over micro-batches or in bfloat16."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -24,7 +24,7 @@ def limit_micro_batch(settings: TrainSettings, own_limit: int | None) -> TrainSe
 
 
 def use_precision(settings: TrainSettings, device: str) -> AbstractContextManager[Any]:
-    """Return the context of a forward pass. Weights, gradients and the optimizer keep their own dtype."""
+    """Return the autocast context for a forward pass. Weights, gradients and the optimizer keep their own dtype."""
     if settings.precision == "full":
         return nullcontext()
     return torch.autocast(torch.device(device).type, torch.bfloat16)
@@ -49,7 +49,8 @@ def accumulate_gradient(
         loss_sum += loss.item() * terms
         total_terms += terms
 
-    # Each piece was divided by the number of rows. Divide by the number of terms instead, which is now known.
+    # Each piece's summed loss was divided by len(rows), because the total number of terms was not known yet. Rescale to
+    # the mean over all terms.
     for parameter in module.parameters():
         if parameter.grad is not None:
             parameter.grad *= len(rows) / total_terms
@@ -83,5 +84,5 @@ def _count_terms(task: Task, module: Module, batch: Batch) -> int:
     if task.has_own_loss or labels.is_floating_point():
         return len(labels)
     if labels.ndim == 2 and predicts_next_token(module, batch.inputs):
-        labels = labels[:, 1:]
+        labels = labels[:, 1:]  # the first token is never predicted
     return int((labels != IGNORED).sum())

@@ -26,6 +26,7 @@ def dense_shapes(table: Table) -> dict[str, tuple[int, ...]]:
     inputs = encoded_width(table)
     outputs = len(table.classes) or 1
     if table.model == "mlp":
+        # The names are positions in Sequential(Linear, ReLU, Linear).
         hidden = {"0.weight": (_HIDDEN_UNITS, inputs), "0.bias": (_HIDDEN_UNITS,)}
         return {**hidden, "2.weight": (outputs, _HIDDEN_UNITS), "2.bias": (outputs,)}
     return {"weight": (outputs, inputs), "bias": (outputs,)}
@@ -33,7 +34,7 @@ def dense_shapes(table: Table) -> dict[str, tuple[int, ...]]:
 
 @dataclass(frozen=True)
 class DenseModel:
-    """Linear layers with ReLU between them, on the encoding of `tables.encoding`.
+    """Linear layers with ReLU between them, on the encoding of `tables.rows.encoding`.
 
     Attributes:
         layers: for each layer its weight, shape (outputs, inputs), and its bias.
@@ -51,7 +52,10 @@ class DenseModel:
         return cls(table, tuple(zip(weights, biases, strict=True)))
 
     def input_weights(self) -> dict[str, Floats]:
-        """Return the first layer's weights by column, shape (the column's inputs, outputs), divided by √columns."""
+        """Return the first layer's weights by column, shape (the column's inputs, outputs).
+
+        In training, each encoded row is divided by √(number of features). Here, that factor is folded into the weights.
+        """
         first_weight, _ = self.layers[0]
         weights = first_weight.T / np.sqrt(len(self.table.features))
         sizes = [_count_inputs(column) for column in self.table.features.values()]
@@ -100,7 +104,7 @@ def load_dense(file: TableModelFile, source: str) -> DenseTableModel:
 def _count_inputs(column: Numeric | Category | Date) -> int:
     """Return how many inputs of the first layer encode a column."""
     if isinstance(column, Category):
-        return len(column.levels) + 1
+        return len(column.levels) + 1  # the last input stands for any other text
     return 2 if column.missing == "column" else 1
 
 

@@ -9,16 +9,12 @@ from numpy.typing import NDArray
 from torch.nn import Module
 
 from fedbucket.client.privacy.mechanisms import mechanism_of
-from fedbucket.learners.neural.checks.model_checks import (
-    refuse_non_finite_weights,
-)
+from fedbucket.learners.neural.checks.model_checks import refuse_non_finite_weights
 from fedbucket.learners.neural.frozen_weights import base_of, digest_of, list_frozen
 from fedbucket.learners.neural.peft.peft_adapters import is_personalized, load_adapter
 from fedbucket.learners.neural.privacy.batch_norm import convert_batch_norms
 from fedbucket.learners.neural.privacy.derived_buffers import list_spectral_vectors
-from fedbucket.learners.neural.privacy.private_training import (
-    refuse_unfit_model,
-)
+from fedbucket.learners.neural.privacy.private_training import refuse_unfit_model
 from fedbucket.learners.neural.task import Task
 from fedbucket.learners.neural.tensor_digests import checksum_of
 from fedbucket.learners.neural.training import derive_seed

@@ -19,10 +19,7 @@ from fedbucket.learners.built_in import task_file
 from fedbucket.learners.neural.assessment.shared_metrics import evaluate_global_model
 from fedbucket.learners.neural.checks.data_checks import describe_mismatch
 from fedbucket.learners.neural.checks.examples import list_data_warnings
-from fedbucket.learners.neural.checks.model_checks import (
-    refuse_custom_training,
-    refuse_undeclared_rows,
-)
+from fedbucket.learners.neural.checks.model_checks import refuse_custom_training, refuse_undeclared_rows
 from fedbucket.learners.neural.checks.preflight import check_task
 from fedbucket.learners.neural.checks.site_checks import check_site
 from fedbucket.learners.neural.distributed.rank_sums import open_round
@@ -88,7 +85,7 @@ class LocalTraining:
         task = self._get_task(assignment.agreement, assignment.settings)
         source = self._data.find_source()
         if task.trains_itself:
-            return self._evaluate_and_train(task, source, None, assignment)
+            return self._evaluate_and_train(task, source, dataset=None, assignment=assignment)
         if self._ranks is None:
             return self._learn_from_examples(task, source, assignment)
         with open_round(self._ranks, assignment, self._client.table_name, source):
@@ -144,7 +141,7 @@ class LocalTraining:
         self, task: Task, source: str, dataset: Dataset[Any] | None, assignment: Assignment
     ) -> Learned:
         refuse_custom_training(task, assignment.settings)
-        # Each step builds and drops its own module, so only one base is in memory at a time.
+        # Evaluation and training each build and drop their own module, so the frozen weights are in memory only once.
         metrics, correct = evaluate_global_model(task, source, assignment, self._client, self._models, self._uniforms)
         learned = self._trainer.train(task, source, dataset, assignment)
         return replace(learned, metrics=metrics, correct=correct)

@@ -1,7 +1,7 @@
 """Reset the state of a task's loss after checks, scoring and baselines.
 
 A loss may be an object that remembers the rows it has seen. Checks, scoring and baselines build their own models, but
-they use the same loss object as private training, which such state must not reach.
+they share the loss object with private training. Without a reset, the remembered rows could affect a private update.
 """
 
 from collections.abc import Callable

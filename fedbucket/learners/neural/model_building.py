@@ -23,7 +23,7 @@ from fedbucket.protocol.weights import layout
 
 
 def build_trial_model(task: Task, settings: FederationSettings, device: str) -> tuple[Module, OwnModel]:
-    """Return the task's initial model in training mode, as the federation would train it."""
+    """Return the task's initial model in training mode, and an `OwnModel` that can reload its frozen weights."""
     seed = derive_seed(settings.train.seed, "initial weights")
     is_private = settings.guarantee is not None
     module = task.model(seed)
@@ -47,15 +47,15 @@ def build_global_model(
         checks_base: whether to verify the digest of the frozen weights.
     """
     module = task.model(0)
-    task_model = None
+    own_model = None
     refuse_replaced_base(task, module, model)
     if verdicts is not None:
-        replaced = {*layout.layout_of(model).tensors, *list_derived_buffers(module)}
-        tensors = {name: tensor.clone() for name, tensor in module.state_dict().items() if name in replaced}
-        task_model = OwnModel(tensors, bind_base(task, 0, model), verdicts)
+        overwritten_names = {*layout.layout_of(model).tensors, *list_derived_buffers(module)}
+        tensors = {name: tensor.clone() for name, tensor in module.state_dict().items() if name in overwritten_names}
+        own_model = OwnModel(tensors, bind_base(task, 0, model), verdicts)
     load_into(module, model, checks_base)
     refuse_non_finite_weights(module)
-    return module, task_model
+    return module, own_model
 
 
 class GlobalModels:
@@ -67,7 +67,7 @@ class GlobalModels:
     def build(
         self, task: Task, settings: FederationSettings, model: bytes, checks_base: bool = True
     ) -> tuple[Module, OwnModel | None]:
-        """Return the module with the global weights and, under example-level privacy, the task's own weights."""
+        """Return the module with the global weights and, under example-level privacy, the task's initial weights."""
         is_per_example = settings.guarantee is not None and settings.guarantee.unit == "example"
         # The global model records which batch norms became group norms, and the cache is keyed by that too. Otherwise a
         # parent that changed the conversions would make a verdict depend on the round in which it was first needed.

@@ -27,6 +27,7 @@ def dense_scores(graph: Graph, model: "DenseModel", parsed: dict[str, str]) -> s
         scores = graph.op("Add", graph.op("MatMul", activations, weight.T), bias)
     if table.classes:
         return scores
+    # The model predicts on the scale −1 to 1. Convert that to the target's unit.
     low, high = range_ends(table.columns[table.target])
     return graph.op("Add", graph.op("Mul", scores, (high - low) / 2), (low + high) / 2)
 

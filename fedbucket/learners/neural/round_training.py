@@ -19,9 +19,7 @@ from fedbucket.client.privacy.mechanisms import Difference, Mechanism
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.update import Learned
 from fedbucket.learners.neural.accumulation import limit_micro_batch
-from fedbucket.learners.neural.checks.model_checks import (
-    is_finite,
-)
+from fedbucket.learners.neural.checks.model_checks import is_finite
 from fedbucket.learners.neural.distributed.rank_messages import describe_setup
 from fedbucket.learners.neural.distributed.rank_sums import DividedSums
 from fedbucket.learners.neural.frozen_weights import watch_frozen
@@ -80,7 +78,7 @@ class RoundTrainer:
         """Return the round's update, without metrics. `dataset` is None if the task trains itself."""
         settings = assignment.settings
         mechanism = assignment.mechanism
-        module, task_model = self._models.build(task, settings, assignment.model)
+        module, own_model = self._models.build(task, settings, assignment.model)
 
         # A changed task or row count invalidates the checkpoints.
         row_count = 0 if dataset is None else len(cast(Sized, dataset))
@@ -92,16 +90,16 @@ class RoundTrainer:
         if dataset is not None and mechanism is not None and mechanism.privacy.unit == "example":
             with watch_frozen(task, module):
                 difference = self._train_per_example(
-                    task, module, task_model, dataset, mechanism, saves, assignment.round
+                    task, module, own_model, dataset, mechanism, saves, assignment.round
                 )
-            return Learned(difference, {}, None, find_ties(module), find_unverified_device(self._client.device))
+            return Learned(difference, tied=find_ties(module), unshown=find_unverified_device(self._client.device))
         return self._train_whole_update(task, module, source, dataset, assignment, saves)
 
     def _train_per_example(
         self,
         task: Task,
         module: Module,
-        task_model: OwnModel | None,
+        own_model: OwnModel | None,
         dataset: Dataset[Any],
         mechanism: Mechanism,
         saves: Checkpointer,
@@ -127,7 +125,7 @@ class RoundTrainer:
                 uniforms=self._uniforms,
                 saves=saves,
                 round=round_,
-                own=task_model,
+                own=own_model,
             )
             if self._ranks is not None:
                 sha256 = digest_rows(inputs, targets)
@@ -154,6 +152,7 @@ class RoundTrainer:
         before = arrays_of(list_floating(module)) if sends_difference else {}
 
         seed = derive_seed(settings.train.seed, self._client.id, assignment.round)
+        # Under DP, the data must not be able to raise an error, because the parent would notice the missing update.
         error_handling = nan_instead_of_errors() if is_private else nullcontext()
         with watch_frozen(task, module), error_handling:
             if dataset is None:

@@ -37,7 +37,7 @@ _FALLBACK_SD = 0.02  # for a weight whose layer has no known initialisation, as 
 
 @dataclass(frozen=True)
 class InitialModel:
-    """Global model 0 of a script's model, with what the settings must say about its tensors.
+    """Global model 0 of a script's model, with the tensor names for the settings `train.untrained` and `train.tied`.
 
     Attributes:
         untrained: the floating-point tensors in `content` that have no gradient.

@@ -22,10 +22,7 @@ from fedbucket.learners.neural.assessment.scoring import score, score_constant, 
 from fedbucket.learners.neural.checks.examples import training_data
 from fedbucket.learners.neural.checks.preflight import check_lost_state
 from fedbucket.learners.neural.checks.round_time import RoundTimer
-from fedbucket.learners.neural.checks.row_independence import (
-    POSITIONAL_SPLIT,
-    find_dependence,
-)
+from fedbucket.learners.neural.checks.row_independence import POSITIONAL_SPLIT, find_dependence
 from fedbucket.learners.neural.local_training import LocalTraining
 from fedbucket.learners.neural.model_building import bind_base
 from fedbucket.learners.neural.privacy.batch_norm import hold_statistics
@@ -108,7 +105,7 @@ class NeuralSite(Site[Module]):
             self._kind.set_threads(threads)
 
     def check_test_set(self, test: str) -> None:
-        # A task's own metrics need not be defined for a model that has learned nothing.
+        # Skip a task's own metrics, because they may be undefined for an untrained model.
         evaluate = predictions if self._task.has_own_metrics else evaluate_checked
         evaluate(self._task, self._kind.open_module(), self._test_set(test), "cpu")
 
@@ -116,9 +113,9 @@ class NeuralSite(Site[Module]):
         notice = find_dependence(self._task, self.source)
         guarantee = self.settings.guarantee
         protects_examples = guarantee is not None and guarantee.unit == "example"
-        if protects_examples or notice != POSITIONAL_SPLIT:
-            return notice
-        return None
+        if notice == POSITIONAL_SPLIT and not protects_examples:
+            return None  # splitting by row position matters only if single rows are protected
+        return notice
 
     def list_model_notices(self) -> list[Notice]:
         if self.settings.guarantee is None or self.schema is not None or self._task.trains_itself:
@@ -195,7 +192,8 @@ class NeuralSite(Site[Module]):
         limits = []
         for index, candidate in enumerate(candidates):
             seconds_left = deadline - self.access.clock()
-            limit = TimeLimit(seconds_left / (len(candidates) - index), self.access.clock)
+            candidates_left = len(candidates) - index
+            limit = TimeLimit(seconds_left / candidates_left, self.access.clock)
             modules.append(train_to_convergence(self._task, datasets, candidate, seed, self._device, limit))
             limits.append(limit)
 

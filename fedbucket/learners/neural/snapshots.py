@@ -49,7 +49,7 @@ def resume(saves: Checkpointer, tensors: Mapping[str, Tensor], optimizer: LocalO
     if optimizer is not None:
         _resume_optimizer(optimizer, entries)
     for device_type in _random_states(tensors):
-        if f"random/{device_type}" in entries:  # it is absent if a machine without this device saved
+        if f"random/{device_type}" in entries:  # absent if the checkpoint was saved on another type of device
             _set_random_state(device_type, entries[f"random/{device_type}"], tensors)
     return checkpoint.place
 

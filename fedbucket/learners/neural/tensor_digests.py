@@ -92,6 +92,7 @@ def _split_into_pieces(tensor: Tensor) -> Iterator[Tensor]:
 def _to_array(piece: Tensor) -> NDArray[Any]:
     if piece.dtype != torch.bfloat16:
         return piece.numpy()
-    # Convert with NumPy: torch would start its threads for every piece, which is slow on a busy machine.
+    # A bfloat16 is the upper 16 bits of a float32. Convert with NumPy, because torch would start its threads for every
+    # piece, which is slow on a busy machine.
     bits: NDArray[np.uint32] = np.left_shift(piece.view(torch.uint16).numpy(), 16, dtype=np.uint32)
     return bits.view(np.float32)

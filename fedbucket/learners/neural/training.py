@@ -50,7 +50,7 @@ def fit(
         seed: fixes the order of the examples and whatever randomness the model has.
         device: where to compute; `module` is moved there.
         saves: the checkpoints. Resumed training gives the same bytes, and does not reload finished batches.
-        private: whether frozen batch normalisation keeps its stored statistics.
+        private: whether the study uses differential privacy. If so, frozen batch normalisation keeps its statistics.
 
     Raises:
         TaskError: the task's model, data or loss failed.
@@ -116,7 +116,7 @@ def seed_secretly(uniforms: NoiseSource) -> None:
 
     torch's CPU generator uses 32 bits of a seed, few enough to try them all. So all 624 words of its state are set.
     """
-    # A float64 has 53 random bits, and the generators of GPUs use all of them.
+    # This seed matters only for GPUs, whose generators use all 53 random bits of a float64.
     seed_torch(int(uniforms(1)[0] * 2.0**53))
     state = torch.get_rng_state().view(torch.int64)
     words = uniforms(len(state[TWISTER_WORDS])) * 2.0**32  # each word has 32 bits
@@ -160,7 +160,9 @@ def _differentiate_batches(
             torch.autograd.backward(loss + _proximal_penalty(module, initial_weights, settings.proximal_mu))
             yield loss.item(), sum(part.rows for part in parts)
         return
-    indices: Any = range(len(cast(Sized, dataset)))  # through a DataLoader, so that the batches are the same as above
+    # Draw the indices through a DataLoader too. It draws from the generator itself, so the batches would otherwise
+    # differ from those without `micro_batch`.
+    indices: Any = range(len(cast(Sized, dataset)))
     for rows in DataLoader(indices, batch_sampler=sampler, generator=sampler.order, collate_fn=list):
         module.zero_grad()
         mean_loss = accumulate_gradient(task, module, dataset, rows, settings, device)

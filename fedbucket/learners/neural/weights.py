@@ -80,7 +80,7 @@ def load_given_weights(
             f"the given weights are not those of model() in {task}:\n{lines}\n"
             "expected a file with the names and shapes of model().state_dict()"
         )
-    # Return the module's dtypes. In a file's half precision, a federation would round most of its small steps away.
+    # Return the weights in the module's dtypes. If the file's float16 were kept, rounding would erase small updates.
     _copy_into(arrays, state)
     return arrays_of(state)
 

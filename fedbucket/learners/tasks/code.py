@@ -76,7 +76,7 @@ def read_task(path: Path, expected: str, approved_sha256: str | None) -> TaskSou
     if not is_task(path):
         raise TaskError(f"{path}: expected a Python file with {expected}, or a folder whose {MAIN_MODULE} has them")
     files = read_task_files(path)
-    if approved_sha256 == sha256(files.code):  # a study of this one file: nothing beside it was approved
+    if approved_sha256 == sha256(files.code):  # only the main file was approved, so leave out the other modules
         return TaskSource(files.path, files.code, is_approved=True)
     if approved_sha256 not in (None, files.sha256):
         file_names = escape_invisible(", ".join(files.by_name))

@@ -159,7 +159,8 @@ class _TaskImporter(MetaPathFinder, Loader):
                 continue
             module = f"{folder}/{top}".replace("/", ".")
             has_file = self._find_file(module) is not None
-            preferred_entries = sys.path[:index] if has_file else sys.path  # a library precedes a plain folder
+            # As in Python, a file loses only to earlier entries, but a folder without __init__.py loses to any library.
+            preferred_entries = sys.path[:index] if has_file else sys.path
             if (has_file or self._has_folder(module)) and not self._is_library(top, preferred_entries):
                 return f"{self.package}.{folder.replace('/', '.')}"
         return None

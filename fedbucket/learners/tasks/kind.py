@@ -87,9 +87,8 @@ class TaskKind(ModelKind):
         return results
 
     def _read_noise_results(self, store: Store, round_: int) -> dict[str, Any]:
-        from fedbucket.client.privacy.noise_level import (
-            list_trained_noise_warnings,
-        )  # the parent function's package has no client code
+        # Imported here, because the parent function's package has no client code.
+        from fedbucket.client.privacy.noise_level import list_trained_noise_warnings
 
         tensors = open_model(store, self.settings.name, round_).layout.floating
         notices = list_trained_noise_warnings(self.settings, sum(tensor.count for tensor in tensors))

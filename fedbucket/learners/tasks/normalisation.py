@@ -21,7 +21,12 @@ _VARIANCE = "running_var"
 
 
 def count_treatments(tensors: Collection[str], keeps_statistics: bool) -> dict[str, int]:
-    """Return how many layers use "group" normalisation and "stored" statistics, by the names in a weight file."""
+    """Count the batch norm layers that became group norms ("group"), and those that kept their statistics ("stored").
+
+    Args:
+        tensors: the names in a weight file.
+        keeps_statistics: whether training leaves running statistics unchanged, as it does under DP.
+    """
     endings = [name.rpartition(".")[2] for name in tensors]
     counts = {"group": endings.count(GROUPS)}
     if keeps_statistics:

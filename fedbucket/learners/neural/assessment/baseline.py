@@ -80,7 +80,7 @@ def train_to_convergence(
     If training diverges, the best earlier weights are returned. If `stops` ends it, the current weights are returned.
 
     Args:
-        settings: optimizer, learning rate and batch size; no proximal pull is added.
+        settings: optimizer, learning rate and batch size. FedProx's `proximal_mu` is ignored.
         seed: the federation's seed, which gives the same initial weights.
         stops: called after each step, to end training early. It saves nothing.
     """
@@ -95,10 +95,11 @@ def train_to_convergence(
     for epoch in range(0, _MAX_EPOCHS, _EPOCHS_AT_A_TIME):
         epoch_seed = derive_seed(seed, "baseline", epoch)
         try:
-            loss = fit(task, module, dataset, train, epoch_seed, _EPOCHS_AT_A_TIME, device, stops)[-1]
+            epoch_losses = fit(task, module, dataset, train, epoch_seed, _EPOCHS_AT_A_TIME, device, saves=stops)
         except TrainingPaused:
             refresh_buffers(module)
             return module
+        loss = epoch_losses[-1]
         if task.has_own_loss:
             required_loss = best_loss * (1 - _MIN_PROGRESS)
         else:

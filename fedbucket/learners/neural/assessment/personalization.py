@@ -84,6 +84,7 @@ def personalize_module(
         return sum(fold_losses)
 
     def losses() -> Iterator[float]:
+        """Yield each candidate's validation loss, and keep the best candidate so far in `weights` and `strength`."""
         nonlocal best_loss, strength, weights
         traces = [tuner.trace(scale, training_rows) for training_rows, _ in folds]
         for steps, *fold_weights in zip(tuner.list_steps(), *traces, strict=True):

@@ -29,6 +29,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 _TARGET_BATCH_SIZE = 64
 _JACKKNIFE_GROUPS = 20  # enough for an interval; each group costs one call of metrics() per model
+_MIN_PROBABILITY = 1e-9  # keeps the logarithm and the logit finite for a class that never occurs
 
 
 def score(task: Task, module: Module, dataset: Dataset[Any], device: str = "cpu") -> Scores:
@@ -58,8 +59,8 @@ def score_constant(task: Task, module: Module, trained: Dataset[Any], dataset: D
         batch, output = next(run_batches(task, module, dataset, "cpu"))
         training_targets = _join_targets(task, trained)
         class_scores, _ = task.align_classes(output, batch.targets)
-        shares = _log_shares(training_targets, classes=class_scores.shape[1])
-        tally = tally_split(task, module, dataset, "cpu", constant=shares)
+        log_shares = _log_shares(training_targets, classes=class_scores.shape[1])
+        tally = tally_split(task, module, dataset, "cpu", constant=log_shares)
         return ConstantScores(**dict(_score_tally(task, dataset, tally)), answer="majority class")
     output, target = predictions(task, module, dataset, "cpu")
     if not isinstance(output, torch.Tensor) or not isinstance(target, torch.Tensor):
@@ -97,7 +98,8 @@ def _best_constant(
     """Return the best prediction from the training targets alone. It broadcasts to `output`.
 
     Outputs (n, classes, …) for targets (n, …) get the logarithms of the classes' shares. Any other output gets the
-    mean: as it is, or as its logarithm or its logit, whichever has the least of the task's own loss.
+    targets' mean, on the scale that the model predicts on. That scale is unknown, so the mean, its logarithm and its
+    logit are compared by the task's own loss.
     """
     if not target.is_floating_point() and output.ndim == target.ndim + 1 and output.shape[1] > 1:
         log_shares = _log_shares(training_targets, classes=output.shape[1]).to(output.dtype)
@@ -106,10 +108,10 @@ def _best_constant(
     mean = training_targets.to(output.dtype).mean(dim=0, keepdim=True)
     if not task.has_own_loss:
         are_logits = _are_classes(training_targets) and ((output < 0) | (output > 1)).any()
-        return mean.logit(eps=1e-9) if are_logits else mean
+        return mean.logit(eps=_MIN_PROBABILITY) if are_logits else mean
 
     def loss(answer: torch.Tensor) -> float:
-        with suppress(TaskError):  # such as a probability below 0
+        with suppress(TaskError):  # a loss may reject the wrong scale, such as a negative logit given as a probability
             value = task.loss(answer.expand_as(output).contiguous(), target).item()
             return value if math.isfinite(value) else math.inf
         return math.inf
@@ -120,7 +122,7 @@ def _best_constant(
 def _log_shares(training_targets: torch.Tensor, classes: int) -> torch.Tensor:
     labels = training_targets[training_targets >= 0].long()
     counts = torch.bincount(labels, minlength=classes)[:classes]
-    return (counts / len(labels)).clamp(min=1e-9).log()
+    return (counts / len(labels)).clamp(min=_MIN_PROBABILITY).log()
 
 
 def _are_classes(targets: torch.Tensor) -> bool:

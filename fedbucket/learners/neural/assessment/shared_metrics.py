@@ -1,14 +1,11 @@
-"""Evaluate a round's global model, as far as the federation shares metrics."""
+"""Evaluate a round's global model on a site's held-out rows, if the federation shares metrics."""
 
 from collections.abc import Sized
 from typing import cast
 
 from fedbucket.client.assignment import Assignment
 from fedbucket.client.privacy.noise import NoiseSource
-from fedbucket.learners.neural.checks.model_checks import (
-    drop_undefined_metrics,
-    refuse_unfit_metrics,
-)
+from fedbucket.learners.neural.checks.model_checks import drop_undefined_metrics, refuse_unfit_metrics
 from fedbucket.learners.neural.model_building import GlobalModels
 from fedbucket.learners.neural.per_example.slots import count_slots, random_slots
 from fedbucket.learners.neural.privacy.correct_count import count_correct
@@ -36,10 +33,10 @@ def evaluate_global_model(
 
     # Evaluation gets a separate module, so that training cannot see anything that the model stores of the held-out
     # rows. The base's digest is checked later, when training builds its module.
-    module, task_model = models.build(task, settings, assignment.model, checks_base=False)
+    module, own_model = models.build(task, settings, assignment.model, checks_base=False)
     if share == "noised" and declared is not None:
         slots = random_slots(len(cast(Sized, held_out)), count_slots(declared), uniforms)
-        return {}, count_correct(task, module, held_out, client.device, slots, task_model)
+        return {}, count_correct(task, module, held_out, client.device, slots, own_model)
 
     metrics = evaluate(task, module, held_out, client.device)
     refuse_unfit_metrics(task, metrics, settings.stop)

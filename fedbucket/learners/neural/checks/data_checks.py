@@ -20,7 +20,9 @@ from fedbucket.protocol.errors import TaskError
 
 _TRIAL_ROWS = 8
 _TRIAL_ROWS_AFTER_FAILURE = 1024
-_MAX_TABLE_COLUMNS = 50  # longer rows are usually texts, whose models are slow and have one embedding
+# Inputs up to this width are checked column by column. Wider inputs are usually token sequences, whose positions share
+# one embedding, and whose models are slow.
+_MAX_TABLE_COLUMNS = 50
 _HEAD_BYTES = 2**20  # a table with rows has its second line within this size
 _TABLE_SUFFIXES = {".csv", ".tsv", ".txt"}
 
@@ -32,7 +34,7 @@ def describe_missing_rows(folder: Path, source: str) -> str | None:
         is_there = path.exists()
     except OSError:  # too long for a path: it is some other text
         return None
-    if not is_there:  # a database's URL is no path, either
+    if not is_there:  # report it only if `source` looks like a path, and not like a database's URL
         is_path = "://" not in source and ("/" in source or path.suffix)
         if is_path:
             return f"there is nothing at {path.resolve()}"
@@ -64,7 +66,7 @@ def describe_mismatch(
     with task.blamed("data()"):
         tensors = tensors_of_task(task, dataset)
         batch_size = _TRIAL_ROWS
-        if failed and tensors is not None:  # lazy rows may be large
+        if failed and tensors is not None:  # rows that are loaded on demand may be too large for such a batch
             batch_size = _TRIAL_ROWS_AFTER_FAILURE
         parts = next(iter(load_batches(task, dataset, batch_size=batch_size)))
     inputs, targets, _ = parts[0]
@@ -77,7 +79,8 @@ def describe_mismatch(
             output = module(inputs.to(device))
             extreme_rows = None if all_inputs is None else _find_extreme_rows(all_inputs)
             if extreme_rows is not None:
-                module(extreme_rows.to(device))  # private training raises no error for an index out of range
+                # Provoke any out-of-range index now, because private training would suppress that error.
+                module(extreme_rows.to(device))
     except Exception as error:  # noqa: BLE001 - whatever the task's model raises
         conflict = _describe_input_conflict(inputs.to(device), module)
         return f"{task.path}: {conflict}: {type(error).__name__}: {error}"
@@ -117,9 +120,10 @@ def _describe_nested_failure(task: Task, module: Module, batch: tuple[Any, Any])
 
 
 def _find_extreme_rows(inputs: Tensor) -> Tensor | None:
-    """Return the examples that hold the smallest and largest possible indices; None if the inputs cannot be indices.
+    """Return the examples with the smallest and the largest input values; None if the inputs cannot be indices.
 
-    Each column of a table may have an embedding of its own, and codes may stand as floats among other numbers.
+    A table is searched column by column, because each column may index its own embedding. A table of floats is searched
+    too, because it may hold category codes beside measurements.
     """
     is_integer = inputs.dtype in (torch.int32, torch.int64)
     is_table = inputs.ndim == 2 and inputs.shape[1] <= _MAX_TABLE_COLUMNS
@@ -134,7 +138,7 @@ def _find_extreme_rows(inputs: Tensor) -> Tensor | None:
 
 
 def _describe_missing_sigmoid(task: Task, output: Tensor, targets: Tensor) -> str | None:
-    """Return what is wrong if BCELoss gets no probabilities. Private training raises all other errors itself."""
+    """Describe BCELoss's error for outputs outside [0, 1], which private training would suppress. Ignore others."""
     try:
         task.loss(output, targets)
     except TaskError as error:
@@ -172,7 +176,7 @@ def _describe_input_conflict(inputs: Tensor, module: Module) -> str:
     try:
         with torch.no_grad():
             module(inputs.to(dtype))
-    except Exception:  # noqa: BLE001 - it is not, or not only, the dtype
+    except Exception:  # noqa: BLE001 - converting the dtype does not help, so the cause is something else
         form = f"of shape {tuple(inputs.shape)} in {inputs.dtype}"
         return f"model() does not take the inputs of data(), the first of each pair, {form}"
     return (

@@ -107,6 +107,7 @@ def refuse_leaking_split(task: Task, source: str, dataset: Dataset[Any]) -> None
     reloaded = _load_inputs(task, source, "train")
     if held_out is None or reloaded is None or torch.equal(inputs, reloaded):
         return
+    # Random augmentation also makes two loads differ. It is a leak only if a new training row was held out before.
     new_training_rows = _distinct_rows(reloaded) - _distinct_rows(inputs)
     if new_training_rows & _distinct_rows(held_out):
         raise TaskError(

@@ -67,7 +67,7 @@ def _extract_text(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
     width = max(map(len, numbers_by_line))
     table = np.zeros((len(lines), width))
     for row, numbers in enumerate(numbers_by_line):
-        if len(numbers) == width:
+        if len(numbers) == width:  # a line with fewer numbers cannot be aligned with the columns, and stays 0
             table[row] = [float(number) for number in numbers]
     return write, _extreme_first(table)
 
@@ -97,7 +97,7 @@ def _extract_npy(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
 
 
 def _extract_parquet(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
-    import pyarrow.parquet  # optional, but the task has read this file
+    import pyarrow.parquet  # an optional dependency, which a task that reads Parquet usually has
 
     with pyarrow.parquet.ParquetFile(source) as file:
         table = pyarrow.Table.from_batches(islice(file.iter_batches(size), 1), file.schema_arrow)

@@ -55,7 +55,8 @@ from fedbucket.protocol.settings import ClientSettings, FederationSettings
 
 _SAMPLED_ROWS = 32  # spread evenly over the data
 _REORDERED_ROWS = 4  # how many of the sampled rows are also tried in reverse order
-# With more shapes than this among the sampled rows, single rows are faster.
+# With more distinct shapes than this among the sampled rows, a note suggests padding. The second limit is for a task
+# with its own collate().
 _MAX_SHAPES = 4
 _MAX_COLLATED_SHAPES = 24
 _NO_GRADIENT = 1e-6  # a sum of gradients, each clipped to 1, counts as 0 below this L2 norm
@@ -75,8 +76,8 @@ def check_task(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
 def check_lost_state(task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> list[str]:
     """Return those notes of `check_task` that name statistics which a private model cannot learn."""
     trial = _Trial.of(task, dataset, settings, device)
-    module, task_model = build_trial_model(task, settings, device)
-    return _note_lost_state(trial, GeneralPath(module, task.loss, task_model.load_base))
+    module, own_model = build_trial_model(task, settings, device)
+    return _note_lost_state(trial, GeneralPath(module, task.loss, own_model.load_base))
 
 
 def check_order(task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> None:
@@ -93,13 +94,13 @@ def check_order(task: Task, dataset: Dataset[Any], settings: FederationSettings,
 
 @restores_loss
 def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, client: ClientSettings) -> list[str]:
-    """Return notes on a sample of the real rows, or raise TaskError if private training would learn nothing of them."""
+    """Return notes on a sample of the real rows; raises TaskError if private training could not learn from them."""
     if settings.guarantee is None:
         return []
     size = len(cast(Sized, dataset))
     indices = np.linspace(0, size - 1, min(size, _SAMPLED_ROWS)).astype(int)
     sample = Subset(dataset, indices.tolist())
-    module, task_model = build_trial_model(task, settings, client.device)
+    module, own_model = build_trial_model(task, settings, client.device)
     if settings.guarantee.unit != "example":
         _check_finite_loss(task, module, sample, client.device)
         return []
@@ -110,17 +111,18 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
         inputs, targets = private_rows(task, sample, client.device, client.micro_batch)
         slots = np.arange(count_slots(len(sample)))
         slots[len(sample) :] = PADDING_SLOT
-        sum_rows = bind_rows(module, task.loss, 1.0, client.micro_batch, inputs, targets, task_model)
-        total = sum_rows(None, slots, NO_CHECKPOINTS)
+        clip_norm = 1.0
+        sum_rows = bind_rows(module, task.loss, clip_norm, client.micro_batch, inputs, targets, own_model)
+        total = sum_rows(sample=None, slots=slots, saves=NO_CHECKPOINTS)
     reason = _explain_zeros(task, sum_rows.lazy.error)
     zeros_note = f"{total.non_finite} of {len(sample)} rows that were tried count as 0, {reason}"
     if 2 * total.non_finite > len(sample):
         raise TaskError(f"{task.path}: {zeros_note}; nothing was charged")
 
-    if sum_rows.lazy.singles:
+    if sum_rows.lazy.singles:  # some rows took the general path
         rows = [sum_rows.rows.load(index) for index in range(min(_REORDERED_ROWS, len(sample)))]
         with task.blamed("training"):
-            if depends_on_order(GeneralPath(module, task.loss, task_model.load_base), rows):
+            if depends_on_order(GeneralPath(module, task.loss, own_model.load_base), rows):
                 raise UnsupportedModel(f"{task.path}: {DEPENDS_ON_ORDER}; nothing was charged")
 
     largest_norm = max(tensor.norm().item() for tensor in total.tensors.values())
@@ -129,8 +131,8 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
 
     notes = [zeros_note] if total.non_finite else []
     if client.micro_batch is None:
-        general = GeneralPath(module, task.loss, task_model.load_base)
-        notes += _note_shapes(task, sum_rows, PathChooser(general, task_model))
+        general = GeneralPath(module, task.loss, own_model.load_base)
+        notes += _note_shapes(task, sum_rows, PathChooser(general, own_model))
     return notes
 
 
@@ -154,7 +156,7 @@ def check_own_training(task: Task, source: str, settings: FederationSettings) ->
     before = digest_weights()
     buffers = checksum_buffers(module)
     with watch_frozen(task, module):
-        task.train(module, source, 0)
+        task.train(module, source, round_=0)
     if digest_weights() == before:
         raise TaskError(
             f"{task.path}: train() changed no weight of the model, so the study would learn nothing. Train "
@@ -186,10 +188,10 @@ class _Trial:
 
 @lru_cache(maxsize=4)
 def _depends_on_order(trial: _Trial) -> bool:
-    module, task_model = build_trial_model(trial.task, trial.settings, trial.device)
+    module, own_model = build_trial_model(trial.task, trial.settings, trial.device)
     with trial.task.blamed("training"):
         rows = list(vary_synthetic_rows(trial.synthetic_row))
-        return depends_on_order(GeneralPath(module, trial.task.loss, task_model.load_base), rows)
+        return depends_on_order(GeneralPath(module, trial.task.loss, own_model.load_base), rows)
 
 
 @lru_cache(maxsize=4)
@@ -197,8 +199,8 @@ def _check_shapes(trial: _Trial) -> tuple[str, ...]:
     """Run the checks that need only a synthetic row of the data's shapes, and return their notes."""
     task = trial.task
     guarantee = trial.settings.guarantee
-    module, task_model = build_trial_model(task, trial.settings, trial.device)
-    general = GeneralPath(module, task.loss, task_model.load_base)
+    module, own_model = build_trial_model(task, trial.settings, trial.device)
+    general = GeneralPath(module, task.loss, own_model.load_base)
     notes = [*check_training_step(task, module), *list_keras_notes(module)]
     if guarantee is not None:
         notes += _note_lost_state(trial, general)
@@ -208,11 +210,11 @@ def _check_shapes(trial: _Trial) -> tuple[str, ...]:
     is_per_example = guarantee is not None and guarantee.unit == "example"
     if is_per_example and trial.device != "mps":
         with task.blamed("training"):
-            _raise_programming_error(PathChooser(general, task_model).find_constant_error(trial.synthetic_row))
+            _raise_programming_error(PathChooser(general, own_model).find_constant_error(trial.synthetic_row))
     can_stack = has_only_tensors((inputs, targets)) and all(tensor.ndim > 0 for tensor in list_tensors(row))
     needs_trial_batch = is_per_example or bool(list_frozen(module))
     if needs_trial_batch and can_stack:
-        # Among the several rows of one example, a loss may compare rows and weigh classes.
+        # If collate() makes several rows of one example, the loss may validly compare them or weight their classes.
         check_synthetic_rows(task, module, row, per_example=is_per_example and is_single_row(row))
     return tuple(notes)
 
@@ -269,7 +271,7 @@ def _has_gradient_in_batch(task: Task, module: Module, sample: Subset[Any], devi
 def _note_shapes(task: Task, sums: RowSums, chooser: PathChooser) -> list[str]:
     """Advise on `micro_batch` if the default takes the slower path for these rows.
 
-    For privacy, the default looks at one example at a time, so it cannot know how many shapes there are.
+    For privacy, only an example's own shape decides its path. Training thus cannot adapt to the number of shapes.
     """
     rows = sums.rows
     general_path_count = sums.lazy.singles
@@ -280,7 +282,9 @@ def _note_shapes(task: Task, sums: RowSums, chooser: PathChooser) -> list[str]:
             "shape, micro_batch = 64 in client.toml is several times faster"
         ]
     max_shapes = _MAX_COLLATED_SHAPES if task.has_own_collate else _MAX_SHAPES
-    if shape_count - general_path_count > max_shapes:
+    # Each row on the general path accounts for at most one shape, so at least this many shapes were vectorised.
+    vectorised_shape_count = shape_count - general_path_count
+    if vectorised_shape_count > max_shapes:
         return [
             "rows differ in shape, and each shape takes a pass of its own: pad to a few lengths. Try micro_batch = 1 "
             "in client.toml only if almost every example has its own shape"

@@ -52,7 +52,7 @@ class RoundTimer:
         """Return the seconds of a round, with notes if it is too slow or could not resume."""
         start = self.clock()
         rows = load_rows()
-        module, task_model = build_trial_model(self.task, self.settings, self.client.device)
+        module, own_model = build_trial_model(self.task, self.settings, self.client.device)
         digest_of(list_frozen(module))  # only to time it: a real round also computes this digest
         setup_seconds = self.clock() - start
 
@@ -63,7 +63,7 @@ class RoundTimer:
             per_row = self._time_per_row(partial(self._fit, module), rows, _count_rows(rows))
             return RoundTime(setup_seconds + per_row * _count_rows(rows) * train.local_epochs, [])
 
-        sum_rows = partial(self._sum_clipped, module, task_model)
+        sum_rows = partial(self._sum_clipped, module, own_model)
         # The vectorised path computes empty slots too, but the general path computes only real rows.
         is_general = sum_rows(_sample_evenly(rows, min(_FIRST_ROWS, declared)))
         if isinstance(privacy, DpSgdPrivacy) or self.settings.samples_rounds:
@@ -78,6 +78,7 @@ class RoundTimer:
             step_seconds = slots * self._time_per_row(sum_rows, rows, slots) + self._time_noise(module)
             return RoundTime(setup_seconds + steps * step_seconds, [])
 
+        # A full-batch round also reads all rows once for the digest that identifies its checkpoints.
         read_seconds = _count_rows(rows) * self._time_per_row(self._digest, rows, _count_rows(rows))
         slots = _count_rows(rows) if is_general else declared
         step_seconds = slots * self._time_per_row(sum_rows, rows, slots)
@@ -121,14 +122,15 @@ class RoundTimer:
         train = limit_micro_batch(self.settings.train, self.client.micro_batch)
         fit(self.task, module, sample, train, seed=0, epochs=1, device=self.client.device, private=is_private)
 
-    def _sum_clipped(self, module: Module, task_model: OwnModel, sample: Dataset[Any]) -> bool:
+    def _sum_clipped(self, module: Module, own_model: OwnModel, sample: Dataset[Any]) -> bool:
         """Take a clipped sum, and return whether most rows took the general path."""
         slots = np.arange(count_slots(_count_rows(sample)))
         slots[_count_rows(sample) :] = PADDING_SLOT
         with self.task.blamed("training"):
             inputs, targets = private_rows(self.task, sample, self.client.device, self.client.micro_batch)
-            sum_rows = bind_rows(module, self.task.loss, 1.0, self.client.micro_batch, inputs, targets, task_model)
-            sum_rows(None, slots, NO_CHECKPOINTS)
+            clip_norm = 1.0  # its value does not affect the time
+            sum_rows = bind_rows(module, self.task.loss, clip_norm, self.client.micro_batch, inputs, targets, own_model)
+            sum_rows(sample=None, slots=slots, saves=NO_CHECKPOINTS)
         return 2 * sum_rows.lazy.singles > _count_rows(sample)
 
     def _digest(self, sample: Dataset[Any]) -> str:
@@ -138,7 +140,7 @@ class RoundTimer:
     def _time_noise(self, module: Module) -> float:
         weight_count = sum(weight.numel() for weight in module.parameters() if weight.requires_grad)
         start = self.clock()
-        release(np.zeros(_NOISE_DRAWS), 1.0, system_normals)
+        release(np.zeros(_NOISE_DRAWS), noise_sd=1.0, normals=system_normals)
         return (self.clock() - start) * weight_count / _NOISE_DRAWS
 
 

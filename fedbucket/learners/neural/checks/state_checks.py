@@ -24,7 +24,7 @@ DEPENDS_ON_ORDER = (
     'every example, or use privacy.unit = "client"'
 )
 
-_KEY = b"preflight"
+_KEY = b"preflight"  # seeds the random number generators, so that every trial gets the same draws
 _SKETCH_SIZE = 4093  # to save memory, a gradient is folded into this many sums
 _ROUNDING_TOLERANCE = 1e-4  # relative; some kernels add in an order that varies
 

@@ -22,7 +22,7 @@ _ROWS = 8
 _MAX_CLASSES = 64  # the most classes whose weights are compared
 _NEGLIGIBLE_SHARE = 1e-4  # below this share of a batch's gradient, a row's gradient is rounding error
 _UNEVEN_WEIGHT_RATIO = 1.2  # rows weigh unequally above this ratio of the largest to the smallest weight
-_SHARE_OF_ONES = 0.6  # in binary rows
+_SHARE_OF_ONES = 0.6  # the probability of a 1 in a synthetic row of zeros and ones
 
 COMPARES_ROWS = (
     'the loss has no gradient for a single row, so unit "example" would train on noise alone. Losses that compare rows '
@@ -50,12 +50,16 @@ def check_training_step(task: Task, module: Module) -> Iterator[str]:
 
 
 def check_synthetic_rows(task: Task, module: Module, like: Batch, per_example: bool) -> None:
-    """Raise TaskError if training changes frozen weights, or UnsupportedModel if per-example gradients lose the loss.
+    """Try the model and its loss on a synthetic batch.
 
     Args:
         module: the model with the task's own initial weights, in training mode. It may be changed.
         like: one row; only its shapes and dtypes are used.
         per_example: whether gradients will be clipped per example.
+
+    Raises:
+        TaskError: a forward pass changes frozen weights.
+        UnsupportedModel: the loss compares rows or has class weights. Neither works if every batch is a single row.
     """
     generator = torch.Generator().manual_seed(0)
     inputs = map_tensors(lambda tensor: _draw(tensor, generator, binary=False), like.inputs)
@@ -93,13 +97,14 @@ def _loses_gradient(task: Task, module: Module, inputs: Any, output: Any, target
                 return True
         weights = [tensor for tensor in module.parameters() if tensor.requires_grad]
 
-        def norm(rows: Tensor) -> Tensor:
+        def gradient_norm(rows: Tensor) -> Tensor:
             loss = task.loss(call_model(module, select_rows(inputs, rows)), select_rows(targets, rows))
             return torch.stack([tensor.square().sum() for tensor in _differentiate(loss, weights)]).sum().sqrt()
 
         rows = torch.arange(_ROWS)
-        in_batch = norm(rows)
-        return bool(in_batch > 0) and not any(norm(row[None]) > _NEGLIGIBLE_SHARE * in_batch for row in rows)
+        batch_gradient_norm = gradient_norm(rows)
+        threshold = _NEGLIGIBLE_SHARE * batch_gradient_norm
+        return bool(batch_gradient_norm > 0) and not any(gradient_norm(row[None]) > threshold for row in rows)
     except Exception:  # noqa: BLE001 - a task need not accept made-up values
         return False
 
@@ -139,7 +144,7 @@ def _loses_class_weights(task: Task, output: Any, like: Any, generator: torch.Ge
 
 
 def _output_gradients(task: Task, output: Any, targets: Any) -> tuple[list[Tensor], list[Tensor]]:
-    """Return the loss's gradients in each floating output: within the batch, and with every row alone."""
+    """Return the loss's gradient with respect to each floating output, twice: for the batch, and row by row."""
     leaves = map_tensors(lambda tensor: tensor.detach().requires_grad_(tensor.is_floating_point()), output)
     floating = [tensor for tensor in list_tensors(leaves) if tensor.requires_grad]
 

@@ -72,7 +72,7 @@ def load_row(task: Task, dataset: Dataset[Any], index: int) -> Batch:
         (batch,) = collate_examples(task, [example])
     if is_single_row(batch):
         return batch
-    return Batch(group_rows(batch.inputs), group_rows(batch.targets), 1)
+    return Batch(group_rows(batch.inputs), group_rows(batch.targets), rows=1)
 
 
 def is_single_row(batch: Batch) -> bool:

@@ -59,7 +59,7 @@ def replace_tensors(function: Callable[[Tensor], Tensor], value: Any) -> Any:
     if has_only_tensors(value):
         return map_tensors(function, value)
     replaced = {id(part): function(part) for part in walk_objects(value) if isinstance(part, Tensor)}
-    return copy.deepcopy(value, replaced)
+    return copy.deepcopy(value, memo=replaced)  # deepcopy takes each entry of `memo` as that object's copy
 
 
 def _list_parts(value: Any) -> list[Any]:

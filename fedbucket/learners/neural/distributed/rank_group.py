@@ -19,7 +19,9 @@ from fedbucket.learners.ranks import Frames
 from fedbucket.protocol.errors import RankLost
 
 _JOIN_TIMEOUT = timedelta(minutes=10)
-_IDLE = timedelta(days=3650)  # rank 0 may poll or train alone for any time; if it ends, its connections close
+# The other ranks wait practically forever, because rank 0 may poll or train alone for any time. They still notice if
+# rank 0 ends, because its connections then close.
+_IDLE = timedelta(days=3650)
 
 
 class RankGroup:
@@ -28,6 +30,7 @@ class RankGroup:
     Args:
         rendezvous: the file in which the ranks exchange their addresses; None for torchrun's TCP store.
         timeout: seconds that rank 0 waits for another rank.
+        restarts: how often torchrun has restarted the job. Each start uses its own keys in the rendezvous store.
 
     Raises:
         RankLost: the ranks could not connect.

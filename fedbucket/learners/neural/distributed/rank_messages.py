@@ -17,8 +17,10 @@ class RankRequest(Document):
     """A request of rank 0. It never names code: a rank finds the task in the client's own agreement or approval.
 
     Attributes:
-        step: "open" is followed by the federation's settings and the global model. "sum" is followed by the row in each
-            slot of a span and, if they have changed, by `list_changing_tensors`. "close" frees the rows and the model.
+        step: what to do, which also determines the message's further frames.
+            "open" starts a round, and carries the federation's settings and the global model.
+            "sum" carries the row index of each slot to sum and, if they have changed, the `list_changing_tensors`.
+            "close" frees the rows and the model, and carries nothing.
         table, source: with "open", the client's name for the table, and the table's location at rank 0.
         all_slots: with "sum", the number of slots of the whole sum.
     """
@@ -64,7 +66,7 @@ def list_changing_tensors(model: nn.Module) -> list[Tensor]:
 
 
 def describe_setup(task: Task, model: nn.Module, micro_batch: int | None, rows_sha256: str) -> dict[str, str]:
-    """Return what must be the same at all ranks, by its name in an error message."""
+    """Return the properties that must be equal at all ranks. Error messages use the keys as their names."""
     return {
         "version of fedbucket": __version__,
         "version of torch": str(torch.__version__),

@@ -98,7 +98,7 @@ class DividedSums:
         self._row_error: BaseException | None = None
 
     def __call__(self, sample: Slots | None, slots: Slots, saves: Checkpointer) -> ClippedSum:
-        """Return the whole sum, never a part of it.
+        """Return the clipped sum over all slots. If any rank fails, no partial sum is returned.
 
         Raises:
             RankLost: a rank has ended, or does not reply.
@@ -112,9 +112,9 @@ class DividedSums:
         micro_batch, longest_span = self._local_sums.measure_spans()
 
         checkpointed = {**sums, SLOTS: torch.from_numpy(rows)}  # shares its memory, so resuming replaces `rows`
-        resumed = resume(saves, checkpointed, None)
+        resumed = resume(saves, checkpointed, optimizer=None)
         progress = {name: resumed.get(name, 0) for name in ("slots", "non_finite")}
-        take_snapshot = partial(snapshot, checkpointed, None, progress)
+        take_snapshot = partial(snapshot, checkpointed, optimizer=None, place=progress)
         unsent_weights = list_changing_tensors(self._model)
         self._row_error = None
         while progress["slots"] < len(rows):

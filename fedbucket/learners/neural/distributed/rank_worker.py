@@ -88,14 +88,14 @@ class RankWorker:
         examples = training_data(task, source, self._folder, may_be_empty=settings.table is not None)
         dataset = take_first(examples, settings.declared(client.id).examples)
 
-        module, task_model = self._models.build(task, settings, model)
+        module, own_model = self._models.build(task, settings, model)
         hold_statistics(module, settings.train.batch_norm)
         start_training(module.to(client.device), private=True)
         seed_secretly(self._uniforms)
         with task.blamed("training"):
             rows = private_rows(task, dataset, client.device, client.micro_batch)
             setup = describe_setup(task, module, client.micro_batch, digest_rows(*rows))
-            sums = bind_rows(module, task.loss, settings.guarantee.clip_norm, client.micro_batch, *rows, task_model)
+            sums = bind_rows(module, task.loss, settings.guarantee.clip_norm, client.micro_batch, *rows, own_model)
         self._round = task, sums
         return pack(RankReply(setup=setup))
 

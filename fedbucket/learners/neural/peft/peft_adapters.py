@@ -10,6 +10,7 @@ from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.model_file import PERSONALIZED
 
+# These settings of an adapter determine how its weights are scaled, so they must equal those of the task's model.
 _SCALING = ("peft_type", "r", "lora_alpha", "use_rslora", "use_dora", "rank_pattern", "alpha_pattern")
 
 

@@ -1,7 +1,8 @@
 """The base on which an exported adapter is loaded: the published model, or the task's own.
 
-PEFT builds the base from the name in adapter_config.json. Built that way, a published encoder has two classes, lacks
-the task's padding token, and gets random values for missing layers. The task's own base is then exported too.
+PEFT builds the base from the name in adapter_config.json. That base can differ from the task's: a published encoder
+defaults to two classes, may lack the task's padding token, and gets random values for missing layers. If it differs,
+the task's own base is exported with the adapter.
 """
 
 import json
@@ -58,7 +59,7 @@ def build_plain_base(task: Task) -> Any:
     for name, layer in reversed(list(base.named_modules())):
         if isinstance(layer, BaseTunerLayer):
             if _changes_base(adapted):
-                layer.merge()
+                layer.merge()  # return the part that the initialisation moved into the adapter
             base.set_submodule(name, layer.get_base_layer())
         elif isinstance(layer, AuxiliaryTrainingWrapper):
             base.set_submodule(name, layer.original_module)

@@ -106,8 +106,8 @@ def _draw_layer_input(layer: nn.Module) -> Tensor | None:
         return None
     inner: Any = layer.get_base_layer()
     if isinstance(inner, nn.Conv1d | nn.Conv2d | nn.Conv3d):
-        reach = [size * step for size, step in zip(inner.kernel_size, inner.dilation, strict=True)]
-        shape = (2, inner.in_channels, *reach)
+        receptive_field = [size * step for size, step in zip(inner.kernel_size, inner.dilation, strict=True)]
+        shape = (2, inner.in_channels, *receptive_field)
     elif isinstance(inner, nn.Linear) or type(inner).__name__ == "Conv1D":  # GPT-2's linear layer
         shape = (2, _TOKENS, getattr(inner, "in_features", len(inner.weight)))
     else:

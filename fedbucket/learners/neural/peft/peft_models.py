@@ -66,7 +66,7 @@ class Adapted:
         if not self.is_wrapped:
             saved = {_FILE_PREFIX + name: tensor for name, tensor in saved.items()}
         prefix = "base_model." if self.config.is_prompt_learning else _FILE_PREFIX
-        addresses = {tensor.data_ptr() for tensor in saved.values()}
+        addresses = {tensor.data_ptr() for tensor in saved.values()}  # PEFT renames tensors, so match them by memory
         heads = _HEADS.get(self.config.task_type, ())  # PEFT expects them in the file, trained or not
         for name, weight in self.base.named_parameters():
             is_needed = weight.requires_grad or name.partition(".")[0] in heads

@@ -30,7 +30,7 @@ def multi_head_attention(taps: "Taps", *args: Any, **kwargs: Any) -> tuple[Tenso
     heads = call.num_heads
     mask = _combine_masks(call)
     dropout = call.dropout_p if call.training else 0.0
-    # Slice Q, K and V head by head, so that nothing is copied into another order.
+    # The parts are Q of each head, then K of each head, then V of each head. Slicing them avoids a reordering copy.
     parts = projected.chunk(3 * heads, dim=2)
     attended = torch.cat([_attend(parts[head::heads], mask, dropout) for head in range(heads)], dim=2)
     output = taps.linear(attended, call.out_proj_weight, call.out_proj_bias)

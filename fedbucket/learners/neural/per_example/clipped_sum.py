@@ -197,13 +197,13 @@ class ClippedGradients:
                 gradients = self._compute_gradients(state, fill_slots(inputs, rows), fill_slots(targets, rows))
                 if len(rows) > 1 and needs_single_rows(self._model, self._functions, device):
                     self._micro_batch = 1
-                    continue  # these gradients are discarded
+                    continue  # discard these gradients, and repeat the slots one at a time
                 non_finite += self._clip_and_add(sums, gradients, present.to(device), max_norm)
             del gradients  # otherwise two micro-batches would be in memory
 
             slots_done = batch.stop
             progress = {"slots": slots_done, "non_finite": non_finite, "general": not self._layers}
-            saves.step_done(partial(snapshot, checkpointed, None, progress))
+            saves.step_done(partial(snapshot, checkpointed, optimizer=None, place=progress))
         return non_finite
 
     def find_micro_batch(self, inputs: Tensor, targets: Tensor) -> int:
@@ -262,7 +262,7 @@ class ClippedGradients:
         x, y = map_tensors(lambda examples: examples[0].clone(), (zero_inputs, zero_targets))
         with state.isolate():
             layers = find_layers(self._model, self._loss, self._lay_out_trained(), as_batch(x), as_batch(y))
-        if not layers:
+        if not layers:  # `find_layers` suppresses the model's errors, so run it again to raise them
             with guard_memory(1, self._list_trained(), layers):
                 self._compute_gradients(state, zero_inputs, zero_targets)
         return layers

@@ -121,7 +121,7 @@ class GeneralPath:
         return non_finite
 
     def differentiate(self, inputs: Any, targets: Any) -> Tensor:
-        """Return the gradient in all trained weights: flat, float64, and valid until the next call."""
+        """Return the flat float64 gradient of all trained weights, in a buffer that the next call overwrites."""
         with torch.enable_grad():
             loss = self.loss(call_model(self.model, inputs), targets)
             if not loss.requires_grad:

@@ -20,7 +20,7 @@ _PRODUCT_CHUNK = 2**24  # gradient elements formed at a time: 64 MiB
 
 
 class Gradient(Protocol):
-    """The gradients of some examples in one parameter, or in a weight and its bias."""
+    """The gradients of some examples with respect to one parameter, or to a weight and its bias."""
 
     def squared_norms(self) -> Tensor:
         """Return the square of each example's L2 norm: shape (examples,), float64."""
@@ -210,7 +210,7 @@ def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Te
     factors = torch.empty_like(squares)
     finite = torch.empty_like(present)
     product_size = sum(sums[product.weight].numel() for product in products)
-    chunk_size = max(1, _PRODUCT_CHUNK // (1 + product_size))
+    chunk_size = max(1, _PRODUCT_CHUNK // (1 + product_size))  # product_size may be 0
     for start in range(0, len(present), chunk_size):
         chunk = slice(start, start + chunk_size)
         formed = []

@@ -93,6 +93,7 @@ def _apply(operation: Callable[[Tensor], Tensor], rows: Tensor) -> Tensor:
     rows = rows.reshape(-1, _WIDTH).requires_grad_()
     with torch.enable_grad():
         results = operation(rows)
+        # Weight the columns unequally, because the plain sum of a softmax or a layer norm has a zero gradient.
         weighted = (results * torch.arange(1, _WIDTH + 1, device=rows.device)).sum()
     (gradient,) = torch.autograd.grad(weighted, rows)
     return torch.stack([results.detach(), gradient])

@@ -213,10 +213,10 @@ class Taps(TorchFunctionMode):
         """Compute `torch.nn.functional.embedding`, with a tap. `refuse_coupling_call` has ruled out `max_norm`."""
         if scale_grad_by_freq:  # `embedding_gradient` does not compute this gradient
             return functional.embedding(input, weight, padding_idx, scale_grad_by_freq=True)
-        table, _ = self.cut(weight, None)
+        table, _ = self.cut(weight, bias=None)
         output = functional.embedding(input, table, padding_idx)
-        padding = None if padding_idx is None else padding_idx % len(weight)
-        return self.tap(output, weight, None, input, partial(embedding_gradient, padding))
+        padding = None if padding_idx is None else padding_idx % len(weight)  # the index may be negative
+        return self.tap(output, weight, bias=None, seen=input, gradient=partial(embedding_gradient, padding))
 
 
 def _cross_entropy(input: Tensor, target: Tensor, *args: Any, **kwargs: Any) -> Tensor:  # noqa: A002 - torch's name

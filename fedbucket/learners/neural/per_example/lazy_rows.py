@@ -111,7 +111,8 @@ class LazyRows:
                     singles[block.start + position] = row
                 waiting_bytes += sum(tensor.numel() * tensor.itemsize for tensor in list_tensors(row))
 
-            has_only_singles = not waiting and len(singles) >= _GENERAL_BLOCK  # they gain nothing by waiting
+            # Rows on the general path share no pass, so they need not wait for later blocks.
+            has_only_singles = not waiting and len(singles) >= _GENERAL_BLOCK
             is_full = block.stop - done >= _SHARED_SLOTS or waiting_bytes >= _SHARED_BYTES
             is_last = block.stop == len(slots)
             if has_only_singles or is_full or is_last or not self.shares_passes:
@@ -169,13 +170,13 @@ class LazyClippedGradients:
     """
 
     def __init__(self, model: nn.Module, loss: Loss, clip_norm: float, own: OwnModel | None = None) -> None:
-        refuse_batch_statistics(model)  # whether or not a row is sampled
+        refuse_batch_statistics(model)  # check now, so that a refusal cannot depend on which rows are sampled
         if not any(parameter.requires_grad for parameter in model.parameters()):
             raise UnsupportedModel("model: expected a parameter with requires_grad, got none")
         self._model = model
         self._loss = loss
         self._clip_norm = require_positive("clip_norm", clip_norm)
-        self._task_model = own or copy_trained(model)
+        self._own_model = own or copy_trained(model)
         self._by_shape: dict[tuple[Hashable, int], ClippedGradients] = {}
         self.singles = 0
         self.error: BaseException | None = None
@@ -208,8 +209,8 @@ class LazyClippedGradients:
         progress |= resume(saves, checkpointed, optimizer=None)
         secret_key = bytes.fromhex(progress["key"])
 
-        general = GeneralPath(self._model, self._loss, self._task_model.load_base)
-        is_vectorised = choose_paths(general, self._task_model, rows)
+        general = GeneralPath(self._model, self._loss, self._own_model.load_base)
+        is_vectorised = choose_paths(general, self._own_model, rows)
         self.singles = 0
         self.error = None
         for work in rows.plan_work(checkpointed[SLOTS].numpy(), is_vectorised, progress["slots"]):
@@ -225,7 +226,7 @@ class LazyClippedGradients:
                 progress["non_finite"] += general.add_clipped(total, work.singles, clip_norm, secret_key)
                 self.singles += len(work.singles)
                 self.error = general.error
-            saves.step_done(partial(snapshot, checkpointed, None, progress | {"slots": work.done}))
+            saves.step_done(partial(snapshot, checkpointed, optimizer=None, place=progress | {"slots": work.done}))
         return int(progress["non_finite"])
 
 
@@ -262,19 +263,24 @@ class RowSums:
         return gradients(inputs[selection], targets[selection], slots, saves)
 
     def measure_spans(self) -> tuple[int, int]:
-        """Return the slots per micro-batch, and the most slots per span of a rank. Neither depends on a row."""
+        """Return the slots per micro-batch, and the most slots that a rank sums per request. No row affects either."""
         requested_size = self.rows.block
         if self.stacked is not None:
             gradients, inputs, targets = self.stacked
             requested_size = gradients.find_micro_batch(inputs, targets)
-        first_batch = next(micro_batches(requested_size, requested_size))
+        first_batch = next(micro_batches(slots=requested_size, micro_batch=requested_size))
         micro_batch = first_batch.stop  # the requested size after rounding
         if self.rows.shares_passes:
             return micro_batch, _SHARED_SLOTS
         return micro_batch, _SPAN_BATCHES * max(micro_batch, _GENERAL_BLOCK)
 
     def sum_span(self, slots: Slots, all_slots: int) -> tuple[torch.Tensor, int]:
-        """Return the flat sum over a span of a sum of `all_slots` slots, and how many examples count as 0."""
+        """Return the flat sum over `slots`, and how many examples count as 0.
+
+        Args:
+            slots: one rank's span of a sum's slots.
+            all_slots: the number of slots in the whole sum, which sets the margin for rounding.
+        """
         total, sums = allocate_sums(self.model)
         if self.stacked is None:
             return total, self.lazy.add_to(total, sums, self.rows, slots, all_slots)

@@ -64,7 +64,7 @@ def _run_direction(
     taps: "Taps", sequence: Tensor, state: tuple[Tensor, Tensor], weights: Sequence[Tensor], has_biases: bool
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Run one direction of a layer, with time first. Return all outputs, and the last hidden and cell state."""
-    input_weight, hidden_weight, *optional = weights
+    input_weight, hidden_weight, *optional = weights  # then two biases and a projection, if the layer has them
     input_bias, hidden_bias = optional[:2] if has_biases else (None, None)
     has_projection = len(optional) % 2 == 1
     projection = optional[-1] if has_projection else None
@@ -74,7 +74,8 @@ def _run_direction(
     detached_weight, detached_bias = taps.cut(hidden_weight, hidden_bias)
     if detached_bias is not None:
         input_terms = input_terms + detached_bias
-    input_terms = taps.tap(input_terms, hidden_weight, hidden_bias, input_terms, linear_gradient)
+    # `seen` is only a placeholder, which `taps.saw` replaces below.
+    input_terms = taps.tap(input_terms, hidden_weight, hidden_bias, seen=input_terms, gradient=linear_gradient)
 
     hidden, cell = state
     previous_hidden = []

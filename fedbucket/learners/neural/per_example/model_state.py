@@ -131,7 +131,7 @@ class _TensorState:
         """Undo changes to the tensor's values, storage and role in autograd, and remove hooks that were added."""
         tensor = self._tensor
         if self._values is not None:
-            self._writable.copy_(self._values)  # copy unconditionally, because a write through .data is not counted
+            self._writable.copy_(self._values)  # always copy, because `count_writes` misses a write through .data
         tensor.data = self._memory
         if self._is_leaf:
             if not tensor.is_leaf:
@@ -203,7 +203,8 @@ def _read_slots(objects: list[Any]) -> list[tuple[Any, str, Any]]:
 def _is_outside_loss(value: Any) -> bool:
     """Return whether an object that a loss reaches must not be restored.
 
-    The loss may be a method of a user's trainer, which also holds the data and the connection with its ledger.
+    The loss may be a method of a user's trainer object. That object may also hold the data and fedbucket's own
+    connection, whose view of the privacy ledger must not be rolled back.
     """
     if isinstance(value, nn.Module):
         return isinstance(value, LazyModuleMixin)  # its initialisation cannot be undone

@@ -40,7 +40,7 @@ def _binary_cross_entropy(output: Tensor, target: Tensor, **options: Any) -> Ten
     safe_target = torch.where(is_target_valid, target, 0.5)
     loss = functional.binary_cross_entropy(safe_output, safe_target, **options)
     nan_if_invalid = torch.where(is_output_valid & is_target_valid, 0.0, torch.nan)
-    return loss + (output * nan_if_invalid).sum()
+    return loss + (output * nan_if_invalid).sum()  # multiplying by `output` makes the gradient NaN too
 
 
 def _embedding(indices: Tensor, weight: Tensor, **options: Any) -> Tensor:

@@ -53,7 +53,7 @@ class OwnModel:
 
 
 def copy_trained(model: nn.Module) -> OwnModel:
-    """Return an `OwnModel` of the current weights, for a caller that has no task."""
+    """Return an `OwnModel` with a copy of the current trainable weights, for a caller that has no task."""
     weights = {name: weight.detach().clone() for name, weight in model.named_parameters() if weight.requires_grad}
     return OwnModel(weights)
 
@@ -81,7 +81,7 @@ class PathChooser:
 
     def __init__(self, general: GeneralPath, own: OwnModel, is_common: Callable[[int], bool] | None = None) -> None:
         self._general = general
-        self._task_model = own
+        self._own_model = own
         self._is_common = is_common
 
     def is_vectorised(self, row: Row) -> bool:
@@ -89,23 +89,23 @@ class PathChooser:
         if not _is_dense(row):
             return False
         key = (self._is_common, describe_layout(row))
-        if key not in self._task_model.verdicts:
+        if key not in self._own_model.verdicts:
             has_rare_shape = self._is_unpadded_bag(row) or self._has_rare_length(row)
-            self._task_model.verdicts[key] = not has_rare_shape and self.passes("vmap", self._paths_agree, row)
-        return self._task_model.verdicts[key]
+            self._own_model.verdicts[key] = not has_rare_shape and self.passes("vmap", self._paths_agree, row)
+        return self._own_model.verdicts[key]
 
     def passes(self, name: str, trial: Callable[[Row], bool], like: Row) -> bool:
         """Return whether a named trial succeeds on a synthetic row with the layout of `like`."""
         if not _is_dense(like):
             return False
         key = (name, describe_layout(like))
-        if key not in self._task_model.verdicts:
+        if key not in self._own_model.verdicts:
             try:
                 with self._at_own_weights():
-                    self._task_model.verdicts[key] = trial(make_synthetic_row(like))
+                    self._own_model.verdicts[key] = trial(make_synthetic_row(like))
             except (Exception, SystemExit):  # noqa: BLE001 - whatever the task, or torch under vmap, raises
-                self._task_model.verdicts[key] = False
-        return self._task_model.verdicts[key]
+                self._own_model.verdicts[key] = False
+        return self._own_model.verdicts[key]
 
     def find_constant_error(self, like: Row) -> BaseException | None:
         """Return the task's error if it fails on every synthetic row with the layout of `like`."""
@@ -119,8 +119,8 @@ class PathChooser:
     def _at_own_weights(self) -> Iterator[None]:
         with keep_generators(), self._general.isolate(_TRIAL_KEY), warnings.catch_warnings(action="ignore"):
             for name, tensor in self._general.model.state_dict(keep_vars=True).items():
-                if name in self._task_model.tensors:
-                    tensor.data = self._task_model.tensors[name].to(tensor.device, copy=True)
+                if name in self._own_model.tensors:
+                    tensor.data = self._own_model.tensors[name].to(tensor.device, copy=True)
             yield
 
     def _has_gradient(self, row: Row) -> bool:
@@ -148,7 +148,10 @@ class PathChooser:
         return measure_norm(forwards - backwards) < _REORDERING_TOLERANCE * measure_norm(forwards)
 
     def _has_rare_length(self, row: Row) -> bool:
-        """Return whether an input has an axis of an uncommon length, which the model does not prescribe."""
+        """Return whether an input has an axis of an uncommon length, and the model accepts other lengths too.
+
+        If the model requires that length, all examples have it, so it is not rare.
+        """
         if self._is_common is None:
             return False
         inputs, _ = row
@@ -156,7 +159,7 @@ class PathChooser:
             if self._is_common(length):
                 continue
             resized_row = map_tensors(partial(_round_up_axes, length), row)
-            if self.passes("autograd", self._has_gradient, resized_row):  # the model accepts other lengths too
+            if self.passes("autograd", self._has_gradient, resized_row):
                 return True
         return False
 
@@ -167,17 +170,17 @@ class PathChooser:
             return False
 
         vectorised = ClippedGradients(
-            general.model, general.loss, clip_norm=1.0, in_float64=True, load_base=self._task_model.load_base
+            general.model, general.loss, clip_norm=1.0, in_float64=True, load_base=self._own_model.load_base
         )
-        others_before = describe_numpy_and_python()
-        torch_before = torch.get_rng_state()
+        numpy_python_state = describe_numpy_and_python()
+        torch_state = torch.get_rng_state()
         vectorised.measure_norms(*fill_slots(row, np.array([0, PADDING_SLOT])))
-        if describe_numpy_and_python() != others_before:  # the examples of a pass would share these draws
+        if describe_numpy_and_python() != numpy_python_state:  # the examples of a pass would share these draws
             return False
-        has_drawn = not torch.equal(torch.get_rng_state(), torch_before)
+        has_drawn = not torch.equal(torch.get_rng_state(), torch_state)
         # A GPU has its own generator, whose draws this comparison does not detect.
         may_be_random = has_drawn or not list_tensors(row)[0].is_cpu
-        torch.set_rng_state(torch_before)
+        torch.set_rng_state(torch_state)
 
         inputs, targets = row
         actual, actual_parts = allocate_sums(general.model)

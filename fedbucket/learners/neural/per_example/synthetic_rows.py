@@ -8,7 +8,8 @@ from torch import Tensor
 from fedbucket.learners.neural.data.object_graph import replace_tensors
 from fedbucket.learners.neural.per_example.general_path import Row
 
-# (lowest float, highest float, integer). Lengths and masks need the integer 1, and indices into one element need 0.
+# The arguments (low, high, integer) of `make_synthetic_row`. Both integers are tried: a length or a mask must be 1 to
+# select anything, but 0 is the only valid index into a table with one entry.
 _VALUES = ((0, 0, 0), (0, 0, 1), (-1, 0, 0), (-1, 0, 1), (0.1, 0.9, 0), (0.1, 0.9, 1), (-100, 1000, 1))
 
 

@@ -19,7 +19,7 @@ from torch.utils.data import TensorDataset
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.privacy.sensitivity import Adjacency
 
-_DISTINCT_ROWS = 4  # a parent only needs to guess what some rows look like
+_DISTINCT_ROWS = 4  # a probe repeats this many rows, which the hostile parent is assumed to have guessed
 _MAGNIFICATION = 1e9
 _WEIGHT_SCALES = (1e18, 1e-42, 1.0)  # exploding, denormal, ordinary
 
@@ -78,6 +78,8 @@ def make_probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
         body = nn.Sequential(first_layer, norm, nn.GELU(), nn.Flatten())
         head = nn.Linear(tokens * hidden, 2)
 
+        # The first probes scale the weights, and the next has no active unit. All later probes make a layer orthogonal
+        # to its inputs: every fourth the first layer, if it is wide enough, and otherwise the head.
         with torch.no_grad():
             if number < len(_WEIGHT_SCALES):
                 first_layer.weight.mul_(_WEIGHT_SCALES[number])
@@ -97,7 +99,7 @@ def make_probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
 def _make_orthogonal(head: nn.Linear, features: Tensor, generator: torch.Generator) -> None:
     """Set the weights of a two-class head so that only rounding error decides its scores on `features`."""
     first_class = torch.zeros(1, head.in_features)
-    second_class = make_null_space_weights(features, 1, generator)
+    second_class = make_null_space_weights(features, outputs=1, generator=generator)
     head.weight.copy_(torch.cat([first_class, second_class]))
     scores = features @ head.weight.T
     head.bias.copy_(-scores.mean(0))
@@ -126,6 +128,7 @@ class _StatefulModel(nn.Module):
         sign = self.attribute * self.buffer * self.weight.detach()
         if inputs.sum() > 0:
             self._remember()
+        # The output is always 0, so only its gradient carries the sign.
         return _MAGNIFICATION * sign * inputs * (self.scores - self.scores.detach())
 
     def _remember(self) -> None:

@@ -50,9 +50,10 @@ def full_batch_steps(
 ) -> dict[str, NDArray[np.float64]]:
     """Return the change of the trained weights after `steps` full-batch steps. It is not private before its release.
 
-    Rows longer than 1 are scaled to length 1, and rows that are not finite count as 0. A step divides the summed cross
-    entropy by `declared`. A mean would divide by the number of labelled rows, so one row could rescale all the others.
-    The steps use float64, because float32 rounding can exceed one example's effect. `model` is not changed.
+    Inputs with an L2 norm above 1 are scaled to norm 1, and inputs that are not finite are replaced by zeros. A step
+    divides the summed cross entropy by `declared`. A mean would divide by the number of labelled rows, so one row could
+    rescale all the others. The steps use float64, because float32 rounding can exceed one example's effect. `model` is
+    not changed.
 
     Args:
         model: a model that passes `refuse_unknown_convexity`.

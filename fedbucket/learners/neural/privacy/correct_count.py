@@ -97,7 +97,7 @@ def _try_vectorised(general: GeneralPath, row: Row) -> bool:
 
 
 def _count_singly(task: Task, general: GeneralPath, rows: Mapping[int, Row], key: bytes) -> int:
-    """Count on the general path, where an example that raises an error is wrong."""
+    """Count the correct examples on the general path. An example that raises an error counts as incorrect."""
 
     def is_correct(inputs: Any, targets: Any) -> bool:
         scores = _find_scores(call_model(general.model, inputs))
@@ -155,7 +155,7 @@ def _are_correct(task: Task, outputs: torch.Tensor, targets: Any) -> torch.Tenso
 
 
 def _score_pass(general: GeneralPath, taps: Taps, inputs: Any) -> torch.Tensor:
-    """Return the outputs of one vectorised pass, which leaves nothing in the model."""
+    """Return the outputs of one vectorised pass, and undo its side effects on the model."""
     module = general.model
     weights = {name: aligned(weight.detach()) for name, weight in module.named_parameters()}
 

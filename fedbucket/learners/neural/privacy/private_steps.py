@@ -181,9 +181,9 @@ def one_step(
 ) -> dict[str, NDArray[np.float64]]:
     """Return the update u = −η(1/n)Σ clip(∇ℓ_i, C) by parameter name, in float64. It is not private before its release.
 
-    Its sensitivity is `protocol.privacy.sensitivity.one_step_sensitivity`, between neighbours whose shared examples
-    have the same `slots`. Production draws them with `random_slots`. The model is not changed. A checkpoint can be
-    saved after each micro-batch, and a resumed sum gives the same bytes.
+    Its sensitivity is `protocol.privacy.sensitivity.one_step_sensitivity`, provided that each example common to two
+    neighbouring data sets has the same slot in both. Production draws the slots with `draw_round_slots`. The model is
+    not changed. A checkpoint can be saved after each micro-batch, and a resumed sum gives the same bytes.
 
     Raises:
         UnsupportedModel: a layer keeps statistics of the batch, or nothing is to be trained.
