@@ -146,6 +146,7 @@ def _holdup_after_cohort(store: Store, settings: FederationSettings, round_: int
 
 
 def _longest_unmasking(settings: FederationSettings) -> int:
+    """Return the longest time, in seconds, for which a frozen cohort waits for the clients' secret shares."""
     if settings.secure_aggregation is None:
         return 0
     if settings.study:

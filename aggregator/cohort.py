@@ -70,6 +70,7 @@ def discard(
     Set `abandoned` if the aggregator requested the stop because too few clients remained. `close` describes the other
     arguments.
     """
-    cohort = close(settings, round_, asked, receipts, settings.longest_wait, frozen_by)
+    cohort = close(settings, round_, asked, receipts, age=settings.longest_wait, frozen_by=frozen_by)
     assert cohort is not None, "every round closes after the longest wait"
+    # A field that is None is left out of the stored record, whereas False would be written.
     return cohort.model_copy(update={"members": (), "void": True, "stopped": True, "abandoned": abandoned or None})

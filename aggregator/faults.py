@@ -41,6 +41,8 @@ def add_faults(
 ) -> Outcome:
     """Return `outcome`, which holds the faults of earlier rounds, with the new faults of a void round added.
 
+    If a client was excluded and its opponent in a dispute then stayed silent, the opponent replaces it as a suspect.
+
     Args:
         colluding: f, the largest number of faulty clients.
         disputes: the new disputes, each as (dealer, complainant).

@@ -75,6 +75,7 @@ class Status:
 
     Attributes:
         round: the open round; once finished, the number of the final model.
+        rounds: the planned number of rounds.
         age: seconds since the round opened.
         deadline: the age from which a quorum is enough to close the round.
         finished: why the federation ended; None while it runs.
@@ -262,9 +263,9 @@ def _verify_round(store: Store, settings: FederationSettings, round_: int, worke
         detail = f"{num_pruned} of {len(cohort.members)} updates were removed, as recorded in {pruned_key}"
         return Verdict(round_, "pruned", f"{detail}; the model has SHA-256 {stored_sha256}")
 
-    if model_sha256 != stored_sha256 and not is_result(
-        open_model(store, settings.name, round_ + 1), planned, model_sha256
-    ):
+    is_identical = model_sha256 == stored_sha256
+    # `is_result` also accepts a table model that differs only by rounding.
+    if not is_identical and not is_result(open_model(store, settings.name, round_ + 1), planned, model_sha256):
         return Verdict(round_, "bad", f"the model has SHA-256 {stored_sha256}, its updates give {model_sha256}")
     if state_sha256 is not None:
         stored_state = digest(open_state(store, settings.name, round_))

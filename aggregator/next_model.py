@@ -125,7 +125,10 @@ def commit(store: Store, settings: FederationSettings, cohort: Cohort, workers: 
 
 
 def is_result(stored: WeightFile, planned: NextModel | SolvedModel, sha256: str) -> bool:
-    """Return whether a stored model has this SHA-256, or is the planned solved model up to rounding."""
+    """Return whether a stored model equals the planned model, whose digest is `sha256`.
+
+    A `SolvedModel` may differ by rounding, because its last digits depend on the machine's LAPACK.
+    """
     if digest(stored) == sha256:
         return True
     return isinstance(planned, SolvedModel) and planned.is_close(stored)
@@ -175,7 +178,7 @@ def plan(
     """Plan the model that follows from the cohort.
 
     Args:
-        by_digest: whether to hash each update even if its version cannot be forged.
+        by_digest: whether to hash each update even if the store's version already identifies its content.
         too_long: whether the norm of the masked sum was found to exceed what honest clients can produce.
 
     Raises:
@@ -355,7 +358,7 @@ def open_member(
 
     Args:
         alike: a cache through which files with the same tensors share their parsed headers.
-        by_digest: hash the update even if its version cannot be forged.
+        by_digest: whether to hash the update even if the store's version already identifies its content.
 
     Raises:
         CohortUnreadable: the update is missing or was replaced.
@@ -371,6 +374,7 @@ def open_member(
 
 
 def _open_hashed(store: Store, member: StoredUpdate, alike: layout.TensorCache | None) -> WeightFile:
+    """Open an update after checking its SHA-256. If its content can change within a version, check every read too."""
     hashed = HashedObject(store, member.key)
     sha256 = hashed.sha256
     if sha256 != member.sha256:

@@ -91,7 +91,7 @@ def _validate_update(
     if masked:
         expected = masked_tensors(settings, model, planned)
     elif planned:
-        expected = {SUM: Tensor(SUM, "F64", (planned.size,), 0, 0)}  # the two byte offsets are not compared
+        expected = {SUM: Tensor(SUM, "F64", (planned.size,), begin=0, end=0)}  # the byte offsets are not compared
     else:
         expected = {tensor.name: tensor for tensor in model.layout.floating}
 
@@ -133,6 +133,7 @@ def _check_norm(norm: float, limit: float | None) -> None:
 
 
 def _open_update(store: Store, key: keys.Answer, model: WeightFile, expected: Mapping[str, Tensor]) -> WeightFile:
+    """Open an update; raises UpdateRejected if it is malformed, or larger than the expected tensors can be."""
     info = store.stat(str(key))
     # Twice the model's header leaves room for other dtypes and metadata.
     max_header = 2 * model.layout.data_begin + _HEADER_SLACK_BYTES
@@ -266,10 +267,10 @@ def _scan_weights(update: WeightFile, model: WeightFile, workers: int) -> tuple[
     jobs = (
         partial(_measure_stripe, update, model, pieces) for pieces in stripes(update.layout.floating, _BLOCK_ELEMENTS)
     )
-    for runs, stripe_square in run_in_order(jobs, workers, caller_works=True):
-        for data in runs:
+    for chunks, stripe_squared_distance in run_in_order(jobs, workers, caller_works=True):
+        for data in chunks:
             digest.update(data)
-        squared_distance += stripe_square
+        squared_distance += stripe_squared_distance
     if not isfinite(squared_distance):
         raise UpdateRejected(RejectionCode.NORM, "the L2 norm of the update is too large for float64")
     return digest.hexdigest(), sqrt(squared_distance)
@@ -334,6 +335,7 @@ def _concatenate(arrays: list[NDArray[Any]]) -> NDArray[Any]:
 
 
 def _check_finite(values: NDArray[Any], pieces: list[Piece], model: WeightFile) -> None:
+    """Reject an update with NaN, infinity, or a value that overflows the dtype of the global model's tensor."""
     start = 0
     for piece in pieces:
         dtype = model.layout.tensors[piece.name].dtype

@@ -254,7 +254,10 @@ def sweep(parent: Parent, event_id: str, only: Sequence[str] | None = None) -> N
 
 
 def _is_committed(parent: Parent, federation: str, round_: int) -> bool:
-    """Return whether the next model exists. A listing is used, because it also locates the round's own model."""
+    """Return whether the next model exists.
+
+    Unlike an existence check, the listing usually also puts the round's own model's metadata into the step's cache.
+    """
     return round_ + 1 in list_models_near(parent.store, federation, round_ + 1)
 
 
@@ -320,7 +323,7 @@ def _send_heartbeat(parent: Parent, folder: str) -> None:
     if not member_lists:
         return
     now = parent.store.stat(str(member_lists[0])).now
-    parent.heartbeats.send(parent.store, folder, None, now)
+    parent.heartbeats.send(parent.store, folder, client=None, now=now)
 
 
 def _close_open_round(parent: Parent, federation: str, round_: int, event_id: str) -> None:
@@ -379,8 +382,8 @@ def _choose_cohort(
 ) -> Cohort | None:
     """Return the cohort with which the round can close now; None while it stays open."""
     # If the store's clock was set back by more than a deadline, treat the round as overdue.
-    is_far_ahead = model_info.created - model_info.now > settings.round.deadline
-    age = settings.longest_wait if is_far_ahead else model_info.age
+    was_clock_set_back = model_info.created - model_info.now > settings.round.deadline
+    age = settings.longest_wait if was_clock_set_back else model_info.age
     asked = participants(parent.store, settings, round_)
     receipts = _read_receipts(parent, settings, round_)
     if settings.study is not None:
@@ -433,7 +436,7 @@ def _unmask(parent: Parent, settings: FederationSettings, frozen: Frozen[Cohort]
     if outcome is not None:
         return outcome.falls_to(event_id, parent.time_limit)
 
-    # Requests follow the decision, so that a failing inbox cannot keep the round open.
+    # Send the requests only after trying to decide the outcome, so that a failing inbox cannot keep the round open.
     if frozen.falls_to(event_id, parent.time_limit):
         send_requests(
             parent.store, parent.open_inbox, settings, cohort, parent.cache, parent.tickets, is_first=frozen.is_new

@@ -112,6 +112,7 @@ class Unmasking:
 
     @cached_property
     def _cohort_sha256(self) -> str:
+        # The digest covers only each member's id and body digest, so the other fields can stay empty.
         members = [self._make_dealt(index, row=b"", commitments=b"") for index in range(len(self.files))]
         return cohort_sha256(self.model_sha256, members)
 

@@ -53,7 +53,7 @@ class SolvedModel:
         return self.round_summary
 
     def digests(self, workers: int) -> tuple[str, None, None]:
-        """Return the SHA-256 of the model."""
+        """Return the model's SHA-256. The optimizer state's digest and the model's change are always None."""
         return sha256(self.data), None, None
 
     def is_close(self, stored: WeightFile) -> bool:
@@ -77,14 +77,14 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
     declared_rows = [member.record.num_examples for member in inputs.members]
     noise_sd_per_client = client_noise_sd(settings, planned)
 
-    parts = {}
+    totals_by_client = {}
     if inputs.masks is None:
         values = np.zeros(planned.size)
         for member in inputs.members:
             client_sum = read_all(member.file, [Piece(SUM, 0, planned.size)])
             values += client_sum
             if settings.table is not None and settings.table.per_site:
-                parts[member.record.client] = Total(client_sum.astype(np.float64), noise_sd_per_client)
+                totals_by_client[member.record.client] = Total(client_sum.astype(np.float64), noise_sd_per_client)
     else:
         values = _unmask(inputs, planned)
         norm = math.sqrt(float(np.square(values[planned.declared_part]).sum()))
@@ -96,7 +96,7 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
     coverage = sum(declared_rows) / sum(entry.examples for entry in settings.client)
     present = {member.record.client for member in inputs.members}
     absent = sorted(set(settings.roster) - present)
-    return Total(values, noise_sd, coverage, parts, tuple(absent))
+    return Total(values, noise_sd, coverage, totals_by_client, tuple(absent))
 
 
 def solve(inputs: Inputs, total: Total | None, summary: Summary, metadata: Mapping[str, str]) -> SolvedModel:
@@ -116,6 +116,7 @@ def solve(inputs: Inputs, total: Total | None, summary: Summary, metadata: Mappi
 
 
 def _add_absences(inputs: Inputs, summary: Summary) -> Absences:
+    """Return the previous model's counts of missed rounds, with this round added."""
     absences_json = inputs.model.layout.metadata.get(ABSENCES)
     if absences_json:
         absences = Absences.from_bytes(absences_json.encode(), inputs.model.key)
@@ -126,6 +127,7 @@ def _add_absences(inputs: Inputs, summary: Summary) -> Absences:
 
 
 def _unmask(inputs: Inputs, planned: SumRound) -> NDArray[np.float64]:
+    """Add up the masked integers, subtract the masks that did not cancel, and convert the total to floats."""
     from fedbucket.protocol.masking.streams import add_mask  # needs cryptography, which only masked federations install
 
     fixed_point = sum_fixed_point(inputs.settings, planned)
@@ -134,7 +136,7 @@ def _unmask(inputs: Inputs, planned: SumRound) -> NDArray[np.float64]:
         (masked,) = file.read([Piece("masked", 0, planned.size)])
         words += masked
     for mask in inputs.masks or ():
-        add_mask(words, mask.kind, mask.secret, 0, -mask.sign)
+        add_mask(words, mask.kind, mask.secret, first=0, sign=-mask.sign)
     return words.view(fixed_point.signed).astype(np.float64) * fixed_point.step
 
 

@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 MAX_NAMES = 3  # file names shown per client
 MAX_CLIENTS = 10  # clients whose files are shown
 _MAX_LENGTH = 160  # characters shown per name
-_ANY_CLIENT = "CLIENT"  # stands in an expected key where the folder names no client of the roster
+_ANY_CLIENT = "CLIENT"  # the placeholder for the client in an expected key, if the file is in an unknown folder
 
 
 @dataclass(frozen=True)

@@ -49,7 +49,7 @@ class Decisions:
 
 
 def propose(store: Store, settings: FederationSettings, model: bytes, version: str | None = None) -> list[str]:
-    """Publish a study, which then waits for approvals, and return the keys.
+    """Publish a study, which then waits for approvals. Return the keys of the published objects.
 
     Args:
         version: the oldest version of fedbucket with which a party can take part; None derives it from the settings.
@@ -127,6 +127,7 @@ def decide_opening(
         outcome = "declined"
     elif _has_too_few_rounds(settings, round_limits):
         outcome = "declined"
+        # A client that approved only some rounds is recorded as having declined for its budget.
         declined = declined | {client: "budget" for client, decision in decisions.ready.items() if decision.rounds}
     elif decisions.silent and not is_late:
         return None
@@ -248,6 +249,7 @@ def departure_reason(store: Store, federation: str, client: str) -> str | None:
 
 
 def _write_first_model(store: Store, federation: str, metadata: dict[str, str]) -> None:
+    """Copy the study's initial model to global model 0, with `metadata` added."""
     initial = open_weights(store, str(keys.InitialModel(federation)))
     header = model_header(initial, {**initial.layout.metadata, **metadata})
     size = len(header) + initial.layout.size - initial.layout.data_begin

@@ -112,7 +112,7 @@ def _weighted_mean(values: list[tuple[int, float]]) -> float:
 
 
 def _track_progress(value: float | None, previous_summary: Summary | None) -> tuple[float | None, int]:
-    """Return the best value of the stopping metric so far, and the number of rounds without an improvement."""
+    """Return the highest value of the stopping metric so far, and the number of rounds without an improvement."""
     best = previous_summary.best if previous_summary else None
     stale_rounds = previous_summary.stale_rounds if previous_summary else 0
     if value is None:

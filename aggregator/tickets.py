@@ -11,7 +11,7 @@ from fedbucket.protocol.stores import Store, put
 def make_ticket(
     settings: FederationSettings, round_: int, client: str, model_sha256: str, before: Summary | None
 ) -> Ticket:
-    """Return the ticket of `client`. `before` is the previous round's summary, or None for the first round."""
+    """Return the ticket of `client`. `before` is the previous round's summary, if that round asked the client."""
     return Ticket(
         federation=settings.name,
         round=round_,

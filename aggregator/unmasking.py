@@ -187,7 +187,11 @@ def unmask_deadline(store: Store, settings: FederationSettings) -> int:
 
 
 def compute_outcome(unmasking: Unmasking, before: Outcome | None, answers: Answers, event_id: str) -> Outcome:
-    """Return the outcome of a non-empty cohort, as a pure function of these accepted answers."""
+    """Return the outcome of a non-empty cohort, as a pure function of these accepted answers.
+
+    Args:
+        before: the previous round's outcome; None for the first round.
+    """
     valid_answers = [answer for answer, _ in answers.values()]
     digests = {client: digest for client, (_, digest) in answers.items()}
     make_outcome = partial(_make_outcome, unmasking.cohort, before, event_id, digests)
@@ -240,7 +244,7 @@ def masks_left(outcome: Outcome) -> list[Mask]:
     masks = [Mask(OWN, int(secrets.own, 16), sign=1) for secrets in outcome.secrets.values()]
     for dealer, secrets in outcome.secrets.items():
         for absent_client, secret in secrets.pairs.items():
-            sign = 1 if dealer < absent_client else -1
+            sign = 1 if dealer < absent_client else -1  # of each pair, the client with the smaller id adds the mask
             masks.append(Mask(PAIR, int(secret, 16), sign))
     return masks
 
@@ -288,7 +292,7 @@ def open_unmasking(
 
     Args:
         cache: caches the model's digest.
-        by_digest: whether to hash each update even if its version cannot be forged.
+        by_digest: whether to hash each update even if the store's version already identifies its content.
     """
     files = request_together(store, partial(open_member, store, by_digest=by_digest), cohort.members)
     model_sha256 = cache.digest(open_model(store, settings.name, cohort.round))

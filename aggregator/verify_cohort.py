@@ -76,7 +76,7 @@ def find_ending_discrepancy(store: Store, settings: FederationSettings) -> str |
     key = str(keys.Finished(settings.name))
     finished = find(store, key, Finished)
     round_keys = (keys.parse(info.key) for info in store.list(keys.rounds(settings.name)))
-    last_round = max((getattr(key, "round", 0) for key in round_keys), default=0)
+    last_round = max((getattr(round_key, "round", 0) for round_key in round_keys), default=0)
     newest = newest_model(store, settings.name) or 0  # read last, because the run may still be advancing
     if last_round > newest:
         return f"round {last_round} has started, but there is no model {last_round}: models are missing"
@@ -111,7 +111,7 @@ def _find_wrong_receipts(
 
     for client, receipt in receipts.items():
         if client in departed:
-            continue
+            continue  # the parent wrote this receipt itself, so there is no answer to validate
         update = keys.Answer(settings.name, client, cohort.round)
         withdrawal = keys.Answer(settings.name, client, cohort.round, withdrawn=True)
         # Ignore any object that was put in the place of a pruned update.

@@ -30,7 +30,7 @@ class Inputs:
     Attributes:
         settings: the federation's settings.
         model: the round's global model.
-        members: the cohort, sorted by client; at least one.
+        members: the cohort, sorted by client. It is empty for a void round, for which no strategy is called.
         before: the optimizer state so far; None if there is none yet, or the strategy keeps none.
         workers: threads for strategies that read the updates in order to decide.
         masks: the masks that remain in the sum of the updates; None without secure aggregation.

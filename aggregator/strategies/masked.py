@@ -60,6 +60,7 @@ def _unmask_stripe(
 
     new_values = work.values[:count]
     np.multiply(total.view(fixed_point.signed), fixed_point.step / total_weight, out=new_values)
+    # `new_values` now holds the mean change. Record its squared norm for the norm check, then add the old weights.
     work.shift_square = work.square(new_values)
     start = 0
     for old_values in inputs.model.read(pieces, work.incoming):

@@ -69,9 +69,11 @@ def select_nearest(
         norms: each member's recorded L2 distance from `model`. Their median sets the precision of the rounding.
         byzantine: f; there must be at least 2f + 3 members.
     """
+    # Scale by a power of two, so that the median norm lies `_HEADROOM_BITS` below the largest rounded difference.
     _, median_exponent = frexp(median_low(norms))
     exponent = _DIFFERENCE_BITS - _HEADROOM_BITS - median_exponent
     scale = 2.0 ** max(-_MAX_EXPONENT, min(exponent, _MAX_EXPONENT))
+
     gram = _compute_gram_matrix(model, members, scale, workers)
     squared_norms = np.diagonal(gram)
     squared_distances = squared_norms[:, None] + squared_norms[None, :] - 2 * gram

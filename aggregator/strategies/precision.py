@@ -1,9 +1,10 @@
 """Weights by precision: w_k ∝ 1/(τ²/n_k + s_k²), the inverse of the variance of an element of client k's release.
 
-s_k is the noise that the settings prescribe, never what an update claims: s_k = zΔ_k, where z is the noise multiplier
-for ε, δ and the number of rounds, and Δ_k ∝ 1/n_k for the unit "example", 2C for the unit "client". τ², the
-heterogeneity of the clients' data, is estimated from the releases by the method of moments. With d elements and K
-clients,
+Client k has n_k examples and releases the update u_k. s_k is the standard deviation of its noise, as the settings
+prescribe it and never as an update claims it: s_k = zΔ_k, where z is the noise multiplier for ε, δ and the number of
+rounds. The sensitivity Δ_k is proportional to 1/n_k for the unit "example", and is twice the clip norm for the unit
+"client". τ², the heterogeneity of the clients' data, is estimated from the releases by the method of moments. With d
+elements and K clients,
 
     E Σ_k ‖u_k − ū‖² = d(1 − 1/K) Σ_k (τ²/n_k + s_k²),    ū the plain mean,
 

@@ -81,7 +81,7 @@ def _median(block: Matrix) -> Values:
 def _trimmed_mean(block: Matrix, byzantine: int) -> Values:
     middle_rows = block[byzantine : len(block) - byzantine].astype(np.float64)
     total = np.zeros(block.shape[1])
-    for row in middle_rows:  # the order of NumPy's sum depends on the block's width
+    for row in middle_rows:  # not `sum(axis=0)`, whose order of addition, and so its rounding, depends on the width
         total += row
     total /= len(middle_rows)
     return total

@@ -95,7 +95,7 @@ class Change:
     def relative(self) -> float | None:
         """‖new − old‖ / ‖old‖ to six digits; 0 for an unchanged model.
 
-        It is None if only the old model is all zeros, or if a norm or the ratio is infinite.
+        It is None if an all-zero model has changed, or if a norm or the ratio is infinite.
         """
         if self.moved == 0:
             return 0.0
@@ -105,7 +105,13 @@ class Change:
 
 @dataclass(frozen=True)
 class _Stripe:
-    """A stripe's bytes for the model and the optimizer state, and its contributions to three squared L2 norms."""
+    """A stripe's bytes for the model and the optimizer state, and its contributions to three squared L2 norms.
+
+    Attributes:
+        moved_square: ‖new − old‖².
+        old_square: ‖old‖².
+        shift_square: ‖aggregate − old‖², before any optimizer step; 0 unless the rule measures it.
+    """
 
     data: bytes | memoryview
     state: bytes = b""
