@@ -14,7 +14,7 @@ from fedbucket.protocol.visible import escape_invisible
 if TYPE_CHECKING:
     from fedbucket.protocol.stores import Store
 
-_MAX_PROBLEMS = 1000  # the most problems that one error lists
+_MAX_PROBLEMS = 1000  # above this number of problems, an error gives only their count
 _MAX_QUOTED = 80  # characters of a value in a message
 # The most JSON values in one message. Secure aggregation with 1,000 clients needs about this many. The limit bounds
 # memory, because the validation error of each invalid value takes 1 KB.

@@ -83,7 +83,7 @@ class InvalidDocument(FedbucketError):
 
 
 class UpgradeNeeded(InvalidDocument):
-    """A study needs a later version of fedbucket. The attributes suffice to decline it.
+    """A study needs a later version of fedbucket. The attributes let a client decline it without parsing its settings.
 
     Attributes:
         settings_sha256: the digest of the study's published settings.

@@ -71,7 +71,7 @@ class ProbeAnswer(Document):
 
 @dataclass(frozen=True)
 class Permission:
-    """An action that a party must be allowed, or must be denied, under a prefix of a bucket."""
+    """An action that a party must be allowed (`granted`), or must be denied, under a prefix of a bucket."""
 
     store: Store
     act: Action
@@ -124,7 +124,7 @@ class ProbeResponder:
         """A digest of the party's source code and of the shared packages, which identifies the deployed version."""
         digest = sha256()
         root = Path(__file__).parents[1]
-        not_always_packed = (root / "learners/neural", root / "tables/sql")
+        not_always_packed = (root / "learners/neural", root / "tables/sql")  # some function packages lack these
         for folder in (root / "protocol", root / "tables", root / "learners", self.side):
             if not folder.is_dir():
                 raise FileNotFoundError(f"{folder} is missing: install or deploy fedbucket again")

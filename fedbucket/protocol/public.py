@@ -54,6 +54,7 @@ def list_federations(store: Store) -> list[str]:
 def starting_clients(store: Store, settings: FederationSettings) -> list[str]:
     """Return the clients with which the run started, sorted: the roster, without those that did not approve a study."""
     if settings.study is None or settings.secure_aggregation is not None:
+        # A study with secure aggregation starts only if its whole roster has approved it.
         return settings.roster
     return [client for client in settings.roster if client in read_opening(store, settings.name).ready]
 
@@ -65,7 +66,11 @@ def newest_model(store: Store, federation: str) -> int | None:
 
 
 def open_model(store: Store, federation: str, round_: int, alike: TensorCache | None = None) -> WeightFile:
-    """Return global model `round_`, pinned to its version; raises NotFound, InvalidTensorFile."""
+    """Return global model `round_`, pinned to its version; raises NotFound, InvalidTensorFile.
+
+    Args:
+        alike: a cache through which files with the same tensors share their parsed headers.
+    """
     return open_weights(store, str(keys.Model(federation, round_)), alike=alike)
 
 

@@ -29,7 +29,7 @@ def find_newest_model_from(store: Store, federation: str, round_: int) -> int | 
     if not numbers:
         return newest_model(store, federation)
     newest = max(numbers)
-    if newest % 10 != 9:  # the listing would have included a newer model
+    if newest % 10 != 9:  # not the last of the ten rounds, so the listing would have included a newer model
         return newest
     numbers = list_models_near(store, federation, newest + 1)
     if newest + 10 in numbers:  # far ahead: one full listing is cheaper than many short ones

@@ -48,7 +48,7 @@ class Ticket(Message):
     Attributes:
         model, sha256: the key of global model `round` in the parent bucket, and its digest.
         last: how the previous round ended for this client (averaged, left out, absent, withdrawn, void, rejected:
-            CODE); None in the first round.
+            CODE); None in the first round, and if the previous round did not ask the client.
     """
 
     federation: FederationName
@@ -264,8 +264,8 @@ class Summary(Document):
 
     Attributes:
         averaged, left_out: the cohort's members that the strategy averaged, and those that it left out.
-        relative_change: ‖new − old‖₂ / ‖old‖₂ over all floating-point tensors, to six digits; None if only the old
-            model is all zeros.
+        relative_change: ‖new − old‖₂ / ‖old‖₂ over all floating-point tensors, to six digits. It is None for a void
+            round, for a model that is fitted from sums, and if an all-zero model has changed.
         norms: the L2 norm of each client's update.
         metrics: the shared metrics of model `round`, averaged over the sharing clients and weighted by num_examples.
         best, stale_rounds: the best value so far of the metric that the stopping rule watches, and how many rounds ago

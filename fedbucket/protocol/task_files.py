@@ -42,7 +42,7 @@ class TaskFiles:
 
     @property
     def sha256(self) -> str:
-        """The digest by which a study names the task. The name of the main module is not part of it."""
+        """The digest by which a study names the task. The main module enters it as "", so that it can be renamed."""
         if not self.others:
             return sha256(self.code)
         digests = {"": sha256(self.code)} | {name: sha256(content) for name, content in self.others.items()}

@@ -77,6 +77,7 @@ class HeartbeatSender:
         except (StoreError, OSError) as error:  # expected before a member's admission; the sweep reports the cause
             # Skip heartbeats for a while: their retries take a minute, which would be missing from the sweep's time.
             if isinstance(error, StoreUnavailable):
+                # Backdate the last heartbeat, so that the next one is due after `_PAUSE_AFTER_OUTAGE`.
                 self._last_sent[consortium] = now - INTERVAL + _PAUSE_AFTER_OUTAGE
             log.debug("%s: could not leave a heartbeat: %s", consortium, error)
 
@@ -101,7 +102,7 @@ def list_old_heartbeats(store: Store, consortium: str) -> list[ObjectInfo]:
     Without any heartbeat, a silent party would be mistaken for one that runs version 0.2.0, which sends no heartbeats.
     """
     by_party: defaultdict[str, list[ObjectInfo]] = defaultdict(list)
-    for info in (*store.list(keys.heartbeats(consortium, None)), *store.list(f"{consortium}/updates/")):
+    for info in (*store.list(keys.heartbeats(consortium, client=None)), *store.list(f"{consortium}/updates/")):
         if keys.is_heartbeat(info.key):
             folder, _, _ = info.key.rpartition("/")
             by_party[folder].append(info)
@@ -119,6 +120,7 @@ def _send_if_due(store: Store, prefix: str, now: float) -> float:
     newest = _find_newest(recent)
     if newest is not None and newest.is_younger_than(INTERVAL):
         return newest.age
+    # Take today's first number whose key sorts after all existing keys.
     day = int(now // DAY)
     last_taken = max((info.key for info in recent), default="")
     for number in range(keys.MAX_NUMBER):

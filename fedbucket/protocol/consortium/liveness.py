@@ -59,7 +59,8 @@ def read_liveness(store: Store, settings: FederationSettings, required_version: 
     for client in settings.roster:
         with suppress(AccessDenied, PermissionError):  # a member reads only its own
             members[client] = read_presence(store, consortium, client, now)
-    return Liveness(required_version, read_presence(store, consortium, None, now), members)
+    parent = read_presence(store, consortium, client=None, now=now)
+    return Liveness(required_version, parent, members)
 
 
 def list_unseen_left_out(store: Store, settings: FederationSettings) -> list[MemberEntry]:

@@ -54,7 +54,7 @@ class Opening(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Decision(BaseKey):
-    """A client's signed answer to a proposal: ready, or a fixed code."""
+    """A client's signed answer to a proposal: "ready", or a code that gives its reason for declining."""
 
     pattern = "{federation}/updates/{client}/study.decision.json"
     federation: str
@@ -170,7 +170,7 @@ class TableApproval(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class SeenTable(BaseKey):
-    """In private state: the table as the client first saw it, where that `TableApproval` is incomplete or missing."""
+    """In private state: the table as the client first saw it, if `TableApproval` `number` is incomplete or missing."""
 
     pattern = "{federation}/decisions/table.{number:04d}.json"
     federation: str
@@ -187,7 +187,7 @@ class ReleasedTable(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class ApprovedDeclarations(BaseKey):
-    """Beside a `TableApproval`: the `[file]` declarations that it binds."""
+    """Beside a `TableApproval`: the `[file]` declarations that were approved with the table."""
 
     pattern = "{federation}/approvals/table.{number:04d}.file.json"
     federation: str

@@ -16,7 +16,8 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from fedbucket.protocol.masking.numbers import SECRET_BYTES
 
 _PROTOCOL = b"fedbucket/1 secagg"
-# A faster `_encode_fields` for a commitment: the length 4, two numbers of two bytes, and the length of the value.
+# A faster form of `_encode_fields` for a commitment. It packs the length of the first field (4), that field (the
+# secret's number and the place, two bytes each), and the length of the value that follows.
 _COMMITMENT_HEADER = struct.Struct(">4H")
 
 

@@ -32,7 +32,9 @@ _LOG2_STEPS_PER_SD = 6  # σ spans at least 2⁶ = 64 steps; the privacy proof n
 _MAX_DEVIATIONS = 12.0  # in standard deviations: a bound on every draw of the noise
 _MAX_SUM_BITS = 62  # excluding the sign
 _FALSE_ALARM_BITS = 40  # an honest sum is mistaken for a corrupt sum with probability 2⁻⁴⁰
-_MAX_NOISE_PADDING = 1.01  # bounds the factor by which clients pad their noise for rounding, up to z√d = 5·10⁶
+# A client enlarges its noise slightly to allow for rounding. This bounds that factor as long as z√d ≤ 5·10⁶, for the
+# noise multiplier z and d elements.
+_MAX_NOISE_PADDING = 1.01
 _NOISELESS_EXPONENT = -32  # without DP: finer than float32 for any sum, and sums up to 2³¹ fit 64 bits
 # If each client adds all of its noise, the largest honest sum takes this many of a word's 64 bits. A corrupt sum looks
 # like a random word, and so is far larger.
@@ -191,11 +193,13 @@ def share_sd(settings: FederationSettings) -> float:
 
     The noise of any h clients together has the full sd zΔ. See `count_honest_clients` for h.
     """
+    # Δ is the same for every x_k. With unit "example", the weight n_k cancels the factor 1/n_k in the sensitivity of
+    # u_k. With unit "client", neither the weight nor the sensitivity depends on n_k.
     return noise_sd(settings, num_examples=1) / math.sqrt(count_honest_clients(settings))
 
 
 def count_honest_clients(settings: FederationSettings) -> int:
-    """Return h, the fewest honest clients whose noise is in any sum that can be read."""
+    """Return h, the fewest honest clients whose noise is in any sum that the parent can unmask."""
     clients = len(settings.client)
     quorum = settings.round.quorum
     secure = secure_aggregation(settings)
@@ -231,9 +235,11 @@ def masked_tensors(
     else:
         word_dtype = fixed_point_of(settings).dtype
         num_words = sum(tensor.count for tensor in model.layout.floating)
+    # A dealer has clients + 1 secrets, numbered as in `Binding.commitment`. It commits to each secret and to every
+    # client's share of it, and seals one row of shares for each client.
     expected = {
         "masked": (word_dtype, (num_words,)),
         "commit": ("U8", (clients + 1, clients + 1, HASH_BYTES)),
         "sealed": ("U8", (clients, SHARE_BYTES * (clients + 1) + SEAL_BYTES)),
     }
-    return {name: Tensor(name, dtype, shape, 0, 0) for name, (dtype, shape) in expected.items()}
+    return {name: Tensor(name, dtype, shape, begin=0, end=0) for name, (dtype, shape) in expected.items()}

@@ -67,7 +67,7 @@ def gaussian_mu(epsilon: float, delta: float) -> float:
         raise ValueError(f"epsilon: expected a number from {_MIN_EPSILON:g} to {_MAX_EPSILON:g}, got {epsilon!r}")
     log_delta = math.log(inside_unit_interval("delta", delta))
     tail = math.sqrt(-2 * log_delta)
-    lower = 2 * epsilon / (tail + math.sqrt(tail * tail + 2 * epsilon))  # ε = μ²/2 + μ·tail
+    lower = 2 * epsilon / (tail + math.sqrt(tail * tail + 2 * epsilon))  # solves ε = μ²/2 + μ·tail for μ
     upper = 2 * lower
     while _log_delta(upper, epsilon) < log_delta:
         upper *= 2

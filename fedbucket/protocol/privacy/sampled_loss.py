@@ -56,12 +56,13 @@ def calibrate_sampled(epsilon: float, delta: float, sampling_probability: float,
         return calibrate_multiplier(epsilon, delta, steps)
 
     unsampled_multiplier = calibrate_multiplier(epsilon, delta, steps)
+    # Solve the central-limit approximation μ = q√steps·√(exp(1/z²) − 1) for z. `relative_mu` is μ/(q√steps).
     relative_mu = 1 / (unsampled_multiplier * require_probability("sampling_probability", sampling_probability))
     guess = max(1 / math.sqrt(math.log1p(relative_mu**2)), _SMALLEST_MULTIPLIER)
 
     def is_enough(multiplier: float, interval: float | None = None) -> bool:
         sampled = ((sampling_probability, multiplier, steps),)
-        return pld_epsilon(0.0, sampled, delta, interval) <= epsilon
+        return pld_epsilon(0.0, sampled, delta, interval) <= epsilon  # μ = 0: there are no unsampled releases
 
     guess = _find_smallest_multiplier(partial(is_enough, interval=_INTERVALS[0]), guess, _COARSE_STRIDE)
     multiplier = _find_smallest_multiplier(is_enough, guess, _TOLERANCE)

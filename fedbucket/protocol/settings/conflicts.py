@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def list_conflicts(settings: FederationSettings) -> Iterator[str]:
-    """Yield all conflicts. A conflict of the trainer or the privacy unit is the last, as later checks rely on both."""
+    """Yield the conflicts. Stop after a conflict of the trainer or the privacy unit, as later checks rely on both."""
     yield from _roster_conflicts(settings)
     yield from _study_conflicts(settings)
     yield from list_sampling_conflicts(settings)

@@ -154,7 +154,7 @@ class FederationSettings(Message):
 
     @property
     def needed_to_start(self) -> int:
-        """How many clients must approve a study. Masks need the key of every client."""
+        """How many clients must approve a study: a quorum, or all if secure aggregation needs every client's key."""
         if self.secure_aggregation:
             return len(self.client)
         return self.round.quorum

@@ -26,7 +26,9 @@ from fedbucket.protocol.settings.train import TrainSettings
 Unit = Literal["example", "person", "client"]
 
 _NOISE_DEVIATIONS = 12.0  # the norm of d standard normals practically never exceeds √d plus this margin
-_LONGEST_ADAM_STEP = 8.0  # per weight, in learning rates: (1 − β₁)/√((1 − β₂)(1 − β₁²/β₂)) = 7.3
+# A bound on how far one step of Adam moves a weight, in multiples of the learning rate. With β₁ = 0.9 and β₂ = 0.999,
+# (1 − β₁)/√((1 − β₂)(1 − β₁²/β₂)) = 7.3.
+_LONGEST_ADAM_STEP = 8.0
 _LARGE_WEIGHT = 100.0  # an assumed bound on a weight's magnitude, which bounds the effect of weight decay
 
 

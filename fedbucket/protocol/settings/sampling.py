@@ -21,7 +21,7 @@ CALIBRATED = ("noise_multiplier", "epsilon_if_masks_fail")
 """The settings in [privacy] that follow from the others."""
 
 _FOUR_DIGITS_UP = Context(prec=4, rounding=ROUND_CEILING)
-_MARGIN = 1 + 1e-6  # the accountant's last digits differ between machines
+_MARGIN = 1 + 1e-6  # a factor applied before rounding up, because the accountant's last digits differ between machines
 # A stated figure that exceeds the computed figure by more than this factor was computed for other settings.
 _STALE_FACTOR = 1.05
 
@@ -131,6 +131,7 @@ def drop_calibration(content: dict[str, Any]) -> None:
 
 
 def _compute_unmasked_epsilon(settings: "FederationSettings", share: float, multiplier: float, delta: float) -> float:
+    """Return the ε of all rounds under one client's part of the noise. `share` is the sampling probability."""
     masks = settings.secure_aggregation
     assert masks is not None, "only masked rounds share their noise"
     clients = len(settings.client)

@@ -8,7 +8,7 @@ from pydantic import Field
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings.fields import Count, Seconds
 
-_MIN_NOISES = 2  # with only one honest client in a sum, nothing would be shared
+_MIN_HONEST_CLIENTS = 2  # with only one honest client in a sum, nothing would be shared
 
 
 class SecureAggregation(Document):
@@ -43,7 +43,7 @@ class SecureAggregation(Document):
         """Yield the conflicts with this number of clients and this quorum."""
         f = self.colluding
         t = self.best_threshold(clients, quorum)
-        noises = min_honest_clients(clients, quorum, f, t)
+        num_honest = min_honest_clients(clients, quorum, f, t)
         if t > quorum:
             yield f"secure_aggregation.threshold: expected at most {quorum}, the quorum, got {t}"
         elif 2 * t <= clients + f:
@@ -52,10 +52,10 @@ class SecureAggregation(Document):
                 f"{(clients + f) // 2}, or two cohorts of one round could be unmasked, got {t}: raise round.quorum, or "
                 "lower secure_aggregation.colluding"
             )
-        elif noises < _MIN_NOISES:
+        elif num_honest < _MIN_HONEST_CLIENTS:
             yield (
                 f"round.quorum: with {quorum} of {clients} sites and {f} colluding, a sum may hold the updates of "
-                f"{max(0, noises)} honest sites; expected a quorum that leaves at least {_MIN_NOISES}"
+                f"{max(0, num_honest)} honest sites; expected a quorum that leaves at least {_MIN_HONEST_CLIENTS}"
             )
 
 

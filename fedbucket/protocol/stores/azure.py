@@ -117,7 +117,8 @@ class AzureStore(CloudStore):
         status = error.status_code or NO_RESPONSE
         if isinstance(error, ClientAuthenticationError) and status != HTTPStatus.FORBIDDEN:
             status = 401
-        # Without a response or an error code (which our own identity errors have), no credentials were found.
+        # An authentication error with neither a response nor an error code means that no credentials were found. The
+        # errors of our own cross-cloud identities have a code.
         login = None
         if code == ClientAuthenticationError.__name__ and not response:
             login = "az login"

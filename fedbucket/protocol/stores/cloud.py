@@ -327,10 +327,16 @@ class CloudStore(ABC):
             return fill(buffer, offset, response, f"bytes {byte_range} of {key} in {self.url}")
 
     def _retry(self, key: str, call: Callable[[], _T], precondition_error: type[StoreError] = VersionMismatch) -> _T:
+        """Run `_call`, and repeat it while the store is unavailable."""
         return with_retries(lambda: self._call(key, call, precondition_error))
 
     def _call(self, key: str, call: Callable[[], _T], precondition_error: type[StoreError]) -> _T:
-        """Run one SDK call, and translate its error. A failed precondition raises `precondition_error`."""
+        """Run one SDK call, and translate its error.
+
+        Args:
+            key: the object to name in an error; "" for a call that concerns the whole bucket.
+            precondition_error: the class to raise if a precondition of the request fails.
+        """
         try:
             return call()
         except self.faults as error:

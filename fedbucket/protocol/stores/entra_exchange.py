@@ -30,10 +30,11 @@ class FederatedCredential(ClientAssertionCredential):
                 return super().get_token_info(*scopes, options=options)
         except ClientAuthenticationError as error:
             refusal = _reduce_to_code(error)
-        raise refusal  # outside the handler, so that only the error code is repeated
+        raise refusal  # outside the handler, so that the SDK's error and its text are not chained to it
 
 
 def _reduce_to_code(error: ClientAuthenticationError) -> AzureError:
+    """Return an error that holds only the code from the text of `error`. Without a code, it is a transient error."""
     code = re.search(rf"AADSTS\d+|{NO_GOOGLE_TOKEN}|{NO_AZURE_TOKEN}", str(error))
     if code is None:
         return ServiceResponseError("an unexpected response: Entra ID may be unavailable")

@@ -131,7 +131,8 @@ class FileStore:
     def _remove_temporary_files(self, key: str) -> None:
         """Remove the temporary files of `key` that a killed writer has left: they may hold a private key."""
         for temporary in list((self.root / TEMPORARY).glob("*")):
-            with suppress(FileNotFoundError, NotADirectoryError):  # earlier versions left links without the prefix
+            with suppress(FileNotFoundError, NotADirectoryError):
+                # Earlier versions used no prefix. Their leftovers are found as hard links to the object.
                 if temporary.name.startswith(_temporary_prefix(key)) or temporary.samefile(self._path(key)):
                     temporary.unlink()
                     self._sync_names(temporary.parent)

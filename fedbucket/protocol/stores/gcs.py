@@ -220,7 +220,7 @@ class _ResumableUpload:
     def send(self, part: bytes) -> None:
         end = self._sent + len(part)
         if self._stored is None:
-            self._stored = self._request(f"bytes */{self._size}", b"")
+            self._stored = self._request(f"bytes */{self._size}", b"")  # only asks how many bytes have arrived
         while self._stored < end:
             begin = self._stored
             self._stored = None  # stays unknown if the request fails

@@ -74,7 +74,7 @@ class S3Store(CloudStore):
         if not super().refuses_overwrite(key):
             return False
         with suppress(AlreadyExists, AccessDenied):
-            with self._writer_in_parts(key, 1) as out:
+            with self._writer_in_parts(key, size=1) as out:
                 out.write(b"x")
             return False
         return True
@@ -89,7 +89,7 @@ class S3Store(CloudStore):
                 return Fault(NO_RESPONSE, code)
             return Fault(status, code)
         if isinstance(error, NoCredentialsError):
-            return Fault(401, type(error).__name__, "aws configure")
+            return Fault(401, type(error).__name__, login="aws configure")
         if isinstance(error, _CONNECTION_ERRORS):
             return Fault(NO_RESPONSE, type(error).__name__)
         return Fault(400, type(error).__name__)

@@ -13,8 +13,8 @@ from fedbucket.protocol.stores.retries import SMALL_BODY
 class StreamingAdapter(HTTPAdapter):
     """Sends a large request body in blocks, each under the read timeout.
 
-    urllib3 sends a body under the connect timeout, and a `bytes` body in one call, so that timeout would limit the
-    whole upload. It sends a file block by block.
+    urllib3 sends a body under the connect timeout. It sends `bytes` in one call, so that timeout would limit the whole
+    upload. It sends a file block by block, so this adapter wraps large `bytes` in a file object.
     """
 
     def send(self, request: PreparedRequest, *arguments: Any, **options: Any) -> Response:

@@ -40,7 +40,7 @@ class Side:
         handle: runs the step that a new object triggers.
         sweep: repeats any step whose event was lost. It takes the id of the timer event.
         responder: answers the probes of `fedbucket doctor`; None to answer none.
-        send_heartbeats: shows that a member's timer runs, before a probe or the sweep reads its data.
+        send_heartbeats: writes a member's heartbeats. The timer calls it first, before a probe or the sweep reads data.
         report_stray: logs an object's name if it is a misnamed upload, and returns whether it is.
     """
 

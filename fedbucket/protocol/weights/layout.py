@@ -295,7 +295,7 @@ def _parse_json(data: bytes) -> dict[str, Any]:
 
 
 def _parse_tensors(entries: dict[str, Any]) -> dict[str, Tensor]:
-    if METADATA in entries:  # it was also the first entry
+    if METADATA in entries:  # `_split_header` has already removed its first occurrence
         raise InvalidTensorFile(f"{METADATA} occurs twice")
     if len(entries) > MAX_TENSORS:
         raise InvalidTensorFile(f"the header describes {len(entries)} tensors, expected at most {MAX_TENSORS}")

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 SCREENING_ROUNDS = 2
 MAX_INPUTS = 100  # screening all pairs of this many inputs takes an update of up to 10 MB
-MANY_ROWS = 10_000  # from here on, the number of steps limits the fit more than the noise does
+MANY_ROWS = 10_000  # with this many rows, pairs get twice the rounds, as too few steps limit the fit more than noise
 # `pairs = "auto"` needs at least this many declared rows, and this many per standard deviation of the noise.
 _MIN_ROWS = 2_500
 _MIN_ROWS_PER_NOISE = {"classification": 150.0, "regression": 50.0}
@@ -68,4 +68,5 @@ def _estimate_noise(settings: FederationSettings) -> float:
         shared_by = 1
     sensitivity = 2 if guarantee.adjacency == "replace-one" else 1
     mu = float(f"{gaussian_mu(guarantee.epsilon, guarantee.delta):.9g}")  # the same on every machine
+    # Each asked client adds noise with the sd Δ/(μ√shared_by). Their total is then scaled by clients/asked.
     return sensitivity / mu * clients / math.sqrt(settings.asked * max(shared_by, 1))

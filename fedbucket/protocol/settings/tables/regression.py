@@ -13,10 +13,10 @@ Ridge = Annotated[float, Field(ge=0, le=LARGEST)]
 Interactions = tuple[tuple[Text, Text], ...]
 
 MIN_PRIVATE_ROUNDS = 6  # the first half of the rounds approach the solution, and the second half are averaged
-PRIVATE_ROUNDS = 25  # the number of rounds for which the coverage of versions 2 and 3 is measured
+PRIVATE_ROUNDS = 25  # the number of rounds at which the intervals' coverage was measured, for versions 2 and 3
 NEWEST_VERSION = 3  # the newest `Regression.version` of a private fit
 WITHHOLDING_VERSION = 4  # the version from which an exact fit withholds aliased terms
-MAX_STEPS = 50  # the most times in a survival model's grid
+MAX_STEPS = 50  # the largest number of time points in a survival model's grid
 AUTO: Final = "auto"
 
 

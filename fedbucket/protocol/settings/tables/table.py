@@ -154,7 +154,10 @@ class Table(ModelSections):
 
     @property
     def is_regression(self) -> bool:
-        """Whether the result is a table of coefficients. Such a model holds out no rows."""
+        """Whether the model is a GLM or a survival model, whose result is a table of coefficients.
+
+        Such a model holds out no rows. This differs from `task == "regression"`, which means a numeric target.
+        """
         return self.model in REGRESSIONS
 
     @property
@@ -239,7 +242,7 @@ class Table(ModelSections):
 
     @property
     def classes(self) -> tuple[str, ...]:
-        """The levels of the target; empty for a regression."""
+        """The levels of the target; empty for a numeric target."""
         target = self.columns[self.target]
         if isinstance(target, Category):
             return target.levels
