@@ -13,7 +13,8 @@ from fedbucket.protocol.errors import SettingsError
 LIBRARY_FOLDER = ".python_packages/lib/site-packages/"  # where Azure looks for bundled libraries
 MAX_UNPACKED_BYTES = 800 * 10**6  # bytes of temporary storage that Azure lists for an instance of Flex Consumption
 
-# Only these large libraries lose their test and header folders. Others may import them (django.test, tables.tests).
+# Test and header folders are removed only from these large libraries. Other libraries may import a folder with such a
+# name (django.test, tables.tests).
 _TRIMMED_LIBRARIES = {"mpmath", "networkx", "numpy", "pandas", "pyarrow", "scipy", "sklearn", "sympy", "torch"}
 _TRAINING_LIBRARIES = {"torch", "transformers"}
 _UNUSED_FOLDERS = {"include", "test", "tests"}

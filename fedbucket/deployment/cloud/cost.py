@@ -102,7 +102,7 @@ class JobPrices(Document):
 
 @dataclass(frozen=True)
 class Job:
-    """A client that trains in a container job, started every `every_minutes` (None: the module's default)."""
+    """A client that trains in a container job, started every `every_minutes` (None: as in the price file)."""
 
     gpu: bool = False
     every_minutes: int | None = None

@@ -127,7 +127,7 @@ def _open_parent(content: dict[str, Any], path: Path) -> tuple[ProbeResponder, C
             return [(parent.store, "")]
         return []
 
-    return make_responder(parent, time.time, {}), list_triggers
+    return make_responder(parent, time.time, environment={}), list_triggers
 
 
 def _open_client(content: dict[str, Any], path: Path) -> tuple[ProbeResponder, Callable[[], TriggerLocations]]:
@@ -145,7 +145,7 @@ def _open_client(content: dict[str, Any], path: Path) -> tuple[ProbeResponder, C
     triggers = []
     if names and client.inbox is not None:
         triggers.append((client.inbox, keys.tickets(names[0])))
-    return make_responder(client, time.time, {}, folder), lambda: triggers
+    return make_responder(client, time.time, environment={}, folder=folder), lambda: triggers
 
 
 def _check_deployed(home: Store) -> None:
@@ -170,7 +170,7 @@ def examine(visit: Visit, announce: Callable[[str], None]) -> Iterator[Finding]:
     """Probe the functions, and yield the findings of all checks."""
     visit.home.create(keys.probe("", visit.probe), b"")
     for store, prefix in visit.wakes:
-        if prefix:
+        if prefix:  # otherwise the top-level probe above already triggers the event
             store.create(keys.probe(prefix, visit.probe), b"")
     _await_answers(visit, announce)
     for check in CHECKS:

@@ -121,7 +121,7 @@ def build_package(
         all_requirements = []
         variant = "tables"
     if cloud == "azure":
-        requirements_file = None
+        requirements_file = None  # Azure installs nothing: the libraries are bundled in the zip
         if libraries is None:
             pins = pin_file(cloud, variant)
             libraries = install_libraries(

@@ -86,6 +86,7 @@ def package(
     given_files = [imported] if imported else []
     declared = given_files + list_requirements(tasks)
     refuse_conflicts(cloud, pin_file(cloud, variant), declared)
+    # Google Cloud installs the tasks' requirements from the zip's requirements.txt. For Azure, they are bundled.
     appended_files = declared if cloud == "gcp" else given_files
     extra_requirements = "".join(f"\n{read_requirements(file)}" for file in appended_files).encode()
     if encoders and brought and not all((brought / name).is_dir() for name in ("transformers", "PIL")):

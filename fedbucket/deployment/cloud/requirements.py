@@ -125,7 +125,7 @@ def _parse_line(text: str) -> Requirement | None:
     if text.startswith("-") or re.match(r"[\w+]+://", text):
         return None
     try:
-        requirement = Requirement(text.partition(" --")[0])
+        requirement = Requirement(text.partition(" --")[0])  # without any options for pip
     except InvalidRequirement:
         raise ValueError("is no valid requirement") from None
     if requirement.url is not None and requirement.url.startswith("file:"):  # as `pip freeze` writes under conda

@@ -70,8 +70,8 @@ def merge_variables(
         "federations": existing.get("federations", []),
         "package": f"dist/{record.cloud}-{record.side}.zip",
     }
-    fixed_values = (placement.account, placement.region)
-    for (name, option, pattern, expected), value in zip(_LOCATION_VARIABLES[record.cloud], fixed_values, strict=True):
+    locations = (placement.account, placement.region)
+    for (name, option, pattern, expected), value in zip(_LOCATION_VARIABLES[record.cloud], locations, strict=True):
         variables[name] = _validate_option(option, value or existing.get(name), pattern, expected)
         has_moved = name in existing and existing[name] != variables[name]
         if has_moved and may_hold_storage():
@@ -111,8 +111,8 @@ def _timer_variables(record: Record, existing: Mapping[str, Any], placement: Dep
         timer_region = _validate_option("--timer-region", placement.timer_region, *_GOOGLE_REGION)
         warn_of_timer_region(timer_region)
         return {"timer_region": timer_region}
-    is_settled = existing.get("timer_region") or placement.region == existing.get("region")
-    if record.cloud == "gcp" and placement.region and not is_settled:
+    is_already_checked = existing.get("timer_region") or placement.region == existing.get("region")
+    if record.cloud == "gcp" and placement.region and not is_already_checked:
         require_scheduler(placement.region)
     return {}
 

@@ -17,7 +17,7 @@ def require_trained(trained: Collection[str], agreed: Collection[str]) -> None:
     """Raise TaskError unless the script has a gradient for every tensor that the study trains."""
     missing = sorted(set(agreed) - set(trained))
     if missing:
-        names = join_first_few([repr(name) for name in missing], 6)
+        names = join_first_few([repr(name) for name in missing], most=6)
         raise TaskError(
             f"the study trains {names}, for which this script has no gradient. All "
             "sites must train the same tensors. If these are frozen or are buffers, the coordinator creates the study "

@@ -137,9 +137,9 @@ class Connection:
         number = self._wait_for_round(after=-1, timeout=timeout)
         while number is not None:
             yield Round(number, self._read_model(number), self.settings.total_rounds, self)
-            if number != self._missed_round and not has_answered(
-                self._participant.client, self._parent, self.study, number
-            ):
+            client = self._participant.client
+            has_warned = number == self._missed_round  # `submit_step` has already warned that the round closed
+            if not has_warned and not has_answered(client, self._parent, self.study, number):
                 self._warn("missed-round", f"{self._name_round(number)} has no update from {self.id}")
             number = self._wait_for_round(number, timeout)
         self._report_ending()
@@ -248,6 +248,7 @@ class Connection:
     def _prepare(self) -> Client | None:
         """Return the client for the study's rounds, from the current client.toml; None if there is no round yet."""
         if self._file.has_changed():
+            # Record the change only after loading has succeeded, so that an invalid file is read again next time.
             changed = WatchedFile(self._file.path)
             self._participant = Participant(changed.path)
             self._file = changed
@@ -270,9 +271,10 @@ class Connection:
         raise TimeoutError(f"{self.study}: no new round has opened. `fedbucket status` shows whom it waits for")
 
     def _attempts(self, awaited: str, timeout: float | None) -> Iterator[None]:
-        """Yield at once, and then after each pause, until the time is up."""
+        """Drive a polling loop: yield at once, and then after each pause, until `timeout` seconds have passed."""
         deadline = math.inf if timeout is None else time.monotonic() + timeout
-        is_emulated = self._parent.url.endswith(f"/{EMULATED_BUCKET}")  # a real cloud bills every request
+        # Poll an emulator at the fastest rate. In a real cloud, which bills every request, the pauses grow.
+        is_emulated = self._parent.url.endswith(f"/{EMULATED_BUCKET}")
         pacing = Pacing(SHORTEST_PAUSE if is_emulated else None)
         is_first = True
         yield

@@ -34,6 +34,7 @@ def probing(function: GradientFunction, weights: Arrays, columns: Arrays) -> Ite
 
     for trial_weights in (weights, synthetic_weights):
         expected = function(trial_weights, batch, seeds)
+        # Replace half of the batch by other examples. The gradients of the unchanged half must stay the same.
         for unchanged_rows in halves:
             mixed_batch = {name: column.copy() for name, column in other_batch.items()}
             for name, column in mixed_batch.items():
@@ -41,11 +42,12 @@ def probing(function: GradientFunction, weights: Arrays, columns: Arrays) -> Ite
             actual = function(trial_weights, mixed_batch, seeds)
             _require_equal(actual[unchanged_rows], expected[unchanged_rows])
     yield
+    # `expected` is from the last trial above, which used the synthetic weights.
     _require_equal(function(synthetic_weights, batch, seeds), expected)
 
 
 def _draw_batch(columns: Arrays, size: int, random: np.random.Generator) -> Arrays:
-    """Return numbers between 0 and 1, which are valid for a logarithm, as a probability and as an index."""
+    """Return a synthetic batch. Floats lie between 0 and 1, and other types are 0 or 1, so they are valid as labels."""
     batch: Arrays = {}
     for name, column in columns.items():
         values = random.random((size, *column.shape[1:]))

@@ -101,6 +101,7 @@ def sum_clipped(
     padding = -len(slots) % batch_size  # up to a whole number of batches
     slots = np.pad(slots, (0, padding), constant_values=PADDING_SLOT)
     dimension = sum(weights[name].size for name in function.trained)
+    # Clip slightly below the agreed norm, so that rounding errors cannot exceed the sensitivity.
     max_norm = clip_norm * (1 - rounding_margin(len(slots), dimension))
     total = np.zeros(dimension)
     non_finite = 0

@@ -30,5 +30,6 @@ def select_shared_metrics(
         numbers = {str(name): float(value) for name, value in metrics.items()}
     except (AttributeError, TypeError, ValueError, RuntimeError) as error:
         raise TaskError('metrics: expected numbers by name, such as {"accuracy": 0.9}; nothing was sent') from error
-    refuse_unfit_metrics(SimpleNamespace(path=Path("metrics")), numbers, settings.stop, "the script")
+    placeholder_task = SimpleNamespace(path=Path("metrics"))  # a script has no task file to name in an error
+    refuse_unfit_metrics(placeholder_task, numbers, settings.stop, "the script")
     return drop_undefined_metrics(numbers, client)

@@ -62,7 +62,7 @@ class Participant:
             expected = repr(wanted) if wanted else f'a study with trainer = "{EXTERNAL}"'
             problem = (
                 f"expected an agreement on, or an approval of, {expected}; "
-                f"it has {join_first_few(agreed, 8) or 'none'}. Run "
+                f"it has {join_first_few(agreed, most=8) or 'none'}. Run "
                 "`fedbucket approve` in a consortium. Tasks and tables are answered by `fedbucket client run`"
             )
             raise SettingsError(self._source, [problem])
@@ -71,7 +71,7 @@ class Participant:
         unfinished = [name for name, end_time in end_times.items() if end_time is None]
         if len(unfinished) > 1:
             raise SettingsError(
-                self._source, [f"takes part in {join_first_few(unfinished, 8)}: name the study to answer"]
+                self._source, [f"takes part in {join_first_few(unfinished, most=8)}: name the study to answer"]
             )
         if unfinished:
             return unfinished[0]
@@ -113,7 +113,7 @@ class Participant:
         return None
 
     def close(self, study: str) -> None:
-        """Delete the masking key of a consortium's finished study, and free its reservation."""
+        """Delete the masking key of a consortium's finished study, and free the privacy budget reserved for it."""
         if self._member is not None and keys.consortium_of(study):
             from fedbucket.client.consortium import relay
 

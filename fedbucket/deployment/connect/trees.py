@@ -46,7 +46,7 @@ def fill_tree(template: Any, arrays: Arrays, prefix: str = "") -> Any:
         elif _is_branch(child):
             children[key] = fill_tree(child, arrays, f"{name}/")
         else:
-            available = join_first_few([repr(known_name) for known_name in sorted(arrays)], 6)
+            available = join_first_few([repr(known_name) for known_name in sorted(arrays)], most=6)
             raise TaskError(
                 f"the global model has no tensor {name!r}. It has {available}; nested keys are joined by '/'"
             )

@@ -133,7 +133,7 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
         }
         _check_values(local_weights, global_weights, is_private=assignment.mechanism is not None)
         if assignment.mechanism is None and settings.secure_aggregation is None:
-            return Learned({}, weights=local_weights)
+            return Learned(difference={}, weights=local_weights)  # without DP or masks, the weights are sent as is
         distinct = [name for name in global_weights if name not in tied]
         difference = {
             name: np.asarray(np.subtract(local_weights[name], global_weights[name], dtype=np.float64))
@@ -231,6 +231,7 @@ def _list_differences(submitted: Arrays, expected: Arrays) -> Iterator[str]:
 
 
 def _check_values(local_weights: Arrays, global_weights: Arrays, is_private: bool) -> None:
+    """Warn of weights that are unchanged or not finite. Without DP, weights that are not finite raise TaskError."""
     not_finite = join_first_few([repr(name) for name, array in local_weights.items() if not np.isfinite(array).all()])
     if not_finite and not is_private:
         raise TaskError(

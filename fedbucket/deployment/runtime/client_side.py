@@ -217,16 +217,16 @@ def _build_handlers(
 
 
 def _with_clean_up(handlers: Side, clean_up: Callable[[], None]) -> Side:
-    """Clean up in both handlers, because events and the timer may run on different instances."""
+    """Add `clean_up` to both handlers, because events and the timer may run on different instances."""
 
     def handle(event: ObjectCreated) -> None:
         if not isinstance(keys.parse(event.key), keys.UnmaskTicket):  # unmasking reads no table
             clean_up()  # first: it makes room for this study's table
         handlers.handle(event)
 
-    def sweep(firing: str) -> None:
+    def sweep(event_id: str) -> None:
         try:
-            handlers.sweep(firing)
+            handlers.sweep(event_id)
         finally:
             clean_up()  # last: the sweep closes the studies that have ended
 

@@ -18,7 +18,10 @@ from fedbucket.protocol.settings import Agreement
 from fedbucket.protocol.stores import exists
 
 SHORT_WAIT = 180
-"""Seconds to wait for work in a running study before the first answer, or always if tickets start executions."""
+"""Seconds to wait for work in a running study, before the execution's first answer.
+
+A job that tickets start also waits only this long after an answer, because the next ticket starts a new execution.
+"""
 LONG_WAIT = 1800
 """Seconds to wait for the next step after an answer: the interval of the default schedule."""
 LONGEST_PAUSE = 15
@@ -46,7 +49,7 @@ class JobPolling:
         self._ends_at = self._active_at + int(limit)
         self._wait = SHORT_WAIT
         self._start_expected_until = -inf
-        self._is_running = False
+        self._is_running = False  # whether the latest sweep found a running study
 
     def observe(self, client: Client, agreement: Agreement, has_answered: bool) -> None:
         """Note the outcome of one federation's sweep; raises TaskError while a failed round waits for its retry."""

@@ -35,7 +35,7 @@ def side(environment: Mapping[str, str]) -> Side:
         client=None,
         bucket=settings.bucket,
         handle=lambda event: rounds.handle(parent, event),
-        sweep=lambda firing: rounds.sweep(parent, firing),
+        sweep=lambda event_id: rounds.sweep(parent, event_id),
         responder=make_responder(parent, time.time, environment),
         report_stray=StrayLog(parent.store).check_object,
     )

@@ -72,6 +72,7 @@ def _check_table(
 def _check_size(
     source: str, client: ClientSettings, folder: Path, settings: FederationSettings, table: Table, is_function: bool
 ) -> None:
+    """Raise if the table is too large to sum, or needs blocks and the engine or the scratch space is unusable."""
     judge_size(source, settings, client, is_function)
     can_use_blocks = find_block_obstacle(settings, client, is_function) is None
     if can_use_blocks and is_large(source, len(table.read_columns)):

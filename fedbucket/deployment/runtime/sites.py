@@ -49,7 +49,7 @@ def open_site(settings: FederationSettings, access: SiteAccess, task: Path | Non
 def load_encoder(access: SiteAccess, settings: FederationSettings) -> None:
     """Load and check a study's pretrained encoder, without reading any data; raises TaskError."""
     try:
-        open_site(settings, access, None).load_pretrained()
+        open_site(settings, access, task=None).load_pretrained()
     except TaskError as error:
         raise TaskError(
             f"{access.client.id} is not ready for {settings.name}, because it cannot load the encoder: {error}. Nobody "

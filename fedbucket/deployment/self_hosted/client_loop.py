@@ -218,6 +218,7 @@ class Participation:
         return succeeded
 
     def _note_problem(self, name: str, error: Exception, delay: float | None) -> None:
+        """Record an error for the health report. `delay` is the seconds until its retry; None if a person must act."""
         retry_at = None if delay is None else time.time() + delay
         self._problems[name] = Problem(subject=name, message=str(error), retry_at=retry_at)
 
@@ -330,7 +331,7 @@ class Participation:
         self._outcome_status = max(self._outcome_status, outcome.exit_status)
 
     def _report_idle_once(self, parent: Store, name: str, newest: int | None) -> None:
-        """Log that there is no model yet, that a stop was requested, or that another machine answers as this client."""
+        """Log why the client is idle: no model yet, a stop request, another machine's answer or an external trainer."""
         if newest is None:
             log.info("%s: waiting for the first model in %s", name, parent.url)
         elif is_stopped(parent, name):
@@ -351,6 +352,7 @@ class Participation:
         self._idle_reported.add(name)
 
     def _answered_elsewhere(self, parent: Store, name: str, round_: int) -> bool:
+        """Return whether the parent has this client's answer, although private state has no release for the round."""
         answers = [keys.Answer(name, self.settings.id, round_, withdrawn) for withdrawn in (False, True)]
         releases = [keys.Release(name, round_, withdrawn) for withdrawn in (False, True)]
         is_answered = any(exists(parent, str(key)) for key in answers)

@@ -19,7 +19,7 @@ from fedbucket.reports.render.text import one_line
 
 log = logging.getLogger(__name__)
 
-_FOLDER_DIGITS = 12  # of a model's digest, to name a subfolder that keeps it apart from an earlier model
+_FOLDER_DIGITS = 12  # how many digits of a model's digest name its subfolder, if an earlier model is in the way
 
 
 def save_final_model(client: ClientSettings, folder: Path, parent: Store, finished: Finished, federation: str) -> None:
@@ -30,6 +30,7 @@ def save_final_model(client: ClientSettings, folder: Path, parent: Store, finish
     Raises:
         StoreUnavailable: a later attempt may succeed.
     """
+    # `model_name` and `key` follow the object that is being saved, so that a failure can name it.
     model_name = "final model"
     key = str(keys.Model(federation, finished.round))
     try:

@@ -195,7 +195,7 @@ def _poll(parent: Parent, cache: _PollCache) -> dict[str, list[Failure]]:
     names = _list_unfinished(store, cache)
     for folder, is_consortium in cache.is_consortium.items():
         if is_consortium:
-            parent.heartbeats.send(store, folder, None, time.time())
+            parent.heartbeats.send(store, folder, client=None, now=time.time())
 
     for name in names:
         failures = _sweep_federation(parent, name)

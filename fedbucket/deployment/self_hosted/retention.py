@@ -155,6 +155,7 @@ def _warn_once(state: str, federation: str) -> None:
 
 
 def _select_recorded(store: Store, federation: str, round_: int, updates: Sequence[ObjectInfo]) -> list[ObjectInfo]:
+    """Return the updates that the round's `pruned.json` lists; all of them if that record does not exist yet."""
     record = read_pruned(store, federation, round_)
     if record is None:
         return list(updates)
