@@ -122,7 +122,7 @@ class _ReleasedNamesLoader:
         return getattr(self._loader, name)
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        spec.loader = self._loader
+        spec.loader = self._loader  # the ordinary loader then executes the module
         module = ModuleType(spec.name)
         vars(module)["__getattr__"] = partial(get_released_attribute, spec.name)
         return module

@@ -96,7 +96,7 @@ def better_or_worse(metric_name: str, gain: Difference) -> str:
 
 
 def model_label(model: str, constant: str = "constant") -> str:
-    """Return the display name of a model in `summary.json`. The constant baseline is shown as `constant`."""
+    """Return the display name of a model in `summary.json`. `constant` is the name to show for that baseline."""
     labels = {
         "alone": "local-only",
         "alone_boosting": "local-only boosting",
