@@ -14,11 +14,11 @@ from fedbucket.tables.rows.encoding import Floats
 _RUN_START_PRIOR = 0.01  # probability that an empty bin of a grid is followed by an occupied one
 _RUN_END_PRIOR = 0.3  # probability that an occupied bin is followed by an empty one
 _ZERO_PRIOR = 0.25  # probability that a column has exact zeros, which need no occupied neighbour
-_MIN_FALLBACK_OCCUPANCY = 0.1  # probability from which a bin may hold the rows that are unaccounted for
+_MIN_FALLBACK_OCCUPANCY = 0.1  # rows that are unaccounted for go to a bin only if it is this likely to be occupied
 _SIGNIFICANT_SDS = 3.0
-# With fewer rows per standard deviation of noise, a thin tail cannot be told from empty bins.
+# Below this many rows per standard deviation of noise, a thin tail looks the same as empty bins.
 _MIN_ROWS_PER_NOISE = 40
-_SPREAD_WEIGHT = 0.4  # weight of √(mass × width) against the mass, when cuts are placed
+_SPREAD_WEIGHT = 0.4  # cuts divide a blend of mass and √(mass × width) evenly; this is the weight of the latter
 _CUT_TOLERANCE = 0.3  # share of a bin by which a cut may move to reach a round number
 _RELATIVE_EXTENSIONS = np.array([0.5, 2.0])  # distances of new outer edges, as multiples of the known span
 _ABSOLUTE_EXTENSIONS = 10.0 ** np.arange(-2, 7)  # distances of new outer edges, if all known edges are near 0
@@ -170,7 +170,10 @@ def round_between(low: float, high: float) -> float:
 
 
 def _estimate_occupancy(counts: Floats, noise_sd: float, rows: int, is_zero: np.ndarray) -> Floats:
-    """Return the probability that each bin holds rows, under a hidden Markov model in which such bins form runs."""
+    """Return the probability that each bin holds rows, under a hidden Markov model in which such bins form runs.
+
+    `is_zero` marks the bin that starts at 0. It holds the exact zeros, and is judged without its neighbours.
+    """
     ratios = _likelihood_ratios(counts, noise_sd, rows)
     zero_odds = ratios * _ZERO_PRIOR / (1 - _ZERO_PRIOR)
     occupancy: Floats = np.where(is_zero, zero_odds / (1 + zero_odds), _forward_backward(ratios))

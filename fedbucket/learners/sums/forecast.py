@@ -12,7 +12,7 @@ class Forecast(NamedTuple):
 
     Attributes:
         precision: a sentence on the expected width of the intervals or margins; None if there is none.
-        notices: why the study may not give its answer.
+        notices: reasons why the study may fail to give a usable result.
     """
 
     precision: str | None = None

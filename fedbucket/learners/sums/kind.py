@@ -65,6 +65,9 @@ _RECONSTRUCTION = Notice(
 class SumKind(ModelKind):
     """A built-in model that a `SumLearner` fits. A subclass needs only `make_learner` and `read_predictor`.
 
+    A row's *fate* is that it is used, held out, or left out for a particular reason. The *flow of rows* counts the rows
+    with each fate (see `row_flow`).
+
     Attributes:
         purposes: what each kind of round in the plan is for.
         needs_complete_rows: whether `usable_rows` may leave out rows.
@@ -275,6 +278,7 @@ class SumKind(ModelKind):
 
     @classmethod
     def load(cls, file: TableModelFile, source: str) -> TableModel:
+        # The shapes of the "model." tensors depend only on the table, so the other parameters are placeholders.
         initial = cls.make_learner(StudyParameters(file.table, rounds=1, rows=1, noise_sd=0.0)).initial_state()
         shapes = {name: tensor.shape for name, tensor in initial.items() if name.startswith("model.")}
         check_tensors(file, shapes, source)

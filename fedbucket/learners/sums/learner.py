@@ -66,6 +66,7 @@ def study_of(settings: FederationSettings) -> StudyParameters:
     """Return the public quantities of a federation with `uses_sums`."""
     assert settings.table is not None, "only a table model is fitted from sums"
     whole_budget = SumRound(kind="", size=1, share=1.0)
+    # Only the asked clients add noise, and their total is then scaled up to represent all clients.
     coverage = settings.asked / len(settings.client)
     noise_sd = client_noise_sd(settings, whole_budget) * math.sqrt(settings.asked) / coverage
     rows = sum(entry.examples for entry in settings.client)
@@ -113,7 +114,7 @@ class SumLearner(ABC):
         """Return the tensors that a round changes. `total` is None for a void round."""
 
     def for_site(self, client: str) -> "SumLearner":
-        """Return the learner with which a client sums, for sums that depend on whose rows they are."""
+        """Return the learner that `client` uses. Override this if a sum depends on which site computes it."""
         return self
 
     def select_scored(self, state: State, rows: Columns) -> Columns:

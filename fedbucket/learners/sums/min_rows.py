@@ -67,7 +67,9 @@ class CountedRows(NamedTuple):
 def count_persons(parts: Iterable[Columns]) -> int:
     """Count the persons or, without a person column, the rows. No person may occur in two parts."""
     sizes = [_count_units(rows) for rows in parts if len(rows)]
-    return max(1, sum(sizes)) if sizes else 0
+    if not sizes:
+        return 0
+    return max(1, sum(sizes))  # rows belong to at least one person, even if none has an identifier
 
 
 def _count_units(rows: Columns) -> int:

@@ -15,7 +15,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 SHARED_PREFIX = "pinned."  # starts the names of tensors that never change, and so are not copied for each site
 
-_ANSWERED = "sites.answered"  # shape (sites,): 1 for a site in the last round
+_ANSWERED = "sites.answered"  # shape (sites,): 1 for each site that answered the last round
 
 
 def describe_disclosure(is_private: bool) -> Notice:
@@ -146,4 +146,5 @@ def _read_common(state: State) -> State:
 
 
 def _read_site(state: State, site: str) -> State:
+    """Return a site's state. The common state supplies the tensors that are not copied for each site."""
     return {name: state.get(f"sites.{site}.{name}", tensor) for name, tensor in _read_common(state).items()}

@@ -64,7 +64,7 @@ def unused_settings(settings: FederationSettings) -> list[str]:
 
 def _warn_of_unused_training(settings: FederationSettings) -> list[str]:
     overrides = settings.train.model_dump(exclude={"untrained", "tied"}, exclude_defaults=True)
-    if settings.train.learning_rate == DEFAULT_LEARNING_RATE:
+    if settings.train.learning_rate == DEFAULT_LEARNING_RATE:  # the field is required, so `exclude_defaults` keeps it
         del overrides["learning_rate"]
     if not overrides:
         return []

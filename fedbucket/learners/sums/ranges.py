@@ -29,7 +29,7 @@ _MIN_BINS = 4  # in each histogram after the first
 _MAX_BINS = 32
 _MAX_CELLS = _MAX_EDGES + RANGE_ROUNDS * (_MAX_BINS + 1 + MAX_NEW_CELLS)
 _ROWS_PER_NOISE = 4  # the intended size of a bin, in standard deviations of noise
-_FINE_GRID_ROWS_PER_NOISE = 20  # with more rows per standard deviation of noise, the grid has three bins per decade
+_FINE_GRID_ROWS_PER_NOISE = 20  # above this many rows per SD of noise, the first grid has three bins per decade
 _YEARS = (1, 1800, *range(1900, 2101, 10), 9999)  # the first grid of a date column
 
 
@@ -133,7 +133,7 @@ class RangeFinder:
         if column.range is not None:
             low, high = range_ends(column)
             grid = np.linspace(low, high, self._bins + 1)
-            return np.append(grid[:-1], np.nextafter(high, math.inf))
+            return np.append(grid[:-1], np.nextafter(high, math.inf))  # so that the last bin includes `high`
         if isinstance(column, Date):
             return np.array([float(date(year, 1, 1).toordinal()) for year in _YEARS])
         digits = (1, 2, 5) if self._has_fine_grid else (1,)

@@ -27,6 +27,7 @@ from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.encoding import Floats
 from fedbucket.tables.rows.left_out import LeftOut
 
+# A row's fate is the reason why it was left out on reading, "incomplete" if the model cannot use it, or "used".
 FATES = (*LeftOut._fields, "incomplete", "used")
 FLOW = "flow.counts"  # shape (2, fates): the counts, and the standard deviation of their noise
 # The share of the declared rows that the counted clients hold. It is 0 before the first count.
@@ -55,7 +56,7 @@ class FlowState(StateView):
 
 
 class FlowCountingLearner(SumLearner):
-    """Wraps a learner, and counts the flow of rows in its fitting rounds (without any, in its last round).
+    """Wraps a learner, and counts the flow of rows in its fitting rounds, or in its last round if it fits nothing.
 
     Args:
         usable_rows: selects the rows that the learner's fit uses. The decision on a row depends only on that row.
@@ -157,6 +158,7 @@ class FlowCountingLearner(SumLearner):
         """
         if total is None:
             return {}
+        # Undo the weights. A count with the weight 0 holds only noise, so its scale is 0.
         scales = 1 / np.where(self._count_weights > 0, self._norm * self._count_weights, np.inf)
         counts = np.clip(total.values[-len(FATES) :], -_MAX_COUNT, _MAX_COUNT) * scales
         sds = total.noise_sd * scales

@@ -14,7 +14,7 @@ from fedbucket.tables.rows.parsing import count_rows_in_memory, refuse_too_many_
 from fedbucket.wording import SPACE, series
 
 _IN_FUNCTION = "a cloud function has no disk for blocks; run the site as a job (`fedbucket client job`) instead"
-_ALMOST_ALL = 0.995  # a share from which a percentage would be rounded to 100
+_ALMOST_ALL = 0.995  # larger shares would be displayed as 100 %
 
 
 def find_block_obstacle(settings: FederationSettings, client: ClientSettings, is_function: bool = False) -> str | None:

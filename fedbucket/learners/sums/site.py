@@ -273,7 +273,7 @@ class SumSite(Site[Predictor]):
 
     def _warn_of_dependence(self) -> list[Notice]:
         """Warn if the share of unusable rows depends on the outcome."""
-        losses = OutcomeLosses(self.table)
+        exclusions = OutcomeLosses(self.table)
         for part in self.table_rows.parts():
-            losses.add(part.training, self.kind.usable_rows(self.table, part.training))
-        return list(losses.warn())
+            exclusions.add(part.training, self.kind.usable_rows(self.table, part.training))
+        return list(exclusions.warn())

@@ -211,7 +211,8 @@ class TableSums:
         if not required:
             return True
         for cell in facts.cells:
-            is_exempt = bool(cell.name) and assignment.began_earlier  # only the cell of all rows has no name
+            is_subgroup = bool(cell.name)  # only the cell of all rows has no name
+            is_exempt = is_subgroup and assignment.began_earlier
             if cell.is_too_small(required) and not is_exempt:
                 raise TaskError(_describe_refusal(self._settings, cell))
         has_too_few = 0 < facts.held_out_persons < required
@@ -266,7 +267,7 @@ class TableSums:
         is_memory_scarce = self._shares_memory and declared_rows * columns > limits.CROWDED_VALUES
         max_values = limits.SAMPLE_VALUES if is_memory_scarce else None
         if find_block_obstacle(settings, client, self._is_function):
-            judge_size(source, settings, client, self._is_function)
+            judge_size(source, settings, client, self._is_function)  # raises if the table does not fit into memory
         elif is_large(source, columns, max_values):
             plan = replace(plan, partition_key=derive_partition_key(settings, client, self._state, self._given_key))
             return self._blocks.open(settings.name, source, plan, self._identify_data(Path(source)), self._folder)
