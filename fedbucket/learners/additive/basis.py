@@ -45,7 +45,7 @@ def blocks_of(table: Table, waves: int) -> list[Block]:
     blocks = []
     feature_start = 1
     stored_start = 0
-    for term in terms_of(table)[:-1]:
+    for term in terms_of(table)[:-1]:  # the last term is the target
         if isinstance(term.column, Category):
             width = term.size - 1
         else:

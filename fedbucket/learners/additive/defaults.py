@@ -26,7 +26,7 @@ _MAGNITUDES_PER_NOISE = 100
 # Shares of the budget for fitting.
 _PAIRS_SHARE = 0.7
 _REDUCED_PAIRS_SHARE = 0.5  # for two classes on few rows
-_LEVEL_SHARE = 0.2  # for the level rounds of the log link
+_LEVEL_SHARE = 0.2  # for the rounds that correct the overall level of predictions under the log link
 
 
 @dataclass(frozen=True)

@@ -49,7 +49,7 @@ def _compute_pair_effect(model: AdditiveModel, pair: Pair) -> PairEffect:
 
 def _choose_points(model: AdditiveModel, term: Term) -> np.ndarray:
     """Return one axis of a heat map: indices of the most frequent levels, or round values near the quantiles."""
-    mass = model.mass[term.nodes][:-1]
+    mass = model.mass[term.nodes][:-1]  # without the node for missing or unlisted values
     if isinstance(term.column, Category):
         included = np.array(model.table.included_levels(term.name))
         by_frequency = included[np.argsort(-mass[included], kind="stable")]

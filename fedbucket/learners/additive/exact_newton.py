@@ -85,6 +85,7 @@ class ExactNewton(Newton):
         }
 
     def _estimate_residual_variance(self, fit: AdditiveState, loss: float, freedom: Floats) -> float:
+        """Return the residual variance, or 1 for a classifier. `freedom` has each feature's degrees of freedom."""
         variance = 1.0
         if not self.study.table.classes:
             residual_freedom = max(fit.rows - freedom.sum(), fit.rows / 10)
@@ -118,8 +119,8 @@ class ExactNewton(Newton):
 
 
 def _has_loss_increased(fit: AdditiveState, loss: float) -> bool:
-    """Return whether the penalised loss is higher at the current weights than at the accepted ones."""
-    if not fit.accepted_loss:
+    """Return whether the penalised loss is higher at the current weights than before the last step."""
+    if not fit.accepted_loss:  # 0 means unknown: there was no earlier step, or clients were absent from it
         return False
     penalty_increase = fit.penalties @ (fit.weights**2 - fit.accepted_weights**2).sum(axis=1) / 2
     increase = loss - fit.accepted_loss + penalty_increase

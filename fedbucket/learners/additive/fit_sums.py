@@ -1,4 +1,4 @@
-"""A client's sum in a fitting round: the gradient, a statistic that steers the step, and at times the curvature.
+"""A client's sum in a fitting round: the gradient, one scalar statistic and, in some rounds, the curvature.
 
 With differential privacy, a row is bounded by a weight that does not depend on its class. Its features are scaled to
 length 1, and its residual is divided by the largest residual that any class could give. The gradient then still
@@ -25,10 +25,10 @@ from fedbucket.tables.rows.encoding import Floats
 
 # In standard deviations of the target. Exact sums are limited too, so that secure aggregation cannot overflow.
 LARGEST_RESIDUAL = 100.0
-SMALLEST_BOUND = 1e-6  # a client divides by the parent's threshold and curvature cap, so it raises them to this
+SMALLEST_BOUND = 1e-6  # a floor for the parent's threshold and curvature cap, because a client divides by them
 _LARGEST_FEATURE = 100.0  # a client clips the parent's features and weights to these magnitudes
 _LARGEST_WEIGHT = 1e6
-_LARGEST_TARGET = 1e6  # in the units of the fit
+_LARGEST_TARGET = 1e6  # in standard deviations of the target or, under the log link, in multiples of its mean
 _SMALLEST_SCALE = 1e-100
 _LARGEST_LOG_RATIO = 9.0  # limits log(predicted amount / mean amount) while the model is fitted
 LARGEST_LOG_LOSS = 5.0  # caps a row's loss in the statistic of several classes
@@ -38,7 +38,9 @@ _DENSE_ROWS = 2048  # the most rows at a time, so that a block's features stay i
 
 @dataclass(frozen=True)
 class FitLayout:
-    """The parts of a fitting round's sum, in this order, and the weight of each. The squared weights add up to 1.
+    """The parts of a fitting round's sum (gradient, statistic, curvature, in this order), and the weight of each.
+
+    With differential privacy, the squared weights add up to 1. Without it, every weight is 1.
 
     Attributes:
         features, outputs: the gradient has shape (features, outputs).
@@ -121,7 +123,7 @@ class NodeDesign:
                 continue
             upper_weight = position.fraction
             lower_weight = 1 - position.fraction
-            with_next_node = np.append(gram.diagonal(1), 0)
+            with_next_node = np.append(gram.diagonal(1), 0)  # the dot product of adjacent nodes' features
             squares += lower_weight**2 * diagonal.take(position.lower) + upper_weight**2 * diagonal.take(position.upper)
             squares += 2 * lower_weight * upper_weight * with_next_node.take(position.lower)
         return np.sqrt(squares)
@@ -254,7 +256,7 @@ def scale_amounts(scores: Floats, amounts: Floats, state: State) -> tuple[Floats
 
 
 def standardize(values: Floats, state: State) -> Floats:
-    """Return values of a numeric target in the units of the fit, limited to ±10⁶."""
+    """Return values of a numeric target in standard deviations from its centre, limited to ±10⁶."""
     fit = AdditiveState(state)
     centre = fit.target_centre
     scale = max(fit.target_scale, _SMALLEST_SCALE)
@@ -295,7 +297,8 @@ def _huber_derivatives(scores: Floats, targets: Floats, state: State) -> _Deriva
 def _tweedie_derivatives(scores: Floats, targets: Floats, state: State, private: bool) -> _Derivatives:
     threshold = _read_threshold(state)
     scores, amounts = scale_amounts(scores, targets[:, None], state)
-    # Below this score a row's residual is clipped, so its loss continues as a straight line.
+    # `clipping_root` is the r = √prediction at which the residual r − amount / r equals −threshold. For a smaller
+    # prediction the residual is clipped, so the loss continues as a straight line.
     clipping_root = 2 * amounts / (threshold + np.sqrt(threshold**2 + 4 * amounts))
     unclipped_scores = np.maximum(scores, 2 * np.log(np.maximum(clipping_root, _SMALLEST_SCALE)))
     losses, residuals, curvatures = measure_tweedie_loss(unclipped_scores, amounts)

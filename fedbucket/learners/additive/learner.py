@@ -68,6 +68,7 @@ class AdditiveLearner(SumLearner):
         terms = terms_of(study.table)
         numeric = {term.name: term.column for term in terms if not isinstance(term.column, Category)}
         self._budget = divide_budget(study)
+        # A table without numbers has no range rounds. Its share is 0, which `RangeFinder` would divide by.
         self._ranges = RangeFinder(study, numeric, self._budget.ranges or 1.0)
         self._marginals = Marginals(terms, study.rows)
         self._blocks = blocks_of(study.table, choose_waves(study))
@@ -152,6 +153,7 @@ class AdditiveLearner(SumLearner):
                     return self._sites.append_counts(counts, rows)
                 return counts
             case "evaluation":
+                # The evaluation knows nothing of sites, so add this site's effect to the intercept.
                 model = AdditiveModel.from_state(self.study.table, state).at_site(self._client)
                 state = {**state, "model.intercept": model.site_intercept}
                 return self._evaluation.sum_rows(round_ - self._first_evaluation_round, state, rows)

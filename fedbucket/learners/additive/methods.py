@@ -36,6 +36,8 @@ def read_figures(table: Table, state: State) -> Evaluation:
 
 def estimate_study_noise(table: Table, state: State) -> float:
     """Estimate `StudyParameters.noise_sd` from the noise that the evaluation has recorded; 0 before the evaluation."""
+    # Undo the factors by which that noise is larger: the round's share of the budget, the division of a row's norm
+    # among several parts of the sum, and the weight of those parts under the log link.
     if table.method == 1 and not table.classes:
         parts = MOMENTS
     else:

@@ -16,9 +16,9 @@ from fedbucket.tables.rows.encoding import Floats
 # or half the squared error of the standardised target.
 CONVERGED = 0.005
 
-_ZERO_FEATURE = 1e-9  # a feature that is no larger at any node counts as 0, and is inactive
+_ZERO_FEATURE = 1e-9  # a feature is inactive if its magnitude is at most this at every node
 _PSEUDO_COUNT = 0.5  # added to the rows of each class
-_TAIL_SDS = 3  # each tail of the target is clipped up to this many standard deviations of noise, in rows
+_TAIL_SDS = 3  # at each end of the target, this × the noise's standard deviation is the number of rows to clip
 _TAIL_LIMITS = (0.001, 0.25)  # the share of the rows in such a tail
 
 
@@ -65,7 +65,7 @@ class Newton(ABC):
 
         counts = marginals.mass[self.target.nodes][:-1]
         weights = np.zeros((self.features, self.outputs))
-        scaling = np.array([0.0, 1.0])
+        scaling = np.array([0.0, 1.0])  # the target's centre and scale
         output_shares = np.ones(1)
         if self.study.table.classes:
             shares = (counts + _PSEUDO_COUNT) / (counts + _PSEUDO_COUNT).sum()
@@ -102,7 +102,7 @@ class Newton(ABC):
                 squared_norm += mass @ (matrix**2).sum(axis=1) / mass.sum()
             else:
                 matrix = block.fixed
-                squared_norm += matrix[0] @ matrix[0]
+                squared_norm += matrix[0] @ matrix[0]  # every site's indicator has the same norm
             matrices.append(matrix)
         return matrices, math.sqrt(squared_norm)
 

@@ -20,13 +20,13 @@ _CURVATURE_SHARE = 0.1  # the share of the fit's budget for measuring the curvat
 _THRESHOLD_SHARE = 0.03  # the share for adapting the clipping threshold of a regression
 _MOMENTUM = 0.6
 PLAIN_STEPS = 3  # the number of steps before momentum starts
-_PRIOR_RIDGE = 0.3  # ridge penalty that the sampling error alone calls for
+_PRIOR_RIDGE = 0.3  # the part of the ridge penalty that does not depend on the noise
 _RIDGE = {"classification": 0.1, "regression": 0.5}  # further penalty per standard deviation of the study's noise
 # How fast the eigenvalue floor rises with the noise per row.
 _FLOOR_GROWTH = {"classification": 12, "regression": 25}
 _MAX_FLOOR_FACTOR = 4.0
 _CLASS_FLOOR = 0.7  # scales the eigenvalue floor if there are several outputs
-_PROGRESS_FACTOR = 8  # a step counts as progress beyond this multiple of the decrease that noise alone would predict
+_PROGRESS_FACTOR = 8  # a predicted decrease in loss counts only above this multiple of what noise alone would give
 
 # The cap on a row's curvature, per unit of the norm of its features.
 _REGRESSION_CAP = 1.0

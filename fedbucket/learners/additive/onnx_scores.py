@@ -47,7 +47,7 @@ def _score_pair(graph: Graph, model: AdditiveModel, pair: Pair, parsed: dict[str
 
 
 def _look_up(graph: Graph, model: AdditiveModel, term: Term, parsed: dict[str, str], at_nodes: Floats) -> str:
-    """Return a term's value for each row, shape (n, k), given its values `at_nodes`, shape (nodes, k)."""
+    """Return a term's value for each row, shape (n, k). `at_nodes`, shape (nodes, k), has its values at the nodes."""
     at_nodes = at_nodes.astype(np.float64)
     if isinstance(term.column, Category):
         return graph.op("Gather", at_nodes, parsed[term.name])

@@ -45,8 +45,8 @@ def personalize_additive(federated: AdditiveModel, own: OwnModels) -> tuple[Pers
         assert own.fitted is not None, "the log link needs the rows that fit_own_models keeps"
         shift = find_balancing_shift(stack.outputs(own.fitted.values), own.fitted.values[table.target])
         stack = replace(stack, intercept=intercept + shift)
-    strength = " + ".join(f"{weight:.2f} × {part}" for weight, part in zip(weights, _MODEL_NAMES, strict=True))
-    return Personalized(stack.to_tensors(), strength, own.rows), stack
+    formula = " + ".join(f"{weight:.2f} × {part}" for weight, part in zip(weights, _MODEL_NAMES, strict=True))
+    return Personalized(stack.to_tensors(), formula, own.rows), stack
 
 
 def personalize_on_table(
@@ -78,7 +78,10 @@ def _weigh_log_rates(scores: Floats, offsets: Floats, amounts: Floats) -> tuple[
 
 
 def _weigh_values(scores: Floats, targets: NDArray[Any]) -> tuple[Floats, Floats]:
-    """Return the stacking weights and intercept by least squares, which is exact even if one model is far off."""
+    """Return the stacking weights and intercept of a numeric target, by non-negative least squares.
+
+    That solver finds the exact optimum even if one model's predictions are far off.
+    """
     means = scores.mean(axis=1)
     centred = scores[:, :, 0] - means
     deviations = targets - targets.mean()

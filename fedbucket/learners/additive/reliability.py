@@ -11,7 +11,7 @@ from fedbucket.learners.sums.learner import State
 from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import Category, Table
 
-# Learning ranges needs at least this many rows × the noise's standard deviation × √columns.
+# Learning ranges needs rows ≥ _ROWS_FOR_RANGES × noise_sd × √columns.
 _ROWS_FOR_RANGES = 10
 # Judging the target's skew needs this many rows per standard deviation of noise. With fewer, noise can fake a tail.
 _ROWS_FOR_SHAPE = 100

@@ -72,7 +72,7 @@ class SiteEffects:
         return np.array([site in total.absent for site in self._study.sites])
 
     def hold_absent(self, layout: FitLayout, state: State, total: Total) -> Total:
-        """Return a fitting round's total such that the step leaves the level of each absent site where it is.
+        """Adjust a fitting round's total so that the Newton step does not change the intercept of an absent site.
 
         An absent site gets no gradient, and the largest curvature that its rows could have. With differential privacy,
         the gradient is not scaled up to compensate for the absent rows. One curvature is reused in several rounds
@@ -101,10 +101,10 @@ class SiteEffects:
         return Total(layout.pack(gradient, statistic / total.coverage, curvature), total.noise_sd / total.coverage)
 
     def publish(self, state: State, corrections: Floats) -> tuple[Floats, State]:
-        """Return the sites' average level, and each site's tensor, both in the target's unit.
+        """Return the row-weighted mean of the sites' offsets, and each site's `SITE_TENSOR`, in the target's unit.
 
         Args:
-            corrections: shape (sites, outputs): what later rounds have added to the fitted levels.
+            corrections: shape (sites, outputs): what the pair rounds have added to the sites' offsets.
         """
         fit = AdditiveState(state)
         rows = np.where(fit.site_rounds > 0, fit.site_rows, 0.0)
@@ -138,7 +138,7 @@ class SiteEffects:
             slope = variance  # under the logit link, a probability's derivative equals its variance
         else:
             slope = 1.0
-            variance = min(fit.threshold / 2, 1.0) ** 2
+            variance = min(fit.threshold / 2, 1.0) ** 2  # takes half the clipping threshold as a typical residual
         noise_sd = self._study.noise_sd * fit.threshold * fit.feature_norm / _INDICATOR_SCALE
         rows = np.maximum(rows, 1.0)
         gradient_sds = np.sqrt(rows * variance + noise_sd**2)

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from fedbucket.learners.prediction.onnx_graph import Graph
 
 _ASSUMED_DISTINCT_VALUES = 100  # the assumed distinct values of a numeric column, as for an age in years
-_FEW_COMBINATIONS = 10_000  # with fewer combinations of input values, many rows probably have identical inputs
+_FEW_COMBINATIONS = 10_000  # below this many combinations of input values, many rows probably have identical inputs
 _NONE_HELD_OUT = "no rows were held out, because the inputs have too few combinations (table.holdout)"
 # Notices that no site was chosen. They concern the loaded model's predictions, and are not results of the study.
 _AVERAGE_SITE_CODES = ("average-site", "mean-intercept")

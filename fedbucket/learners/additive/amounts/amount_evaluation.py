@@ -20,7 +20,7 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 from fedbucket.tables.rows.holdout import HELD_OUT
 
-PART_WEIGHT = math.sqrt(0.5)  # the errors and the totals each get half of the second round
+PART_WEIGHT = math.sqrt(0.5)  # the errors and the totals each get half of the second round's budget
 _NOISE_LIMITS = (0.025, 0.06)  # the acceptable relative noise in the observed total
 _TOTAL_TOLERANCE = 0.1  # the relative error of a predicted total that needs no warning
 # Warn if a log-normal tail would have more than this share of the total above the cap. The limit is low because real
@@ -94,7 +94,7 @@ def read_amount_figures(state: State) -> Evaluation:
     elif fit.magnitudes.any():
         lost_share = amounts.estimate_lost_share(fit.evaluation_cap)
     else:
-        lost_share = 1.0
+        lost_share = 1.0  # the size of the amounts is unknown, so assume the worst
     return add_totals(errors, fit.evaluation_totals, fit.evaluation_noise_sd, fit.evaluation_cap, lost_share)
 
 

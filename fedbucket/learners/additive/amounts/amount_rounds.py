@@ -83,6 +83,7 @@ class AmountRounds:
             "level.mean": np.array([amounts.mean]),
         }
         if self._study.is_private:
+            # Start at the mean positive amount, in units of the mean of all amounts.
             updates["fit.threshold"] = np.array([1 / amounts.positive_share])
         updates["level.caps"] = self._choose_caps({**state, **updates}, self.after_fit[0])
         return updates

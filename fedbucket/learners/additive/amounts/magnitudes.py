@@ -26,7 +26,7 @@ _CLEAR_NEIGHBOUR_SDS = 1.5  # for a bin beside an occupied one
 
 _MIN_NOISE = 1e-3  # in rows: stands in for no noise
 _TINY = 1e-100  # keeps a divisor, or the argument of a logarithm, above 0
-_TAIL_SDS = 3  # the largest amounts are treated as outliers, up to this many standard deviations of noise, in rows
+_TAIL_SDS = 3  # this × the noise's standard deviation is the number of largest amounts that count as outliers
 _TAIL_LIMITS = (0.001, 0.2)  # limits the outliers' share of the positive amounts
 # The log-normal fit passes through two quantiles, the *top* and the lower *shoulder*. At most this share of the
 # positive amounts lies above the shoulder.
@@ -72,6 +72,7 @@ class Amounts(NamedTuple):
         log_sd = max(self.log_sd, _MIN_LOG_SD)
         distance = (math.log(max(cap, _TINY)) - self.log_median) / log_sd
         tail_mean = math.exp(min(self.log_median + log_sd**2 / 2, 200.0))  # the limit prevents an overflow
+        # E[max(amount − cap, 0)] of a log-normal amount.
         excess = tail_mean * _NORMAL.cdf(log_sd - distance) - cap * _NORMAL.cdf(-distance)
         lost = max(self.positive_share * excess, 0.0)
         return lost / (lost + max(self.mean, _TINY))
@@ -136,6 +137,7 @@ def describe_amounts(counts: Floats, rows: float, noise_sd: float) -> Amounts:
     values = np.append(0.0, np.minimum(CENTRES, 4 * math.exp(log_top)))
     shares = np.append(max(rows - positives, 0.0), counts) / max(rows, positives)
     mean = float(shares @ values)
+    # The variance and the deviance are those of value / mean. `_MIN_LOG_SD` adds the spread within a bin.
     variance = float(shares @ (values / mean - 1) ** 2) + _MIN_LOG_SD**2
     losses, _, _ = measure_tweedie_loss(np.zeros(len(values)), values / mean)
     deviance = 2 * float(shares @ losses) + _MIN_LOG_SD**2

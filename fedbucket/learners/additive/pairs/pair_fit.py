@@ -32,7 +32,7 @@ _LEVEL_CAUTION = 0.2  # scales that floor for the intercepts
 
 _PRIOR_RIDGE = 1.0  # the ridge penalty for the sampling error
 _NOISE_RIDGE = 0.5  # the further penalty per variance of the noise
-_AMPLE_SLOPE = 2500.0  # the penalty rises if the total slope is smaller, as with a rare outcome
+_AMPLE_SLOPE = 2500.0  # the penalty rises if the total slope is below this, as with a rare outcome
 
 
 class PairFit:
@@ -104,7 +104,7 @@ class PairFit:
         if has_overshot:
             step_size /= 2
             momentum = 0.0
-            gradient *= 0.0
+            gradient *= 0.0  # it is stored below, and 0 turns off the next round's test for an overshoot
 
         iterate = fit.lookahead + step_size * direction
         burn_in = self._steps // 3  # the average leaves out the first third of the steps
@@ -143,7 +143,12 @@ class PairFit:
     def _precondition(
         self, state: State, gradient: Floats, spectra: list[tuple[Floats, Floats]], length: float, penalty: float
     ) -> Floats:
-        """Divide the gradient by the curvature of independent columns, which is diagonal in their eigenbases."""
+        """Divide the gradient by the curvature of independent columns, which is diagonal in their eigenbases.
+
+        Args:
+            spectra: each input's eigenvalues and eigenvectors, from `decompose`.
+            length: the norm of a typical row's features.
+        """
         slope = PairState(state).total_slope
 
         def estimate_curvature(variances: Floats, caution: float = 1.0) -> Floats:

@@ -32,6 +32,7 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     # The total ends with two sums that must be positive: the squared residuals and the residuals' slopes.
     floor = max(2 * total.noise_sd, 1e-9)
     squares, relative_slope = np.maximum(total.values[-2:], floor) / math.sqrt(STATISTICS_SHARE / 2)
+    # The clients scaled each row's slope to 0…1. Undo that scaling.
     if has_classes:
         slope = relative_slope / 2.0
         typical_weight = _TYPICAL_LOG_ODDS

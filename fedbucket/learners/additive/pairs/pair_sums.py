@@ -72,7 +72,7 @@ class PairSums:
         self.pairs = count_pairs(len(terms))
         self.owners = np.repeat(np.arange(len(terms)), [count_features(term, SCREENED) for term in terms])
         self.is_screened = self.owners[:, None] < self.owners
-        self.screening_size = int(self.is_screened.sum()) + 2
+        self.screening_size = int(self.is_screened.sum()) + 2  # with the sums of squared residuals and of slopes
         self.fitting_size = self.pairs * WIDTH**2 + len(terms) * WIDTH + self._levels
 
     def split(self, values: Floats) -> PairWeights:
@@ -137,7 +137,7 @@ class PairSums:
         features = [position.interpolate(matrix) for position, matrix in zip(positions, matrices, strict=False)]
         lengths = self.measure_lengths(state, _square_lengths(features))
         residuals, _ = _differentiate(self._table, self._target, scores, rows, state, THRESHOLD_FACTOR)
-        residuals *= math.sqrt(1 - LEVEL**2) * rows.weights / lengths
+        residuals *= math.sqrt(1 - LEVEL**2) * rows.weights / lengths  # the site's feature takes the rest of the norm
         level_residuals, _ = _differentiate(self._table, self._target, scores, rows, state, clipping=1.0)
         gradient = PairWeights(
             pairs=np.array([features[first].T @ (residuals[:, None] * features[second]) for first, second in pairs]),
@@ -161,7 +161,11 @@ def _square_lengths(features: list[Floats]) -> Floats:
 def _differentiate(
     table: Table | None, target: str, scores: Floats, rows: Columns, state: State, clipping: float
 ) -> tuple[Floats, Floats]:
-    """Return each row's residual, from −1 to 1, and the residual's slope by the score, scaled to 0…1."""
+    """Return each row's residual, from −1 to 1, and the residual's slope by the score, scaled to 0…1.
+
+    Args:
+        clipping: multiplies the additive model's clipping threshold. A classification ignores it.
+    """
     targets = rows.values[target]
     if np.issubdtype(targets.dtype, np.integer):
         risks = class_probabilities(scores[:, None])[:, 1]
