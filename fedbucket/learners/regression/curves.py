@@ -15,13 +15,13 @@ from fedbucket.tables.rows.encoding import Floats
 
 
 class CurveLearner(SumLearner):
-    """Estimates survival curves alone, with or without privacy."""
+    """Estimates survival curves without a regression, with or without differential privacy."""
 
     adds_up = True
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        return (SumRound("curves", LifeTable(self.study.table).size, 1.0),)
+        return (SumRound("curves", LifeTable(self.study.table).size, share=1.0),)
 
     def initial_state(self) -> State:
         return model_tensors(Design(self.study.table), is_noised=self.study.noise_sd > 0)
@@ -34,7 +34,7 @@ class CurveLearner(SumLearner):
             return {}
         life_table = LifeTable(self.study.table)
         rows, events = life_table.count(total.values)
-        if self.study.noise_sd or rows > 0:
+        if self.study.is_private or rows > 0:  # a noised count can be negative although there are rows
             status = FitStatus.CONVERGED
         else:
             status = FitStatus.TOO_FEW_ROWS

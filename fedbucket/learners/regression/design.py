@@ -25,7 +25,7 @@ _SMALLEST_SCALE = 1e-100
 # Special values of `Factor.level`, for a numeric column.
 _VALUE = -1
 _IS_MISSING = -2
-_MISSING_SHARE = 0.25  # a public guess, by which `balanced_matrix` centres the indicator of a missing number
+_MISSING_SHARE = 0.25  # the assumed share of missing values, with which `balanced_matrix` standardises their indicator
 SITE = ""  # the key of each row's site index among the parsed columns. No real column has this name
 
 
@@ -175,7 +175,8 @@ class Design:
     def lacks_logarithm(self, parsed: Parsed) -> NDArray[np.bool_]:
         """Return which rows have a number of 0 or less where a term takes its logarithm."""
         is_undefined = np.zeros(count_parsed_rows(parsed), np.bool_)
-        for name in self.inputs.keys() - self.table.columns.keys():
+        logarithms = self.inputs.keys() - self.table.columns.keys()
+        for name in logarithms:
             is_undefined |= self.values_of(self.source(name), parsed) <= 0
         return is_undefined
 
@@ -309,7 +310,7 @@ class Design:
 
     def _name_factor(self, factor: Factor) -> str:
         if factor.column == SITE:
-            noun = "client" if "site" in self.inputs else "site"
+            noun = "client" if "site" in self.inputs else "site"  # avoids a clash with the levels of that input
             return f"{noun}: {self.sites[factor.level]}"
         column = self.inputs.get(factor.column)
         if isinstance(column, Category):

@@ -14,6 +14,7 @@ from fedbucket.learners.regression.state import RegressionState
 from fedbucket.learners.regression.status import USABLE, FitStatus, Withheld
 from fedbucket.learners.sums.row_flow import read_flow
 
+# By family. A survival model has the family None.
 _RATIOS: dict[str | None, Ratio] = {"binomial": "odds ratio", "poisson": "rate ratio", None: "hazard ratio"}
 
 _REASONS_BY_STATUS = {

@@ -35,7 +35,8 @@ Without it, a block with a single outcome would be skipped as if the whole site 
 
 _HEAD_SIZE = 5  # a fitting round's sum starts with the `FitCounts` and the log-likelihood
 _GOODNESS_SIZE = 3  # from version 2 on, that sum ends with the elements of `model.goodness`
-# The fit has converged if no standardised coefficient moves further. The remaining error is about the square of this.
+# The fit has converged if a step moves every standardised coefficient by less than this. Newton's method converges
+# quadratically, so the remaining error is about the square of this.
 _CONVERGED_STEP = 1e-6
 # A smaller eigenvalue of the information matrix, scaled to a unit diagonal, counts as 0.
 _SINGULAR_EIGENVALUE = 1e-11
@@ -44,12 +45,17 @@ _ALIASED_SHARE = 1e-6  # a term is aliased if its squared projection on the info
 _EARLY_ROUNDS = 5  # …comes after this many rounds, in which any fit may take large steps,
 _DIVERGING_STEP = 0.3  # …is larger than this, in standardised units,
 _SLOW_DECAY = 0.7  # …and exceeds this share of the previous step.
-_LIKELIHOOD_TOLERANCE = 1e-9  # a smaller relative decrease is rounding
+_LIKELIHOOD_TOLERANCE = 1e-9  # a smaller relative decrease of the likelihood is treated as rounding error
 _LARGEST_DIGIT = 2.0**40  # no honest total of digits is larger
 
 
 class _LikelihoodSums(NamedTuple):
-    """The total of a fitting round. `meat` is Σ score·scoreᵀ, which only robust standard errors need."""
+    """The total of a fitting round.
+
+    Attributes:
+        meat: Σ score·scoreᵀ, the middle factor of the sandwich covariance; None without robust standard errors.
+        goodness: the log-likelihood, the deviance and Pearson's χ²; empty in version 1.
+    """
 
     counts: FitCounts
     log_likelihood: float
@@ -134,7 +140,10 @@ class ExactLearner(SumLearner):
         return updates | {"model.fitted_rounds": np.array([fit.fitted_rounds + 1])}
 
     def _sum_moments(self, state: State, rows: Columns) -> Floats:
-        """Return each column's count and sum. Once the means are known, the sums are of squared deviations."""
+        """Return each column's count and sum, and then the number of rows.
+
+        Once the means are known, the sums are of squared deviations from them.
+        """
         fit = ExactState(state)
         centres = list(fit.centres)
         if self._table.family == "gaussian":
@@ -161,7 +170,8 @@ class ExactLearner(SumLearner):
             target = np.array([target_centre, fit.target_scale])
             return {"design.centres": means[:inputs], "design.target": target, "fit.is_centred": np.ones(1)}
 
-        scales = np.where(means > 0, np.sqrt(np.abs(means)), 1.0)
+        variances = means  # this round has summed squared deviations
+        scales = np.where(variances > 0, np.sqrt(np.abs(variances)), 1.0)
         target_scale = scales[-1] if has_target else fit.target_scale
         return {"design.scales": scales[:inputs], "design.target": np.array([fit.target_centre, target_scale])}
 
@@ -197,7 +207,7 @@ class ExactLearner(SumLearner):
         matrices = [information]
         if self._has_meat:
             matrices.append(meat + person_scores.T @ person_scores)
-        counts = FitCounts(len(rows), responses.sum(), incomplete, len(person_scores))
+        counts = FitCounts(len(rows), responses.sum(), incomplete, persons=len(person_scores))
         packed = map(pack_symmetric, matrices)
         return np.concatenate([counts, [log_likelihood], gradient, *packed, goodness[: self._goodness_size]])
 
@@ -345,7 +355,7 @@ class ExactLearner(SumLearner):
         return np.where(aliased, float(reason), float(Withheld.GIVEN))
 
     def _invert(self, information: Floats) -> tuple[Floats, NDArray[np.bool_], int]:
-        """Return the pseudo-inverse over the free terms, a mask of the linearly dependent terms, and the rank."""
+        """Return the pseudo-inverse over `_fitted_terms`, a mask of the aliased terms, and the rank."""
         free = information[self._fitted_terms, self._fitted_terms]
         diagonal = np.diag(free)
         has_information = diagonal > _SINGULAR_EIGENVALUE * max(diagonal.max(), 1.0)

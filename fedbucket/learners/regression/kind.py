@@ -120,6 +120,7 @@ class RegressionKind(SumKind):
         return np.array([len(responses) - non_zero, non_zero], np.float64)
 
     def mark_block(self, rows: Columns, summary: Floats) -> Columns:
+        """Add the marker `OUTCOME_VARIES` if the site has both zero and non-zero responses."""
         if not len(summary) or not summary.all():
             return rows
         return replace(rows, values={**rows.values, OUTCOME_VARIES: np.ones(len(rows), np.bool_)})

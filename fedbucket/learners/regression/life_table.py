@@ -17,7 +17,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 Z95 = 1.959963984540054  # the 97.5th percentile of the standard normal distribution
 _SIGNIFICANT_SDS = 5.0  # standard deviations of noise that the rows at risk must exceed
-_NO_ROWS = 1e-9  # a smaller count is rounding
+_NO_ROWS = 1e-9  # a count up to this is rounding error, and means no rows
 
 
 class SurvivalPoint(NamedTuple):

@@ -25,7 +25,7 @@ _INSEPARABLE_SHARE = 0.99  # above it, the interval is withheld
 _NEARLY_INSEPARABLE = 0.95  # above it, an interval that is already withheld is attributed to the site effects
 
 _MIN_INFORMATION = 0.1  # the floor of an eigenvalue, relative to the information that the whitening expects
-_PLAUSIBLE_SCALES = 6  # scales from the centre, beyond which a value is reported as unusual
+_PLAUSIBLE_SCALES = 6  # a value is reported as unusual if |value − centre| / scale exceeds this
 _LARGEST_LOG = 700  # its exponential is still a finite float
 
 
@@ -96,6 +96,7 @@ class RegressionModel:
         if inseparable.any():
             depends = (self.design.to_own_units(self.state)[:, inseparable] != 0).any(axis=1)
             codes = np.where(depends, Withheld.INSEPARABLE, codes)
+        # Replace any code that is not a member of `Withheld`.
         codes = np.where(np.isin(codes, list(Withheld)), codes, Withheld.NO_INFORMATION)
         return [Withheld(int(code)) for code in codes]
 

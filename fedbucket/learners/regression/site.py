@@ -41,7 +41,7 @@ class RegressionSite(SumSite):
         rate = measure_event_rate(self.table, (part.training for part in self.table_rows.parts()))
         if rate is None:
             return []
-        if self.kind.forecast().precision is None:  # the study's own description warns already
+        if self.kind.forecast().precision is None:  # no forecast applies, or it warns even at the default event rate
             return []
         warnings = [notice for notice in self.kind.forecast(rate).notices if notice.code == "excess-noise"]
         doubt = "The study may give no answer if the other sites have the event rate of this table."

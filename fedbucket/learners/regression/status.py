@@ -18,21 +18,21 @@ class FitStatus(IntEnum):
     SEPARATED = 3
     TOO_FEW_ROWS = 4
     TOO_NOISY = 5
-    INCOMPLETE = 6
-    UNSETTLED = 7
+    INCOMPLETE = 6  # a private fit missed a round that measures the standard errors
+    UNSETTLED = 7  # a private fit had not converged in its last round
 
 
 class Withheld(IntEnum):
     """Why a term of a converged fit has no interval. `GIVEN` means that it has one."""
 
     GIVEN = 0
-    NO_INFORMATION = 1
-    TOO_WIDE = 2
+    NO_INFORMATION = 1  # the noise hides the information on the term
+    TOO_WIDE = 2  # the noise is too large for the term's rows and events
     DEPENDS_ON_WITHHELD = 3
-    NOT_ESTIMABLE = 4
-    OUTLIERS = 5
-    LONG_TAIL = 6
-    INSEPARABLE = 7
+    NOT_ESTIMABLE = 4  # an intercept is undetermined, because a site added nothing to the likelihood
+    OUTLIERS = 5  # an input has values very far from the rest
+    LONG_TAIL = 6  # the outcome may have a long tail that the noise hides
+    INSEPARABLE = 7  # the term is collinear with the site effects or with other inputs
 
 
 USABLE = (FitStatus.CONVERGED, FitStatus.TOO_NOISY, FitStatus.INCOMPLETE, FitStatus.UNSETTLED)

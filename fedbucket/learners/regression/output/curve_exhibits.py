@@ -98,7 +98,7 @@ class Curves:
         footer = []
         stride = math.ceil(len(self.survival.grid) / _MAX_AT_RISK)
         for group, curve in self.groups.items():
-            points = [Point(0, 1, 1, 1)]
+            points = [Point(0, 1, 1, 1)]  # at time 0, the survival and both ends of its band are 1
             numbers_at_risk = []
             for point in curve:
                 midpoint = (points[-1].x + point.time) / 2

@@ -188,8 +188,8 @@ def _describe_exact(model: RegressionModel) -> Iterator[str]:
 def _describe_private(model: RegressionModel) -> Iterator[str]:
     """Yield the notes on a private fit: how it counts persons, what it assumes and what its intervals include."""
     table = model.table
-    has_pooled_fit = table.regression.version > 1 and not table.has_only_curves
-    if table.person and has_pooled_fit:
+    estimates_pooled_fit = table.regression.version > 1 and not table.has_only_curves
+    if table.person and estimates_pooled_fit:
         if table.survival:
             counted = "The counts and curves take"
         else:
@@ -203,7 +203,7 @@ def _describe_private(model: RegressionModel) -> Iterator[str]:
         else:
             baseline = "all sites share one baseline hazard"
         yield f"Follow-up ends at {table.survival.grid[-1]:g}, and {baseline}."
-    if has_pooled_fit:
+    if estimates_pooled_fit:
         yield (
             "The intervals are robust, and are for the fit of the pooled rows without noise. A few extreme rows count "
             "less than in that fit: take the logarithm of a skewed input, or agree on a range."

@@ -90,6 +90,7 @@ def find_possible_codes(sites: Sites, table: Table) -> dict[str, list[float]]:
     for name in sorted(design.numbers.keys() & design.inputs.keys() & table.columns.keys()):
         numbers: set[float] = set()
         for cells in sites.values(name):
+            # A limited number of distinct texts is enough to see whether there are too many codes.
             numbers.update(map(cell_to_number, islice(cells, 10 * _MAX_CODES)))
         values = sorted(filter(np.isfinite, numbers))
         if 2 < len(values) <= _MAX_CODES and all(value.is_integer() for value in values):

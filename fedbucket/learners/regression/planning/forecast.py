@@ -23,7 +23,7 @@ ASSUMED_RATE = 0.2
 _MIN_RATE = 1e-6
 # The standard error of a level that one row in eight has, as a multiple of a standardised input's standard error.
 _LEVEL_ERROR_FACTOR = 3.0
-# Intervals need at least this many rows × noise × parameters^1.5, so that the information matrix exceeds its noise.
+# Intervals need rows ≥ _ROWS_PER_NOISE × noise_sd × parameters^1.5, so that the information matrix exceeds its noise.
 _ROWS_PER_NOISE = 8.0
 _MAX_SUGGESTED_ROWS = 1e15
 # The smallest relative width, and a factor on the expected noise for each type of outcome. They were fitted to the

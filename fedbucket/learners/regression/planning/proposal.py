@@ -39,7 +39,7 @@ from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import count
 
 _EXACT_ROUNDS = 10
-_ANY_SITE = "site"  # stands for the site effects until the roster is known
+_ANY_SITE = "site"  # a placeholder for the client ids in `site_effects`, until the roster is known
 
 
 @dataclass(frozen=True)

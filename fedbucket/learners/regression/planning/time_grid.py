@@ -121,7 +121,11 @@ def _has_enough_events(grid: Sequence[float], events: Sequence[Floats]) -> bool:
 
 
 def _list_grids(end: float, unit: str | None, is_whole: bool) -> Iterator[list[float]]:
-    """Yield equally spaced grids up to about `end`, from the finest that is allowed to a single step."""
+    """Yield equally spaced grids up to about `end`, from the finest that is allowed to a single step.
+
+    Args:
+        is_whole: whether all follow-up times are whole numbers. Steps below 1 are then skipped.
+    """
     power = math.floor(math.log10(end))
     steps = []
     for exponent in range(power - 2, power + 2):

@@ -49,7 +49,7 @@ _DISAGREEMENT_SDS = 6  # two row counts disagree if they differ by this many sta
 
 
 def fit_share(table: Table) -> float:
-    """Return the share of the budget that ranges and curves leave."""
+    """Return the share of the budget that is left for the fit after the range rounds and the survival curves."""
     share = 1.0
     if table.unscaled:
         share -= _RANGES_SHARE

@@ -210,7 +210,8 @@ class ClippedNewton:
         moments = self._unpack(state, total)
         gain = min(1, 3 / (index + 2))  # 1, 1, 3/4, 3/5, …: later steps are shorter
 
-        # Shrink the measured information towards the expected identity, and whiten by what remains.
+        # Shrink the measured information towards the expected identity. Then correct the whitening by the inverse
+        # square root of the shrunk matrix.
         relative_noise = fit.caps.information * total.noise_sd * np.sqrt(2 * self.sums.parameters) / rows
         weight = gain / (1 + relative_noise**2)
         eigenvalues, eigenvectors = np.linalg.eigh(moments.information / rows)
@@ -244,6 +245,7 @@ class ClippedNewton:
         directions = fit.whitening[:, : self.sums.slopes]
         lengths = np.linalg.norm(directions, axis=0)
         factors = np.clip(fit.reach * lengths * np.sqrt(variance) / usual_reach, 1, max_factor)
+        # For one unit direction u with the factor f, (I + (f² − 1)·uuᵀ)^(−1/2) divides the component along u by f.
         stretched = directions / lengths * np.sqrt(np.square(factors) - 1)
         return {"fit.squeeze": _inverse_square_root(np.eye(len(directions)) + stretched @ stretched.T)}
 
@@ -293,6 +295,8 @@ class ClippedNewton:
         slopes = self.sums.slopes
         term_sums = (unwhitened_vectors * floored_eigenvalues) @ unwhitened_vectors[slopes:].sum(axis=0)
 
+        # Extrapolation divides the score by the coverage, and so its variance by coverage². The meat has been divided
+        # only once so far.
         meat = fit.late_meat / rounds / fit.tally.coverage
         unsqueeze = np.linalg.inv(fit.squeeze)
         if self.sums.allows_for_tail:
@@ -319,16 +323,16 @@ class ClippedNewton:
         if self.is_too_noisy(state):
             return float(_SHRUNK_THRESHOLD * np.sqrt(size / variance))
 
-        tail, squares = _read_histogram(histogram)
+        largest_norm, squares = _read_histogram(histogram)
         min_dispersion = 0.0 if family == "gaussian" else 1.0
         dispersion = max(squares / rows / size, min_dispersion)
         if family in ("binomial", None):  # events may be too few for the histogram to show
-            tail = max(tail, _expected_tail(size, rows, variance))
+            largest_norm = max(largest_norm, _expected_tail(size, rows, variance))
 
         margin = LATE_MARGIN if is_late else _EARLY_MARGIN
         tolerated_noise = _CHEAP_NOISE if is_late else _CHEAP_NOISE / 2
         affordable_threshold = tolerated_noise * np.sqrt(dispersion * rows) / next_sd
-        return float(np.clip(affordable_threshold, margin * tail, _LARGEST_MARGIN * tail))
+        return float(np.clip(affordable_threshold, margin * largest_norm, _LARGEST_MARGIN * largest_norm))
 
     def _complete_caps(self, state: State, threshold: float, next_sd: float) -> Floats:
         """Return the `Caps` that go with a clipping threshold."""

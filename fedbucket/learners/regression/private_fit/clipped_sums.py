@@ -221,7 +221,7 @@ class ClippedSums:
         """Return the complete rows' whitened terms, residuals and variances at the parent's current point."""
         rows = self.design.complete_rows(rows)
         slopes = self.slopes
-        family = self.design.table.family or "poisson"
+        family = self.design.table.family or "poisson"  # a survival model has no family
         fit = ClippedState(state)
         whitening = np.clip(fit.whitening, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
         point = np.clip(fit.point, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)

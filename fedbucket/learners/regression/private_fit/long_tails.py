@@ -46,7 +46,7 @@ _THRESHOLD_SHARE = 0.75  # the smallest threshold, as a share of a typical row's
 _LARGEST_LEVERAGE = 2.0  # the score norm of an unusual row at the bound, over that of a typical one
 # A score above this share of the threshold leaves too little norm for its ssᵀ, which is then scaled down.
 _FULLY_COUNTED = 0.5
-_UNSEEN_SURPLUS = 6.0  # multiplies the meat that a level shows beyond the average
+_UNSEEN_SURPLUS = 6.0  # multiplies the amount by which a level's meat exceeds the mean over all directions
 _MODERATE_EXCESS = 3.0  # a moderate outlier is assumed to lose at most this multiple of the threshold
 
 # The number of rows that noise is assumed to hide, per standard deviation of the noise.
@@ -82,15 +82,15 @@ class _FittedResponse:
         return np.float64(self._intercept_information[-1])
 
     @property
-    def _offset(self) -> float:
+    def _distance_from_middle(self) -> float:
         """How far a Gaussian response's mean is from the middle of its range, which is −1 to 1."""
         mean = float(self._intercept_information @ ClippedState(self.state).point / self._variance)
-        return min(abs(mean), 1 - 1e-6)  # below 1, because `_largest_residual` divides by 1 − offset
+        return min(abs(mean), 1 - 1e-6)  # below 1, because `_largest_residual` divides by 1 minus this distance
 
     @property
     def _distance_to_bound(self) -> float:
         if self.sums.design.table.family == "gaussian":
-            return 1 + self._offset
+            return 1 + self._distance_from_middle
         return self.sums.largest_response
 
 
@@ -169,7 +169,7 @@ class LongTail(_FittedResponse):
         if self.sums.design.table.family != "gaussian":
             by_scale = _TAIL_SCALES * max(dispersion - 1, 0)
             return min(self._distance_to_bound, by_scale, by_variance)
-        by_scale = _TAIL_SCALES * dispersion / (1 - self._offset)
+        by_scale = _TAIL_SCALES * dispersion / (1 - self._distance_from_middle)
         predicted = min(self._distance_to_bound, by_scale, by_variance)
         return max(predicted, _MIN_RANGE_SHARE * self._distance_to_bound)
 

@@ -67,6 +67,7 @@ def _extrapolate(counts: Floats, noise_sd: float, beyond: float) -> float:
         return np.inf
     next_counts = np.maximum(counts[clear + 1], 0)
     # Noise may hide rows in the next bin, so add 1.5 standard deviations to its count.
+    # `least_fall` is the factor by which the number of rows beyond an edge at least falls from that edge to the next.
     least_fall = 1 + counts[clear] / (next_counts + 1.5 * noise_sd)
     log_widths = np.log(TAIL_EDGES[clear + 1] / TAIL_EDGES[clear])
     pareto_indices = np.clip(np.log(least_fall) / log_widths, *_PARETO_INDEX_LIMITS)
