@@ -104,7 +104,7 @@ def _list_lines(
             levels[name] = {"": [_MISSING_BIN]}
     threshold = find_threshold(cells=len(all_groups) * sum(map(len, levels.values())))
 
-    residual = _find_residual(study, by, levels[by]) if by else None
+    residual = _find_unlisted_line(study, by, levels[by]) if by else None
     sizes = []
     for groups in parts:
         sizes.append(reconcile_sizes([group.size for group in groups], residual, threshold))
@@ -166,7 +166,7 @@ def _level_bins(study: Counting, name: str, overall: Histograms) -> dict[str, li
     return bins
 
 
-def _find_residual(study: Counting, name: str, levels: Mapping[str, list[int]]) -> int | None:
+def _find_unlisted_line(study: Counting, name: str, levels: Mapping[str, list[int]]) -> int | None:
     """Return the index of the line that holds only unlisted values.
 
     Returns None if there is no such line, as when rare levels have been merged into it.
@@ -190,9 +190,9 @@ def _count_levels(
     """Return a column's consistent counts by level and group. A number has two levels: missing and present."""
     bins = list(levels.values())
     if isinstance(study.table.columns[name], Category):
-        residual = _find_residual(study, name, levels)
+        residual = _find_unlisted_line(study, name, levels)
     else:
-        residual = 0
+        residual = 0  # the level that is usually empty: here, the missing values
         value_bins = len(groups[0].histograms[name].counts) - 1
         bins.append(list(range(value_bins)))
 

@@ -148,7 +148,11 @@ class BaselineTable(Document):
         )
 
     def has_rows(self, count: Estimate | None) -> bool:
-        """Return whether a count of missing or unlisted values is large enough to show its line or group."""
+        """Return whether a count of missing or unlisted values is large enough to show its line or group.
+
+        The count must round to at least one row. A consistent table has already set insignificant counts to 0. In an
+        older table, the lower end of the interval decides.
+        """
         if count is None:
             return False
         if self.consistent:

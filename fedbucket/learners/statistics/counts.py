@@ -100,10 +100,10 @@ def describe_counts(
         rows.append(tuple(row))
 
     if outcome:
-        needed = f" and have a value in {outcome!r}"
+        outcome_clause = f" and have a value in {outcome!r}"
     else:
-        needed = ", whatever else is missing"
-    notes = [f"Eligible rows meet the inclusion criteria{needed}."]
+        outcome_clause = ", whatever else is missing"
+    notes = [f"Eligible rows meet the inclusion criteria{outcome_clause}."]
     if is_noised:
         notes.append("The 95 % intervals are those of the privacy noise.")
     if None in sites.values():

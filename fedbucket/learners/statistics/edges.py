@@ -33,7 +33,7 @@ def round_edges(column: Numeric | Date, low: float, high: float, bins: int = BIN
 
 
 def split_full_bins(edges: Floats, learned: Distribution, most: int) -> Floats:
-    """Split the bins that `learned` expects to be fullest, until there are at most `most` edges.
+    """Split the bins that `learned` expects to be fullest, until there are `most` edges or no bin is worth splitting.
 
     Equal bins alone would put every quartile of a skewed column into the first bin.
     """

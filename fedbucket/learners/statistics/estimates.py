@@ -35,8 +35,8 @@ from fedbucket.tables.rows.encoding import Floats
 from fedbucket.tables.schema.proposal import MIN_PERSONS
 
 _MAX_NAME_PREFIX = 40  # characters of a federation's name that start the name of its statistics study
-_SIGNIFICANT_SDS = 4.0  # standard deviations of noise that a column's bins must hold together
-_EDGE_SDS = 2.0  # standard deviations of noise that an outer bin must hold to widen a range
+_SIGNIFICANT_SDS = 4.0  # a range is derived only if a column's total, or one bin, reaches this many SDs of its noise
+_EDGE_SDS = 2.0  # outer bins are left out of a range while their total is within this many SDs of one count's noise
 _EXACT_DIGITS = 12  # the significant digits of an exact quantile
 
 
@@ -261,6 +261,7 @@ def _split_by_column(study: Counting, counts: State | Floats) -> Mapping[str, tu
 
 def _merge_bins(edges: Floats, counts: Floats, shown_edges: Floats, sd: float) -> tuple[Floats, Floats]:
     """Merge a numeric column's bins into the coarser `shown_edges`. Returns the counts, and each count's noise."""
+    # The index of the coarse bin for each fine bin. The first and last bins (below all edges, missing) are kept.
     merged_bins = np.concatenate([[0], np.searchsorted(shown_edges, edges, "right"), [len(shown_edges) + 1]])
     return np.bincount(merged_bins, counts).astype(np.float64), sd * np.sqrt(np.bincount(merged_bins))
 

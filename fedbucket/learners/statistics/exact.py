@@ -40,8 +40,8 @@ class ExactStatisticsLearner(HistogramLearner):
     def __init__(self, study: StudyParameters) -> None:
         super().__init__(study, EQUAL_EDGES)
         row_sets = 1 if self._by is None else 1 + len(self.groups)
-        self._shape = (row_sets, len(self._numeric))
-        self._brackets_shape = (*self._shape, len(QUANTILES), 2)
+        self._shape = (row_sets, len(self._numeric))  # each has three moments: count, mean, sum of squared deviations
+        self._brackets_shape = (*self._shape, len(QUANTILES), 2)  # 2: the values below and above the quantile
         bracket_count = math.prod(self._brackets_shape)
         self._parts = int(np.clip(_TARGET_SUM_SIZE // max(bracket_count, 1), *_PARTS_LIMITS))
 
@@ -73,7 +73,7 @@ class ExactStatisticsLearner(HistogramLearner):
 
     def finish_sum(self, round_: int, total: Floats) -> Floats:
         digits, counts = np.split(total, [self._moments_end])
-        return np.append(widen(narrow(digits)), counts)
+        return np.append(widen(narrow(digits)), counts)  # propagates the carries from adding the blocks' digits
 
     def advance(self, round_: int, state: State, total: Total | None) -> State:
         state = self.sanitize(state)

@@ -30,6 +30,7 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
     by = table.baseline.by if table.baseline else None
     group_factor = 1.0
     if by is not None:
+        # A group has 1 / levels of the rows, and 1 / √groups of the noise in a count over all groups.
         group_factor = len(table.included_levels(by)) / math.sqrt(len(learner.groups))
         points["in groups of equal size"] = points["overall"] * group_factor
     if table.per_site:

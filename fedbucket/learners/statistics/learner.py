@@ -50,8 +50,9 @@ class StatisticsLearner(HistogramLearner):
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
         shares = self._ranges.shares[: self.study.table.range_rounds]
-        last = SumRound("histograms", len(self.groups) * self._group_size, 1 - math.fsum(shares))
-        return (*(SumRound("ranges", self._ranges.size, share) for share in shares), last)
+        range_rounds = [SumRound("ranges", self._ranges.size, share) for share in shares]
+        histogram_round = SumRound("histograms", len(self.groups) * self._group_size, 1 - math.fsum(shares))
+        return (*range_rounds, histogram_round)
 
     def initial_state(self) -> State:
         state = self._ranges.initial_state()

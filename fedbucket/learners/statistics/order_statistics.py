@@ -19,7 +19,7 @@ def cut_bracket(low: float, high: float, parts: int) -> Floats:
     first = _rank_among_floats(low)
     last = _rank_among_floats(high)
     positions = np.array([first + (last - first) * index // parts for index in range(parts + 1)], np.int64)
-    return np.asarray(np.sign(positions) * np.abs(positions).view(np.float64), np.float64)
+    return np.asarray(np.sign(positions) * np.abs(positions).view(np.float64), np.float64)  # from ranks back to floats
 
 
 def narrow_bracket(edges: Floats, below: Floats, rank: int) -> tuple[float, float]:
@@ -34,7 +34,7 @@ def narrow_bracket(edges: Floats, below: Floats, rank: int) -> tuple[float, floa
 
 def read_bracket(low: float, high: float) -> Estimate:
     """Return the number with the fewest digits in a bracket. This recovers a value such as 36.6 exactly."""
-    last = max(low, float(np.nextafter(high, low)))
+    last = max(low, float(np.nextafter(high, low)))  # a bracket excludes its upper end
     return estimate_from_bounds(round_between(low, last), low, last)
 
 

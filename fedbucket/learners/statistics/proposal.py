@@ -94,10 +94,10 @@ class StatisticsRequest(ModelRequest):
 
 
 def _propose_columns(sites: Sites, scope: Scope, groups: Sequence[str]) -> SchemaProposal:
-    """Propose a schema of all suitable columns. A schema needs a target, so any suitable column stands in."""
+    """Propose a schema of all suitable columns. A schema needs a target, so if none is given, choose a placeholder."""
     if scope.target is not None:
         return propose(sites, scope.target, DEFAULT_MODEL, scope.person, groups)
-    if scope.person == "":
+    if scope.person == "":  # declares that the table has no person column
         persons = None
     else:
         persons = find_persons(sites, sites.names, scope.person)

@@ -27,7 +27,7 @@ _UNBOUNDED = "the bins do not enclose it under this noise: agree on a range, or 
 _UNRESOLVED = "the learned bins are too wide for the values: agree on a range"
 _OUTSIDE = "too many rows may lie outside the learned range: agree on a range"
 _TOTAL_SDS = 4.0  # standard deviations of noise that the number of rows must exceed
-_VAST_RATIO = 20  # a bin whose edges differ by this factor does not show the magnitude of its values
+_VAST_RATIO = 20  # a bin is "vast" if its edges differ by a larger factor: it hides the magnitude of its values
 _BIN_SDS = 3.0  # bins count as occupied beyond this many standard deviations of noise
 _SINGLE_BIN_FACTOR = 1.15  # raises that threshold for the fullest of several bins
 _EMPTY_COUNT = 1e-3  # added to the threshold, so that rounding error does not occupy a bin if there is no noise
@@ -162,6 +162,7 @@ class BinnedColumn:
         return bool(is_total_significant or counts.max() > _SINGLE_BIN_FACTOR * threshold)
 
     def _average(self, by_bin: Floats) -> Estimate | None:
+        """Return the mean over the rows of a quantity that has one value per bin."""
         ones = np.ones(len(self.counts))
         return estimate_ratio(by_bin, ones, self.counts, self.noise_sd**2 * ones)
 
@@ -197,6 +198,7 @@ class BinnedColumn:
         below = np.cumsum(self.counts[:-1])
         total = float(self.counts.sum())
         bins_below = np.arange(1, len(self.counts))
+        # excess = (1 − share) × rows below the edge − share × rows above it, and every bin has independent noise.
         sds = self.noise_sd * np.sqrt((1 - share) ** 2 * bins_below + share**2 * (len(self.counts) - bins_below))
         excess = below - share * total
         margin = Z * sds + 1  # definitions of a quantile differ by up to one row

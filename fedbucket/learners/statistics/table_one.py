@@ -183,7 +183,7 @@ class TableOne:
         decimals = self._choose_decimals(quartiles, deviations)
         values = [cell.value for cell in _list_cells(quartiles) if isinstance(cell.value, float)]
         if decimals is not None and all(round(value, decimals) == round(value) for value in values):
-            decimals = min(decimals, 0)
+            decimals = min(decimals, 0)  # every decimal would be 0
         cells = []
         for group in zip(*(line.cells for line in quartiles), strict=True):
             median, lower, upper = (_format_cell(cell, decimals) for cell in group)
