@@ -75,8 +75,11 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
     else:
         imbalance = 1.0
     clipping = _LOST_SQUARE_SD * imbalance * math.hypot(clipped, clipped_sd)
+    # The sampling error of errors / spread is taken to be 2 / √rows of that ratio.
     sampling = estimate_from_sd(0.0, math.hypot(2 * errors / math.sqrt(rows), clipping))
-    unexplained = estimate_ratio(np.array([1.0, 0]), np.array([0.0, 1]), sums, variances, sampling)
+    select_errors = np.array([1.0, 0])
+    select_spread = np.array([0.0, 1])
+    unexplained = estimate_ratio(select_errors, select_spread, sums, variances, sampling)
     if unexplained is None:
         return TOO_FEW
 

@@ -23,7 +23,7 @@ _AFFORDABLE_NOISE = 0.03  # the tolerated noise in r², approximated as noise ×
 _SIGNIFICANT_SDS = 4.0  # a bin counts as occupied if its count exceeds this many standard deviations of noise
 _NEIGHBOUR_SDS = 2.0  # the lower threshold for a bin next to an occupied bin
 _EMPTY_COUNT = 1e-3  # added to both thresholds, so that rounding error does not occupy a bin if there is no noise
-MIN_LIMIT = 1e-6  # a client divides by the parent's limit, so it raises the limit to this
+MIN_LIMIT = 1e-6  # a floor for the parent's limit, because a client divides by it
 LARGEST_VALUE = 1e100  # keeps that quotient finite
 
 

@@ -69,6 +69,7 @@ class RiskBins:
 
     @cached_property
     def _possible_logits(self) -> Floats:
+        """Like `_typical_logits`, but with the widest assumed tails in the open-ended bins."""
         return self._sample_logits(_OUTER_SD, _OUTER_SD)
 
     def _sample_logits(self, lower_tail: float, upper_tail: float) -> Floats:

@@ -84,6 +84,7 @@ def count_expected(total: RiskCounts) -> Estimate:
     rows = total.counts[0].sum(axis=0)
     binning_sd = float(np.linalg.norm(total.bins.risk_sds * np.maximum(rows, 0)))
     offset = _shrink_offset(total.risk_offset, binning_sd)
+    # A bin's rows are the sum of two noised counts, hence the factor √2.
     noise_sd = math.sqrt(2) * total.noise_sd * float(np.linalg.norm(total.bins.risks))
     low, high = estimate_from_sd(float(total.bins.risks @ rows) + offset.value, math.hypot(noise_sd, offset.error)).ends
 

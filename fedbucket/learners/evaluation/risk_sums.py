@@ -66,7 +66,7 @@ class RiskSums:
         self._edges = _NOISED_EDGES if is_noised else _EXACT_EDGES
         self._least_reach = _MIN_REACH if is_noised else _LARGEST_LOSS
         self._shape = (self._outputs, 2, self._edges + 1)
-        self.size = math.prod(self._shape) + 2
+        self.size = math.prod(self._shape) + len(_OFFSET_WEIGHTS)
 
     def initial_state(self) -> State:
         """Return the tensors before the first round. `counted_at`, `counts` and `offsets` hold the newest result."""
@@ -167,6 +167,7 @@ def _find_reach(counts: Floats, noise_sd: float, bins: RiskBins) -> float:
     """
     # A bin is occupied if its count exceeds four standard deviations of noise, plus a tolerance for rounding.
     is_seen = counts.sum(axis=0) > 4 * noise_sd * math.sqrt(len(counts)) + 1e-3
+    # By outcome and bin. The log loss of a very wrong prediction is about the magnitude of its log-odds.
     worst_losses = np.array([np.append(GRID, _LARGEST_LOSS), np.append(_LARGEST_LOSS, -GRID)])
     excess = np.where(is_seen, worst_losses - bins.losses.max(axis=1, keepdims=True), 0.0)
     if len(counts) > 1:  # with more than two classes, only a row's own class has a loss

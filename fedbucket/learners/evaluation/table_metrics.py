@@ -76,8 +76,8 @@ def auc(scores: Floats, positive: NDArray[np.bool_]) -> float | None:
     positives = scores[positive]
     if not len(negatives) or not len(positives):
         return None
-    below = np.searchsorted(negatives, positives, "left") + np.searchsorted(negatives, positives, "right")
-    return float(below.mean() / 2 / len(negatives))
+    doubled_wins = np.searchsorted(negatives, positives, "left") + np.searchsorted(negatives, positives, "right")
+    return float(doubled_wins.mean() / 2 / len(negatives))
 
 
 def score_outputs(outputs: Floats, targets: NDArray[Any]) -> Scores:
@@ -93,7 +93,8 @@ def score_constant(table: Table, trained: Iterable[Columns], rows: Columns) -> C
     """Score a constant prediction on `rows`. The constant is the class frequencies or the mean in `trained`."""
     training_targets = (part.values[table.target] for part in trained)
     if table.classes:
-        counts = np.sum([np.bincount(part, minlength=len(table.classes)) for part in training_targets], axis=0) + 0.5
+        counts = np.sum([np.bincount(part, minlength=len(table.classes)) for part in training_targets], axis=0)
+        counts = counts + 0.5  # so that an unseen class has a probability above 0
         constant = counts / counts.sum()
     else:
         total, size = np.sum([(part.sum(), len(part)) for part in training_targets], axis=0)

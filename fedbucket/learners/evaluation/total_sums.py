@@ -12,9 +12,9 @@ RATIO = "predicted_over_observed"
 SHARE_ABOVE_CAP = "share_above_cap"
 WEIGHTS = np.sqrt([0.05, 0.3, 0.35, 0.1, 0.1, 0.1])  # one for each sum of `sum_totals`: the squares add up to 1
 _MIN_ROWS = 10
-_SIGNIFICANT_SDS = 2.5  # standard deviations of noise from which rows are believed to exceed the cap
-_EMPTY_COUNT = 1e-3  # a count up to this is taken for 0, also without noise
-_MAX_CAPPED_SHARE = 0.02  # the expected share of the total above the cap, from which the ratio is only an upper bound
+_SIGNIFICANT_SDS = 2.5  # a count of rows above the cap is significant beyond this many standard deviations of noise
+_EMPTY_COUNT = 1e-3  # added to that threshold, so that rounding error is not significant if there is no noise
+_MAX_CAPPED_SHARE = 0.02  # if the cap is expected to remove more of the total, the ratio is only an upper bound
 _NO_R2 = "the held-out rows are too few for the spread of the amounts"
 _LARGE_PREDICTIONS = "too many predictions exceed the cap of its private sum"
 
