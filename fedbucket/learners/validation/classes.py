@@ -25,6 +25,7 @@ _CELLS_WEIGHT = math.sqrt(0.28)
 _BRIER_WEIGHT = math.sqrt(0.12)
 
 _WIDEST_BRIER = 0.3  # a Brier score with a wider interval is withheld
+_BRIER_SUMS = 2  # the rows' Brier scores, and their squares (0 with differential privacy)
 
 
 class ClassSums(OutcomeSums):
@@ -44,7 +45,7 @@ class ClassSums(OutcomeSums):
         self._cells_shape = (outcomes, len(self._thresholds) + 1)
         self.locating_size = self._evaluation.size
         self._fine_size = fine_auc.SIZE if self._is_binary and not is_noised else 0
-        self.size = self._evaluation.size + math.prod(self._cells_shape) + 2 + self._fine_size
+        self.size = self._evaluation.size + math.prod(self._cells_shape) + _BRIER_SUMS + self._fine_size
 
     def initial_state(self) -> State:
         return self._evaluation.initial_state()
@@ -64,6 +65,7 @@ class ClassSums(OutcomeSums):
         cells = np.bincount(cell_of_row, rows.weights, math.prod(self._cells_shape))
 
         one_hot = np.eye(risks.shape[1])[outcomes]
+        # Each row's Brier score. Halving the sum over the classes keeps it within 1.
         errors = np.minimum(np.square(risks - one_hot).sum(axis=1) / 2, 1)
         squares = 0.0 if self.is_noised else np.square(errors) @ rows.weights
         evaluation = self._evaluation.sum_rows(1, state, risks, outcomes, rows.weights)
@@ -81,7 +83,7 @@ class ClassSums(OutcomeSums):
 
         Two classes also get observed over expected, and the sensitivity and specificity at each threshold.
         """
-        ends = np.cumsum([self._evaluation.size, math.prod(self._cells_shape), 2])
+        ends = np.cumsum([self._evaluation.size, math.prod(self._cells_shape), _BRIER_SUMS])
         evaluation_sums, cells, (errors, squares), fine = np.split(total.values, ends)
         evaluation_total = Total(evaluation_sums / _EVALUATION_WEIGHT, total.noise_sd / _EVALUATION_WEIGHT)
         binned = read_risk_counts(self._evaluation.step(1, state, evaluation_total))

@@ -21,7 +21,7 @@ from fedbucket.tables.checks.fitness import FREQUENT
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.wording import count, join_first_few
 
-_IMPLAUSIBLE_RATIO = 10.0  # ratio of expected to observed events, or its inverse, that suggests another unit
+_IMPLAUSIBLE_RATIO = 10.0  # if expected and observed events differ by this factor, a column may have the wrong unit
 
 
 class Remark(NamedTuple):
@@ -106,6 +106,7 @@ def _describe_invalid_risks(table: Table, left_out: str) -> Remark:
 
 
 def _compare_events(table: Table, observed: int, expected: float) -> Iterator[Remark]:
+    """Yield a remark if the two numbers of events differ implausibly, and the larger is at least `FREQUENT`."""
     smaller, larger = sorted([observed, expected])
     if larger >= max(FREQUENT, _IMPLAUSIBLE_RATIO * smaller):
         sources = join_first_few([*map(repr, _list_sources(table))])

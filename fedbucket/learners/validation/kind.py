@@ -170,7 +170,7 @@ class ValidationKind(ReportKind):
         flow = read_flow(state)
         if counts is None or flow is None or self.settings.guarantee is not None:
             return counts
-        used = counts.pop("used")
+        used = counts.pop("used")  # it is added again below, so that it stays the last key
         lost_rows = round(flow["used"].value - own["used"].value)
         if lost_rows > 0:
             fate = "unpredicted" if section_of(self.table).time else "incomplete"

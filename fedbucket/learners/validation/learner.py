@@ -36,7 +36,7 @@ from fedbucket.protocol.sums import FIT, State, SumRound, Total
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-_RANGE_SHARE = 0.15
+_RANGE_SHARE = 0.15  # the share of the budget for learning the range of a numeric outcome
 _DECILE_SPAN = 2.5  # about the standard deviations between a normal distribution's first and last decile
 # The weights of the two parts of a row's vector, for a pinned model. Their squares add up to 1.
 _MEASURED_WEIGHT = math.sqrt(0.97)
@@ -108,6 +108,7 @@ class ValidationLearner(SumLearner):
             state |= self._ranges.initial_state()
         state |= {_TOTALS: np.zeros((len(self.groups), self._size)), _NOISE: np.zeros(1)}
         if self._section.model is not None:
+            # Zeros of the right size. `ValidationKind.initial_model` replaces them with the model's file.
             state[PINNED_MODEL_KEY] = pack_file(bytes(self._section.model.size))
         return state
 

@@ -185,10 +185,11 @@ def find_unfamiliar(model: TableModel, rows: Columns) -> dict[str, NDArray[np.bo
 
 
 def score_rows(model: TableModel, rows: Columns, is_private: bool) -> Floats:
-    """Return a model's outputs for at least one row. A row that it cannot score gets NaN."""
+    """Return a model's outputs. `rows` must not be empty, and a row that the model cannot score gets NaN."""
     with np.errstate(all="ignore"):
         if not is_private or model.is_row_independent:
             return model.predictor.outputs(rows.values)
+        # Score one row at a time, so that rounding cannot depend on the other rows.
         return np.concatenate([model.predictor.outputs(row.values) for row in rows.chunks(1)])
 
 
@@ -270,5 +271,6 @@ def _row_independent_exp(values: Floats) -> Floats:
 
 
 def _evaluate_steps(steps: Steps, values: Floats, below: float) -> Floats:
+    """Return the height of the last step that each value reaches, or `below` for a value under the first step."""
     bounds, heights = zip(*steps, strict=True)
     return np.array([below, *heights])[np.searchsorted(bounds, values, "right")]

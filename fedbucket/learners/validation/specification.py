@@ -15,6 +15,7 @@ from fedbucket.tables.formats.normalising import level_key, match_name
 
 SHARED_SETTINGS = {"version", "task", "target", "person", "noun", "include", "columns"}
 """The settings that a validation inherits from the table that it is derived from."""
+# Maps a key of [table.validation] to the request's field that `build_table` names in an error.
 _FIELDS = {name: name for name in ("column", "score", "event", "time", "horizon", "thresholds", "by")}
 
 

@@ -248,5 +248,7 @@ def _estimate_concordance(concordant: float, pairs: float, variance: float, even
     concordance = estimate_from_sd(concordant / pairs, concordant_sd / pairs).within(0, 1)
     if rows < 0.5:
         return concordance
+    # Widen it like the AUC of a sample with as many pairs. An event has at most `rows` pairs, so there are at least
+    # pairs / rows events, including those after the horizon.
     events = max(events, pairs / rows)
     return widen_auc(concordance, events, max(pairs / events, events))

@@ -79,7 +79,7 @@ class ValueSums(OutcomeSums):
         signed = estimate_from_sd(signed_sum / _SIGNED_WEIGHT, total.noise_sd / _SIGNED_WEIGHT)
         absolute = estimate_from_sd(absolute_sum / _ABSOLUTE_WEIGHT, total.noise_sd / _ABSOLUTE_WEIGHT)
         squared = moments.squared_errors
-        squares = max(squared.value, 0.0) + squared.error
+        squares = max(squared.value, 0.0) + squared.error  # noise may have lowered the sum of squares
         if self.is_noised:  # the squares bound the fourth powers, which are not released
             mean_square = _estimate_mean(squared, squares, moments, excess=3.0)
         else:
@@ -144,11 +144,12 @@ def _allow_for_skew(mean: Figure) -> Figure:
     if isinstance(mean, str) or mean.value <= 0:
         return mean
     low, high = mean.ends
-    reach = min((high - mean.value) / mean.value, 2.0)
-    return estimate_from_bounds(mean.value, low, mean.value * math.exp(reach * (1 + _SKEW * reach)))
+    relative_margin = min((high - mean.value) / mean.value, 2.0)
+    return estimate_from_bounds(mean.value, low, mean.value * math.exp(relative_margin * (1 + _SKEW * relative_margin)))
 
 
 def _rescale(mean: Figure, limit: float, least: float = -math.inf, power: float = 1.0) -> Figure:
+    """Convert a mean from units of `limit` to the outcome's unit, after flooring it and raising it to `power`."""
     if isinstance(mean, str):
         return mean
     mean = mean.within(least)
