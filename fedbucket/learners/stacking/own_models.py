@@ -23,7 +23,7 @@ _FOLDS = 3
 _ENOUGH_ROWS = 2000  # once this many rows are validated, a further fold is not worth its time
 # Seeds the sampling of rows and columns for each tree. Privacy does not rely on it, so it is fixed for reproducibility.
 _SEED = 0
-_SITE = "\0site"  # the pooled trees' further input; no file has a column of this name
+_SITE = "\0site"  # the name of the input that gives the pooled trees each row's site; no real column has this name
 
 
 @dataclass(frozen=True)
