@@ -38,7 +38,7 @@ def fit_baseline(table: Table, rows: Columns) -> Head | None:
     weights = head.weights
     for ridge in _RIDGES:
         weights = _minimize(features[~is_validated], targets[~is_validated], ridge, weights)
-        loss, _ = _compute_loss_and_gradient(weights, features[is_validated], targets[is_validated], 0.0)
+        loss, _ = _compute_loss_and_gradient(weights, features[is_validated], targets[is_validated], ridge=0.0)
         if loss >= best_loss:
             break
         best_loss = loss
@@ -61,6 +61,7 @@ def _fit_preprocessing(table: Table, rows: Columns) -> Head:
 
 
 def _minimize(features: Floats, targets: NDArray[Any], ridge: float, start: Floats) -> Floats:
+    """Return the weights that minimise the penalised log loss, found by L-BFGS from the weights `start`."""
     from scipy.optimize import minimize
 
     def objective(flat: Floats) -> tuple[float, Floats]:

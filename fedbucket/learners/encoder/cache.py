@@ -1,7 +1,7 @@
 """Embeddings in private state, so that each image or text is embedded once per study.
 
-They are as sensitive as the rows. An embedding is only ever looked up by the digest of a current row's content, so a
-row that was erased or changed no longer counts, although its embedding stays until the study ends.
+Embeddings are as sensitive as the rows. They are looked up only by the keys of current rows. A row that was erased or
+changed therefore no longer affects the study, although its old embedding stays in the cache until the study ends.
 """
 
 import numpy as np
@@ -53,7 +53,7 @@ class EmbeddingCache:
             self.save()
 
     def remember(self, stamp: bytes, embedding: NDArray[np.float32]) -> None:
-        """Keep a further key of a known embedding, in memory."""
+        """Cache a known embedding under one more key. This key is kept in memory only."""
         self._embeddings[stamp] = embedding
 
     def load(self) -> None:

@@ -20,9 +20,9 @@ from fedbucket.tables.rows.encoding import Floats
 _GAP_WEIGHT = math.sqrt(0.3)
 _RESIDUAL_WEIGHT = math.sqrt(0.55 / 2)
 _SLOPE_WEIGHT = math.sqrt(0.15 * 8)
-_FIRST_SCALE = 0.6
+_FIRST_SCALE = 0.6  # the factor before the first calibration round
 _FIRST_VARIANCE = 0.25  # the initial variance of the factor's logarithm
-_DRIFT_VARIANCE = 0.02  # each round adds this to that variance
+_DRIFT_VARIANCE = 0.02  # the Kalman filter's process noise: each round adds it to the variance of that logarithm
 _CONFIDENCE_SLOPE = 0.2  # the rise of a row's confidence with the factor's logarithm
 _BIAS_VARIANCE = 0.25  # the prior variance of a bias's error
 _LONGEST_STEP = 1.0  # limits one round's change of a bias, and of the factor's logarithm
@@ -45,8 +45,8 @@ def initial_state(classes: int) -> State:
 def sum_rows(risks: Floats, targets: NDArray[Any], weights: Floats) -> Floats:
     """Return the rows' weighted sum for a calibration round, shape (1 + 2·classes,).
 
-    It holds the confidence minus the correctness, then each class's residual, and then the derivative of each residual
-    with respect to that class's bias.
+    The first element is the confidence gap: the largest probability, minus 1 if that class is the true one. Each
+    class's residual follows, and then its slope: the residual's derivative with respect to that class's bias.
     """
     is_correct = risks.argmax(axis=1) == targets
     one_hot_targets = np.arange(risks.shape[1]) == targets[:, None]
@@ -79,9 +79,11 @@ def _compute_bias_steps(total: Total) -> Floats:
     residual_sums, slope_sums = total.values[1:].reshape(2, -1)
     classes = len(slope_sums)
     residuals = residual_sums / _RESIDUAL_WEIGHT
+    # Overstate each slope by its noise's standard deviation plus 1. A slope that is too small would lengthen the step.
     slopes = np.maximum(slope_sums / _SLOPE_WEIGHT, 0) + total.noise_sd / _SLOPE_WEIGHT + 1
     residual_variances = (total.noise_sd / _RESIDUAL_WEIGHT) ** 2 + slopes  # privacy noise, and sampling variance
     centred_residuals = residuals - residuals.mean()
     damped_steps = centred_residuals * slopes / (slopes**2 + residual_variances / _BIAS_VARIANCE)
+    # All biases move at once, and lowering one class raises the others. Without this factor, the steps would overshoot.
     steps: Floats = damped_steps * (classes - 1) / classes
     return np.clip(steps, -_LONGEST_STEP, _LONGEST_STEP)

@@ -1,4 +1,7 @@
-"""From a column of texts or image paths to embeddings, with the cache and progress."""
+"""Embed a column of texts or image paths, using the cache and logging progress.
+
+A *stamp* is a cache key that changes when an image changes, but is known without reading the image.
+"""
 
 import hashlib
 import logging
@@ -45,11 +48,11 @@ def find_unreadable(encoder: Encoder, cells: Sequence[str], base: Path | RemoteI
 
 
 class Embedder:
-    """Embeds cells, each by itself.
+    """Embeds a column's cells one at a time.
 
     Args:
-        folder: the site's own copy of the encoder. With None, the encoder comes from where the settings name it.
-        label: starts each line of progress.
+        folder: the site's own copy of the encoder. With None, the Hub model or folder in `encoder.name` is used.
+        label: the prefix of each progress line in the log.
     """
 
     def __init__(
@@ -80,7 +83,7 @@ class Embedder:
         """Return the embeddings, shape (n, width), with NaN for a cell that cannot be embedded.
 
         Args:
-            base: what image paths are relative to, or the bucket's images.
+            base: the folder that image paths are relative to, or the reader of a bucket's images.
             after_row: is called after each new embedding. If it raises, the embeddings so far stay in the cache.
         """
         self.prepare()

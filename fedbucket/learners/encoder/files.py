@@ -59,8 +59,8 @@ def pin_encoder(name: str, reads: Literal["image", "text"], column: str, image_s
         # Check the configuration before the weights are downloaded.
         folder = _download(name, revision=None, files=(CONFIG,))
         _read_config(name, reads, _read_files(folder, (CONFIG,), name))  # raises for an unsupported encoder
-        folder = _download(name, None, (*ENCODER_FILES[reads], *_INSTRUCTIONS))
-        revision = folder.name
+        folder = _download(name, revision=None, files=(*ENCODER_FILES[reads], *_INSTRUCTIONS))
+        revision = folder.name  # a snapshot's folder is named after its commit
     else:
         raise TaskError(f"--encoder {name}: expected a folder, or a name on the Hugging Face Hub")
 
@@ -75,7 +75,7 @@ def pin_encoder(name: str, reads: Literal["image", "text"], column: str, image_s
         pools_first_token = pooling.get("pooling_mode_cls_token") or pooling.get("pooling_mode") == "cls"
     else:
         size = _choose_pixels(config, _read_json(name, files[PREPROCESSOR]), image_side)
-        pools_first_token = "hidden_sizes" not in config  # a vision transformer's class token
+        pools_first_token = "hidden_sizes" not in config  # only a convolutional network has no class token
 
     content = {
         "column": column,
@@ -94,7 +94,9 @@ def pin_encoder(name: str, reads: Literal["image", "text"], column: str, image_s
 
 
 def read_pinned(encoder: Encoder, folder: Folder | None) -> dict[str, bytes]:
-    """Return the content of the encoder's files. These bytes are loaded, so that no file can change after its check.
+    """Return the content of the encoder's files, checked against the pinned digests.
+
+    Callers build the encoder from these bytes, so a file that changes after the check has no effect.
 
     Args:
         folder: the site's own copy. With None, the files come from the Hub or the folder that the settings name.
@@ -169,7 +171,7 @@ def _download(name: str, revision: str | None, files: tuple[str, ...]) -> Path:
 
 
 def _explain_hub_error(error: BaseException) -> str:
-    """Return why the Hub has refused. Its client wraps some errors, and starts their text with the bare status."""
+    """Return why a download failed. The Hub's client wraps some errors, so their causes are searched."""
     from huggingface_hub.errors import GatedRepoError, RepositoryNotFoundError
 
     cause: BaseException | None = error

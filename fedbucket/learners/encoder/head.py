@@ -1,4 +1,4 @@
-"""The linear classifier on embeddings, as the tensors of a global model give it."""
+"""The linear classifier on embeddings, built from the tensors of a global model."""
 
 import math
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Image files as the pixels that a person sees in a viewer."""
+"""Read and decode image files, with the orientation and colours that an image viewer would show."""
 
 import warnings
 from io import BytesIO

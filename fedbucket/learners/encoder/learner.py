@@ -39,16 +39,16 @@ _CALIBRATE_SHARE = 0.04
 
 _WIDEST_WHITENED = 1024  # whitening uploads width²/2 numbers; a wider encoder calibrates once more instead
 _MAX_DAMPED_DIRECTIONS = 96
-# Whitening adds a ridge to the eigenvalues. It is the sum of these multiples of two quantities.
-_NOISE_RIDGE = 0.3  # multiplies the spectral norm of the noise
-_ROW_RIDGE = 2.0  # multiplies the mean eigenvalue
+# Whitening adds a ridge to the eigenvalues: _NOISE_RIDGE × spectral norm of the noise + _ROW_RIDGE × mean eigenvalue.
+_NOISE_RIDGE = 0.3
+_ROW_RIDGE = 2.0
 _COUNT_WEIGHT = 0.15  # the weight of the element that counts a row in the first round
 _EMBEDDING_WEIGHT = math.sqrt(1 - _COUNT_WEIGHT**2)  # so that count and embedding together have norm 1
 _DECLARED_ERROR = 0.15  # the typical relative difference between the declared and the true row count
 _RESIDUAL_CLIP = 0.15  # longer residuals are cut to this length
 _MOMENTUM = 0.7
 _SCORE_NOISE = 1.3  # about the standard deviation that the noise of all steps leaves in a score
-_SAMPLING_NOISE = 0.7  # counts like privacy noise, so that a fit without privacy does not overfit
+_SAMPLING_NOISE = 0.7  # lowers the learning rate as privacy noise does, so that a fit without privacy does not overfit
 _LARGEST_STEP = 150.0  # the largest learning rate, as a factor on the mean gradient
 _USUAL_MISFIT = 0.7  # without noise, steps are lengthened when the mean squared clipped residual is below this
 _LARGEST_BOOST = 8.0  # the largest factor by which such steps are lengthened
@@ -213,6 +213,7 @@ class HeadLearner(SumLearner):
 
     def _descend(self, state: HeadState, total: Total, rows: float) -> State:
         """Take one momentum step. Both the noise and the number of rows limit the learning rate."""
+        # One round's noise is √(rounds / share) times the study's, and it accumulates over the rounds by √rounds.
         noise = math.hypot(self.study.noise_sd, _SAMPLING_NOISE) * self.study.rounds / math.sqrt(self._fit_share)
         noise_term = noise / (_SCORE_NOISE * (1 - _MOMENTUM))
         rate = 1 / (noise_term + rows / _LARGEST_STEP)

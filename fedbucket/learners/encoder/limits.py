@@ -13,6 +13,7 @@ from typing import Any
 
 from fedbucket.tables.formats.limits import MAX_CONTENT
 
+# The largest accepted value of each setting in config.json. Architectures differ in their names for a setting.
 _MAX_SIZES = {
     **dict.fromkeys(("num_hidden_layers", "n_layers", "num_hidden_groups"), 48),
     **dict.fromkeys(("num_attention_heads", "n_heads"), 64),
@@ -26,7 +27,7 @@ _MAX_SIZES = {
 }
 _MAX_ATTENTION = 2**27  # heads × positions², the elements of one layer's attention matrix
 
-_MAX_STEPS = 16  # steps in a tokenizer's normalizer, pre-tokenizer or post-processor
+_MAX_STEPS = 16  # steps in a tokenizer's normalizer, pre-tokenizer or post-processor, and entries in a list of sizes
 _MAX_STRING = 512  # characters of a token or a pattern, and of a word that WordPiece splits
 _MAX_SPECIAL_TOKENS = 8
 _MAX_EXPANSION = 1024  # the factor by which a tokenizer may lengthen a text; ALBERT's bound is 648
@@ -39,8 +40,10 @@ _UNICODE_EXPANSION = 18
 _FIXED_EXPANSIONS = {"BertNormalizer": 4, "ByteLevel": 5, "Metaspace": 2} | dict.fromkeys(
     ("BertPreTokenizer", "Whitespace", "WhitespaceSplit", "Punctuation", "Digits", "UnicodeScripts"), 1
 )
+# The regular expressions that a tokenizer may use: alternatives of runs of one character class, such as `\s+| {2,}`.
+# They never backtrack, so a search takes linear time.
 _RUN = r"(?: |\\[snrtd]|\[[^\[\]]{1,32}\])(?:\+|\{[1-9],\})?"
-_LINEAR_REGEX = re.compile(rf"{_RUN}(?:\|{_RUN})*")  # runs of one class of characters, which never backtrack
+_LINEAR_REGEX = re.compile(rf"{_RUN}(?:\|{_RUN})*")
 
 
 def check_sizes(config: Mapping[str, Any], reads: str, size: int) -> None:
@@ -117,9 +120,10 @@ def _list_steps(step: Mapping[str, Any] | None) -> list[Mapping[str, Any]]:
 
 
 def _count_special_tokens(step: Mapping[str, Any]) -> int:
+    """Return the number of tokens, such as [CLS], that a post-processing step adds to each text."""
     if step["type"] in ("BertProcessing", "RobertaProcessing", "ByteLevel") and "single" not in step:
         return 0 if step["type"] == "ByteLevel" else 2
-    pieces = step["single"]
+    pieces = step["single"]  # the template for one text, in which a "Sequence" piece stands for the text
     if sum("Sequence" in piece for piece in pieces) != 1:
         raise ValueError("its post-processor repeats the text")
     count = 0

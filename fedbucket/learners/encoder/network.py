@@ -1,6 +1,6 @@
 """The frozen encoder, which embeds one row at a time. This is the only module here that imports torch.
 
-Rows are never batched: padding and the kernels' blocking would let one row change the bits of another's embedding.
+Rows are never batched. In a batch, padding and the order of summation would let one row change another's embedding.
 """
 
 import json
@@ -123,6 +123,7 @@ def _build_model(files: Mapping[str, bytes]) -> Any:
 
 
 def _build_tokenizer(data: bytes, tokens: int) -> Tokenizer:
+    """Build a deterministic tokenizer, without BPE dropout or padding, that cuts each text after `tokens` tokens."""
     settings = json.loads(data)
     if "dropout" in settings["model"]:
         settings["model"]["dropout"] = None

@@ -13,7 +13,7 @@ from fedbucket.protocol.stores.urls import in_bucket
 
 @dataclass(frozen=True)
 class BucketPath:
-    """An object or a prefix in a bucket, with the part of `Path` that reading an encoder needs. Nothing is cached."""
+    """An object or a prefix in a bucket, with the methods of `Path` that are needed to read an encoder."""
 
     bucket: str
     name: str

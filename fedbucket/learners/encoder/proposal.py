@@ -38,7 +38,7 @@ from fedbucket.wording import join_first_few
 DEFAULT_ENCODERS = {"image": "facebook/dinov2-small", "text": "sentence-transformers/all-MiniLM-L6-v2"}
 _MIN_CLASS_PERSONS = 5  # the two largest classes are accepted with this few persons each
 _LISTED_CLASSES = 20  # the most classes that a description names
-_SAMPLED_IMAGES = 25  # images of each site, whose size chooses the resolution
+_SAMPLED_IMAGES = 25  # about this many images per site are measured to choose the resolution
 
 
 @dataclass(frozen=True)
@@ -161,6 +161,8 @@ def _find_text_doubts(sites: Sites, target: str, encoder: Encoder) -> dict[str, 
 
 
 def _find_image_column(sites: Sites) -> str:
+    """Return the only column in which most values are names of image files; raises TaskError otherwise."""
+
     def holds_paths(name: str) -> bool:
         cells = []
         for counts in sites.values(name):
@@ -177,11 +179,11 @@ def _find_image_column(sites: Sites) -> str:
 
 
 def _choose_classes(sites: Sites, target: str, counts: ValueCounts) -> list[str]:
-    """Return the classes that enough persons share to be published."""
+    """Return the classes that occur in enough persons for their names to appear in the shared schema."""
     largest = {text for text, _ in counts.words.most_common(2) if counts.holders(text) >= _MIN_CLASS_PERSONS}
     levels = sorted({*counts.common(), *largest} - {""})
     covers_most_rows = 2 * sum(counts.words[level] for level in levels) >= counts.words.total()
-    # A few small classes are accepted. The warning about noise then explains that there are too few rows.
+    # With few classes, accept the target even if most rows are in rare ones. The noise warning then asks for more rows.
     has_few_classes = len(counts.words) <= _LISTED_CLASSES
     are_usable = 2 <= len(levels) <= MAX_CLASSES and (covers_most_rows or has_few_classes)
     if not are_usable or are_measurements(counts.words):
@@ -212,6 +214,7 @@ def _measure_images(sites: Sites, column: str) -> int:
 
 
 def _propose_criteria_columns(sites: Sites, target: str, person: str | None, include: Sequence[str]) -> dict[str, Any]:
+    """Return the schema of the columns that the inclusion criteria read, other than the target."""
     input_names = tuple(name for name in sites.names if name != target)
     if not any(criterion.startswith(input_names) for criterion in include):
         return {}

@@ -16,7 +16,8 @@ MULTILINGUAL_ENCODER = "sentence-transformers/paraphrase-multilingual-MiniLM-L12
 _HAN = "Chinese or Japanese"  # its characters are words, and are counted singly
 _SCRIPTS = {"CJK": _HAN, "HIRAGANA": "Japanese", "KATAKANA": "Japanese", "HANGUL": "Korean"}
 _SHORTEST_WORD = 2  # letters
-# English BERT has a few words of other scripts, and 244 Han characters.
+# A script is known if the vocabulary has this many of its words or Han characters. The limits exclude English BERT,
+# which has a few words of other scripts, and 244 Han characters.
 _ENOUGH_WORDS = 100
 _ENOUGH_CHARACTERS = 1500
 _ENOUGH_SHARE = 0.05  # in a small vocabulary, this share of all words is enough too

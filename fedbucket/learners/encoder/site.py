@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 
 
 class _EmbeddedSums(TableSums):
-    """Reads rows whose input is still a text or a path, and has them embedded."""
+    """A `TableSums` that takes its rows from `embed`, which has replaced each text or path by its embedding."""
 
     def __init__(self, access: SiteAccess, find_source: Callable[[], str], embed: Callable[[], Split]) -> None:
         super().__init__(access.client, access.folder, access.cache, access.state, access.holdout_key, find_source)
@@ -103,7 +103,7 @@ class EncoderSite(SumSite):
         except (TaskError, StoreError) as error:
             folder = self._folder or Path(self._encoder.name)
             if isinstance(folder, Path) and folder.is_dir():
-                raise  # the copy is here, and is wrong
+                raise  # the folder exists, so its files are wrong rather than just absent from this machine
             return [f"the rounds cannot run on this machine: {error}"]
         return []
 

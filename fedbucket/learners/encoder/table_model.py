@@ -39,7 +39,7 @@ class EncoderTableModel(TableModel):
     A row whose image or text cannot be embedded has NaN as its probabilities, and "" as its class.
 
     Attributes:
-        encoder_folder: a copy of the encoder. With None, the encoder comes from where the settings name it.
+        encoder_folder: a copy of the encoder. With None, the Hub model or folder in the study's settings is used.
         image_folder: the folder that image paths are relative to.
     """
 
@@ -62,6 +62,7 @@ class EncoderTableModel(TableModel):
         is_image_folder = first_shard.is_dir()  # the shards of a table are files
         if not is_image_folder:
             return model, path, keep
+        # An image folder is read as a table whose column of paths is called IMAGE. Map it to the model's input.
         declared = declaration_of(path)
         renamed = {column: declared.column(column).model_copy(update={"name": IMAGE})}
         source = Source.of(path, declared.model_copy(update={"columns": renamed}))
@@ -70,7 +71,7 @@ class EncoderTableModel(TableModel):
     def score_block(self, block: Block, check: InputCheck) -> Floats:
         encoder = encoder_of(self.table)
         cells = read_contents(block[encoder.column])
-        embedder = Embedder(encoder, self.encoder_folder, EmbeddingCache(), "predict")
+        embedder = Embedder(encoder, self.encoder_folder, EmbeddingCache(), label="predict")
         embeddings = embedder.embed(cells.tolist(), self.image_folder)
         outputs = self.predictor.outputs({encoder.column: embeddings})
 
