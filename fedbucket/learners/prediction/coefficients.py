@@ -77,7 +77,7 @@ class Estimates(Document):
         rows, cases: the rows used, and their events, positive cases or total count. With privacy both are noised.
         log_likelihood, deviance, aic, dispersion: the goodness of an exact fit (see `Goodness`).
         spreads: how far each numeric input typically lies from its centre.
-        curve_rows: the rows of each curve's group.
+        curve_rows: the number of rows in each survival curve's group.
         by_site: with `table.per_site`, each site's own estimates.
     """
 

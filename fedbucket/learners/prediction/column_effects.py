@@ -13,8 +13,9 @@ class Effect(Document):
     Attributes:
         importance: the standard deviation of the effect over the training rows.
         at: the levels of a category, or the points of a curve that is linear between them (dates in ordinal days).
-        values: for each of `at`, the effect on each score: the log-odds of the second of two classes, each class's
-            logit, the target or, under the log link, its logarithm.
+        values: `values[i][k]` is the effect of `at[i]` on score k. With two classes, the only score is the log-odds of
+            the second class. With more, each class has its logit. For a numeric target, the score is the target, or
+            its logarithm under the log link.
         otherwise: the effect of a missing number, or of an unlisted category. It is None if the schema replaces missing
             numbers by a fixed value, or if the fit found no unlisted categories.
     """

@@ -40,7 +40,7 @@ def frame_blocks(table: Table, frame: Any) -> Iterator[Block]:
         if table.version == 1:
             yield block
         else:
-            raw = RawBlock({name: RawColumn(cells) for name, cells in block.items()}, "")
+            raw = RawBlock({name: RawColumn(cells) for name, cells in block.items()}, separator="")
             yield parse_raw(table.columns, raw, FileFormat())
 
 
@@ -95,7 +95,10 @@ def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
 
 
 def _name_columns(table: Table, labels: list[Any]) -> list[str]:
-    """Return each column's name as the model spells it. A column with exactly that name takes precedence."""
+    """Return the frame's column names, respelled as the model's inputs where both agree after `tidy_names`.
+
+    A column is not respelled if another column already has the input's exact name.
+    """
     names = [str(label).strip() for label in labels]
     absent = sorted(set(table.inputs) - set(names))
     spellings = dict(zip(tidy_names(absent), absent, strict=True))

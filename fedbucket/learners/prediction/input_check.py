@@ -50,7 +50,7 @@ class InputCheck:
         for name, column in self._table.features.items():
             cells = block[name]
             if isinstance(column, Category):
-                unused = np.flatnonzero(parsed[name] == len(column.levels))
+                unused = np.flatnonzero(parsed[name] == len(column.levels))  # the index of "none of the levels"
             else:
                 unused = np.flatnonzero(np.isnan(parsed[name]))
                 is_later = self._find_later_dates(name, parsed[name])
@@ -59,7 +59,8 @@ class InputCheck:
 
             # A cell that the model cannot use is either missing, or has an unknown text.
             if isinstance(cells, ParsedCells):
-                unknown = list(cells.raw.take(unused[~cells.missing[unused]]).texts())
+                unknown_rows = unused[~cells.missing[unused]]
+                unknown = list(cells.raw.take(unknown_rows).texts())
             else:
                 texts = (cells[row] for row in unused.tolist())
                 if isinstance(column, Category):
@@ -96,8 +97,8 @@ class InputCheck:
         """Raise TaskError if most values of a numeric or date column are out of range or unreadable.
 
         Args:
-            source: what the rows are called in the message.
-            override: how the user can score them anyway.
+            source: the name of the data in the message.
+            override: the flag or argument with which the user can score the data anyway.
             remedy: how the user can correct the column.
         """
         if self.rows < MIN_ROWS:

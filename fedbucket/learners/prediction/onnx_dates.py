@@ -122,8 +122,9 @@ def _build_regex(piece: str, is_padded: bool) -> str:
 
 
 def _read_field(graph: Graph, text: str, field: str) -> dict[str, str]:
+    """Return the number that each directive of a field reads, such as the year for "%Y". Month names give "%m"."""
     if field in _MONTHS:
-        return {"%m": graph.look_up(text, _MONTHS[field], 1)}
+        return {"%m": graph.look_up(text, _MONTHS[field], default=1)}
     digits = graph.op("Cast", text, to=TensorProto.INT64)
     numbers = {}
     for directive in reversed(re.findall("%.", field)):

@@ -120,7 +120,8 @@ def _parse_column(
 ) -> str:
     """Return a column in the form of `Parsed`: level indices, numbers or ordinal days."""
     if isinstance(column, Category):
-        return graph.look_up(graph.strip(name), _list_spellings(name, column, version, declared), len(column.levels))
+        spellings = _list_spellings(name, column, version, declared)
+        return graph.look_up(graph.strip(name), spellings, default=len(column.levels))
     in_file = declared.column(name)
     codes = _list_missing_codes(declared, name)
     if isinstance(column, Numeric):
@@ -136,7 +137,7 @@ def _parse_column(
             "and times, with a separator beside any month name. Use `fedbucket predict` or `fedbucket.load`"
         )
     days = parse_dates(graph, name, date_format)
-    if version > 1 and date_format:
+    if version > 1 and date_format:  # from schema version 2, ISO dates are accepted besides the declared format
         iso = parse_iso_dates(graph, name)
         days = graph.op("Where", graph.op("IsNaN", iso), days, iso)
     return _replace_missing_codes(graph, days, [parse_day(code, date_format) for code in codes])

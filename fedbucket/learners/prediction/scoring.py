@@ -52,7 +52,7 @@ def write_predictions(model: TableModel, path: str | Path, keep: Sequence[str], 
         columns = [escape_formulas(cells) for cells in copied.values()]
         if model.classes:
             columns.append(escape_formulas(model.decide(outputs)))
-        if model.table.encoder:
+        if model.table.encoder:  # a row that could not be embedded gets empty cells instead of "nan"
             figures = np.where(np.isnan(outputs), "", outputs.astype(object))
         else:
             figures = outputs

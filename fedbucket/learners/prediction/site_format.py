@@ -11,6 +11,7 @@ from fedbucket.tables.formats.sources import Source
 
 def find_client_file(model: str, client: Path | None) -> Path | None:
     """Return the client.toml that `--client` names, or else `model` if that is the path of a client.toml."""
+    # Of the settings files, only a client's has an `id`.
     is_client = client is None and model.endswith(".toml") and "id" in read_toml(Path(model))
     return Path(model) if is_client else client
 
@@ -43,7 +44,7 @@ def complete_declaration(source: Source, table: Table) -> tuple[Source, str | No
     Returns the source with the completed declaration, and a note for the user. The note is None if nothing was added.
 
     Raises:
-        FedbucketError: an input can be read in two ways.
+        FedbucketError: an input's format is ambiguous, as with the date 01/02/2020.
     """
     if table.version == 1:
         return source, None

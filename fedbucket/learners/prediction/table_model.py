@@ -158,7 +158,7 @@ class TableModel:
         raise TaskError(f'a horizon needs table.model = "survival", got "{self.table.model}"')
 
     def with_baseline(self, horizon: float, rows: Columns | None) -> "TableModel":
-        """Return the model that predicts risks up to `horizon`, given a site's parsed rows for the baseline hazard."""
+        """Like `at_horizon`, but the baseline hazard comes from a site's rows that are already parsed."""
         return self.at_horizon(horizon)
 
     @property
@@ -201,14 +201,14 @@ class TableModel:
         raise TaskError(f'an encoder needs table.model = "encoder", got "{self.table.model}"')
 
     def prepare_scoring(self, path: str | Path, keep: Sequence[str]) -> tuple["TableModel", str | Path, Sequence[str]]:
-        """Return the model that scores a file, the file with its declaration, and the columns to copy from it."""
+        """Return the model, the source and the columns to copy, for scoring `path`. A subclass may adapt all three."""
         return self, path, keep
 
     def add_onnx_scores(self, graph: "Graph", parsed: dict[str, str]) -> str:
         """Add the nodes for logits, shape (n, classes), or values, shape (n, 1), and return their output's name.
 
         Args:
-            parsed: the graph's value of each input column, in the form of `Parsed`.
+            parsed: the name of each input column's tensor in the graph. The tensors hold values as `Parsed` does.
         """
         raise TaskError(f'a "{self.table.model}" model has no ONNX form: use `fedbucket predict` or `fedbucket.load`')
 
@@ -284,12 +284,13 @@ class TableModel:
         check = InputCheck(self.table, self.ranges)
         outputs = [self.score_block(block, check) for block in frame_blocks(self.table, frame)]
         if not allow_out_of_range:
-            check.refuse_mismatch("the data frame", "allow_out_of_range=True")
+            check.refuse_mismatch(source="the data frame", override="allow_out_of_range=True")
         notes = [*check.list_notes(), *list_site_warnings(self, "at_site")]
         notes += [reword_commands(str(notice)) for notice in self.notices if notice.code in self._warned_codes]
         if notes:
             warnings.warn("\n".join(notes), stacklevel=3)
-        return np.concatenate([np.empty((0, len(self.classes) or 1)), *outputs])
+        no_rows = np.empty((0, len(self.classes) or 1))  # gives the result its shape if the frame is empty
+        return np.concatenate([no_rows, *outputs])
 
 
 def reword_commands(text: str) -> str:
