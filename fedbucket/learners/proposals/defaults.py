@@ -14,14 +14,14 @@ MIN_MASKED_CLIENTS = 3  # with only two clients, each could subtract its own upd
 ADDITIONS: Mapping[str, Any] = {"pairs": "auto", "site_effects": True}
 """The settings of `[table]` that only the default model reads, with their values in a new study."""
 TARGET_SETTINGS = ("link", "exposure_column", "never_negative", "solver")
-"""The settings of `[table]` that belong to a prediction of its target. No other study inherits them."""
+"""The settings of `[table]` that describe one target. They are dropped when the target or the model changes."""
 
 
 def choose_epsilon(model: str, source_model: str | None = None, inherited: float | None = None) -> float:
     """Return the default ε of a study.
 
-    A model that is derived from another model inherits its ε. A count takes the smaller of the inherited ε and its own
-    default. Other reports, and studies derived from a report, take their own default.
+    A model that is derived from another model inherits its ε. A "counts" study takes the smaller of the inherited ε and
+    its own default. Other reports (studies that fit no model), and studies derived from one, take their own default.
 
     Args:
         source_model, inherited: the `table.model` and the ε of the draft or the earlier study.

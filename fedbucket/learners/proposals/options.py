@@ -17,7 +17,7 @@ class Option:
         is_repeatable: whether it may be given several times. The field then gets a tuple.
         default: the default value. An option with this value is treated as omitted.
         at_least, above, below: the bounds of a float.
-        selects: the value of `table.model` that this option implies. That value is not a choice of `--model`.
+        selects: the value of `table.model` that this option implies. `--model` then does not offer that value.
         names_study: whether the option's value names an earlier study of the consortium, from which the new study is
             derived.
     """

@@ -43,7 +43,7 @@ class PredictionRequest(ModelRequest):
         link: "log" or "identity". With None, the link is chosen from the target's values, or taken from the schema.
         exposure_column: the column to which predictions are proportional. It implies the log link.
         inputs: the only columns to take from files; None for all suitable ones.
-        categories: inputs in files whose values are codes, even if they are digits or very many.
+        categories: inputs to read as categories, even if their values are numbers or have very many distinct values.
     """
 
     title: ClassVar[str] = "Prediction"
@@ -233,7 +233,10 @@ def _keep_exposure(proposal: SchemaProposal, content: dict[str, Any], sites: Sit
 
 
 def _limit_codes(proposal: SchemaProposal) -> SchemaProposal:
-    """Drop the rarest codes until the table is narrow enough for its model. The kept codes are sorted by name."""
+    """Drop the rarest codes until the table is narrow enough for its model. The kept codes are sorted by name.
+
+    A table is too wide if its columns and levels would give the model more parameters than its kind accepts.
+    """
     if not proposal.codes or not _is_too_wide(proposal.table):
         return proposal
 

@@ -18,7 +18,7 @@ from fedbucket.wording import series
 
 
 def explain_target(proposal: SchemaProposal, scope: Scope) -> Iterator[Notice]:
-    """Yield a note on each choice that the target's values have decided."""
+    """Yield a note on each choice that was guessed from the target's values, with the flag that overrides it."""
     target = proposal.table.target
     classes = proposal.table.classes
     if proposal.is_count:
@@ -47,7 +47,7 @@ def warn_of_negative_amounts(target: str) -> Notice:
 def warn_of_outliers(table: Table, sites: Sites, scope: Scope) -> Iterator[Notice]:
     """Warn if a few outliers dominate the target's total.
 
-    This checks the raw files, because a private result cannot reveal so few rows.
+    This reads the raw files, because the privacy noise would hide so few rows in the study's own evaluation.
     """
     if scope.is_private and table.has_log_link and has_dominant_outliers(count_numbers(sites, table.target)):
         yield Notice(

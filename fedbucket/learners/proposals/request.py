@@ -1,6 +1,6 @@
 """The interface by which a kind of model proposes a study, from data files or from an agreed schema.
 
-A request that cannot be met raises `RequestError`, which names the request's fields and no flag.
+A request that cannot be met raises `RequestError`. The error names the request's fields, not command-line flags.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -33,7 +33,7 @@ class Scope:
         noun: what results call one row, such as "patient" or "child/children".
         event_level: which of the target's two levels is the event. `matched_with` takes it from `target`.
         columns: the only inputs to take from files, for a kind whose request does not list them; None for all.
-        task: "classification" or "regression", instead of what the values of a target in files suggest.
+        task: "classification" or "regression". None guesses the task from the target's values in the files.
     """
 
     target: str | None = None
@@ -123,7 +123,7 @@ class ModelRequest:
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:
         """Derive this study's `[table]` from another study's schema, without reading data; raises RequestError.
 
-        `schema` already has the scope's criteria. Site effects and the like follow in `complete_draft`.
+        `schema` already has the scope's criteria. `complete_draft` later adds defaults such as site effects.
         """
         raise RequestError("model", "this kind of study is proposed from data files, not from a schema")
 
@@ -132,7 +132,7 @@ class ModelRequest:
         return table
 
     def count_rounds(self, table: Table, is_private: bool) -> int:
-        """Return the setting `rounds`."""
+        """Return the number of rounds for the new study's setting `rounds`."""
         return table.entry.fixed_rounds(table) or kind_named(table.model).default_rounds
 
     @property

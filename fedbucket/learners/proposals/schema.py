@@ -11,6 +11,7 @@ from fedbucket.tables.formats.normalising import level_key, match_name
 from fedbucket.tables.schema.levels import put_last
 
 _SOURCE = "the proposed [table]"
+# These top-level settings of [table] are set by a field of the same name, in the request or its scope.
 _SCOPE_FIELDS = ("model", "target", "person", "noun", "pairs", "link", "exposure_column")
 
 
@@ -110,7 +111,10 @@ def retarget(schema: Table, model: str, target: str, kept: set[str]) -> dict[str
 
 
 def _remove_missing_levels(columns: Mapping[str, Any]) -> None:
-    """Remove the last level "" that an exact baseline table adds. It may have no rows, and so cannot be a term."""
+    """Remove the last level "", which a baseline table without noise adds for missing values.
+
+    That level may have no rows, and a regression could then not estimate its coefficient.
+    """
     for column in columns.values():
         if len(column.get("levels", ())) > 1 and not column["levels"][-1]:
             column["levels"].pop()
