@@ -117,7 +117,7 @@ class LinePlot:
 
 @dataclass(frozen=True)
 class DotPlot:
-    """One labelled row per item, with a mark for each of `series`; None where it has no value."""
+    """A plot with labelled rows. Each row has one mark for each of `series`, or None where a series has no value."""
 
     title: str
     axis: Axis

@@ -133,7 +133,7 @@ def widen_auc(auc: Estimate, events: float, others: float) -> Estimate:
 
 
 def _find_count_limits(events: float, noise_sd: float, rows: float) -> tuple[float, float]:
-    """Return the limits of the expected count: Poisson's, or those of a score test that includes the noise."""
+    """Return the limits of a count's true mean: Poisson's, or those of a score test that includes the noise."""
     if not noise_sd and events < FEW_EVENTS:
         return find_poisson_limits(events)
     dispersion = _find_dispersion(events, rows)

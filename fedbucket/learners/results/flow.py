@@ -34,9 +34,9 @@ CHANGED_ROWS = Notice(
     "The counts and the estimates may describe different rows, and the change alone can make a fit fail.",
     "Repeat the study, and refresh tables only between studies.",
 )
-# The standard deviations of noise that a count must exceed…
-_SIGNIFICANT_SDS = 4.0  # …to be included in the share of rows that were left out,
-_MALFORMED_SDS = 5  # …or to be shown as malformed lines.
+# A count enters the share of left-out rows only if it exceeds this many standard deviations of its noise.
+_SIGNIFICANT_SDS = 4.0
+_MALFORMED_SDS = 5  # malformed lines are shown only if their count exceeds this many standard deviations
 _MAX_COLUMNS = 5  # the most columns that a reason names
 _MARGINS_NOTE = (
     f"± is the 95{SPACE}% margin of the privacy noise. Every study draws new noise, so counts differ between studies."
@@ -59,7 +59,7 @@ class Stage:
 
 @dataclass(frozen=True)
 class Flow:
-    """The diagram, from the top.
+    """The flow diagram, with its stages in order from top to bottom.
 
     Attributes:
         used: how many rows or persons the result is from; None if the study does not count them.
@@ -197,7 +197,7 @@ def build_flow(
     """Return the diagram of a table study.
 
     Args:
-        counts: by fate, as in `row_flow` of a summary; None if the study does not count them.
+        counts: the number of rows of each fate, as in a summary's `row_flow`; None if the study does not count rows.
         last_stage: what happened to the used rows, such as "Analysed".
         columns: the columns behind each reason, as in `row_flow`. None derives them from the settings.
     """
@@ -207,7 +207,7 @@ def build_flow(
     nouns = names.nouns
     if counts is None:
         declared = sum(entry.examples for entry in settings.client)
-        return Flow(nouns, (Stage("Declared by the sites", f"{declared:,}"),), tuple(notes), None)
+        return Flow(nouns, (Stage("Declared by the sites", f"{declared:,}"),), tuple(notes), used=None)
     counts = {fate: count for fate, count in counts.items() if can_occur(settings, fate, count)}
     lacks_held_out = settings.table.holds_out_rows and "held_out" not in counts
 
@@ -217,7 +217,7 @@ def build_flow(
             if fate in counts:
                 labels = [names.label(name) for name in columns_by_fate.get(fate, ())]
                 leaving.append((name_reason(reason, labels), format_count(counts[fate], with_margin=True)))
-        if lacks_held_out:
+        if lacks_held_out:  # a total without the held-out rows would be too low
             total = ""
         else:
             total = format_count(add_counts(remaining), with_margin=True)

@@ -11,7 +11,7 @@ _PERSON_NOUNS = {
     *("man", "member", "mother", "participant", "patient", "person", "resident", "respondent", "student", "subject"),
     "woman",
 }
-_MAX_INPUTS = 20  # a sentence names at most this many
+_MAX_INPUTS = 20  # a sentence names at most this many inputs
 _IRREGULAR_PLURALS = {"child": "children", "man": "men", "woman": "women"}
 
 
@@ -40,7 +40,11 @@ class Names:
 
     @property
     def _noun_forms(self) -> tuple[str, str]:
-        """The singular and plural of the study's noun. A noun that would confuse rows with persons is replaced."""
+        """The singular and plural of the study's noun, or of a neutral noun if the study's would mislead.
+
+        A study that protects persons counts persons, so "visit" becomes "person". Any other study counts rows, so
+        "patient" becomes "row" if a person can have several rows.
+        """
         table = self.settings.table
         if table is None:
             return "example", "examples"

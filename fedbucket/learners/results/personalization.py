@@ -34,7 +34,7 @@ def tabulate_personalization(scores: Mapping[str, Scores]) -> Table:
         values = (metric(name, scores[model].metrics[name]) for model in models)
         rows.append(Row(label(name), (*values, format_gain(name, gain[name]))))
     head = ("Measure", *(capitalize_first(model_label(model)) for model in models), f"Gain over federated ({CI})")
-    return Table("personalization", f"On {scores['federated'].rows:,} held-out rows", head, tuple(rows), ())
+    return Table("personalization", f"On {scores['federated'].rows:,} held-out rows", head, tuple(rows))
 
 
 def _phrase_comparison(gain: Gain) -> str:

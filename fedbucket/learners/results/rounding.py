@@ -174,7 +174,7 @@ def round_count(count: Estimate) -> float:
 
 
 def format_by_margin(estimate: Estimate) -> str:
-    """Format a mean or a quartile, with two or more significant digits and a rounding error up to margin / 4.
+    """Format a mean or a quartile with at least two significant digits. Rounding moves it by at most margin / 4.
 
     Example:
         format_by_margin(estimate_from_bounds(54.3, 42.0, 60.0)) == "54"

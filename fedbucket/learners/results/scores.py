@@ -50,9 +50,9 @@ class ClientEvaluation(Document):
 
     Attributes:
         round: the number of the global model.
-        alone: the scores of the local-only model, trained to convergence without noise; None unless rows are
-            `held_out`.
-        constant: None for a NumPy task, whose targets only its own code sees, and unless rows are `held_out`.
+        alone: the scores of the local-only model, trained to convergence without noise; None if `held_out` is false.
+        constant: the scores of the constant baseline. None if `held_out` is false, and for a NumPy task, whose targets
+            only the task's own code sees.
         held_out: false for a model that was fitted on all rows, whose scores on them are optimistic.
         alone_boosting: for a table, the scores of the client's local-only boosted trees.
         best_alone: for a table, the scores of those trees or of the local-only additive model, whichever
@@ -99,9 +99,9 @@ def gains(model: Scores, over: Scores) -> dict[str, Gain]:
 def _gain(model: Scores, over: Scores, metric: str) -> Gain:
     """Return the gain, with a grouped jackknife interval (Miller, 1974) from Student's t.
 
-    The difference is paired, so errors that both models make cancel. If the models agree on a few rows, the variance is
-    0, although that does not prove them equal. For accuracy, the variance is therefore increased by 1/(n + 2)², as if
-    they had disagreed on one more row (Agresti and Min, 2005). Any other metric gets no interval in that case.
+    The difference is paired, so errors that both models make cancel. On a small set, the models may agree on every row.
+    The variance is then 0, although that does not prove them equal. For accuracy, 1/(n + 2)² is therefore always added,
+    as if they had disagreed on one more row (Agresti and Min, 2005). Any other metric gets no interval in that case.
     """
     sign = -1 if is_error(metric) else 1
     gain = sign * (model.metrics[metric] - over.metrics[metric])

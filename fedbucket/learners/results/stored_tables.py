@@ -48,6 +48,7 @@ class DataTable(NamedTuple):
         return DataFrame(rows, columns=list(self.columns))
 
     def _repr_html_(self) -> str:
+        # These classes keep a notebook from typesetting the text between two dollar signs as mathematics.
         return f'<div class="tex2jax_ignore mathjax_ignore">{self.frame().to_html(index=False, max_rows=60)}</div>'
 
 

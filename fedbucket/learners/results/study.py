@@ -60,7 +60,7 @@ class StudyResult:
     main_figures: DataTable | None = None
 
     def as_released(self) -> "StudyResult":
-        """Return the result for publication: `released_answer` becomes the answer, and the exact answer context."""
+        """Return the result to publish. `released_answer` becomes the answer, and the exact one moves to `context`."""
         if self.released_answer is None:
             return self
         context = (str(self.answer), *self.context)
