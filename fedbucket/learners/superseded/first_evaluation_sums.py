@@ -1,8 +1,8 @@
 """The evaluation rounds of `table.method = 1`, kept so that older studies can resume and be verified.
 
 Classification: for each output, a histogram of the predicted probability among the rows of its class and among the
-others. The first round has fixed bins, and the second has bins where the rows are. Regression: the first round finds a
-threshold that covers nearly all errors, and the second adds up errors that are clipped to it.
+others. The first round has fixed bins, and the second places its bins by the first round's counts. Regression: the
+first round finds a threshold that covers nearly all errors, and the second adds up errors that are clipped to it.
 """
 
 import math
@@ -29,7 +29,9 @@ MOMENTS = 4  # a regression sums rows, deviations from the centre, their squares
 
 _EDGE_COUNT = 31
 _MIN_BINS = 4
-_LOGITS = np.linspace(-10, 10, 21)
+_OCCUPIED_RISK_SDS = 2.5  # a bin of risks counts as empty unless its count exceeds this many noise deviations
+_OCCUPIED_ERROR_SDS = 3.5  # the same limit for a bin of errors
+_LOGITS = np.linspace(-10, 10, 21)  # the first round's edges, as logits of the predicted probability
 _ERROR_EDGES = 2.0 ** (np.arange(_EDGE_COUNT) / 2 - 4)  # the edges for errors, in standard deviations of the target
 
 
@@ -43,7 +45,7 @@ class FirstEvaluationSums:
         self.size = math.prod(self._shape)
 
     def initial_state(self) -> State:
-        """Return the tensors before the first round. `counted_at` and `counts` hold the newest result."""
+        """Return the tensors before the first round. `counts` is the newest result, and `counted_at` has its edges."""
         edges = pad(_expit(_LOGITS), _EDGE_COUNT) if self._table.classes else _ERROR_EDGES
         return {
             "evaluation.edges": edges,
@@ -88,11 +90,15 @@ class FirstEvaluationSums:
             "evaluation.noise_sd": np.array([scale * total.noise_sd]),
             "evaluation.completed": np.ones(1),
         }
-        if index:
+        if index:  # no round follows the second
             return updates
         return updates | {"evaluation.edges": _next_edges(counts, scale * total.noise_sd)}
 
     def _histograms(self, probabilities: Floats, classes: np.ndarray, edges: Floats, weights: Floats) -> Floats:
+        """Return two histograms of each output's probability: among the other rows, and among the rows of its class.
+
+        With two classes, only the second is scored. The result is scaled so that one row contributes a norm of 1.
+        """
         parts = []
         for scored_class in range(probabilities.shape[1] - self._outputs, probabilities.shape[1]):
             bins = np.searchsorted(edges, probabilities[:, scored_class], "right")
@@ -113,7 +119,7 @@ def _next_edges(counts: Floats, noise_sd: float) -> Floats:
     limits = np.concatenate([[_LOGITS[0] - 1], _LOGITS, [_LOGITS[-1] + 1]])
     rows = counts.sum(axis=(0, 1))
     noise = noise_sd * math.sqrt(2 * len(counts))
-    is_occupied = (rows > 2.5 * noise) | (rows == rows.max())
+    is_occupied = (rows > _OCCUPIED_RISK_SDS * noise) | (rows == rows.max())
     rows = np.where(is_occupied, np.abs(rows), 0.0) + 1e-9
     # The positives are taken as the model predicts them, because the counted positives are too noisy.
     positives = rows * _expit((limits[1:] + limits[:-1]) / 2)
@@ -128,8 +134,11 @@ def _next_edges(counts: Floats, noise_sd: float) -> Floats:
 
 
 def _find_threshold(counts: Floats, noise_sd: float) -> float:
-    """Return the upper edge of the last bin that clearly holds rows. The noise in r² grows with its square."""
-    occupied = np.flatnonzero(counts > 3.5 * noise_sd + 1e-3)
+    """Return the upper edge of the last bin whose count clearly exceeds the noise, or 2 if there is no such bin.
+
+    The threshold should be no larger than necessary, because the noise in r² grows with the threshold's square.
+    """
+    occupied = np.flatnonzero(counts > _OCCUPIED_ERROR_SDS * noise_sd + 1e-3)
     if len(occupied):
         return float(_ERROR_EDGES[min(occupied[-1], _EDGE_COUNT - 1)])
     return 2.0
@@ -140,7 +149,7 @@ def _expit(logits: Floats) -> Floats:
 
 
 def read_first_evaluation(table: Table, state: State) -> Evaluation:
-    """Return the evaluation of sums that measured neither the positions within bins nor the clipped rows."""
+    """Return the evaluation of method 1. Unlike later methods, it records no positions within bins or clipped rows."""
     stored = EvaluationState(state)
     if table.classes:
         edges, counts = used_bins(stored.counted_edges, stored.counts)

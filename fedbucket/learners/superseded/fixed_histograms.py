@@ -39,8 +39,8 @@ class Bins:
 
     Attributes:
         start: the index of the column's first bin in the vector of all counts.
-        edges: the edges for numbers or days, whose last bin holds missing values; empty for a category.
-        size: how many bins there are.
+        edges: the edges of a numeric or date column's bins; empty for a category.
+        size: the number of bins. The last bin holds missing numbers or dates, or unlisted categories.
     """
 
     start: int
@@ -87,6 +87,7 @@ def _edges(column: Numeric | Date, learned: bool) -> Floats:
             return _DAY_EDGES
         return _NUMBER_EDGES
     low, high = range_ends(column)
+    # The last edge lies just above `high`, so that `high` itself counts as inside the range.
     return np.append(np.linspace(low, high, _BINS + 1)[:-1], np.nextafter(high, math.inf))
 
 

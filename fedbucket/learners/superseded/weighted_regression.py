@@ -2,9 +2,10 @@
 
     (ranges × 3 →) gram → fit × rounds (→ curves)
 
-The first half of the fitting rounds approaches the solution by damped Newton steps. The second half spends most of the
-budget: it measures the information once, and averages the points that Newton's method aims at. The covariance of that
-average is the sandwich of the weighted score plus the known noise. All of it is post-processing of the released sums.
+The *early* half of the fitting rounds approaches the solution by damped Newton steps. The *late* half spends most of
+the budget: it measures the information once, and averages the end points of full Newton steps. The covariance of that
+average is a sandwich, bread · meat · bread, where the bread is the inverse information, and the meat is the variance of
+the weighted score plus the known noise. All of this is post-processing of the released sums.
 """
 
 from functools import cached_property
@@ -41,14 +42,17 @@ _INFORMATION_SHARE = 0.17
 _SCORES_SHARE = 0.57
 _MEAT_SHARE = 0.05
 _DISPERSION_SHARE = 0.02  # out of the scores' share, for the Gaussian family
-_LARGEST_TRACE = 1.1  # bounds a usual row's information. The cap is the geometric mean of this and the expected trace
-_RIDGE = 3.0  # per standard deviation of the study's noise: the shrinkage of a fit that has no intervals
-_PIECE_RIDGE = 1.0  # the same penalty for the intervals' deviations from their common hazard
+# The trace of a usual row's information is below this. The cap on the trace is the geometric mean of this bound (halved
+# for the binomial family) and the expected trace.
+_LARGEST_TRACE = 1.1
+_RIDGE = 3.0  # a fit without confidence intervals is shrunk by a ridge of this many standard deviations of the noise
+_PIECE_RIDGE = 1.0  # a similar ridge shrinks the hazards of the time intervals towards their common value
 _MIN_GAIN = 0.15  # an early step keeps at least this share of its length
 _LONGEST_STEP = 1.5  # root mean square of an early step's change to the linear predictors
 # The *blur* is the root mean square noise in the linear predictors. With a larger blur, the log link is too far from
 # linear, and the intervals are withheld.
-_LARGEST_BLUR = {"poisson": 0.15, None: 0.15}
+_LARGEST_BLUR = {"poisson": 0.15, None: 0.15}  # by family; a survival model has the family None
+_TOTALS = 3  # the Gram round also sums the rows, the responses and the exposures
 
 
 class PrivateLearner(SumLearner):
@@ -74,11 +78,12 @@ class PrivateLearner(SumLearner):
             curves = []
         rest = 1 - sum(planned.share for planned in (*ranges, *curves))
         fits = [SumRound(FIT, sum(parts.sizes(self._sums.parameters)), rest * sum(parts)) for parts in self._budgets]
-        return (*ranges, SumRound("gram", packed_size(self._terms) + 3, rest * _GRAM_SHARE), *fits, *curves)
+        gram = SumRound("gram", packed_size(self._terms) + _TOTALS, rest * _GRAM_SHARE)
+        return (*ranges, gram, *fits, *curves)
 
     @cached_property
     def _budgets(self) -> list[RoundShares]:
-        """Each fitting round's parts, as shares of the budget that ranges and curves leave."""
+        """The budget of each part of each fitting round, as a share of what remains after the ranges and the curves."""
         information_rounds = range(0, self._early_rounds, 2)
         budgets = []
         for index in range(self._early_rounds):
@@ -103,7 +108,7 @@ class PrivateLearner(SumLearner):
             "fit.cap": np.ones(1),
             "fit.information": np.eye(size) * self.study.rows / self._terms,
             "fit.verdict": np.array([float(FitStatus.INCOMPLETE)]),
-            "fit.late": np.array([0.0, 0.0, 1.0]),
+            "fit.late": np.array([0.0, 0.0, 1.0]),  # the rounds, noise variance and coverage: see `WeightedState`
         }
         tensors = model_tensors(self._design, is_noised=True) | self._sums.target_state() | fit_tensors
         return tensors | dict(self._ranges.initial_state())
@@ -129,7 +134,7 @@ class PrivateLearner(SumLearner):
             case "curves":
                 return LifeTable(self._table).step(total)
         fitted = self._fit(round_, state, total)
-        return {**fitted, **self._publish(fitted), "model.fitted_rounds": state["model.fitted_rounds"] + 1}
+        return {**fitted, **self._derive_model(fitted), "model.fitted_rounds": state["model.fitted_rounds"] + 1}
 
     def _shares_of_round(self, round_: int) -> RoundShares:
         budget = self._budgets[round_ - self._first_fit]
@@ -143,13 +148,14 @@ class PrivateLearner(SumLearner):
             least, low, median, high, most = distribution.quantiles(np.array([0.025, 0.16, 0.5, 0.84, 0.975]))
             index = list(self._design.numbers).index(name)
             centres[index] = median
+            # The first term is a normal distribution's standard deviation. The others help if most values are equal.
             scales[index] = max((high - low) / 2, (most - least) / 6, abs(median) / 100)
         return {**state, "design.centres": centres, "design.scales": scales}
 
     def _initialize_fit(self, state: State, total: Total) -> State:
         """Return the whitening that gives rows a norm of about 1, and the fit of the intercept alone."""
-        gram = unpack_symmetric(total.values[:-3], self._terms) / np.sqrt(GRAM_SHARE)
-        counted_rows, response, exposure = total.values[-3:] / np.sqrt(TOTAL_SHARE)
+        gram = unpack_symmetric(total.values[:-_TOTALS], self._terms) / np.sqrt(GRAM_SHARE)
+        counted_rows, response, exposure = total.values[-_TOTALS:] / np.sqrt(TOTAL_SHARE)
         noise_sd = total.noise_sd / np.sqrt(TOTAL_SHARE)
         rows = max(counted_rows, 3 * noise_sd, 1.0)
 
@@ -163,8 +169,9 @@ class PrivateLearner(SumLearner):
         weights = np.zeros(self._sums.parameters)
         weights[: self._terms] = np.linalg.solve(whitening, intercept * np.eye(self._terms)[0])
 
+        # Estimate the trace of one row's information under the model without inputs.
         family = self._table.family
-        if family is None:
+        if family is None:  # a survival model
             trace = float(np.exp(min(intercept, 0)))
         else:
             trace = float((families.variance_of(family, mean) / self._sums.largest_residual(mean))[0])
@@ -185,19 +192,23 @@ class PrivateLearner(SumLearner):
         if self._table.family == "gaussian":
             mean = np.clip(np.array([response / rows]), -1, 1)
             return float(mean[0]), mean
-        least = min(max(noise_sd, 0.5) / rows, 0.5)
-        mean = np.clip(np.array([response / rows]), least, 1 - least) * self._sums.response_range[1]
+        # Keep the response's share of its maximum away from 0 and 1, so that the intercept is finite.
+        margin = min(max(noise_sd, 0.5) / rows, 0.5)
+        _, largest_response = self._sums.response_range
+        mean = np.clip(np.array([response / rows]), margin, 1 - margin) * largest_response
         if self._table.family == "binomial":
             return float(families.link_of("binomial", mean)[0]), mean
         return float(np.log(mean[0] * rows / exposure / self._sums.exposure_unit(state))), mean
 
     def _fit(self, round_: int, state: State, total: Total) -> State:
+        """Return the state after one Newton step. The last round also estimates the covariance."""
         parts = self._shares_of_round(round_)
         full_total = total.extrapolated
         size = self._sums.parameters
-        pieces = np.split(full_total.values, np.cumsum(parts.sizes(size))[:-1])
+        # Clients scale each part by the root of its share, so undo that. A part with the share 0 is empty.
+        scaled_sums = np.split(full_total.values, np.cumsum(parts.sizes(size))[:-1])
         score, information, meat, dispersion = (
-            piece / np.sqrt(share or 1) for piece, share in zip(pieces, parts, strict=True)
+            sums / np.sqrt(share or 1) for sums, share in zip(scaled_sums, parts, strict=True)
         )
         is_late = round_ - self._first_fit >= self._early_rounds
         state = dict(state)
@@ -215,7 +226,7 @@ class PrivateLearner(SumLearner):
         if not is_late:
             return state | {"fit.weights": fit.weights + self._damp(step, penalized_score, score_sd)}
 
-        # The weights become the running mean of the points that the late steps aim at.
+        # The weights become the running mean of the late steps' end points, `fit.weights + step`.
         late_rounds = fit.late_rounds + 1
         noise_variance = fit.late_noise_variance + score_sd**2
         state |= {
@@ -263,7 +274,7 @@ class PrivateLearner(SumLearner):
         }
 
     def _penalty(self, fit: WeightedState) -> Floats:
-        """Return the penalty on the weights. Beyond the agreed ridge, only fits without intervals are shrunk."""
+        """Return the penalty matrix. The slopes get an extra ridge until the information is precise enough."""
         ridge = self._table.regression.ridge
         if fit.verdict != FitStatus.CONVERGED:
             ridge += _RIDGE * self.study.noise_sd
@@ -304,7 +315,8 @@ class PrivateLearner(SumLearner):
             blur = max(blur, np.sqrt(fit.late_noise_variance) / fit.late_rounds * self._terms / signal)
         return float(blur)
 
-    def _publish(self, state: State) -> dict[str, Floats]:
+    def _derive_model(self, state: State) -> dict[str, Floats]:
+        """Return the `model.*` tensors that follow from the whitened weights."""
         fit = WeightedState(state)
         term_weights, piece_weights = np.split(fit.weights, [self._terms])
         updates = {"model.coefficients": fit.whitening @ term_weights}
@@ -321,7 +333,11 @@ def _spectral_norm(noise_sd: float, size: int) -> float:
 
 
 def _denoise(values: Floats, noise_norm: float) -> Floats:
-    """Return a noised matrix's eigenvalues, with those inside the noise replaced by an equal part of the trace."""
+    """Estimate a matrix's true eigenvalues from its noised ones.
+
+    An eigenvalue above `noise_norm` is corrected for the noise's upward bias. The others cannot be told from noise, so
+    they share the remaining trace equally.
+    """
     is_clear = values > noise_norm
     debiased = (values + np.sqrt(np.maximum(values**2 - noise_norm**2, 0))) / 2
     clear = np.where(is_clear, debiased, 0.0)

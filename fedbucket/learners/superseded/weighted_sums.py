@@ -2,7 +2,7 @@
 
 Rows are whitened, and each gets a weight that depends on its inputs alone: 1 over the largest norm that its score can
 have with any response. The weighted score still has mean 0 at the true coefficients, whereas clipping it would bias
-them. A survival model is a Poisson model with one count per interval of the time grid.
+them. A survival model is a Poisson model with one count per *piece*, which is an interval of the time grid.
 
 Products with the parent's tensors are summed in a fixed order, so a row's result does not depend on its position.
 """
@@ -24,7 +24,7 @@ from fedbucket.tables.rows.encoding import Floats
 PIECE_SCALE = 0.5  # the value of an interval's indicator beside the whitened inputs, whose norm is about 1
 GRAM_SHARE = 0.7  # the Gram matrix's share of the first round
 TOTAL_SHARE = 0.1  # the share of each of that round's three totals
-CAPS = (1e-4, 4.0)  # the least and the largest trace that the parent may allow a row's information
+CAPS = (1e-4, 4.0)  # the limits of `WeightedState.cap`, which the parent chooses
 _MAX_MAGNITUDE = 1e12  # limits the parent's whitening and coefficients
 
 
@@ -45,6 +45,7 @@ class RoundShares(NamedTuple):
     """The shares of a fitting round's budget, which add up to 1. A part with the share 0 is not sent.
 
     Attributes:
+        score: Σ weight·residual·z, the weighted score, where z is a whitened row.
         information: Σ weight·variance·zzᵀ, the derivative of the weighted score.
         meat: Σ weight²·variance·zzᵀ, the variance of the weighted score.
         dispersion: the squared scores, and their expectation if the dispersion were 1.
@@ -85,7 +86,7 @@ class PrivateSums(BoundedResponses):
 
     @property
     def least_bound(self) -> float:
-        """The least that a row's score is divided by. A row's meat is therefore at most the cap over this number."""
+        """The smallest divisor of a row's score. The trace of a row's meat is therefore at most cap / least_bound."""
         low, high = self.response_range
         return 1.0 if self.pieces else (high - low) / 2
 
@@ -192,6 +193,7 @@ class PrivateSums(BoundedResponses):
 
 
 def _multiply(rows: Floats, matrix: Floats) -> Floats:
+    """Return `rows @ matrix`, summed in a fixed order so that a row's result does not depend on its position."""
     product = np.zeros((len(rows), matrix.shape[1]))
     for column, line in zip(rows.T, matrix, strict=True):
         product += column[:, None] * line
