@@ -17,7 +17,7 @@ from fedbucket.tables.rows.columns import Parsed
 from fedbucket.tables.rows.encoding import Floats
 
 LARGEST = float(np.finfo(np.float32).max)
-"""Pads a column's cuts. No value reaches it."""
+"""The value that fills a column's unused cuts. Inputs are clipped to half of it, so none reaches such a cut."""
 
 _FLOAT32_BITS = 32
 _MAX_GRID_BITS = 14  # the grid uses these leading bits of a float32
@@ -26,7 +26,7 @@ _INFINITY_BITS = 0x7F800000  # as an integer, this exceeds every finite positive
 _SPANS = 256  # the occupied cells of a column are joined into this many spans
 _MAX_ZOOMED_CELLS = 8192  # cells per column in the second round
 MAX_NUMBERS = (LARGEST_UPLOAD - OTHER_NUMBERS) >> _MIN_GRID_BITS
-"""The most numeric and date columns."""
+"""The most numeric and date columns whose counts on the coarsest grid fit into one upload."""
 
 
 def as_float32(column: Numeric | Date, values: Floats) -> Floats:
@@ -67,7 +67,7 @@ def _count_cuts(cuts: Floats, values: Floats) -> NDArray[np.intp]:
 
 
 class BinFinder:
-    """The two rounds, for the numeric inputs and a numeric target, which comes last.
+    """The two binning rounds. They count each numeric or date input, and then the target if it is numeric.
 
     Attributes:
         grid_size, zoom_size: the length of each round's sum.
@@ -77,10 +77,10 @@ class BinFinder:
         columns = {name: table.columns[name] for name in (*table.features, table.target)}
         self._columns = {name: column for name, column in columns.items() if not isinstance(column, Category)}
         self._numeric_inputs = len(self._columns) if table.classes else len(self._columns) - 1
-        self._cuts_per_column = bins - 2
-        room = (LARGEST_UPLOAD - OTHER_NUMBERS) // max(1, len(self._columns))
-        self._grid = _make_grid(min(_MAX_GRID_BITS, room.bit_length() - 1))
-        self._zoom_cells = min(_MAX_ZOOMED_CELLS, room)
+        self._cuts_per_column = bins - 2  # k cuts make k + 1 bins, and missing values have one more
+        cells_per_column = (LARGEST_UPLOAD - OTHER_NUMBERS) // max(1, len(self._columns))
+        self._grid = _make_grid(min(_MAX_GRID_BITS, cells_per_column.bit_length() - 1))
+        self._zoom_cells = min(_MAX_ZOOMED_CELLS, cells_per_column)
         self.grid_size = len(self._columns) * (len(self._grid) - 1)
         self.zoom_size = len(self._columns) * self._zoom_cells
 
@@ -164,7 +164,7 @@ class BinFinder:
             counts = all_counts[occupied]
             if not len(counts):
                 continue
-            if index == self._numeric_inputs:
+            if index == self._numeric_inputs:  # the target follows the inputs
                 state["model.target"] = _measure_mean_and_sd((lows + highs) / 2, highs - lows, counts)
                 continue
             cuts = choose_cuts((highs[:-1] + lows[1:]) / 2, counts, self._cuts_per_column)
@@ -174,7 +174,7 @@ class BinFinder:
 
 
 def _make_grid(bits: int) -> Floats:
-    """Return the finite float32 values that have only their leading `bits` set, in order."""
+    """Return, in ascending order, the finite float32 values whose bits are all 0 after the leading `bits`."""
     shift = _FLOAT32_BITS - bits
     patterns = np.arange(_INFINITY_BITS >> shift, dtype=np.uint32) << shift
     non_negative = patterns.view(np.float32).astype(np.float64)

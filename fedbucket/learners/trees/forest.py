@@ -56,14 +56,14 @@ def pack_sides(goes_right: NDArray[np.bool_], words: int) -> Floats:
 
 @dataclass(frozen=True)
 class Forest:
-    """Valid trees, with shapes that start with (trees, SPLITS).
+    """Trees whose indices are all in range. Each array's shape starts with (trees, SPLITS), except for `intercept`.
 
     Attributes:
         bins: the number of bins of each input.
         columns, leaves: the input that each split tests, and the leaf that it divides.
         steps: the step in which each split was made.
         sides: one bit per bin, which is set if the bin goes right. Each word holds 48 bits.
-        increments: shape (trees, SPLITS, 2, outputs).
+        increments: what each split's left and right side add to the scores, shape (trees, SPLITS, 2, outputs).
     """
 
     bins: tuple[int, ...]
@@ -84,6 +84,7 @@ class Forest:
 
         made_in = integers("steps", 0, schedule.rounds)
         columns = integers("columns", UNUSED, len(schedule.bins) - 1)
+        # A split counts only if all earlier splits of its tree count too.
         is_made = np.logical_and.accumulate((columns != UNUSED) & (made_in < steps), axis=1)
         stored = TreesState(state)
         return cls(
@@ -147,7 +148,11 @@ class Forest:
 
     @cached_property
     def _admitted_leaves(self) -> tuple[NDArray[np.int64], dict[int, NDArray[np.int64]]]:
-        """The bit set of each tree's leaves, and by column the set that each bin admits, shape (bins, trees)."""
+        """The bit sets that `find_leaves` intersects.
+
+        The first has all leaves of each tree, shape (trees,). The second maps each used column to the leaves that a row
+        in each bin can reach, shape (bins, trees).
+        """
         tree_count = len(self.columns)
         width = max(self.bins)
         used_columns = np.unique(self.columns[self.columns != UNUSED])

@@ -68,8 +68,8 @@ def grow(table: Table, schedule: Schedule, state: State, total: Floats) -> State
             continue
         open_nodes = [sums[:, : len(leaves)] for sums in by_column]
         is_root = growth.nodes == 1
-        asked_categories = [are_categories[column] for column in growth.columns]
-        for split in choose_splits(open_nodes, asked_categories, schedule.outputs):
+        are_drawn_categories = [are_categories[column] for column in growth.columns]
+        for split in choose_splits(open_nodes, are_drawn_categories, schedule.outputs):
             # A node other than the root already added its own value to the scores when it was created.
             values = split.values if is_root else split.values - split.own_value
             increments = round_increments(rate * values)

@@ -24,7 +24,7 @@ from fedbucket.tables.rows.encoding import Floats
 STEP = 2.0**-20
 LOSSES = 3  # numbers per set of rows: their count, their loss, and their loss before the last step
 
-_LARGEST_RESIDUAL = 256.0  # standard deviations of the target
+_LARGEST_RESIDUAL = 256.0  # residuals are clipped to this many standard deviations of the target
 _CHUNK_ROWS = 2**15
 _SPARSE_SHARE = 0.6  # if a smaller share of the rows is in open leaves, only those rows are summed
 # Each row adds this to its first curvature, so that one histogram also counts the rows. It exceeds a chunk's summed
@@ -94,7 +94,7 @@ class StepSums:
         opened = open_leaves(self._forest, growth, self._step)
         if not len(opened):
             return
-        node_of_leaf = np.full(LEAVES, growth.nodes)  # the node after the last takes the rows of closed leaves
+        node_of_leaf = np.full(LEAVES, growth.nodes)  # rows of closed leaves go to a spare node, which is dropped below
         node_of_leaf[opened] = np.arange(len(opened))
         if growth.nodes > 1:
             nodes = node_of_leaf[leaves[:, growth.tree]]
@@ -151,7 +151,7 @@ class StepSums:
         """Return the rows' residuals and, for a classification, curvatures, shape (channels − 1, n)."""
         if not self._table.classes:
             return _round(self._residuals(scores, targets))[None]
-        classes = np.arange(len(self._table.classes))[-self._schedule.outputs :]
+        classes = np.arange(len(self._table.classes))[-self._schedule.outputs :]  # of two classes, only the second
         risks = class_probabilities(scores).T[classes]
         one_hot = targets == classes[:, None]
         residuals = one_hot - risks

@@ -50,6 +50,7 @@ class TreesKind(SumKind):
 
     @classmethod
     def refuse_too_wide(cls, table: Table) -> None:
+        # The learner's constructor does the check.
         TreesLearner(StudyParameters(table, cls.default_rounds, rows=1, noise_sd=0.0))
 
     def describe(self) -> Description:

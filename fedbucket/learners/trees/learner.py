@@ -82,6 +82,7 @@ class TreesLearner(SumLearner):
             rows = split.held_out if planned.held_out else split.training
             return self.sum_rows(round_, state, rows)
 
+        # Limit the parent's step count: this round's upload has no room for the histograms of a later step.
         step = min(count_steps(self.schedule, state), round_ - BINNING_ROUNDS)
         sums = StepSums(self.study.table, self.schedule, state, step)
         total = np.zeros(planned.size)
@@ -91,6 +92,7 @@ class TreesLearner(SumLearner):
         return self.finish_sum(round_, total)
 
     def finish_sum(self, round_: int, total: Floats) -> Floats:
+        # `not … <` also refuses NaN.
         if self.plan[round_].kind == FIT and not max(total.max(), -total.min()) < _LARGEST_SUM:
             raise TaskError(
                 f"a sum over the rows is not below {_LARGEST_SUM:.1e}, so the total could wrap around. Nothing was "
@@ -105,7 +107,8 @@ class TreesLearner(SumLearner):
         if kind == "evaluation":
             return self._sum_evaluation(round_ - self._first_evaluation_round, state, rows)
         if kind == FIT:
-            return self.row_sum(round_, state, Split(rows, rows.take(slice(0))))
+            no_rows = rows.take(slice(0))
+            return self.row_sum(round_, state, Split(training=rows, held_out=no_rows))
         class_counts = np.zeros(len(table.classes))
         if table.classes:
             class_counts = np.bincount(targets, minlength=len(table.classes)).astype(np.float64)
@@ -157,5 +160,6 @@ class TreesLearner(SumLearner):
             observed = np.clip((targets - model.centre) / model.scale, -_LARGEST_TARGET, _LARGEST_TARGET)
         predicted = model.scores(rows.values)[:, 0]
         if self.study.table.never_negative:
-            predicted = np.maximum(predicted, -model.centre / model.scale)
+            standardized_zero = -model.centre / model.scale
+            predicted = np.maximum(predicted, standardized_zero)
         return self._evaluation.sum_rows(index, state, predicted, observed, rows.weights)

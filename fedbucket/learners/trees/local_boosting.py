@@ -40,7 +40,13 @@ _SKETCH_SIZE = 4
 
 
 class Effort(NamedTuple):
-    """How finely trees are fitted. Boosting ends once `patience` trees have hardly lowered the validation loss."""
+    """The settings that trade a fit's time against its accuracy.
+
+    Attributes:
+        rate: the learning rate.
+        patience: boosting ends once this many consecutive trees have hardly lowered the validation loss.
+        rows_per_cut: a numeric column gets about one cut for this many rows.
+    """
 
     rate: float
     most_trees: int
@@ -75,6 +81,7 @@ def fit_boosting(
     is_fitted[out_of_fold] = False
 
     intercepts = np.array([_choose_intercept(table, observed[fit_rows]) for fit_rows in is_fitted])
+    # Rescale the exposures to a mean of 1, as the amounts are, so that the intercept 0 is a good start.
     offsets = read_offsets(table, rows)
     log_exposure = float(np.log(np.exp(offsets).mean()))
     offsets -= log_exposure
@@ -98,7 +105,7 @@ def fit_boosting(
         newton_steps = leaf_residuals / (leaf_curvatures + L2_PENALTY)
         values = round_increments(effort.rate * newton_steps)
         scores += values.take(leaves, axis=0)
-        trees.append((splits, values[:LEAVES]))
+        trees.append((splits, values[:LEAVES]))  # keep only the tree of fit 0
         losses.append(_sum_losses(table, scores[out_of_fold], targets))
         if losses[-1] < min(losses[:-1]):
             best_scores = scores[out_of_fold]
@@ -130,7 +137,7 @@ def _place_cuts(table: Table, rows: Columns, rows_per_cut: int) -> Floats:
     cuts = np.full((len(numbers), max_cuts), LARGEST)
     for padded_cuts, (name, column) in zip(cuts, numbers.items(), strict=True):
         if name == table.exposure_column:
-            continue
+            continue  # the exposure is an offset, so it gets no cuts to split on
         values = as_float32(column, rows.values[name])
         distinct, counts = np.unique(values[~np.isnan(values)], return_counts=True)
         column_cuts = choose_cuts((distinct[:-1] + distinct[1:]) / 2, counts.astype(np.float64), max_cuts)
@@ -169,7 +176,7 @@ def _choose_intercept(table: Table, observed: Floats) -> Floats:
         return np.zeros(1)
     if not table.classes:
         return round_increments(observed.mean(axis=0))
-    counts = observed.sum(axis=0) + 0.5
+    counts = observed.sum(axis=0) + 0.5  # half a row per class keeps the logit of an empty class finite
     if len(table.classes) == 2:
         others = len(observed) + 1 - counts
     else:
@@ -215,7 +222,10 @@ def _sum_leaves(leaves: Indices, is_fitted: NDArray[np.bool_], values: Floats) -
 
 
 def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[LeafSplit], Floats]], intercept: Floats) -> Forest:
-    """Return the trees, each with its leaves' values, as a forest. A leaf gets its value at its last split."""
+    """Convert trees, each given as its splits and its leaves' values, to a forest.
+
+    A forest stores increments, so a leaf's whole value becomes the increment of the last split on the path to it.
+    """
     shape = (max(len(trees), 1), SPLITS)
     words = count_words(bins)
     columns = np.full(shape, UNUSED, np.intp)

@@ -16,11 +16,11 @@ from fedbucket.tables.rows.encoding import Floats
 
 L2_PENALTY = 3.0  # the ridge penalty on a leaf's value, in units of curvature
 
-_SPLITS_BY_LEVEL = (1, 2, 4, 6, 6, 6, 6)
+_SPLITS_BY_LEVEL = (1, 2, 4, 6, 6, 6, 6)  # the most leaves that are split in each pass
 _COLUMN_SHARE = 0.5  # each level of a tree may split on this random share of the inputs
 _MIN_COLUMNS = 3
 _MAX_COLUMNS = 32
-# Shrinks the effects by which levels are sorted, so that rare levels do not end up at either extreme.
+# Shrinks the effects by which a category's levels are sorted, so that rare levels do not end up at either extreme.
 _LEVEL_PENALTY = 10.0
 _CURVATURE = 0  # indices into `Sample.channels`
 _FIRST_RESIDUAL = 1
@@ -88,23 +88,24 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
     sample_indices = sample.fits * rows + sample.rows
     sampled_bins = binned.bins.take(sample.rows, axis=1)
     for max_splits in _SPLITS_BY_LEVEL:
-        width = int(leaf_counts.max())
+        nodes_per_fit = int(leaf_counts.max())
         columns = random.permutation(inputs)[:column_count]
-        nodes = leaves + width * np.arange(fits)[:, None]
+        nodes = leaves + nodes_per_fit * np.arange(fits)[:, None]
         sampled_nodes = nodes.take(sample_indices)
         histograms = [
-            _sum_bins(sample, sampled_nodes, fits * width, sampled_bins[column], binned.widths[column])
+            _sum_bins(sample, sampled_nodes, fits * nodes_per_fit, sampled_bins[column], binned.widths[column])
             for column in columns
         ]
+        # Missing numbers sort below or above all others, at random, so that different splits try both sides.
         is_missing_lowest = bool(random.integers(2))
         best = _find_splits(binned, columns, histograms, sample.least_curvature, is_missing_lowest)
 
         # Each fit splits its leaves with the largest gains. Right children get the next free leaf numbers.
-        gains = best.gains.reshape(fits, width)
+        gains = best.gains.reshape(fits, nodes_per_fit)
         gain_ranks = (-gains).argsort(axis=1).argsort(axis=1)
         is_split = (gains > 0) & (gain_ranks < max_splits)
         free_numbers = leaf_counts[:, None] + is_split.cumsum(axis=1) - 1
-        new_leaves = np.where(is_split, free_numbers, np.arange(width))
+        new_leaves = np.where(is_split, free_numbers, np.arange(nodes_per_fit))
 
         for leaf in np.flatnonzero(is_split[0]).tolist():
             column = int(best.columns[leaf])
@@ -126,11 +127,11 @@ def _route(binned: BinnedRows, best: _Candidates, nodes: Indices) -> NDArray[np.
     return np.asarray(best.goes_right.take(first_bins.take(nodes) + bins))
 
 
-def _sum_bins(sample: Sample, nodes: Indices, count: int, bins: Indices, width: int) -> Floats:
+def _sum_bins(sample: Sample, nodes: Indices, node_count: int, bins: Indices, bin_count: int) -> Floats:
     """Return one column's histograms, shape (channels, nodes, bins)."""
-    cells = nodes * width + bins
-    sums: list[npt.ArrayLike] = [np.bincount(cells, channel, count * width) for channel in sample.channels]
-    return np.asarray(sums).reshape(-1, count, width)
+    cells = nodes * bin_count + bins
+    sums: list[npt.ArrayLike] = [np.bincount(cells, channel, node_count * bin_count) for channel in sample.channels]
+    return np.asarray(sums).reshape(-1, node_count, bin_count)
 
 
 def _find_splits(
@@ -179,6 +180,6 @@ def _find_splits(
 
 
 def _measure_merit(sums: Floats) -> Floats:
-    """Return G² / (H + λ) for each node and bin, summed over the residuals' channels."""
+    """Return G² / (H + λ) for each node and bin, summed over the outputs. G sums residuals, and H curvatures."""
     residuals = sums[_FIRST_RESIDUAL:]
     return np.asarray(np.einsum("cnb,cnb->nb", residuals, residuals) / (sums[_CURVATURE] + L2_PENALTY))

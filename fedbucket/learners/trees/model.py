@@ -34,10 +34,10 @@ def count_bins(table: Table, cuts: Floats) -> tuple[int, ...]:
 
 @dataclass(frozen=True)
 class BoostedTrees:
-    """The kept steps of a forest.
+    """A fitted model: the forest after early stopping, with the binning of its inputs.
 
     Attributes:
-        cuts: shape (numeric inputs, bins − 2).
+        cuts: the boundaries between each numeric input's bins, shape (numeric inputs, bins − 2).
         centre, scale: turn a regression's score into the target's unit or, under the log link, its logarithm.
     """
 

@@ -37,7 +37,7 @@ def tree_scores(graph: Graph, model: BoostedTrees, parsed: dict[str, str]) -> st
         trees = [Tree(0, [_DUMMY_SPLIT], np.zeros((1, outputs)))]
     attributes: defaultdict[str, list[Any]] = defaultdict(list)
     for tree in trees:
-        for output in range(outputs):  # a leaf of ONNX has one target
+        for output in range(outputs):  # an ONNX leaf has only one output, so the tree is repeated for each
             _add_tree(attributes, tree, output)
     tensor_attributes = {
         name: numpy_helper.from_array(np.array(attributes[name], dtype))
@@ -86,7 +86,7 @@ def _add_tree(attributes: defaultdict[str, list[Any]], tree: Tree, output: int) 
 def _as_input(graph: Graph, column: Numeric | Category | Date, values: str) -> str:
     """Return a column as `binning.as_float32` does, or the indices of its levels, in float64."""
     if not isinstance(column, Category):
-        values, missing = within_agreed_range(graph, column, values, 0.0)
+        values, missing = within_agreed_range(graph, column, values, fill=0.0)
         values = graph.op("Where", missing, np.nan, graph.op("Clip", values, -LARGEST / 2, LARGEST / 2))
         values = graph.op("Cast", values, to=TensorProto.FLOAT)
     return graph.op("Cast", values, to=TensorProto.DOUBLE)

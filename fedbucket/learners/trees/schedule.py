@@ -16,7 +16,7 @@ from fedbucket.protocol.settings import Category, Table
 DEPTH = 8
 SPLITS_PER_LEVEL = 8
 NODES = tuple(min(2**level, 2 * SPLITS_PER_LEVEL) for level in range(DEPTH))
-"""The most open nodes of a tree, by level."""
+"""The most open nodes of a tree, by level. An *open* node is a leaf that the current step may split."""
 SPLITS = sum(min(nodes, SPLITS_PER_LEVEL) for nodes in NODES)
 """The most splits of a tree. A tree then has few enough leaves to give each one bit of a 64-bit word."""
 LARGEST_UPLOAD = 2_000_000  # the most numbers in one upload
@@ -30,7 +30,7 @@ _MIN_BINS = 24
 
 
 class Growth(NamedTuple):
-    """One tree's part of a step.
+    """The histograms that one unfinished tree needs in one step.
 
     Attributes:
         nodes: how many open nodes its histograms have room for.
@@ -99,7 +99,7 @@ class Schedule:
         self._growths: dict[int, list[Growth]] = {}
 
     def growths(self, step: int) -> list[Growth]:
-        """Return each unfinished tree's part of a step."""
+        """Return the `Growth` of each tree that is unfinished in this step."""
         if step not in self._growths:
             oldest_step = max(0, step - DEPTH + 1)
             growths = []

@@ -26,7 +26,7 @@ class NodeSplit(NamedTuple):
         place: the index of the split's column in `Growth.columns`.
         values: shape (2, outputs): each side's Newton step.
         own_value: shape (outputs,): the node's Newton step.
-        residuals: shape (2, outputs): each side's sum.
+        residuals: shape (2, outputs): each side's sum of residuals.
         weights: each side's curvature, averaged over the outputs.
     """
 

@@ -73,7 +73,9 @@ def _describe_objective(classes: int) -> dict[str, Any]:
 
 
 def _constant_tree(value: float) -> dict[str, Any]:
-    return _convert_tree(Tree(0, [], np.zeros((1, 1))), [value], {})
+    """Return a tree with a single leaf, which adds `value` to every row's score."""
+    without_splits = Tree(number=0, nodes=[], values=np.zeros((1, 1)))
+    return _convert_tree(without_splits, values=[value], state={})
 
 
 def _convert_tree(tree: Tree, values: list[float], state: State) -> dict[str, Any]:
