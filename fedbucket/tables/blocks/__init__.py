@@ -1,1 +1,1 @@
-"""A table beyond memory, as encoded blocks on disk."""
+"""Tables that are too large for memory, stored as blocks of parsed rows in a scratch folder."""

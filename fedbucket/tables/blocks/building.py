@@ -94,6 +94,7 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
     blocks, left_out_persons = _encode_partitions(source, partitioner.finish(), engine)
     for leftover in build.glob("unfinished-*"):  # left by a worker that died
         leftover.unlink(missing_ok=True)
+    # `statuses` is indexed like the fields of `LeftOut`. The first, malformed lines, never reach the partitioner.
     left_out_rows = LeftOut(len(skipped), *partitioner.statuses[1:USED].tolist())
     manifest = Manifest(
         build=build.name,
@@ -128,12 +129,13 @@ def with_progress(source: str | Path, results: Iterator[Result], sizes: Sequence
 def _encode_partitions(
     source: str | Path, partitions: list[Partition], engine: Engine
 ) -> tuple[list[BlockInfo], LeftOut]:
+    """Convert each partition to blocks and delete it. Return the blocks, and the counts of left-out persons."""
     blocks = []
     left_out = np.zeros(len(LeftOut._fields), np.int64)
     sizes = [partition.path.stat().st_size for partition in partitions]
     results = with_progress(source, engine(encode_partition, partitions), sizes)
-    for partition, (written, persons) in zip(partitions, results, strict=True):
+    for partition, (new_blocks, left_out_persons) in zip(partitions, results, strict=True):
         partition.path.unlink()
-        blocks += written
-        left_out += persons
+        blocks += new_blocks
+        left_out += left_out_persons
     return blocks, LeftOut(*left_out.tolist())

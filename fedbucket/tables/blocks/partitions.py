@@ -133,13 +133,14 @@ def encode_partition(partition: Partition) -> tuple[list[BlockInfo], LeftOut]:
     blocks = []
     left_out = LeftOut()
     if plan.groups_persons:
-        pieces = partition.read(partition.rows)
+        pieces = partition.read(size=partition.rows)  # one piece, so that no person is divided between blocks
     else:
         pieces = partition.read_pieces()
     for index, records in enumerate(pieces):
         path = partition.path.with_name(f"{partition.path.name}-{index}.block")
         blocks.append(write_records(path, plan, records))
         if plan.per_person:
+            # A person's status is the highest among their rows, so one used row makes the person used.
             distinct, persons = np.unique(records[:, PERSON], return_inverse=True)
             best_statuses = np.zeros(len(distinct), np.int64)
             np.maximum.at(best_statuses, persons, records[:, STATUS].astype(np.int64))
@@ -198,7 +199,10 @@ def _list_cells(records: Words) -> list[Floats]:
 
 
 def _hash_identifiers(identifiers: ParsedCells, key: bytes) -> Words:
-    """Return two independent 64-bit hashes of each row's person, shape (2, n): for its partition and its pseudonym."""
+    """Return two independent 64-bit hashes of each row's person, shape (2, n).
+
+    The first selects the partition. The second is the pseudonym that is stored instead of the identifier.
+    """
     keyed = blake2b(key=key, digest_size=16)
     digests = bytearray()
     for identifier in identifiers.keys:

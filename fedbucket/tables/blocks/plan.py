@@ -14,8 +14,8 @@ from fedbucket.tables.rows.columns import Split, read_split
 # `FIRST_CELL` on, and then the `text_code` of each category.
 STATUS = 0
 IS_HELD_OUT = 1
-PERSON = 2
-OWN_PERSON = 3
+PERSON = 2  # from the study's column `table.person`
+OWN_PERSON = 3  # from the site's own person column, `RowPlan.own_person`; 0 for a row without an identifier
 FIRST_CELL = 4
 
 WORD_BYTES = 8
@@ -74,7 +74,7 @@ class RowPlan:
 
     @property
     def keeps_persons(self) -> bool:
-        """Whether sums get the person of each row."""
+        """Whether the rows that a learner sums include each row's person."""
         return self.table.needs_persons or (self.with_persons and self.table.person is not None)
 
     @property

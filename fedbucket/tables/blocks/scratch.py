@@ -44,7 +44,7 @@ def scratch_root(configured: str | Path | None = None) -> Path:
 
 
 class Lease:
-    """The use of a folder in `root`, until `release`, garbage collection or the end of the process.
+    """Keeps a folder in `root` from being deleted, until `release`, garbage collection or the end of the process.
 
     Attributes:
         path: the folder. Leases of the same name share it, also between processes.
@@ -107,7 +107,7 @@ def staging_folder(parent: Path) -> Iterator[Path]:
         stack.callback(_forget_location, folder)
         folder.mkdir(0o700)
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
-        # A file system without locks is safe too: a folder there is never deleted as abandoned.
+        # Continue if the file system has no locks. Cleaning up needs a lock too, so it never deletes a folder there.
         with suppress(OSError):
             stack.enter_context(_lock_for_use(folder))
             _note_location(folder)

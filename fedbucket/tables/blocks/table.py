@@ -175,8 +175,8 @@ class BlockRows(TableRows):
         try:
             yield from with_progress(self._source, results, [file.info.size for file in self._files])
         except BlockLost:
-            # If the manifest no longer matches, the next attempt rebuilds the blocks anyway, or another process already
-            # has.
+            # If the blocks no longer match the manifest, there is no need to delete them. Either the next attempt will
+            # rebuild them anyway, or another process has already rebuilt them.
             if self.is_intact():
                 empty_folder(self._lease.path)
             raise

@@ -64,7 +64,7 @@ class Checked(Document):
         quartiles: for each numeric column that has a unit or a plausible range, its three quartiles.
         skipped_lines: the numbers of the malformed lines that `file.skip_malformed` left out.
         levels: for each category, the number of rows of each agreed level, whatever the criteria.
-        contents: for each text or image of an encoder, by its digest, the number of usable rows that have it.
+        contents: for an encoder study, maps the digest of each text or image to its number of usable rows.
         persons: the number of persons in the whole file; None without `table.person`.
         unidentified: the number of rows that lack a person's identifier; None if no column names persons.
         raw_durations: the columns with typed durations that neither the study nor the site converts.
@@ -93,7 +93,10 @@ class Checked(Document):
 
     @property
     def indistinguishable(self) -> int:
-        """The largest number of identical rows that may belong to one person, without an identifier that shows it."""
+        """The most identical rows that could belong to one person unnoticed.
+
+        If a column identifies persons, these can only be one identified row and the rows without an identifier.
+        """
         if self.unidentified is None:
             return self.alike
         return min(self.alike, self.unidentified + 1)
@@ -292,6 +295,7 @@ def _count_invalid_cells(
 
 
 def _widen_range(column: Numeric | Date, low: float, high: float) -> tuple[float, float]:
+    """Widen a range outwards to powers of ten or, for dates, to multiples of ten years. `verdict` explains why."""
     if isinstance(column, Date):
         return _DAYS_PER_DECADE * np.floor(low / _DAYS_PER_DECADE), _DAYS_PER_DECADE * np.ceil(high / _DAYS_PER_DECADE)
     return -_round_up_to_power(-low), _round_up_to_power(high)
@@ -308,7 +312,7 @@ def _round_up_to_power(value: float) -> float:
 
 
 def _find_possible_range(table: Table, name: str) -> tuple[float, float] | None:
-    """Return the values that a column can have by its role, whatever its agreed range."""
+    """Return the range that a column's role allows, such as 0 to 1 for a risk; None if its role sets no limit."""
     if name == table.risk_column:
         return 0.0, 1.0
     if name in table.non_negative:

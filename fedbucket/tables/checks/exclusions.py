@@ -1,4 +1,7 @@
-"""Warnings of rows that a study leaves out although they meet its criteria. They quote rows, and are never sent."""
+"""Warnings of rows that a study leaves out although they meet its criteria.
+
+The warnings contain exact counts, so they stay at the site.
+"""
 
 import math
 from collections import Counter
@@ -16,7 +19,7 @@ from fedbucket.wording import SPACE, join_first_few
 MANY = 0.1  # losing a larger share of the included rows gets a warning
 _MIN_SHARE_DIFFERENCE = 0.1  # the smallest difference between two outcomes' shares of left-out rows that gets a warning
 _SIGNIFICANT_Z = 3.3  # standard errors: one false alarm in a thousand tables
-_MIN_LOST_ROWS = 3  # of one outcome; with fewer, the normal approximation gives false alarms for rare outcomes
+_MIN_LOST_ROWS = 3  # an outcome must lose this many rows; with fewer, the normal approximation gives false alarms
 _MIN_CAUSE_SHARE = 0.1  # a warning names each column whose unusable cells exceed this share of the left-out rows
 _REMEDY = "Fill in or declare these cells, or choose other columns."
 
@@ -79,8 +82,11 @@ class OutcomeLosses:
         contrast = max(self._list_contrasts(), default=None)
         if contrast is None:
             return
-        loss, other_loss, outcome = contrast
-        detail = f"{_percent(loss)} of the rows with {outcome} are left out, and {_percent(other_loss)} of the others"
+        lost_share, other_lost_share, outcome = contrast
+        detail = (
+            f"{_percent(lost_share)} of the rows with {outcome} are left out, "
+            f"and {_percent(other_lost_share)} of the others"
+        )
         table = self._table
         remedy = _REMEDY
         has_follow_up_time = table.survival or (table.validation and table.validation.time)
@@ -96,27 +102,27 @@ class OutcomeLosses:
             The share of the outcome's rows that is left out, the same share for the other rows, and the outcome's name.
         """
         total = self._all.total
-        overall_loss = self.lost / total
+        overall_share = self.lost / total
         for outcome, low, high in self._list_outcomes():
             rows = self._all.count_between(low, high)
             usable = self._usable.count_between(low, high)
             if not 0 < rows < total:
                 continue
             other_rows = total - rows
-            loss = 1 - usable / rows
-            other_loss = 1 - (self.usable - usable) / other_rows
+            lost_share = 1 - usable / rows
+            other_lost_share = 1 - (self.usable - usable) / other_rows
             # The standard error of the difference between two proportions.
-            error = math.sqrt(overall_loss * (1 - overall_loss) * (1 / rows + 1 / other_rows))
-            is_significant = loss - other_loss > max(_MIN_SHARE_DIFFERENCE, _SIGNIFICANT_Z * error)
+            error = math.sqrt(overall_share * (1 - overall_share) * (1 / rows + 1 / other_rows))
+            is_significant = lost_share - other_lost_share > max(_MIN_SHARE_DIFFERENCE, _SIGNIFICANT_Z * error)
             lost_rows = rows - usable
             if is_significant and lost_rows >= _MIN_LOST_ROWS:
-                yield loss, other_loss, outcome
+                yield lost_share, other_lost_share, outcome
 
     def _list_outcomes(self) -> Iterator[tuple[str, float, float]]:
         """Yield each class, or both ends of a numeric outcome, with its bounds for `Tally.count_between`."""
         name = self._table.target
         for index, level in enumerate(self._table.classes):
-            yield f"{name!r} = {level!r}", index - 1, index
+            yield f"{name!r} = {level!r}", index - 1, index  # the lower bound is exclusive
         if not self._table.classes:
             ranks = np.floor(np.array([0.25, 0.75, 1.0]) * (self._all.total - 1))
             lower_quartile, upper_quartile, maximum = find_ranked(self._all, ranks)

@@ -142,7 +142,7 @@ def detect_and_check(
         raise
     except TaskError:
         pass  # another declaration may read it; otherwise the error recurs below
-    is_surveyed = checked is not None and not checked.missing_columns
+    is_surveyed = checked is not None and not checked.missing_columns  # otherwise `check` has not read all rows
     detection = detect(source, table, survey if is_surveyed else None, least_cells)
     if detection.is_needed:
         checked = check(detection.source, table, holdout_key=holdout_key)
@@ -230,7 +230,7 @@ def _count_frequent(strays: dict[str, int]) -> int:
 
 
 def _find_broad_losses(checked: Checked, table: Table, losses: dict[str, str]) -> dict[str, str]:
-    """Describe the columns that lose many rows. The result never depends on whether some value occurs at all.
+    """Describe the columns that lose many rows. Unlike in `list_losses`, one stray cell is never enough.
 
     Args:
         checked: the counts without inclusion criteria.

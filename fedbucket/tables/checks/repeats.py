@@ -48,7 +48,8 @@ _MIN_LONG_SERIAL = 1000  # serial numbers that do not count from 1 are expected 
 _FIRST_YEAR = 1850
 _LAST_YEAR = 2100
 _EVEN_DISPERSION = 0.25  # values repeat evenly if the variance of their repeats is below this share of the mean
-_MIN_RETURN_SHARE = 0.25  # how often an attribute must return to an earlier value, per step to the next identifier
+# As the identifier grows, a person's attribute must return to an earlier value at this share of the steps or more.
+_MIN_RETURN_SHARE = 0.25
 
 Codes = NDArray[np.integer]  # a column of the first block, with a number for each distinct value
 
@@ -87,8 +88,8 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
     first_block = next(read_raw(source, inspected), None)
     if first_block is None:
         return []
-    is_whole = not is_large(source, len(header))
-    columns = _read_candidates(source, first_block, candidates, unit, is_whole=is_whole)
+    fits_in_memory = not is_large(source, len(header))
+    columns = _read_candidates(source, first_block, candidates, unit, is_whole=fits_in_memory)
     units = columns.pop(unit, None) if unit else None
     attributes = []
     if columns and unit is None:
@@ -96,10 +97,11 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
             _, codes = first_block.columns[name].distinct()
             attributes.append(codes)
 
-    repeats = _find_identifiers(columns, units, attributes, only_repeated=is_whole)
-    if is_whole:
+    repeats = _find_identifiers(columns, units, attributes, only_repeated=fits_in_memory)
+    if fits_in_memory:
         return repeats
-    # The first rows of a sorted table may all be one person's, or lack the identifier.
+    # Only the first rows were read. In a sorted table they may all be one person's, or lack the identifier, so also
+    # count every column whose heading suggests a person.
     suspects = [repeat.column for repeat in repeats]
     suspects += [name for name in columns if names_person(name) and name not in suspects]
     return _count_repeats(source, suspects, unit)
@@ -150,7 +152,7 @@ def _count_repeats(source: Source, names: Sequence[str], unit: str | None) -> li
     for name, tally in tallies.items():
         identifiers = _drop_units(tally, source) if unit else tally
         groups = identifiers.summarise()
-        if groups.largest > 1 and groups.distinct > 2:
+        if groups.largest > 1 and groups.distinct > 2:  # a column with two values is a flag, not an identifier
             repeats.append(Repeat(name, groups.largest))
     return repeats
 
@@ -170,9 +172,9 @@ def _has_identifier_name(column: str) -> bool:
 def _read_candidates(
     source: Source, first: RawBlock, names: Sequence[str], unit: str | None, is_whole: bool
 ) -> dict[str, list[str]]:
-    """Read the column `unit`, and the columns that may be identifiers by their first block. Missing cells are "".
+    """Read the column `unit`, and the columns whose `first` block could hold identifiers. Missing cells become "".
 
-    Unless `is_whole`, only the first rows are read, up to a third of the values that a sample may have.
+    If `is_whole` is false, reading stops after a third of `limits.SAMPLE_VALUES` cells.
     """
     candidates = [name for name in names if _may_identify(name, _list_keys(first.columns[name], source))]
     if not candidates:
@@ -217,6 +219,7 @@ def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attr
     """
     if names_person(name) and len(counts) > 2:
         return True
+    # A plain category has few values, and each occurs more often on average than there are values.
     is_plain_category = len(counts) < _MANY_VALUES and len(counts) ** 2 < counts.total()
     if is_plain_category:
         return False

@@ -21,7 +21,7 @@ class RowGroups:
     """Counts the training and held-out rows, the identical rows, and the quartiles.
 
     Args:
-        is_streamed: whether each block is split by itself, and then forgotten.
+        is_streamed: whether to count and discard each block at once, instead of keeping all rows until `summarise`.
     """
 
     def __init__(self, source: str | Path, table: Table, holdout_key: bytes, is_streamed: bool) -> None:
@@ -78,10 +78,14 @@ class RowGroups:
         }
 
     def _splits_identical_rows(self) -> bool:
-        """Return whether the split may separate identical rows, which a count block by block would miss."""
+        """Return whether identical rows may get different sides of the hold-out split.
+
+        A row's side then depends on how many copies precede it in the whole table, so splitting each block separately
+        would give a wrong count.
+        """
         table = self._table
-        is_wanted = table.holdout != "secret" or bool(self._holdout_key)  # a caller without the key ignores the split
-        return is_wanted and table.holds_out_rows and table.person is None
+        needs_split = table.holdout != "secret" or bool(self._holdout_key)  # a caller without the key ignores the split
+        return needs_split and table.holds_out_rows and table.person is None
 
     def _count_split(self) -> None:
         """Count the splitter's rows, and forget them."""

@@ -48,7 +48,7 @@ def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -
         tolerant = skipping_malformed(source)
     else:
         tolerant = Source.of(source, declared)
-    detection, checked = detect_and_check(tolerant, table, FREQUENT, holdout_key=holdout_key)
+    detection, checked = detect_and_check(tolerant, table, least_cells=FREQUENT, holdout_key=holdout_key)
     losses = _list_refused_losses(checked, table, declared)
     problems = list_format_problems(detection, checked)
     problems += [loss for name, loss in losses.items() if name not in detection.ambiguous]
@@ -88,12 +88,13 @@ def has_too_many_malformed(malformed: int, rows: int) -> bool:
 
 
 def _assess_strictly(source: str | Path, table: Table, checked: Checked) -> Fitness:
+    """Run `assess` under the site's own declaration. If that cannot read the file, return the error as a problem."""
     try:
         return assess(source, table, is_private=True)
     except LimitExceeded:
         raise
     except TaskError as error:
-        return Fitness(checked, [str(error)])
+        return Fitness(checked, problems=[str(error)])
 
 
 def _list_refused_losses(checked: Checked, table: Table, declared: FileFormat) -> dict[str, str]:
@@ -110,6 +111,7 @@ def _list_refused_losses(checked: Checked, table: Table, declared: FileFormat) -
 
 
 def _list_lost_columns(checked: Checked, table: Table) -> Iterator[str]:
+    """Yield the columns for which the table is refused, using only the counts that the module's docstring allows."""
     for name, counts in checked.columns.items():
         if name in table.non_negative:
             is_lost = counts.outside + counts.unreadable >= FREQUENT

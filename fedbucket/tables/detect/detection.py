@@ -22,8 +22,9 @@ MOSTLY = 0.95  # the share of a column's values that must parse for it to count 
 _DAY_FIRST = "%d/%m/%Y"
 _MONTH_FIRST = "%m/%d/%Y"
 _ENCODINGS = ("cp1250", "mac_roman", "cp850", "cp1251", "cp1253", "cp1254", "cp1257", "shift_jis", "gb18030", "euc_kr")
+# A *sentinel* is a number that commonly stands for a missing value.
 _SENTINELS = frozenset({-1, -7, -8, -9, -77, -88, -99, -888, -999, -9999, -99999, 99, 777, 888, 999, 9999, 99999})
-_PROBED_DATES = 20  # a format is tried on a whole column only if it reads one of so many frequent texts
+_PROBED_DATES = 20  # a format is tried on a whole column only if it reads one of this many most frequent texts
 _MIN_ORDINARY_VALUES = 10  # distinct other numbers that a column needs before a sentinel can stand out
 
 
@@ -60,7 +61,7 @@ class Detection:
         return self.source.declared
 
     def declare(self, column: str | None, **settings: Any) -> None:
-        """Add settings to the proposal, for one column or for the file."""
+        """Add settings to the proposal, for one column or, if `column` is None, for the whole file."""
         if column is not None:
             updated = self.declared.column(column).model_copy(update=settings)
             settings = {"columns": self.declared.columns | {column: updated}}
@@ -85,6 +86,7 @@ def detect(
     agreed = list(table.columns) if table else []
 
     def select(candidate: Source) -> list[str]:
+        """Return the columns to examine: those that occur exactly once under a candidate declaration."""
         names = read_names(candidate)
         positions = locate_columns(names, agreed or names, candidate.declared)
         return [name for name, places in positions.items() if len(places) == 1]
@@ -125,7 +127,7 @@ def _detect_decimal(detection: Detection, names: Sequence[str]) -> None:
     if is_undeclared and proving_columns:
         if proving_columns[","] > proving_columns["."]:
             detection.declare(None, decimal=",")
-        elif separator == ";":
+        elif separator == ";":  # undeclared, such a file would read 1,234 as 1.234
             detection.declare(None, decimal=".")
 
     has_no_clue = is_undeclared and not proving_columns and separator != ","
@@ -191,7 +193,12 @@ def count_dates(texts: Mapping[str, int], form: str | None) -> int:
 
 
 def _detect_dates(detection: Detection, agreed: Mapping[str, str | None], is_agreed: bool) -> None:
-    """Declare the order of day and month for each column that needs it. `agreed` has the study's formats."""
+    """Declare the order of day and month for each column that needs it.
+
+    Args:
+        agreed: the columns to examine, each with the study's date format, if it has one.
+        is_agreed: whether a schema states that these columns hold dates. Fewer of their cells must then parse.
+    """
     required_share = 0.5 if is_agreed else MOSTLY
     proven = set()
     undecided = {}
@@ -216,6 +223,8 @@ def _detect_dates(detection: Detection, agreed: Mapping[str, str | None], is_agr
             detection.is_needed = True
         else:
             undecided[name] = texts
+
+    # If the file's other date columns all prove one format, assume it for the undecided columns too.
     for name, texts in undecided.items():
         if len(proven) == 1:
             detection.declare(name, date_format=next(iter(proven)))

@@ -1,4 +1,4 @@
-"""Detect the layout of a file: its sheet, title lines, row names, quoting and footer. Local use only."""
+"""Detect the layout of a file: its sheet, title lines, row names, quoting and footer. This never runs in a round."""
 
 import math
 from collections import Counter
@@ -65,7 +65,7 @@ def _split_first_lines(path: Path, declared: FileFormat) -> list[list[str]]:
             if not line:
                 break
             lines.append(line.rstrip("\n"))
-    if lines and lines[0].lstrip('"').startswith("sep="):
+    if lines and lines[0].lstrip('"').startswith("sep="):  # Excel's line that names the separator
         lines[0] = ""
     splits = []
     for separator in declared.separator or SEPARATORS:
@@ -106,7 +106,7 @@ def _find_header(rows: list[list[str]]) -> dict[str, Any]:
             break  # a data row
         below = filled_rows[index + 1 :]
         if len(row) < width and not _has_number(below[0]):
-            continue
+            continue  # a short line above a row without numbers, which is more likely the header
 
         settings: dict[str, Any] = {}
         if index > 0:
@@ -176,6 +176,7 @@ def _is_plausible(declared: FileFormat, other: FileFormat, survey: Survey) -> bo
     if not survey.values:
         return False
     if declared.quoting and not other.quoting:
+        # If several cells still have quotation marks at both ends, the file does use quoting.
         texts = list(survey.values)
         for counts in survey.values.values():
             texts += counts
@@ -183,6 +184,7 @@ def _is_plausible(declared: FileFormat, other: FileFormat, survey: Survey) -> bo
         return len(quoted) < 2
     if declared.skip_malformed:
         return True
+    # Lines may be skipped only if they are a footer: a few single cells after the last row.
     last_row_line = survey.rows + 1 + other.title_lines
     is_footer = all(skipped.cells == 1 and skipped.line > last_row_line for skipped in survey.skipped)
     return is_footer and len(survey.skipped) <= _MAX_FOOTER_LINES

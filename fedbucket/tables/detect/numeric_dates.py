@@ -1,4 +1,4 @@
-"""Recognise dates that an export has written as plain numbers. This gives a hint, and changes no reading."""
+"""Recognise dates that an export has written as plain numbers. The user gets a hint; parsing is not affected."""
 
 import re
 from collections import Counter
@@ -27,11 +27,16 @@ class _Encoding(NamedTuple):
 
 
 _ENCODINGS = (
-    _Encoding("seconds since 1970", (9e8, 2.1e9), (1e8, 4e9)),
-    _Encoding("milliseconds since 1970", (9e11, 2.1e12), (1e11, 4e12)),
-    _Encoding("dates written as YYYYMMDD", (19_000_101, 20_501_231), (18_000_101, 22_001_231)),
-    _Encoding("Excel's serial dates", (36_526, 49_000), (27_000, 60_000), 'set kind = "date" and format = "excel"'),
-    _Encoding("the serial dates of Excel, R, SAS or Stata", None, (3_000, 60_000)),
+    _Encoding("seconds since 1970", usual=(9e8, 2.1e9), named=(1e8, 4e9)),  # usually 1998 to 2036
+    _Encoding("milliseconds since 1970", usual=(9e11, 2.1e12), named=(1e11, 4e12)),
+    _Encoding("dates written as YYYYMMDD", usual=(19_000_101, 20_501_231), named=(18_000_101, 22_001_231)),
+    _Encoding(
+        "Excel's serial dates",
+        usual=(36_526, 49_000),  # 2000 to 2034
+        named=(27_000, 60_000),
+        remedy='set kind = "date" and format = "excel"',
+    ),
+    _Encoding("the serial dates of Excel, R, SAS or Stata", usual=None, named=(3_000, 60_000)),
 )
 
 

@@ -29,10 +29,11 @@ class Survey:
     Attributes:
         values: by column, how many rows have each text.
         sampled: the columns with so many distinct values that only some rows were counted.
-        durations, categories: the columns that a typed file declares as such. Durations are counted in days.
+        durations, categories: the columns that have these types in a typed file, such as Parquet. Durations are
+            counted in days.
         orders: by column, each order of levels that a part of the file declares.
         is_large: whether the table is too large for memory. Each row is then equally likely to be in a column's sample.
-        files: how many files share the size of that sample.
+        files: the number of files that are surveyed together. The limit on distinct values is divided among them.
     """
 
     values: dict[str, Counter[str]]
@@ -64,6 +65,7 @@ class Survey:
         if self.is_large:
             self._add_evenly(name, cells)
             return
+        # Start sampling once the earlier blocks, or the first cells of this block, have too many distinct values.
         if name not in self.sampled and self.rows + len(cells) > _MAX_DISTINCT * 2:
             first_cells = cells.take(np.arange(min(len(cells), _MAX_DISTINCT * 2)))
             distinct_texts, _ = first_cells.distinct()

@@ -17,7 +17,7 @@ from fedbucket.tables.formats.raw import BLOCK_ROWS, Indices, RawColumn, RawTabl
 
 _BLOCK_BYTES = 2**25  # bytes of Parquet that are decoded at a time
 _CACHED_BYTES = 2**17  # bytes of CSV that are parsed at a time, so that they stay in the CPU cache
-_MIN_PARSED_LINES = 256  # for wide rows, those bytes are increased to about this many lines
+_MIN_PARSED_LINES = 256  # if rows are wide, more than `_CACHED_BYTES` are parsed at a time, to reach this many lines
 _BUFFER_BYTES = 2**16  # per column of Parquet; without a buffer, a whole row group is read at once
 _TICKS_PER_DAY = {"s": 86_400, "ms": 86_400e3, "us": 86_400e6, "ns": 86_400e9}
 _MAX_DECLARED_LEVELS = 10_000
@@ -52,7 +52,7 @@ class ArrowText(ArrowColumn):
         """Return the numbers that Arrow can parse, NaN elsewhere, and the indices of the other non-empty cells."""
         cells = self._without_oversized()
         values = None
-        if thousands != ".":
+        if thousands != ".":  # Arrow's cast would read the grouped 1.234 as a decimal
             with suppress(pa.ArrowInvalid):
                 cells[:64].cast(pa.float64())  # try a few cells first, because a failing cast of all is slow
                 values = _to_floats(cells)
@@ -128,7 +128,10 @@ def _to_floats(cells: Any) -> NDArray[np.float64]:
 
 
 def split_lines(text: str, separator: str, quoting: bool, width: int, places: Sequence[int]) -> list[RawColumn] | None:
-    """Return columns of CSV lines, or None unless each line is a well-formed row of exactly `width` cells."""
+    """Split CSV lines with Arrow, and return the columns at the positions `places`.
+
+    Returns None unless each line is a well-formed row of exactly `width` cells.
+    """
     if not separator.isascii() or "\0" in text or text.startswith("\ufeff"):
         return None
     data = text.encode(errors="replace")

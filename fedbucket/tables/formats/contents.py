@@ -1,4 +1,4 @@
-"""The identity of an encoder's images and texts: their content alone, whatever their path, label or position."""
+"""Digests that identify an encoder's images and texts by content, whatever their path, label or position."""
 
 import hashlib
 from collections.abc import Iterable
@@ -12,7 +12,7 @@ from fedbucket.tables.formats.sources import remote_images_of
 
 
 def folder_of(source: str | Path) -> Path:
-    """Return the folder to which a table's image paths are relative: the table itself, or its parent."""
+    """Return the folder that a table's image paths are relative to: `source` if it is a folder, or else its parent."""
     if Path(source).is_dir():
         return Path(source)
     return Path(source).parent

@@ -27,7 +27,7 @@ from fedbucket.tables.formats.raw import RawColumn, RawTable, Skipped
 from fedbucket.tables.formats.reading import WESTERN, match_signature
 
 SEPARATORS = ",;\t|"
-_CHUNK_CHARACTERS = 2**23  # split at a time
+_CHUNK_CHARACTERS = 2**23  # about this many characters are split into cells at a time
 _MAX_CONTINUED_HEADER = 2**16  # characters; beyond them, an open quotation mark no longer continues the header
 _COMPRESSED: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh91AY": bz2.open, b"\xfd7zXZ": lzma.open}
 _BYTE_ORDER_MARKS = {
@@ -45,7 +45,7 @@ def open_bytes(path: Path, stored: IO[bytes] | None = None) -> Iterator[IO[bytes
     """Open a file, decompressing gzip, bzip2, xz and a zip of one file; raises TaskError if it is damaged.
 
     Args:
-        stored: the file, if the caller has opened it to follow the position on disk.
+        stored: the file, already open. A caller passes it to measure progress by the position in the compressed bytes.
     """
     try:
         with ExitStack() as stack:
@@ -239,7 +239,7 @@ class _RowSplitter:
             raise self._line_error(first_line, "a quoted cell is never closed: remove the stray quote")
 
     def _parse_line(self, line: str) -> Iterator[list[str]]:
-        """Yield the row that this line completes, after any empty rows that were waiting for it."""
+        """Yield the row that this line completes, if any. With one column, preceding blank lines come first."""
         self._line += 1
         if self._pending and _INSIDE_QUOTES.fullmatch(line):
             self._continue_row(line)
@@ -262,7 +262,7 @@ class _RowSplitter:
                 yield [""]
             self._blank_lines = 0
             yield cells
-        elif self._declared.skip_malformed and first_line == self._line:
+        elif self._declared.skip_malformed and first_line == self._line:  # a row of several lines is never skipped
             cell_count = len(cells) if isinstance(cells, list) else 0
             self._skipped.append(Skipped(first_line, cell_count))
         else:
@@ -276,7 +276,7 @@ class _RowSplitter:
         self._pending.append(line)
         self._pending_size += len(line) + 1
         if self._pending_size > MAX_ROW:
-            self.finish()
+            self.finish()  # raises, because the quoted cell is still open
 
     def _describe_problem(self, cells: list[str] | str) -> str:
         if cells == "open":

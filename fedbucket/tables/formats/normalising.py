@@ -100,7 +100,7 @@ def level_key(cell: str) -> str:
 
     A missing value gives the empty string.
     """
-    if cell.isascii() and cell.isalnum():  # most identifiers
+    if cell.isascii() and cell.isalnum():  # a fast path, which most identifiers take
         text = cell.lower()
         return "" if text in _UNKNOWN else text
     text = fold_text(cell)
@@ -121,7 +121,7 @@ def parse_number(cell: str, thousands: str = ",") -> float:
     Args:
         thousands: the mark that groups digits. It only decides ambiguous cells, such as 1,234 and 1.234.
     """
-    if thousands != "." and "_" not in cell:
+    if thousands != "." and "_" not in cell:  # a fast path; `float` would misread a grouped 1.234, and accept 1_000
         try:
             value = float(cell)
             return value if math.isfinite(value) else math.nan

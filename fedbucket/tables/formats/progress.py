@@ -16,8 +16,8 @@ Report = Callable[[Path, float], None]
 """Takes a table and the share of it that has been read. Every pass ends with a share of 1, even a failed pass."""
 
 _MIN_REPORTED_BYTES = 2**22  # a file that is smaller on disk gets no progress report
-_LOG_INTERVAL = 30  # seconds before each line in a log
-_CLEAR = "\r\x1b[K"
+_LOG_INTERVAL = 30  # the least number of seconds between two progress lines in a log
+_CLEAR = "\r\x1b[K"  # moves a terminal's cursor to the start of the line, and erases the line
 _MAX_NAME_LENGTH = 30  # characters of a file name, so that the line fits a narrow terminal
 
 # Not an argument of the readers, because they may be called through a task's own data().

@@ -1,4 +1,4 @@
-"""Which query made a table. `fedbucket extract` stores its SHA-256 in the footer of the Parquet file.
+"""Find out which SQL query made a table. `fedbucket extract` stores the query's SHA-256 in the Parquet footer.
 
 The footer is searched without pyarrow, so that every installation finds the same digest. It is Thrift's compact
 encoding, in which a key-value pair is the key, a field header, the value's length and the value.
@@ -14,7 +14,7 @@ from fedbucket.protocol.stores import ObjectInfo, Store
 
 QUERY_KEY = "fedbucket.query_sha256"
 
-_PAIR = re.compile(re.escape(QUERY_KEY.encode()) + rb"\x18\x40([0-9a-f]{64})")
+_PAIR = re.compile(re.escape(QUERY_KEY.encode()) + rb"\x18\x40([0-9a-f]{64})")  # 0x18: the header; 0x40: the length 64
 _MAGIC = b"PAR1"
 _TRAILER_BYTES = 8  # bytes at the end of a file: the footer's length, and the magic number
 _MAX_CACHED = 100_000

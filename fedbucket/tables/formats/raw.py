@@ -45,7 +45,7 @@ class RawColumn:
         return RawColumn([self._cells[row] for row in rows.tolist()])
 
     def distinct(self) -> tuple[list[str], Indices]:
-        """Return the distinct texts, and each cell's index among them. An oversized cell is empty."""
+        """Return the distinct texts, and each cell's index among them. A text longer than `MAX_CELL` becomes ""."""
         indices = {text: index for index, text in enumerate(dict.fromkeys(self._cells))}
         cell_indices = np.fromiter(map(indices.__getitem__, self._cells), np.intp, len(self))
         texts = [text if len(text) <= MAX_CELL else "" for text in indices]

@@ -55,7 +55,7 @@ def _decode_as_western(error: UnicodeError) -> tuple[str, int]:
     return "".join(characters), error.end
 
 
-WESTERN = "fedbucket.western"
+WESTERN = "fedbucket.western"  # the name of this error handler, for the `errors` argument of `open`
 codecs.register_error(WESTERN, _decode_as_western)
 
 

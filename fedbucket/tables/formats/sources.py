@@ -37,7 +37,10 @@ class RemoteImages(Protocol):
 
 
 class Source(str):
-    """A local path, as a task's `data()` receives it, that carries the site's declaration."""
+    """A local path, as a task's `data()` receives it, that also carries the site's *declaration*.
+
+    The declaration is the `[file]` section of client.toml, which states how the site's file is written.
+    """
 
     declared = FileFormat()
     images: RemoteImages | None = None  # where the images are, if the folder has only their names
@@ -82,7 +85,7 @@ class RawBlock(NamedTuple):
 
 
 def list_shards(path: Path) -> list[Path]:
-    """Return the file itself, or the table files below a folder. Hidden files, markers and manifests are left out.
+    """Return the file itself, or the table files below a folder, without hidden, empty and metadata files.
 
     A folder of images is one table: its manifest if it has one, and otherwise the folder itself.
     """
@@ -207,7 +210,7 @@ def locate_columns(names: Sequence[str], wanted: Sequence[str], declared: FileFo
     for name, local_name in local_names.items():
         if local_name in exact:
             positions[name] = exact[local_name]
-        else:
+        else:  # a column that matches another wanted name exactly is not available
             similar = folded.get(name_key(local_name), [])
             positions[name] = [place for place in similar if names[place] not in claimed_names]
     return positions

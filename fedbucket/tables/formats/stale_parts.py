@@ -50,6 +50,7 @@ def _has_iceberg_metadata(folder: Path) -> bool:
 
 
 def _list_uncommitted(folder: Path, names: set[str]) -> set[str]:
+    """Return those of `names` that were written by a Databricks job that started, but never committed."""
     started = {marker.name.removeprefix("_started_") for marker in folder.glob("_started_*")}
     failed = {job for job in started if not (folder / f"_committed_{job}").exists()}
     return {name for name in names if failed.intersection(_JOB.findall(name))}

@@ -81,7 +81,7 @@ def open_workbook(path: Path, declared: FileFormat) -> RawTable:
 
 
 def open_statistical(path: Path, declared: FileFormat) -> RawTable:
-    """Open an SPSS, Stata or SAS file; raises TaskError. User-defined missing values are missing."""
+    """Open an SPSS, Stata or SAS file; raises TaskError. The file's own missing-value codes become empty cells."""
     require_library(path, "pyreadstat", "stats-files")
     import pyreadstat
 

@@ -25,7 +25,7 @@ _CHUNK_ROWS = 16_384  # limits the size of intermediate arrays, and the rounding
 
 @dataclass(frozen=True)
 class Columns:
-    """Rows that have a target.
+    """The parsed rows that a study uses, stored by column.
 
     Attributes:
         values: the parsed cells.
@@ -116,8 +116,8 @@ def read_split(
     rows = Columns(
         splitter.parsed(),
         weights,
-        splitter.persons() if keeps_persons else None,
-        np.concatenate(codes) if own_person else None,
+        persons=splitter.persons() if keeps_persons else None,
+        own_persons=np.concatenate(codes) if own_person else None,
     )
     return Split(
         training=rows.take(~is_held_out),
@@ -145,7 +145,7 @@ def person_weights(persons: NDArray[np.int64]) -> Floats:
 
 
 def join_columns(parts: list[Columns]) -> Columns:
-    """Return the rows of all `parts`, of which there is at least one."""
+    """Concatenate one or more `parts`. `persons` is dropped, because its indices may be local to each part."""
     values = {}
     for name in parts[0].values:
         values[name] = np.concatenate([part.values[name] for part in parts])

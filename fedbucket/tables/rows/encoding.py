@@ -41,7 +41,8 @@ from fedbucket.tables.rows.inclusion import meets_criteria
 from fedbucket.tables.rows.parsing import ParsedCells, read_blocks
 
 _CACHED_FILES = 4  # encoded files that a process caches; a client needs only one
-# Lines that are empty or hold a number as `repr` writes it: at most 15 digits, no spare zero, and not below 0.0001.
+# Matches lines that are each empty, or hold a number exactly as `_format_canonical` would write it: with at most 15
+# digits, without leading or trailing zeros, and not below 0.0001, where `repr` switches to an exponent.
 _SHORTEST_FORMS = re.compile(r"(?:-?+(?:[1-9][0-9]{0,7}+|0(?!\.0000))(?:\.[0-9]{1,7}+(?<!0)\n|\n)|\n)*")
 
 Floats = NDArray[np.float64]
@@ -138,10 +139,10 @@ class Splitter:
         for name, parts in self._parsed.items():
             column = self._table.columns.get(name)
             if column:
-                whole_block = parse_column(column, block[name])
-            else:
-                whole_block = read_contents(block[name])
-            parts.append(whole_block[selected])
+                values = parse_column(column, block[name])
+            else:  # an encoder's input is not among the agreed columns
+                values = read_contents(block[name])
+            parts.append(values[selected])
         if self._table.version == 1:
             self._held_out.append(select_held_out(self._table, block)[selected])
         elif self._table.person is not None:
@@ -189,6 +190,7 @@ class Splitter:
             return self._hold_out_by_key(self._holdout_key)
         if self._table.person is not None:
             return held_out_persons(list(self._person_indices))[self.persons()]
+        # Treat each text or image path like a person's identifier, so that its rows stay together.
         encoder = self._table.encoder
         assert encoder is not None, "rows with the same text or image stay together"
         cells = self.parsed()[encoder.column].tolist()
@@ -229,14 +231,14 @@ def hold_out_by_content(
     Args:
         parsed: the parsed cells, by column.
         codes: for each category, the `text_code` of each row.
-        indices: each row's index among the rows that are identical to it; None counts within these rows.
+        indices: each row's index among the rows that are identical to it. With None, it is computed from these rows.
     """
     if table.holdout == "secret":
         return held_out_by_key(encode_rows([*parsed.values(), *codes.values()], indices), key)
-    hashed = {**parsed, **codes}
+    hashed = {**parsed, **codes}  # the older rules hash a category's text, instead of its level's index
     if table.holdout == "inputs":
         return held_out_inputs([hashed[name] for name in table.features])
-    return held_out_rows(list(hashed.values()), [parsed[name] for name in codes], indices)
+    return held_out_rows(list(hashed.values()), levels=[parsed[name] for name in codes], indices=indices)
 
 
 def parse_column(column: Numeric | Category | Date, cells: Sequence[str]) -> NDArray[Any]:
@@ -317,7 +319,7 @@ def select_held_out(table: Table, block: Block) -> NDArray[np.bool_]:
     """Return which rows of a block are held out in version 1, by a hash of each row's own cells.
 
     Identical rows fall into the same set, so that no training row is also tested. The hash covers parsed values, not
-    their spelling: after one more empty cell, many programs write 1.0 for every 1 of the column.
+    their spelling: once a column has an empty cell, many programs write 1.0 for every 1 in it.
     """
     columns = [_canonical_texts(table.columns[name], block[name]) for name in sorted(table.columns)]
     hashes = [crc32("\0".join(row).encode()) for row in zip(*columns, strict=True)]

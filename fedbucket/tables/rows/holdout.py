@@ -49,7 +49,8 @@ def encode_rows(columns: Sequence[NDArray[Any]], indices: Words | None = None) -
     """Yield a message for each row: its cells, and its index among identical rows. `columns` have shape (n,).
 
     Args:
-        indices: each row's index among identical rows, from a `DuplicateCounter`. None counts within these rows.
+        indices: each row's index among identical rows, from a `DuplicateCounter`. With None, it is computed from these
+            rows.
     """
     if indices is None:
         indices = _duplicate_index(columns, _hash_rows(columns))
@@ -95,7 +96,7 @@ def held_out_rows(
         columns: the cells of the agreed columns as numbers, in the order of their names, each of shape (n,).
         levels: further columns in which identical rows must agree. They are not hashed, so that a study with other
             levels has the same split.
-        indices: each row's index among identical rows. None counts within these rows.
+        indices: each row's index among identical rows. With None, it is computed from these rows.
     """
     hashes = _hash_rows(columns)
     if indices is None:
@@ -129,7 +130,7 @@ def _hash_rows(columns: Sequence[NDArray[Any]], seed: int = 0) -> Words:
 
 
 def text_code(text: str) -> float:
-    """Return a whole number below 2⁴⁸ that stands for a text in the hash."""
+    """Return a 48-bit hash of a text as a float, which holds it exactly, so that it can be used like a numeric cell."""
     digest = blake2b(text.encode(errors="replace"), digest_size=6).digest()
     return float(int.from_bytes(digest))
 

@@ -72,7 +72,7 @@ def read_blocks(
         source: a file or, in version 2, a folder of shards. A `Source` carries the site's declaration.
         skipped: receives the malformed lines that were left out.
         observe: receives each block of version 2 before it is parsed.
-        is_streamed: whether the caller keeps no rows, so that only `MAX_ROWS` limits them.
+        is_streamed: whether the caller discards each block after use. Then `MAX_ROWS` applies, but not `MAX_VALUES`.
     """
     if table.version == 1:
         yield from read_text_blocks(Path(source), wanted)
@@ -160,7 +160,7 @@ def parse_identifiers(raw: RawColumn, codes: Set[str] = frozenset()) -> ParsedCe
     texts, indices = raw.distinct()
     keys = ["" if key in codes else key for key in map(level_key, texts)]
     is_missing_key = np.array([not key for key in keys], np.bool_)
-    cells = ParsedCells(raw, indices, is_missing_key[indices])
+    cells = ParsedCells(raw, values=indices, missing=is_missing_key[indices])
     cells.keys = keys
     cells.key_indices = indices
     return cells
@@ -182,7 +182,7 @@ def _parse_numbers(raw: RawColumn, thousands: str, codes: set[str]) -> ParsedCel
         ]
         missing[unparsed_rows] = np.array(is_absent)[indices]
     if codes:
-        missing |= np.isin(values, [parse_number(code, "") for code in codes])
+        missing |= np.isin(values, [parse_number(code, thousands="") for code in codes])
         values[missing] = np.nan
     return ParsedCells(raw, values, missing)
 

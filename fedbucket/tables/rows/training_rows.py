@@ -45,7 +45,7 @@ def list_training_rows(split: Split, with_held_out: bool = False) -> tuple[Colum
 def read_all_rows(path: str | Path, table: Table) -> Columns:
     """Return the rows of a test set in the file's order. It needs no person column."""
     table = table.model_copy(update={"person": None})
-    splitter = Splitter(table, path, b"")
+    splitter = Splitter(table, path)  # needs no hold-out key, because the split is not used
     for block in read_blocks(path, table, table.read_columns):
         splitter.add(block)
     parsed = splitter.parsed()

@@ -54,5 +54,5 @@ def _are_scattered(rows_by_value: Counter[float]) -> bool:
         return False
     tenth = len(values) // 10
     central = values[tenth : len(values) - tenth]  # an outlier must not widen the span
-    step = math.gcd(*(value - central[0] for value in central))
+    step = math.gcd(*(value - central[0] for value in central))  # a measurement may use only every k-th integer
     return len(central) < _MAX_DENSITY * (central[-1] - central[0]) / step

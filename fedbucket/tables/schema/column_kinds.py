@@ -33,13 +33,17 @@ ROW_NUMBER = "is an identifier: it counts the rows"
 MANY_CODES = "different values, more than a category has by default"
 _MAX_INTEGER_CLASSES = 10  # a target with at most this many distinct integers is a category
 _DATE_EXAMPLES = 200  # distinct texts of each file on which a shared date format is tried
-# If random integers would repeat this often on average, they have no repeat with a probability of only e⁻²⁰.
+# Integers without any repeat are taken for row numbers if random integers in the same span would have this many repeats
+# on average. Random ones then have no repeat with a probability of only e⁻²⁰.
 _UNLIKELY_REPEATS = 20
-# Row numbers span at most this many integers per row. Among random integers, one in 200 would then be a repeat.
+# Row numbers with gaps are assumed to span at most this many integers per row. If random integers were that sparse, one
+# in 200 would still be a repeat.
 _MAX_SPAN_PER_ROW = 100
 _MIN_PHONE_NUMBER = 10**8
 _MAX_UNNAMED_COUNT = 10_000  # larger values are a count only if the column's name says what is counted
-_CROWDED_SHARE = 0.4  # the interquartile range as a share of the range; evenly spread numbers give about 0.5
+# Values count as clustered if their interquartile range is below this share of their range. Evenly spread numbers, such
+# as identifiers, give about 0.5.
+_CROWDED_SHARE = 0.4
 _CALLED_NUMBER = re.compile(r"(?i)(number|nr)$")
 # Things that are counted, as in "platelet number".
 COUNTED = re.compile(r"(?i)platelet|cyte|phil|cell|node|lesion|copy|follicle|colony|vessel|child")
@@ -96,7 +100,8 @@ def propose_input(
 
     Args:
         files: the number of files that `counts` cover.
-        sampled_from: the number of rows of which `counts` are a sample; 0 if they cover all.
+        sampled_from: the number of rows of which `counts` are a sample; 0 if they cover all. Integers that never
+            repeat within a span of this size are taken for row numbers.
         is_coded: whether the column is a category even if its cells are numbers or dates.
         is_requested: whether the user has named the column. A category then keeps all its common levels.
     """
@@ -151,14 +156,15 @@ def propose_sampled_input(
     files = len(sites.files)
     rows = sum(detection.survey.rows for detection in sites.detections)
     if not sites.is_large:
-        return propose_input(name, counts, files, rows, is_coded, is_requested)
+        return propose_input(name, counts, files, sampled_from=rows, is_coded=is_coded, is_requested=is_requested)
     # A thin sample of integer amounts has no repeats, and so looks like row numbers. Confirm that verdict on all rows.
-    proposed = propose_input(name, counts, files, rows * _MAX_SPAN_PER_ROW, is_coded, is_requested)
+    max_span = rows * _MAX_SPAN_PER_ROW
+    proposed = propose_input(name, counts, files, sampled_from=max_span, is_coded=is_coded, is_requested=is_requested)
     if proposed == ROW_NUMBER:
-        values = count_persons(sites.sources, name)
+        values = count_persons(sites.sources, name)  # counts any column's distinct values and rows
         repeats = values.rows - values.count
-        if repeats > values.rows / (10 * _MAX_SPAN_PER_ROW):
-            return propose_input(name, counts, files, 0, is_coded, is_requested)
+        if repeats > values.rows / (10 * _MAX_SPAN_PER_ROW):  # a fifth of the repeats that random integers would have
+            return propose_input(name, counts, files, sampled_from=0, is_coded=is_coded, is_requested=is_requested)
     return proposed
 
 
@@ -223,9 +229,9 @@ def _is_row_number(counts: ValueCounts, files: int, sampled_from: int) -> bool:
     if max(counts.words.values()) > files:
         return False
     span = max(values) - min(values) + 1
-    expected_repeats = len(values) ** 2 / (2 * span)
-    has_gaps = max(counts.words.values()) == 1 and expected_repeats >= _UNLIKELY_REPEATS
-    return span == len(set(values)) or span <= sampled_from or has_gaps
+    expected_repeats = len(values) ** 2 / (2 * span)  # among random integers, as in the birthday problem
+    is_improbably_unique = max(counts.words.values()) == 1 and expected_repeats >= _UNLIKELY_REPEATS
+    return span == len(set(values)) or span <= sampled_from or is_improbably_unique
 
 
 def is_measurement(name: str, counts: ValueCounts, files: int) -> bool:

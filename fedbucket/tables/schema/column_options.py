@@ -1,4 +1,4 @@
-"""Match the column names in the options of `new` with the files' headers, by the reader's rules."""
+"""Match the column names in the options of `new` with the files' headers, ignoring case and punctuation."""
 
 from collections.abc import Collection
 

@@ -1,4 +1,4 @@
-"""Refuse a file whose first line holds data: the names of columns are published."""
+"""Refuse a file without a header. Its first row would become the column names, which are published to all parties."""
 
 import math
 import re
@@ -63,7 +63,7 @@ def _looks_like_cell(name: str, counts: ValueCounts) -> bool:
             return False
         low = min(numbers)
         high = max(numbers)
-        return 2 * low - high <= value <= 2 * high - low  # within the column's range, widened by itself on each side
+        return 2 * low - high <= value <= 2 * high - low  # within the column's range, extended by its width each way
     if not any(character.isdigit() for character in name):
         return False
     # Dates and identifiers have their digits in the same places.

@@ -40,6 +40,8 @@ def find_event(levels: Sequence[str]) -> str | None:
             if _NON_EVENTS.fullmatch(_simplify(event)):  # "not healthy" is the event, and "healthy" is not
                 return other
             return event
+
+    # A few names are clear enough to decide alone, even if the other level's name is unknown.
     cases = [level for level in levels if _simplify(level) in ("case", "cases", "dead", "death", "died", "deceased")]
     if len(cases) == 1 and not all(_EVENTS.fullmatch(_simplify(level)) for level in levels):
         return cases[0]

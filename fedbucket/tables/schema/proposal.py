@@ -145,6 +145,7 @@ def propose(
     if is_prediction:
         event = _find_unnamed_event(sites, target, classes, target_counts)
     if event is not None:
+        # The model needs the event last. `event_first` records the move, so that outputs keep the original order.
         first_level = columns[target]["levels"][0]
         content["event_first"] = event == first_level
         columns[target]["levels"] = put_last(classes, event)
@@ -180,7 +181,7 @@ def _propose_target_column(
     column = propose_target(first_file, target, counts, task)
     may_be_count = is_prediction and task is None and "levels" in column and not sites.is_category(target)
     if may_be_count and is_count(target, counts):
-        return propose_target(first_file, target, counts, "regression"), True
+        return propose_target(first_file, target, counts, task="regression"), True
     return column, False
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import csv, parquet
 
-_GROUPS_PER_PART = 64  # a Parquet writer keeps the metadata of all its row groups in memory
+_GROUPS_PER_PART = 64  # row groups per file; limited because a Parquet writer keeps all their metadata in memory
 
 
 class CsvFile:
@@ -20,9 +20,9 @@ class CsvFile:
     def append(self, rows: Any) -> None:
         """Write more rows."""
         try:
-            content = self._format(rows, "none")  # such a file is smaller, and read faster
-        except pa.ArrowInvalid:
-            content = self._format(rows, "needed")
+            content = self._format(rows, quoting="none")  # a file without quotes is smaller, and is read faster
+        except pa.ArrowInvalid:  # a cell contains a separator, a quotation mark or a line break
+            content = self._format(rows, quoting="needed")
         self._path.touch(0o600)
         with self._path.open("ab") as file:
             file.write(content)

@@ -118,7 +118,7 @@ def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callab
         persons = find_persons(whole, whole.names, person)
     if whole.is_large:
         names = _number_sites(sites, persons.count if persons else MAX_SITES)
-        column = persons.column if persons else whole.names[0]
+        column = persons.column if persons else whole.names[0]  # without persons, only the column's length is used
         deal = partial(_deal_block, sites=sites, permute=permute, has_persons=persons is not None)
         return _divide_on_disk(whole, names, column, deal)
 
@@ -137,7 +137,7 @@ def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callab
 
 def _deal_block(cells: RawColumn, *, sites: int, permute: Callable[[int], Indices], has_persons: bool) -> Indices:
     """Return each row's site. A person's site follows from the identifier, so sites are only about equally large."""
-    site_order = permute(sites)  # decides which sites get the block's remaining rows
+    site_order = permute(sites)  # if the rows do not divide evenly, this varies which sites get an extra one
     site_of_row = site_order[permute(len(cells)) % sites]
     if not has_persons:
         return site_of_row

@@ -23,7 +23,7 @@ from fedbucket.tables.formats.raw import thousands_mark
 from fedbucket.tables.formats.sources import Source, declaration_of, read_names
 from fedbucket.tables.rows.parsing import index_levels
 
-_MAX_CODES = 10  # distinct values that may be classes or codes
+_MAX_CODES = 10  # a numeric column with at most this many distinct values may hold classes or codes
 _DIGITS = {"0", "1"}
 _YES_NO = {"yes", "y", "no", "n"}
 _PLAIN = re.compile(r"-?\d+([.,]\d+)?")
@@ -280,15 +280,15 @@ def _merge_booleans(keys: Sequence[str]) -> dict[str, str]:
     opposite: "t" or "n" alone may be a third level.
     """
     present = set(keys) - {""}
-    expressed = set(present)
+    with_implied_words = set(present)
     if present & _DIGITS:
         has_lone_letter = len(present & {"y", "n"}) == 1 or len(present & {"t", "f"}) == 1
         if len(present) <= 2 or has_lone_letter:
             return {}
-        expressed |= {"no", "yes"} if present & _YES_NO else {"false", "true"}
+        with_implied_words |= {"no", "yes"} if present & _YES_NO else {"false", "true"}
     for pair in (("no", "yes"), ("false", "true")):
         _, index_by_key = index_levels(pair)
-        if expressed.issuperset(pair) and expressed.issubset(index_by_key):
+        if with_implied_words.issuperset(pair) and with_implied_words.issubset(index_by_key):
             return {key: pair[index_by_key[key]] for key in present}
     return {}
 

@@ -24,7 +24,7 @@ _REFUND_SHARE = 0.05  # negative amounts may make up this share of the rows, and
 # An amount above this multiple of the mean positive amount is an outlier. It is far above any cap that a private sum
 # can afford.
 _OUTLIER_FACTOR = 50
-_OUTLIER_SHARE = 0.1  # the relative error that a predicted total may have without a warning
+_OUTLIER_SHARE = 0.1  # outliers get a warning if they hold more than this share of the total
 _SITE_FACTOR = 1.7  # a larger ratio between two sites' means suggests the log link
 _MIN_SITE_ROWS = 30
 
@@ -42,7 +42,7 @@ def is_count(name: str, counts: ValueCounts) -> bool:
     total = counts.words.total()
     if sum(frequencies) < (1 - _STRAY_SHARE) * total:
         return False
-    # A count with excess zeros has a second peak.
+    # A count with excess zeros has a second peak, so also test the frequencies without the zeros.
     return _falls_away(frequencies, total) or _falls_away([0, *frequencies[1:]], total)
 
 

@@ -20,7 +20,9 @@ from fedbucket.tables.schema.sites import Sites
 MAX_CLASSES = 50
 MAX_LEVELS = 100
 MIN_PERSONS = 20  # a level is published only if this many persons share it, since its name could identify fewer
-_SAMPLED_IDENTIFIERS = 4 * MIN_PERSONS  # per text and block; several spellings of an identifier can be one person
+# The most identifiers that are recorded per text and block. It exceeds `MIN_PERSONS`, because several spellings of an
+# identifier can be one person.
+_SAMPLED_IDENTIFIERS = 4 * MIN_PERSONS
 MIN_EVIDENCE = 5  # the number of values that establish a pattern, and of persons in each of the two largest classes
 _DATE_FORMATS = ("%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%Y/%m/%d", "%d-%m-%Y")
 _TIME_FORMATS = ("%d.%m.%Y %H:%M", "%d.%m.%Y %H:%M:%S", "%m/%d/%Y %H:%M", "%m/%d/%Y %H:%M:%S")
@@ -37,7 +39,8 @@ class ValueCounts:
         words: the number of rows with each value.
         present, absent: the numbers of cells with and without a value.
         markers: texts such as "none", which are missing values among numbers, but levels in a category.
-        persons: by text, up to `MIN_PERSONS` of the persons who have it; empty if each row is a person.
+        persons: by text, some of the persons who have it. Recording stops once there are `MIN_PERSONS`. It is empty if
+            each row is a person.
     """
 
     words: Counter[str] = field(default_factory=Counter)
@@ -162,7 +165,7 @@ def has_common_codes(counts: ValueCounts) -> bool:
 
 
 def _group_persons(cells: RawColumn, identifiers: ParsedCells) -> Iterator[tuple[str, list[str]]]:
-    """Yield each distinct text with enough of the persons who have it."""
+    """Yield each distinct text with up to `_SAMPLED_IDENTIFIERS` identifiers of persons who have it."""
     texts, indices = cells.distinct()
     person_count = len(identifiers.keys)
     # One number stands for each pair of a text and a person. Sorted, the pairs of each text are consecutive.

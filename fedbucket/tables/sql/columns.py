@@ -30,7 +30,7 @@ _POSTGRESQL_TYPES: Mapping[int, Any] = {  # by the type's object identifier in p
     1184: pa.timestamp("us", "UTC"),
 }
 _POSTGRESQL_NUMERIC = 1700
-_MONTH = timedelta(days=30)  # as the drivers convert it
+_MONTH = timedelta(days=30)  # drivers convert each month of an interval to this many days
 _MAX_PRECISION = 38  # digits of Arrow's decimal128
 
 

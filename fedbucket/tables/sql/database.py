@@ -79,7 +79,7 @@ class Database:
         except SQLAlchemyError as error:
             cause = error.orig if isinstance(error, DBAPIError) else error
             raise FedbucketError(f"{stage}: {_clarify(self._redact(cause))}") from None
-        except (TypeError, ValueError, OverflowError) as error:  # a driver's answer to an unknown option or value
+        except (TypeError, ValueError, OverflowError) as error:  # drivers raise these for an unknown option or value
             raise FedbucketError(f"{stage}: {self._redact(error)}") from None
         finally:
             engine.dispose()
@@ -127,7 +127,11 @@ class Database:
 
 
 def _clarify(message: str) -> str:
-    """Return PostgreSQL's error with a remedy for a refused password, and without the cursor around the query."""
+    """Make an error of PostgreSQL easier to act on.
+
+    A refused password gets a remedy. An excerpt of the query loses the DECLARE … CURSOR FOR that the driver put before
+    the user's text.
+    """
     if _PASSWORD_REFUSED.search(message):
         return f"{message}\nCheck the user in the URL, and set FEDBUCKET_DATABASE_PASSWORD to its password"
     return _CURSOR_EXCERPT.sub(_remove_cursor, message)

@@ -92,7 +92,7 @@ def _check_quoted_names(connection: Connection, query: Query) -> None:
         return
     try:
         connection.exec_driver_sql(f"EXPLAIN {strict}", execution_options={"no_parameters": True}).close()
-    except OperationalError as error:  # the query itself then reports any other fault, in its own spelling
+    except OperationalError as error:  # ignore other faults: the real query will report them, with the user's quotes
         if "no such column" in str(error.orig):
             advice = "Correct the name, or put a text in single quotes"
             raise FedbucketError(f"the query failed: {error.orig}. {advice}") from None

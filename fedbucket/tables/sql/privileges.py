@@ -1,4 +1,4 @@
-"""Whether a database account may do more than read. No check of a query's text can make up for that."""
+"""Warn if a database account may do more than read, because no check of a query's text can rule out every write."""
 
 import re
 
@@ -45,7 +45,7 @@ def warn_of_privileges(connection: Connection) -> list[str]:
         else:
             # SQLite and DuckDB have no accounts. For any other database, `fedbucket extract` gives its own warning.
             return []
-    except DBAPIError:  # a server that only speaks the same protocol
+    except DBAPIError:  # another kind of server that uses this protocol may not support these statements
         return [_UNCHECKED]
     actions = []
     if may_write:

@@ -23,7 +23,7 @@ class Query:
 
     @property
     def sha256(self) -> str:
-        """The digest that an approval binds. The file's encoding and line endings do not change it."""
+        """The digest that an approval records. The file's encoding and line endings do not change it."""
         return sha256(self.text.encode())
 
     def find_row_limit(self) -> str | None:

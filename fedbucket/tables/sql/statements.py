@@ -210,7 +210,7 @@ def _list_statements_in_withs(words: Sequence[_Word]) -> Iterator[_Word]:
 def _locate_statements(words: Sequence[_Word], start: int) -> Iterator[int]:
     """Yield the positions of the subqueries in the WITH clause at `start`, and then its main statement's position."""
     depth = words[start].depth
-    follows_body = False
+    follows_body = False  # whether the previous item at this depth was the subquery of `name AS (…)`
     for index in range(start + 1, len(words)):
         word = words[index]
         if word.depth < depth:
