@@ -37,7 +37,7 @@ _POINTS = "Differences in accuracy are in percentage points."
 
 def tabulate_means(run: RunFacts, name: str) -> Table:
     """Return every model's value of one metric, on average over the sites and on the test set."""
-    results = {capitalize_first(OWN_ROWS): MetricComparison(name, average_sites(run, name), {})}
+    results = {capitalize_first(OWN_ROWS): MetricComparison(name, average_sites(run, name), gains={})}
     if name in run.results:
         results[f"A common set of {describe_test_set(run)}"] = run.results[name]
 
@@ -87,7 +87,11 @@ def list_test_tables(run: RunFacts) -> Iterator[Table]:
 
 
 def _tabulate_test_gains(run: RunFacts, headings: Mapping[str, str]) -> Iterator[Table]:
-    """Yield the table of the federated model's gains on the test set, if there are any. `headings` is by model."""
+    """Yield the table of the federated model's gains on the test set, if there are any.
+
+    Args:
+        headings: the column heading of each model.
+    """
     with_gain = {model for result in run.results.values() for model in result.gains}
     baselines = [model for model in headings if model in with_gain]
     if BEST_ALONE in baselines:
@@ -149,9 +153,9 @@ def tabulate_sites(run: RunFacts, name: str) -> Table:
 
 def _list_site_notes(run: RunFacts, name: str, models: list[str], *, has_gains: bool) -> Iterator[str]:
     """Yield the notes below the table of the metric `name` at each site."""
-    losses = who_loses(run.by_client, name)
-    if losses:
-        yield losses
+    losing_sites_note = who_loses(run.by_client, name)
+    if losing_sites_note:
+        yield losing_sites_note
     if all(client.own for client in run.by_client if name in client.results):
         yield "Measured on each site's own held-out rows."
     else:
@@ -215,7 +219,7 @@ def _plot_metric(run: RunFacts, name: str) -> RoundsPlot:
     result = run.results.get(name)
     if result is None:
         values = [value for _, value in points if value is not None]
-        result = MetricComparison(name, {"federated": values[-1]}, {})
+        result = MetricComparison(name, {"federated": values[-1]}, gains={})
     title = label(name)
     if "constant" in result.values:
         title += f" ({run.constant}: {metric(name, result.values['constant'])})"

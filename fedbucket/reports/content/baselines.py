@@ -80,7 +80,7 @@ def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult
 
 
 def _arrange_for_own_rows(run: RunFacts, name: str, by_site: Table) -> tuple[list[Exhibit], list[Table]]:
-    """Return the exhibits to show and the tables to fold, so that no shown table repeats a figure."""
+    """Return the exhibits to show and the tables for the collapsed details, so that no number is shown twice."""
     means = tabulate_means(run, name)
     curves = plot_rounds(run)
     test_tables = list(list_test_tables(run))
@@ -89,14 +89,16 @@ def _arrange_for_own_rows(run: RunFacts, name: str, by_site: Table) -> tuple[lis
     if run.results.keys() == {name}:  # the test set's only metric is already in the table of means
         test_tables = [table for table in test_tables if table.name != "test-set"]
     split = describe_split(run)
-    if split:  # a caveat about the sites must not be folded away with the means
+    if split:  # the table of means will be collapsed, so repeat its caveat about the sites in a visible table
         by_site = replace(by_site, notes=(split, *by_site.notes))
     return [*curves, by_site], [means, *test_tables]
 
 
 def _warn_of_constant(summary: RunSummary) -> Notice:
+    """Return the warning that the model has learned little. A run that measured gradient norms also gets a remedy."""
     if summary.gradients is None:
         return _NEAR_CONSTANT
+    # Only the adaptive server optimizers, such as FedAdam, have the setting `tau`.
     has_adaptive_optimizer = "tau" in as_mapping(summary.settings.get("strategy"))
     section = "strategy" if has_adaptive_optimizer else "train"
     return replace(_NEAR_CONSTANT, remedy=_NOISE_REMEDY.format(section=section))
@@ -173,7 +175,8 @@ def _compare_with_baselines(where: str, name: str, values: Mapping[str, float], 
     others = []
     if "alone" in values:
         others.append(_describe_local_baseline(name, values))
-    if "pooled_boosting" in values:  # the other pooled model ignores the site, which can flatter the federated one
+    # Prefer pooled boosting. The other pooled model ignores a row's site, so it can be too easy to beat.
+    if "pooled_boosting" in values:
         others.append(f"{metric(name, values['pooled_boosting'])} for pooled boosting")
     elif "pooled" in values:
         others.append(f"{metric(name, values['pooled'])} for pooled training")

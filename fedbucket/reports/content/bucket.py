@@ -177,7 +177,8 @@ def _read_round(store: Store, settings: FederationSettings, round_: int, objects
         return objects[key].created if key in objects else None
 
     unmasked = summarize_unmasking(store, settings, summary, created)
-    return round_line(summary, {}, bytes_moved, _list_spans(summary, objects), unmasked)
+    spans = _list_spans(summary, objects)
+    return round_line(summary, metrics={}, bytes_moved=bytes_moved, spans=spans, unmasking=unmasked)
 
 
 def _list_update_sizes(store: Store, settings: FederationSettings, round_: int, objects: _Objects) -> list[int]:

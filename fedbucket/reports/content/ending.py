@@ -36,7 +36,7 @@ def never_started(run: RunFacts) -> bool:
 
 
 def has_failed(run: RunFacts) -> bool:
-    """Return whether the run has ended otherwise than agreed, or has not ended."""
+    """Return whether the run is unfinished, was abandoned, was ended by void rounds, or ended with a warning."""
     return run.finished in {None, "void", "abandoned"} or run.warning is not None
 
 

@@ -34,8 +34,8 @@ class UnmaskingFacts:
     """How the masks of a round were removed.
 
     Attributes:
-        counted: the clients whose answers were used.
-        seconds: the time from the frozen cohort to each client's answer.
+        counted: the clients whose secret shares were used to remove the masks.
+        seconds: the time from the round's closing until each client sent its shares.
         refused: clients that sent shares which were not dealt to them.
         disputes: pairs of a dealer and a client that reports an invalid share from it.
         faulty: clients that dealt inconsistent shares.
@@ -55,6 +55,10 @@ class ReportedRound:
 
     Attributes:
         cohort: the clients whose updates were averaged.
+        absent: the clients that were asked, but did not answer in time.
+        withdrawn: the clients that skipped the round.
+        left_out: the clients whose valid updates were not averaged.
+        rejected: the reason for each rejected update, by client.
         metrics: the test set's metrics of the model that the round produced.
         shared_metrics: each client's own metrics of the model that the round started from.
         shared_mean: the mean of `shared_metrics` over the clients.

@@ -18,7 +18,7 @@ class MaskedRound:
     Attributes:
         masked: the clients whose masked updates were summed.
         unmasked: the clients whose shares removed the masks.
-        after: the time from the frozen cohort to the last share.
+        after: the time from the round's closing until the last share arrived.
     """
 
     number: int
@@ -49,7 +49,7 @@ def masked_rounds(run: RunFacts) -> list[MaskedRound]:
 
 
 def figures(run: RunFacts) -> list[tuple[str, str]]:
-    """Return the medians over completed rounds, as pairs of label and value."""
+    """Return the medians over completed rounds and the number of faulty rounds, as pairs of label and value."""
     update_counts = []
     unmasker_counts = []
     unmasking_seconds = []

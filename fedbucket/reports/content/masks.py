@@ -21,8 +21,8 @@ def summarize_unmasking(
     """Return who helped to remove the masks of a round, when, and what went wrong; None without secure aggregation.
 
     Returns:
-        counted: the clients whose answers were used.
-        seconds: each client's time from the frozen cohort to its answer.
+        counted: the clients whose secret shares were used to remove the masks.
+        seconds: the time from the round's closing until each client sent its shares.
         void_because: why the round is void, or None.
         refused: the clients that sent shares which were not dealt to them.
         disputes: this round's new pairs of a dealer and a client that reports an invalid share from it.

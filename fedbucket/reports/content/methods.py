@@ -139,7 +139,7 @@ def describe_protocol(run: RunFacts, settings: FederationSettings | None, summar
 
 
 def _describe_missing_sites(run: RunFacts, summary: Mapping[str, Any]) -> Iterator[str]:
-    """Yield who missed how many rounds, from the released row flow or else from the rounds' own records."""
+    """Yield sentences on the rounds that each site missed, from the summary's `row_flow` or else from the rounds."""
     flow = parse_run_summary(summary).row_flow or {}
     if flow.get("missing_sites") is not None:
         missed = {site: sum(rounds.values()) for site, rounds in flow["missing_sites"].items()}

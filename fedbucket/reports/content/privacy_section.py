@@ -195,7 +195,7 @@ def _list_uncovered_subjects(run: RunFacts) -> list[tuple[str, str]]:
     """Return the subjects that the guarantee does not cover, each with what happened in this run."""
     privacy = run.stated_privacy
     stated = privacy.outside
-    if not stated:  # an early summary gets the exceptions that every federation has
+    if not stated:  # older versions did not record the exceptions, so list those that every federation has
         stated = {"Metrics shared openly": "", **dict(ALWAYS_OUTSIDE)}
     observed = _describe_observed_exceptions(run)
     exceptions = [(subject, observed.get(subject, explanation)) for subject, explanation in stated.items()]

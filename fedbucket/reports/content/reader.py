@@ -207,7 +207,7 @@ def _list_comparison_context(run: RunFacts, findings: StudyResult, comparison: S
 def _list_run_warnings(run: RunFacts, has_flow: bool) -> Iterator[Notice]:
     if run.warning:
         yield Notice("abnormal-ending", run.warning)
-    if run.trained and not has_flow and is_incomplete(run):  # a flow of rows has its own warning of missing sites
+    if run.trained and not has_flow and is_incomplete(run):  # `_list_flow_notices` warns if there is a row flow
         yield Notice("missing-sites", describe_participation(run))
     if run.not_taking_part:
         yield Notice("missing-sites", f"{capitalize_first('; '.join(run.not_taking_part))}.")

@@ -9,7 +9,7 @@ from fedbucket.learners.results.lenient import as_numbers
 from fedbucket.reports.content.facts import ReportedRound, RunFacts
 from fedbucket.reports.content.run_summary import parse_run_summary
 
-LONG_LIST = 12  # a list of more clients or ledgers is shortened or folded
+LONG_LIST = 12  # a longer list of clients or ledgers is shortened or collapsed
 
 
 @dataclass(frozen=True)

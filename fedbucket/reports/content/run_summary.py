@@ -191,7 +191,7 @@ class RunSummary(_Section):
 
     @property
     def has_custom_task(self) -> bool:
-        """Whether `task` names a Python file or a folder. For the built-in task it names this summary."""
+        """Whether `task` is the path of a Python file or a folder. For a built-in task, it is this summary's path."""
         return self.task is not None and self.task.endswith((".py", "/"))
 
     def parse_settings(self, source: str = "summary.json") -> FederationSettings:

@@ -97,8 +97,8 @@ def _list_weaknesses(settings: FederationSettings, total: TotalEpsilon) -> Itera
         )
 
 
-def _warn_of_fallback(settings: FederationSettings, unmasked: float) -> Notice:
-    """Return the warning that ε is large if secure aggregation fails.
+def _warn_of_fallback(settings: FederationSettings, epsilon: float) -> Notice:
+    """Return the warning that ε rises to the large value `epsilon` if secure aggregation fails.
 
     The warning omits the unit and δ, because it is always shown beside the privacy statement, which has them.
     """
@@ -110,7 +110,7 @@ def _warn_of_fallback(settings: FederationSettings, unmasked: float) -> Notice:
         remedy += " So does a larger privacy.sampling_probability, with more computing."
     return Notice(
         "weak-fallback",
-        f"If secure aggregation fails, ε rises to {format_spent(unmasked)} for the same unit and δ, which is weak.",
+        f"If secure aggregation fails, ε rises to {format_spent(epsilon)} for the same unit and δ, which is weak.",
         remedy=remedy,
     )
 

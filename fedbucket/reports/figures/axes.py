@@ -29,6 +29,7 @@ _SMALLEST_RELATIVE_SPAN = 1e-9  # data that differ by less, relative to their si
 _SINGLE_VALUE_LOG_MARGIN = 0.1  # on each side of a logarithmic axis with one value: about 10 %
 _SMALLEST_RATIO = 0.01  # a logarithmic axis cuts off intervals beyond these two
 _LARGEST_RATIO = 100.0
+_RATIO_OVERHANG = 1.5  # the factor by which a logarithmic axis may extend beyond the outer ticks of its set
 # Sets of ticks for a logarithmic axis, from the narrowest to the widest.
 _RATIO_TICKS = (
     (0.5, 0.6, 0.7, 0.8, 0.9, 1.0, 1.1, 1.2, 1.4, 1.6, 2.0),
@@ -168,8 +169,7 @@ def _ratio_ticks(low: float, high: float) -> list[float]:
     """
     for candidates in _RATIO_TICKS:
         inside = [value for value in candidates if low <= value <= high]
-        # The axis may extend beyond the outer ticks by half.
-        is_covered = candidates[0] / 1.5 <= low and high <= 1.5 * candidates[-1]
+        is_covered = candidates[0] / _RATIO_OVERHANG <= low and high <= _RATIO_OVERHANG * candidates[-1]
         if is_covered and len(inside) <= _MAX_TICKS:
             if len(inside) > 2:
                 return inside
@@ -186,7 +186,7 @@ def _date_ticks(low: float, high: float) -> list[tuple[float, str]]:
         years = [int(year) for year in ticks(first_year, last_year, most=5) if year == int(year)]
     if len(years) > 1:
         return [(float(date(year, 1, 1).toordinal()), str(year)) for year in years]
-    inset = (high - low) / 6  # whole dates are too wide for the ends
+    inset = (high - low) / 6  # a full date is too wide to be centred on an end of the axis
     return [(value, _to_date(value).isoformat()) for value in (low + inset, high - inset)]
 
 

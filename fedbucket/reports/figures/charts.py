@@ -61,7 +61,7 @@ def choose_axis(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
     for _ in range(2):  # twice, since a longer axis can have a larger step
         marks = ticks(low, high, most=6)
         spacing = marks[1] - marks[0] if len(marks) > 1 else high - low
-        step = float(f"{spacing:.3g}")
+        step = float(f"{spacing:.3g}")  # remove the subtraction's floating-point error
         low = round_tick(step * floor(low / step + STEP_TOLERANCE))
         high = round_tick(step * ceil(high / step - STEP_TOLERANCE))
     return Scale(low, high)
@@ -95,6 +95,7 @@ def curve_chart(result: MetricComparison, scored: Scores, void: Sequence[int], c
     federated one: if it excludes the curve's last value, the difference is statistically significant.
 
     Args:
+        void: the numbers of the void rounds, which are shaded.
         constant: the name of the constant baseline.
     """
     scored = _blank_nonfinite(scored)
@@ -156,8 +157,10 @@ def runs_chart(name: str, runs: Mapping[str, Scores], height: int) -> Chart:
         curve = _draw_curve(name, scored, x_scale, y_scale, height)
         parts.append(tag("svg", *curve, class_=f"clip {colour}", height=height))
         value = tag("tspan", metric(name, final[run]), class_="strong")
-        label = f"label federated {colour}"
-        parts.append(text(value, f" {shorten_name(run)}", x="100%", dx=8, y=round(y + TEXT_DROP, 1), class_=label))
+        label_class = f"label federated {colour}"
+        parts.append(
+            text(value, f" {shorten_name(run)}", x="100%", dx=8, y=round(y + TEXT_DROP, 1), class_=label_class)
+        )
     description = ", ".join(f"{run} {metric(name, value)}" for run, value in final.items())
     # A placeholder value reserves the width of each label.
     right = gutter_width([f"{metric(name, 0.999)} {shorten_name(run)}" for run in runs])
@@ -203,6 +206,7 @@ def _draw_curve(name: str, scored: Scores, x_scale: Scale, y_scale: Scale, heigh
 
 def _draw_intervals(result: MetricComparison, y_scale: Scale, height: int) -> list[Markup]:
     """Return the interval of each baseline's difference from the federated model, as bars beside the plot."""
+    # A positive gain puts the baseline above the federated model for an error, and below it for any other metric.
     sign = 1 if is_error(result.metric) else -1
     bars = []
     for place, model in enumerate(_choose_baselines(result)):

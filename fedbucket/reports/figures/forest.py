@@ -20,7 +20,7 @@ _MAX_COLUMNS_BESIDE_WIDE_PLOT = 4  # a table with more columns leaves room for f
 
 @dataclass(frozen=True)
 class ForestPlot:
-    """The plot of a table with `is_forest`."""
+    """The forest plot of a table whose `is_forest` is true: one estimate and its interval per row."""
 
     table: Table
 
@@ -51,11 +51,11 @@ class ForestPlot:
             x = self.axis.across(self.axis.axis.reference)
             parts.append(tag("line", x1=x, x2=x, y1=0, y2="100%", class_="zero"))
         if row.mark is not None:
-            parts += draw_mark(row.mark, self.axis, "50%")
+            parts += draw_mark(row.mark, self.axis, y="50%")
         return tag("svg", *parts, aria_hidden="true")
 
     def draw_whole(self) -> Chart:
-        """Return the plot between its labels and its plotted column of numbers."""
+        """Draw the whole plot, with the rows' labels at its left and the plotted numbers at its right."""
         table = self.table
         headings = tuple(heading.replace("\n", " ") for heading in table.head[1:])
         rows = [Row(table.head[0], headings, is_strong=True), *table.rows]

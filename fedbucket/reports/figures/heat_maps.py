@@ -7,7 +7,7 @@ from fedbucket.learners.results.rounding import format_significant
 from fedbucket.reports.figures.svg import LETTER, TEXT_DROP, TITLE_INSET, Chart, canvas, gutter_width, tag, text
 from fedbucket.wording import shorten_name
 
-_HEIGHT = 160  # px, if the rows' limits allow it
+_HEIGHT = 160  # px for all rows together, unless that breaks one of the next two limits
 _MIN_ROW_HEIGHT = 16  # px
 _MAX_ROW_HEIGHT = 40  # px
 _LONGEST_LABEL = 16  # characters
@@ -20,7 +20,7 @@ def draw_heat_map(plot: HeatMap) -> Chart:
     """Return the cells, with the first row at the bottom, and a key to their colours."""
     row_height = min(max(_HEIGHT // len(plot.rows), _MIN_ROW_HEIGHT), _MAX_ROW_HEIGHT)
     height = row_height * len(plot.rows)
-    width = 100 / len(plot.columns)
+    width = 100 / len(plot.columns)  # a cell's width, in percent
     labels = [shorten_name(row, _LONGEST_LABEL) for row in plot.rows]
     left = gutter_width(labels)
     parts = []

@@ -35,7 +35,7 @@ _LONGEST_LEGEND = 40  # characters
 
 
 def draw_figure(figure: Figure) -> list[tuple[str, Chart]]:
-    """Return the title and the drawing of each plot. The more plots there are, the lower each is."""
+    """Return the title and the drawing of each plot. The more plots there are, the smaller their height."""
     height = _HEIGHT_BY_NUM_PLOTS.get(len(figure.plots), _SMALLEST_HEIGHT)
     return [(plot.title, draw_plot(plot, height)) for plot in figure.plots]
 
@@ -52,7 +52,10 @@ def draw_plot(plot: Plot, height: int) -> Chart:
 
 
 def draw_mark(mark: Mark, axis: FittedAxis, y: float | str, series: int = 0) -> list[Markup]:
-    """Return a point with its interval. An interval that leaves the axis ends in an arrow."""
+    """Return a point with its interval. An interval that leaves the axis ends in an arrow.
+
+    The point is hollow for a reference level, and in every second series.
+    """
     parts = []
     if mark.low is not None and mark.high is not None:
         parts.append(tag("line", x1=axis.across(mark.low), x2=axis.across(mark.high), y1=y, y2=y, class_="bar"))
@@ -137,7 +140,12 @@ def _draw_scatter(series: Series, x: FittedAxis, y: FittedAxis, height: int) -> 
 
 
 def _draw_legend(names: Sequence[str], has_lines: bool, above: int = 0) -> list[Markup]:
-    """Return one line per series above the plot; nothing for a single series."""
+    """Return one line per series above the plot; nothing for a single series.
+
+    Args:
+        has_lines: mark each series with a sample of its line, instead of its point.
+        above: the pixels to leave free between the plot and the legend.
+    """
     if len(names) < 2:
         return []
     entries = []

@@ -14,11 +14,11 @@ from math import ceil, floor, isnan, log10
 from markupsafe import Markup
 
 LETTER = 7.2  # an upper estimate of a character's width in a 12 px label, in px
-# The magnitudes that an axis resolves. Differences between them stay finite.
+# The largest and smallest magnitudes that an axis shows. A difference of two such values cannot overflow.
 LARGEST = 1e300
 SMALLEST = 1e-300
 _MAX_OVERSHOOT = 1000  # a value is placed at most this many axis lengths outside its axis
-_SPREAD_PASSES = 20
+_SPREAD_PASSES = 20  # separating two labels can push one into a third, so `spread_labels` repeats
 _SMALLEST_RELATIVE_SPAN = 1e-12  # an axis that is shorter, relative to its values, gets a single tick
 _MAX_LABELS_ON_PHONE = 4
 STEP_TOLERANCE = 1e-9  # in steps between ticks: a value this close to a tick counts as lying on it
@@ -92,7 +92,10 @@ def clamp(value: float) -> float:
 
 
 def tag(name: str, *inside: str, **attributes: object) -> Markup:
-    """Return an element. `class_` becomes class and `text_anchor` text-anchor; all but Markup is escaped."""
+    """Return an SVG element. Content and attribute values are escaped, unless they are `Markup`.
+
+    The keyword `class_` becomes the attribute class, and `text_anchor` becomes text-anchor.
+    """
     attribute_text = Markup()
     for keyword, value in attributes.items():
         attribute = keyword.rstrip("_").replace("_", "-")

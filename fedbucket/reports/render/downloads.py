@@ -44,7 +44,7 @@ def format_csv(table: DataTable) -> str:
 
 
 def list_downloads(result: StudyResult, name: str, title: str, data: Iterable[DataTable]) -> Iterator[Download]:
-    """Yield the Word document if it can be written, each unfolded figure, and the tables in `data` as one zip file.
+    """Yield the Word document if it can be written, each main figure, and the tables in `data` as one zip file.
 
     Args:
         name: the study's name, with which each file's name starts.

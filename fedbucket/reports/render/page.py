@@ -32,7 +32,7 @@ def render(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]], paus
     Args:
         pause: the seconds after which the page refreshes itself; None for a static page.
     """
-    return fill("report.html", **describe_page(Recorded(summary, rounds, {}), pause))
+    return fill("report.html", **describe_page(Recorded(summary, rounds, scores={}), pause))
 
 
 def describe_page(recorded: Recorded, pause: int | None = None) -> dict[str, Any]:

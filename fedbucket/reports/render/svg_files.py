@@ -100,7 +100,7 @@ def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int)
     for start in range(0, len(charts), 2):
         row = charts[start : start + 2]
         titles = [wrap(plain_text(title), column_width // _TITLE_LETTER_WIDTH) for title, _ in row]
-        origin = top + _LINE_HEIGHT * max(map(len, titles)) + max(chart.top for _, chart in row)
+        plot_top = top + _LINE_HEIGHT * max(map(len, titles)) + max(chart.top for _, chart in row)
         heights = []
         for column, (lines, (_, chart)) in enumerate(zip(titles, row, strict=True)):
             x = _MARGIN + column * column_width
@@ -110,13 +110,13 @@ def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int)
                 title_line.text = line
             drawing = fromstring(plain_text(str(chart.svg)))
             heights.append(int(drawing.attrib["height"]))
-            group = SubElement(root, "g", transform=f"translate({x + left} {origin})")
+            group = SubElement(root, "g", transform=f"translate({x + left} {plot_top})")
             for child in drawing:
                 if child.tag != "title":
                     _convert_to_pixels(child, plot_width)
                     _inline_styles(child, series=0)
                     group.append(child)
-        top = origin + max(heights) + _MARGIN
+        top = plot_top + max(heights) + _MARGIN
     width = _MARGIN + column_width * min(len(charts), 2)
     root.attrib |= {"width": str(width), "height": str(top), "viewBox": f"0 0 {width} {top}"}
     return f'<?xml version="1.0" encoding="UTF-8"?>\n{tostring(root, encoding="unicode")}\n'
@@ -124,7 +124,7 @@ def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int)
 
 def _convert_to_pixels(element: Element, width: int) -> None:
     """Replace the percentages of the plot's width in an element and its children by pixels."""
-    if "viewBox" in element.attrib:  # it stretches its shapes' points from 100 units to the plot's width
+    if "viewBox" in element.attrib:  # a curve's nested SVG, in which x runs from 0 to 100 over the plot's width
         element.tag = "g"
         element.attrib = {}
         for shape in element:

@@ -72,7 +72,7 @@ def describe_result(result: StudyResult, with_details: bool = False) -> list[str
 
 
 def describe_table(table: Table) -> list[str]:
-    """Return a whole table, after an empty line. Columns beyond the width follow in further blocks.
+    """Return a whole table, after an empty line. A table wider than `COLUMNS` is split into blocks of columns.
 
     A forest plot's table is never split, so that each estimate stays on one line with its other figures.
     """

@@ -25,7 +25,7 @@ _A4_SHORT_SIDE = Cm(21.0)
 _A4_LONG_SIDE = Cm(29.7)
 _MARGIN = Cm(2.2)
 _CAPTION_HEIGHT = Cm(3.5)  # the height reserved for a figure's caption and notes
-_CHARACTER_WIDTH = Cm(0.22)  # the width of a bold character in a cell, generously
+_CHARACTER_WIDTH = Cm(0.22)  # an upper estimate of a bold character's width in a cell
 _MAX_PORTRAIT_COLUMNS = 5
 _MAX_UNBROKEN_ROWS = 25  # a table up to this length stays on one page with its notes
 _MAX_VALUE_COLUMNS = 7  # a wider table is continued in another
@@ -56,7 +56,8 @@ def write_document(result: StudyResult, title: str) -> bytes:
     for number, table in enumerate(tables, start=1):
         _add_table(document, table, number)
     _add_figures(document, result)
-    for heading in document.element.xpath("//w:tbl/w:tr[1]"):  # repeated on each page; python-docx has no setting
+    # Repeat each table's first row on every page. python-docx has no setting for this.
+    for heading in document.element.xpath("//w:tbl/w:tr[1]"):
         heading.get_or_add_trPr().append(OxmlElement("w:tblHeader"))
     content = io.BytesIO()
     document.save(content)
@@ -127,26 +128,28 @@ def _add_grid(document: WordDocument, table: Table, columns: slice) -> None:
     lines += [[row.label, *row.cells[columns]] for row in table.rows]
     (section,) = document.sections
     available = (section.page_width or 0) - 2 * _MARGIN
-    texts = ["\n".join(cells) for cells in zip_longest(*lines, fillvalue="")][: len(head)]
-    for column, width in zip(grid.columns, _share_width(texts, available), strict=True):
+    cells_by_column = list(zip_longest(*lines, fillvalue=""))
+    column_texts = ["\n".join(cells) for cells in cells_by_column[: len(head)]]
+    for column, width in zip(grid.columns, _share_width(column_texts, available), strict=True):
         column.width = Emu(width)
+
     grid_element = document.element.xpath("w:body/w:tbl")[-1]
     blank_rows: dict[tuple[int, bool, bool], object] = {}  # copying a row is several times as fast as formatting one
     for line, row in zip(lines, (None, *table.rows), strict=True):  # None stands for the heading
         is_bold = row is None or row.is_strong
         is_indented = row is not None and row.is_indented
-        form = (len(line), is_bold, is_indented)
-        if form in blank_rows:
-            grid_element.append(deepcopy(blank_rows[form]))
+        row_format = (len(line), is_bold, is_indented)
+        if row_format in blank_rows:
+            grid_element.append(deepcopy(blank_rows[row_format]))
         else:
-            _add_blank_row(grid, *form, keep_with_next=len(lines) <= _MAX_UNBROKEN_ROWS)
-            blank_rows[form] = deepcopy(grid_element[-1])
+            _add_blank_row(grid, *row_format, keep_with_next=len(lines) <= _MAX_UNBROKEN_ROWS)
+            blank_rows[row_format] = deepcopy(grid_element[-1])
         for run_element, content in zip(grid_element[-1].xpath("w:tc/w:p/w:r"), line, strict=False):
             Run(run_element, grid).text = plain_text(content)
 
 
 def _add_blank_row(grid: Grid, filled: int, is_bold: bool, is_indented: bool, keep_with_next: bool) -> None:
-    """Add a row whose first `filled` cells each have one formatted run without text."""
+    """Add a row whose first `filled` cells each have one empty, formatted run (Word's term for a span of text)."""
     cells = grid.add_row().cells  # type: ignore[no-untyped-call]
     for index, cell in enumerate(cells[:filled]):
         _format_cell(cell.paragraphs[0], is_number=index > 0, is_bold=is_bold)

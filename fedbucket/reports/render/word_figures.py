@@ -12,8 +12,8 @@ from docx.oxml.ns import nsdecls
 from docx.shared import Pt
 from resvg_py import svg_to_bytes
 
-_PIXEL = Pt(0.75)
-_PIXELS_PER_POINT = 2.5  # of the PNG: 180 per inch
+_PIXEL = Pt(0.75)  # an SVG pixel is 1/96 inch
+_PIXELS_PER_POINT = 2.5  # the PNG's resolution: 180 pixels per inch
 _FONTS = "svg, text { font-family: Helvetica, Arial, 'Liberation Sans', 'DejaVu Sans', 'Noto Sans', sans-serif }"
 _SVG_EXTENSION = (
     f'<a:extLst {nsdecls("a", "r")}><a:ext uri="{{96DAC541-7B7A-43D3-8B79-37D633B846F1}}">'
@@ -23,7 +23,7 @@ _SVG_EXTENSION = (
 
 
 def add_picture(document: WordDocument, svg: str, description: str, room: tuple[int, int]) -> None:
-    """Add a drawing at its own size, or shrunk to fit `room`: a width and a height in EMU."""
+    """Add a drawing at its own size, or shrunk to fit `room`: a width and a height in EMU (914,400 per inch)."""
     attributes = fromstring(svg).attrib
     width = int(attributes["width"]) * _PIXEL
     height = int(attributes["height"]) * _PIXEL
@@ -41,6 +41,6 @@ def add_picture(document: WordDocument, svg: str, description: str, room: tuple[
     document.element.xpath("//wp:docPr")[-1].set("descr", description)
 
 
-@lru_cache(maxsize=32)  # a page offers the document each time that it is rendered
+@lru_cache(maxsize=32)  # every rendering of a report page rebuilds the Word document for its download link
 def _rasterise(svg: str, width: int) -> bytes:
     return bytes(svg_to_bytes(svg_string=svg, width=max(width, 1), style_sheet=_FONTS))

@@ -51,7 +51,7 @@ class RunBucket(FileStore):
 
 
 class ParentBucket(RunBucket):
-    """The parent's folder. Where the file system allows it, an update shares its blocks with the client's release.
+    """The parent's folder. If the file system allows it, an update shares disk blocks with the client's own copy.
 
     This uses a reflink (XFS, Btrfs) rather than a hard link, so that writing to one file leaves the other unchanged.
 
@@ -85,7 +85,7 @@ def _try_reflink(source: Path, out: BinaryIO, data: bytes) -> bool:
     except OSError:  # most file systems have no reflinks
         is_same = False
     cloned_bytes = out.seek(0, os.SEEK_END)
-    if cloned_bytes and not is_same:  # truncating an empty file would make ext4 flush it when it is closed
+    if cloned_bytes and not is_same:  # truncate only if needed: ext4 flushes a truncated file when it is closed
         out.truncate(0)
     out.seek(0, os.SEEK_END)
     return is_same

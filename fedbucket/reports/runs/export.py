@@ -146,7 +146,7 @@ def to_mlflow(recorded: Recorded, folder: Path, server: str | None) -> str:
         RunStopped: MLflow does not answer, or refuses.
     """
     os.environ.setdefault("MLFLOW_DISABLE_TELEMETRY", "true")  # send no usage data
-    os.environ.setdefault("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "1")  # seven, by default, which take minutes
+    os.environ.setdefault("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "1")  # the default of seven retries takes minutes
     from mlflow import MlflowClient, get_tracking_uri
     from mlflow.exceptions import MlflowException
 

@@ -95,7 +95,7 @@ def export_adapter(weights: bytes, task_path: Path, folder: Path) -> list[str]:
 
 
 def awaits_model(run: str, federation: str | None) -> bool:
-    """Return whether a consortium's study in a bucket has not opened yet."""
+    """Return whether `run` is a consortium's study that has not started, and so has no model yet."""
     store, name = parent_bucket(run, federation)
     return consortium_of(name) is not None and newest_model(store, name) is None
 

@@ -86,7 +86,7 @@ class FederationFolder:
 
     @property
     def kind(self) -> ModelKind:
-        """The kind of model, by the task of the first client, which makes global model 0."""
+        """The kind of model. The first client's task decides it, because that task creates global model 0."""
         return kind_of(self.settings, self.task_path(self.settings.roster[0]))
 
 
@@ -164,7 +164,10 @@ class RunFolder:
         self.private.chmod(0o700)  # also for a run that an earlier version started
 
     def check_capacity(self, size: int) -> None:
-        """Check that the buckets can hold `size` bytes. On disk this does nothing: a full disk loses no data."""
+        """Check that the buckets can hold `size` bytes.
+
+        This is a hook for subclasses. A run on disk needs no check, because it loses no data if the disk fills up.
+        """
 
     @property
     def private(self) -> Path:

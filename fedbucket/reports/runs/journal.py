@@ -73,8 +73,10 @@ class Journal:
         summary = read_summary(self.store, self.settings.name, round_)
         if summary is None:
             raise AssertionError(f"round {round_} has a model and no summary")
-        unmasked = summarize_unmasking(self.store, self.settings, summary, self._read_creation_time)
-        return round_line(summary, metrics, self._count_bytes(round_, summary), self._spans.pop(round_, []), unmasked)
+        unmasking = summarize_unmasking(self.store, self.settings, summary, self._read_creation_time)
+        bytes_moved = self._count_bytes(round_, summary)
+        spans = self._spans.pop(round_, [])
+        return round_line(summary, metrics, bytes_moved, spans, unmasking)
 
     def _read_creation_time(self, key: keys.Key) -> float | None:
         if exists(self.store, str(key)):
@@ -88,7 +90,7 @@ class Journal:
         uploaders = [client for client in self.settings.roster if client not in without_update]
         sizes = []
         for client in uploaders:
-            with suppress(NotFound):  # removed by hand
+            with suppress(NotFound):  # the round did not ask this client, or its update has been deleted
                 sizes.append(self.store.stat(str(keys.Answer(name, client, round_))).size)
         return count_transferred_bytes(model_size, sizes)
 

@@ -23,7 +23,7 @@ def load_model(weights: bytes, source: str, task: Source | Table) -> Any:
     A table model that was fitted from sums is loaded from the file alone. Any other model is built by `task`.
     """
     file = read_model_file(weights, source)
-    # A schema is not enough to tell: a personalised neural table model has one too, and still needs its task.
+    # A personalised neural table model also stores a schema in its file, but it still needs its task.
     if file is not None and file.table.uses_sums:
         return kind_named(file.table.model).load(file, source)
     code, table = _resolve_task(task)

@@ -129,7 +129,7 @@ def read_recorded_run(run: str, federation: str | None = None) -> Recorded:
         content, rounds = read_bucket(*parent_bucket(run, federation))
         if folder is not None:  # the journal may lag by a round or two, but it has the metrics
             rounds = read_rounds(folder.rounds) or rounds
-        return Recorded(content, rounds, {})
+        return Recorded(content, rounds, scores={})
 
     summary = read_run_summary(folder.summary)
     if not summary.settings:
@@ -149,7 +149,7 @@ def _combine_scores(compared: Mapping[str, Any]) -> dict[str, Scores]:
     for model in ("federated", "constant"):
         by_set = compared.get(model, {})
         if by_set:
-            test_set = by_set.get("")  # the other sets are named after their clients
+            test_set = by_set.get("")  # the test set has the empty name, and each held-out set has its client's name
             entries = by_set.values() if test_set is None else [test_set]
             scores[model] = combine_scores([_parse_scores(entry) for entry in entries])
     return scores

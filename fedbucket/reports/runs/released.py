@@ -27,7 +27,9 @@ _ROUND_FIELDS = {"round", "void", "cohort", "left_out", "absent", "withdrawn", "
 
 
 def select_released(recorded: Recorded, model_fields: Collection[str], notices: Sequence[Notice]) -> Recorded:
-    """Return the records of a private study of sums without exact figures, and with these notices.
+    """Return a private run's records without exact figures, and with `notices` in place of the recorded notices.
+
+    The run's model must be one that is fitted from sums.
 
     Args:
         model_fields: the fields of the summary that were read from the released model.

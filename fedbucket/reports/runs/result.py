@@ -114,7 +114,7 @@ def _describe_privacy(recorded: Recorded) -> str:
 
 def _tabulate_marks(table: Table) -> DataTable:
     """Return the numbers of a forest plot, on the scale that it shows, with the caption that says what they are."""
-    measure = table.head[table.plotted + 1]
+    measure = table.head[table.plotted + 1]  # the first heading belongs to the rows' labels
     rows = []
     heading = ""
     for row in table.rows:

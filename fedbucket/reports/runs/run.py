@@ -183,7 +183,7 @@ class Run:
         if summary.settings.get("trainer"):
             raise TaskError(f"{self.place} was trained by the sites' own code: load weights() into your model")
         table = summary.settings.get("table")
-        if table and "task" not in summary.model_fields_set:
+        if table and "task" not in summary.model_fields_set:  # a summary from a bucket has no field `task`
             return validate(Table, table, self.place)
         if summary.task is None:  # it was given as functions, or the run was read from a bucket
             raise TaskError(f"{self.place}: does not record its task: pass its file, or its functions, as `task`")

@@ -50,7 +50,7 @@ def find_table_model(place: str, federation: str | None = None, settings: Path |
         return read_bucket_model(*parent_bucket(place, federation))
     if path.is_file() and path.suffix != ".toml":
         return read_file_model(path, settings)
-    if path.is_file() and "id" in read_toml(path):
+    if path.is_file() and "id" in read_toml(path):  # a client.toml
         return _read_client_model(read_client(path), place, federation)
     if path.suffix in {".toml", ".safetensors"} and not path.exists():
         raise NotFound(f"{place}: no such file")
@@ -63,7 +63,7 @@ def find_table_model(place: str, federation: str | None = None, settings: Path |
 
 
 def _find_run_name(path: Path) -> str | None:
-    """Return the run of a federation's folder or federation.toml; None for any other path."""
+    """Return the federation's name, which also names its run, given its folder or federation.toml; else None."""
     file = path if path.is_file() else path / "federation.toml"
     if not file.is_file() or (path / "summary.json").exists():
         return None
@@ -112,7 +112,7 @@ def read_file_model(path: Path, described: Path | None = None) -> TableModel:
     except InvalidTensorFile as error:
         raise InvalidTensorFile(f"{path}: expected a model file (.safetensors): {error}") from error
     if has_schema:
-        return _build_model(data, str(path), None)
+        return _build_model(data, str(path), settings=None)
     described = described or _find_settings_beside(path)
     if described.suffix == ".toml":
         return _build_model(data, str(path), read_federation(described))
@@ -161,7 +161,8 @@ def _build_model(data: bytes, source: str, settings: FederationSettings | None, 
         else:
             privacy = str(privacy_statement(settings))
         file = TableModelFile(settings.table, layout.load(data), privacy)
-    file = replace(file, has_moved=has_moved and metadata.get("round") != "0")
+    is_initial_model = metadata.get("round") == "0"
+    file = replace(file, has_moved=has_moved and not is_initial_model)
     model = kind_named(file.table.model).load(file, source)
     model = replace(model, federation=metadata.get("federation"))
     if FINAL in metadata or "round" not in metadata:

@@ -19,11 +19,8 @@ from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.journal import is_measurable, read_rounds
 from fedbucket.reports.runs.lock import is_interrupted
 
-_CHARGED_STATES = {
-    "uploaded",
-    "accepted",
-    "rejected",
-}  # the states of a client that has been charged for the open round
+# A client whose answer is in one of these states has been charged for the open round.
+_CHARGED_STATES = {"uploaded", "accepted", "rejected"}
 
 
 @dataclass(frozen=True)
@@ -32,7 +29,7 @@ class View:
 
     Attributes:
         metrics: each closed round's metrics on the test set or, without one, as the clients shared them.
-        privacy: a description of what a client that released in every round has spent; None without a guarantee.
+        privacy: the ε spent by a client that sent an update in every round, in words; None without a guarantee.
         left: the seconds until all rounds are done, at the pace of the closed rounds; None if unknown.
         interrupted: whether it is an unfinished local run whose process has ended.
     """
@@ -62,7 +59,7 @@ def status_of(store: Store, federation: str, run: RunFolder | None) -> Status:
         current = status(store, federation)
     else:
         current = public_status(store, federation)
-    if run is None:  # a local run is one command, so it has no other party to wait for
+    if run is None:  # only a deployed federation can wait for another party: a local run plays all parties itself
         return with_blockers(store, read_settings(store, federation), current)
     if current.outcome is None:
         return current
@@ -88,9 +85,11 @@ class Watch:
     def poll(self) -> View:
         """Return the current view; raises NotFound if the federation has not been started."""
         current = status_of(self._store, self._federation, self._run)
-        stopped = self._run is not None and not current.finished and is_interrupted(self._run)
+        interrupted = self._run is not None and not current.finished and is_interrupted(self._run)
         metrics = {} if current.limited else self._read_metrics(current.round)  # a client may not read rounds/
-        return View(current, metrics, self._describe_privacy(current), self._estimate_seconds_left(current), stopped)
+        privacy = self._describe_privacy(current)
+        seconds_left = self._estimate_seconds_left(current)
+        return View(current, metrics, privacy, seconds_left, interrupted)
 
     def _read_metrics(self, newest: int) -> Mapping[int, Metrics]:
         lines = read_rounds(self._run.rounds) if self._run else []
