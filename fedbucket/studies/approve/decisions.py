@@ -27,7 +27,7 @@ from fedbucket.studies.members.member_access import (
 )
 
 LONGEST_LIFETIME = 3650 * 86400  # seconds for which an approval can be given
-DEFAULT_DAYS = 60
+DEFAULT_DAYS = 60  # the default lifetime of an approval
 
 
 def parse_lifetime(written: str) -> int:
@@ -56,7 +56,7 @@ def select_study_to_review(member: Member, wanted: str | None, source: str) -> s
     """Return the full name of the study `wanted`, or by default of the only one that awaits a decision."""
     studies = list_own_studies(member.client.settings, with_newer=True)
     if wanted is not None:
-        return select_federation(studies, wanted, source, "by its full name")
+        return select_federation(studies, wanted, source, how="by its full name")
     waiting = []
     for name in studies:
         if find_approval(member, name) is None and is_waiting(study_store(member, name), name):
@@ -66,7 +66,7 @@ def select_study_to_review(member: Member, wanted: str | None, source: str) -> s
         if any(membership.relayed for membership in member.client.settings.consortium):
             message += " A new study appears after the function's next sweep."
         raise NotFound(message)
-    return select_federation(waiting, None, source, "with --study")
+    return select_federation(waiting, wanted=None, source=source, how="with --study")
 
 
 def require_undecided(member: Member, study: str) -> None:
@@ -174,7 +174,7 @@ def select_study_to_leave(member: Member, wanted: str | None, source: str) -> st
     approved = []
     for membership in member.client.settings.consortium:
         for approval in list_approvals(member, membership.name):
-            if approval.answer == "ready":
+            if approval.answer == "ready":  # any other answer is a refusal's code
                 approved.append(approval.federation)
 
     if wanted is None:
@@ -188,7 +188,7 @@ def select_study_to_leave(member: Member, wanted: str | None, source: str) -> st
             f"{member.id} has not approved {study}, so there is "
             "nothing to withdraw from. To refuse a waiting study, run `fedbucket approve --decline CODE`"
         )
-    return select_federation(names, wanted, source, "with --study")
+    return select_federation(names, wanted, source, how="with --study")
 
 
 def _is_called(study: str, name: str) -> bool:

@@ -76,11 +76,11 @@ class LocalChecks:
 def run_local_checks(member: Member, folder: Path, settings: FederationSettings) -> LocalChecks:
     """Run every check that precedes an approval. `folder` is the folder that contains the client.toml."""
     if settings.is_external:  # fedbucket sees neither the code nor the data
-        return LocalChecks(None, "unchecked", weights=_count_proposed_weights(member, settings))
+        return LocalChecks(task_problem=None, data="unchecked", weights=_count_proposed_weights(member, settings))
     task_path = _find_local_task(member, folder, settings)
     table = find_table_name(member.client.settings, settings)
     if table is None:  # the review reports a missing table as a refusal
-        return LocalChecks(_check_task(member, settings), "unchecked")
+        return LocalChecks(task_problem=_check_task(member, settings), data="unchecked")
     client = member.client.settings.with_table(table)
 
     with private_scratch(choose_download_scratch(client)) as cache:
@@ -171,13 +171,14 @@ def _check_data(
     client: ClientSettings, folder: Path, settings: FederationSettings, task_path: Path | None, cache: Path
 ) -> LocalChecks:
     """Check that the data can be read and fit the schema."""
+    # `came` describes the outcome of reading the data. `sound` is None if the check could not decide.
     access = check_data(client, folder)
     if access.came == "empty":
         return _report_data_problem("unfit", f"{client.data} is empty")
     if access.sound is False:
         return _report_data_problem("unreadable", access.came)
     if settings.table is None:
-        return LocalChecks(None, "unchecked")
+        return LocalChecks(task_problem=None, data="unchecked")
     if access.sound is None:
         return _report_data_problem("unreadable", f"{client.data}: no such file or bucket")
 
@@ -201,7 +202,7 @@ def _check_data(
     if task_path is None and not settings.uses_sums:
         details.append("not checked without PyTorch and the task: whether each row is encoded by itself")
     verdict: DataVerdict = "fits" if findings.fits else "unfit"
-    return LocalChecks(None, verdict, details, notices=_list_table_notices(findings))
+    return LocalChecks(task_problem=None, data=verdict, details=details, notices=_list_table_notices(findings))
 
 
 def _list_table_notices(findings: TableFindings) -> list[Notice]:
@@ -216,9 +217,10 @@ def _list_table_notices(findings: TableFindings) -> list[Notice]:
 
 def _report_data_problem(verdict: DataVerdict, reason: str) -> LocalChecks:
     if verdict == "unfit":
-        return LocalChecks(None, verdict, notices=[Notice("data-unfit", _UNFIT, reason)])
-    notice = Notice("data-unchecked", "The local data were not checked: they cannot be read from here.", reason)
-    return LocalChecks(None, verdict, notices=[notice])
+        notice = Notice("data-unfit", _UNFIT, reason)
+    else:
+        notice = Notice("data-unchecked", "The local data were not checked: they cannot be read from here.", reason)
+    return LocalChecks(task_problem=None, data=verdict, notices=[notice])
 
 
 def _list_task_notices(preflight: Preflight) -> Sequence[Notice]:

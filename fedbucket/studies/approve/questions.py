@@ -41,7 +41,8 @@ def list_questions(review: Review) -> list[Question]:
         text = "The data cannot be read from here. Approve without checking them?"
         questions.append(Question("unchecked-data", text))
     rounds = review.affordable_rounds
-    if rounds is not None and review.approval is None:  # a confirmed table does not change the approved rounds
+    # With an existing approval, the approver is only confirming a changed table, and the approved rounds stay.
+    if rounds is not None and review.approval is None:
         text = f"The budget pays for only {rounds} of {review.settings.total_rounds} rounds. Approve those?"
         questions.append(Question("partial", text))
     if review.settings.guarantee is None:

@@ -1,4 +1,4 @@
-"""The notices of a review. The first screen, the console, the sheet and the JSON output all take them from here."""
+"""The notices of a review. The terminal, the console, the approval sheet and the JSON output all show these."""
 
 from collections.abc import Iterator
 

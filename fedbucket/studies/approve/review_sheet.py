@@ -51,10 +51,11 @@ def write_draft_sheet(
         "Parties": [f"{describe_coordinator(coordinator)} It receives the updates. Every member can read the models."],
         **describe_study(draft, brief=True),
     }
-    _write(path, draft, None, sections, now)
+    _write(path, draft, client=None, sections=sections, now=now)
 
 
 def _without_findings(notice: Notice) -> Notice:
+    """Return the notice without its detail if that detail quotes the local data."""
     if notice.code in FOLDED_ON_SHEET:
         return replace(notice, detail="")
     return notice

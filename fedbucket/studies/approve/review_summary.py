@@ -23,21 +23,26 @@ from fedbucket.studies.budget.balances import Balance
 from fedbucket.studies.budget.budget_text import describe_total_epsilon, format_left
 from fedbucket.wording import count, full_stop, join_first_few
 
+# The headings of the summary's lines.
 ASKED = "Asked"
 TABLE = "Table"
 LEAVES = "Leaves us"
 COSTS = "Costs"
 FIT = "Data fit"
-_PURPOSE_WORDS = 16
-_NAME_WORDS = 6
-_NAMED_COLUMNS = 30
-_WITHOUT_DP = ("no-privacy", "reconstruction")
-_SITE_EFFECTS = ("site-effects", "noised-site-effects")
+
+_PURPOSE_WORDS = 16  # a longer purpose is cut
+_NAME_WORDS = 6  # a longer name of the coordinator is cut
+_NAMED_COLUMNS = 30  # the most columns that one list names
+_WITHOUT_DP = ("no-privacy", "reconstruction")  # the notice codes of a study without differential privacy
+_SITE_EFFECTS = ("site-effects", "noised-site-effects")  # the notice codes of a model that shows each site's outcomes
 _LETTERS_PER_WORD = 12  # turns a limit on words into one on characters, so that text without spaces is cut too
 
 
 class SummaryLine(NamedTuple):
-    """A statement: its emphasised start (`key`), the `rest` of it, and `notes` in smaller type."""
+    """A statement: its emphasised start (`key`), the `rest` of it, and `notes` in smaller type.
+
+    `tone` selects the style. "exact" marks a disclosure without noise.
+    """
 
     key: str
     rest: str = ""

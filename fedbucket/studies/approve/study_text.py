@@ -16,7 +16,7 @@ SHEET_NAMES = 30  # the most names in one list that still let the sheet fit one 
 _SHEET_TIMES = SHEET_NAMES // 3  # the most times of a survival model's grid that the sheet lists
 _MAX_EXPLAINED_EPSILON = 20  # beyond this, the factor e^ε is too large to mean anything to a reader
 _UNITS = {"example": "one row", "person": "one person's rows", "client": "one organisation's data"}
-_ONLY_FOR_TASKS = ("train", "strategy", "stop", "metrics")
+_ONLY_FOR_TASKS = ("train", "strategy", "stop", "metrics")  # sections that a model fitted from sums does not use
 
 
 def describe_study(settings: FederationSettings, brief: bool) -> dict[str, list[str]]:
@@ -121,8 +121,7 @@ def _explain_epsilon(guarantee: Guarantee, has_both_totals: bool) -> str:
     else:
         epsilon = guarantee.epsilon
     unit = _UNITS[guarantee.unit]
-    is_presence = guarantee.adjacency == "add-or-remove"
-    if is_presence:
+    if guarantee.adjacency == "add-or-remove":
         change = f"adding or removing {unit}"
     else:
         change = f"replacing {unit}"
@@ -147,7 +146,7 @@ def _describe_retention(settings: FederationSettings) -> Iterator[str]:
 
 
 def _list_settings(settings: FederationSettings) -> Iterator[str]:
-    """Yield every setting that no other section shows, one section or column per line."""
+    """Yield the settings, with one line per section or column. The name, roster and labels are shown elsewhere."""
     if settings.table is not None:
         settings = settings.model_copy(update={"table": settings.table.without_labels()})
     content = settings.model_dump(mode="json", exclude={"name", "client", "study"}, exclude_none=True)

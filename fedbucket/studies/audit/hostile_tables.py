@@ -15,7 +15,7 @@ _EXTREMES = np.array([0.0, -0.0, 5e-324, 1e-300, 1e-9, 1e9, -1e15, 1e300, -1e300
 _HOSTILE_VALUES = np.array([np.nan, np.inf, -np.inf, *_EXTREMES])
 _RECENT_DAY = 738_000.0  # the ordinal of a date in 2021
 _EXPONENTS = [-300, -12, -2, 1, 2, 4, 8, 17, 150, 300]  # a hostile tensor is scaled by 10 to one of these powers
-_REPLACED_SHARE = 0.3  # of a tensor's elements, where only some get hostile values; a heuristic
+_REPLACED_SHARE = 0.3  # the share of a tensor's elements that `_replace_some` replaces; a heuristic
 
 
 def generate_rows(table: Table, count: int, generator: np.random.Generator, extreme: float = 0.0) -> Columns:
@@ -47,13 +47,14 @@ def generate_rows(table: Table, count: int, generator: np.random.Generator, extr
         is_extreme = generator.random((count, 1)) < extreme
         hostile_embeddings = generator.choice(_HOSTILE_VALUES, shape)
         values[table.encoder.column] = np.where(is_extreme, hostile_embeddings, generator.normal(size=shape))
-    return Columns(values, np.ones(count))
+    row_weights = np.ones(count)
+    return Columns(values, row_weights)
 
 
 def honest_states(learner: SumLearner, rows: Columns) -> Iterator[State]:
     """Yield the global model that each round starts from, in a run without noise on `rows`."""
     state = learner.initial_state()
-    split = Split(rows, rows)
+    split = Split(rows, rows)  # the same rows serve for training and evaluation
     for round_ in range(len(learner.plan)):
         yield state
         exact_sum = learner.row_sum(round_, state, split)

@@ -3,9 +3,9 @@
 One masked round runs through the production handlers. Only as many clients add noise as every readable sum is
 guaranteed to contain. The others stand for clients that collude with the parent, which could subtract their noise.
 
-If ε protects an example, each weight has its own canary, as large as one example's largest effect. The weights' noise
-is independent, so a round with d weights gives d trials. If ε protects a client, the whole update is clipped, and a
-round gives one trial.
+A canary is a planted contribution whose presence the attacker tries to detect. If ε protects an example, each weight
+has its own canary, as large as one example's largest effect. The weights' noise is independent, so a round with d
+weights gives d trials. If ε protects a client, the whole update is clipped, and a round gives one trial.
 """
 
 from collections.abc import Mapping
@@ -35,10 +35,10 @@ from fedbucket.studies.audit.players import make_audited_client
 
 def audit_sum(mechanism: Mechanism, client: str, trials: int, confidence: float, normals: NoiseSource) -> AuditResult:
     """Return the lower bound on ε from `trials` sums with a canary from `client`, and as many without it."""
-    weights = trials if mechanism.privacy.unit == "example" else 1
+    num_weights = trials if mechanism.privacy.unit == "example" else 1
 
     def collect_scores(*, present: bool) -> NDArray[np.float64]:
-        rounds = [_run_round(mechanism, client, weights, present, normals) for _ in range(trials // weights)]
+        rounds = [_run_round(mechanism, client, num_weights, present, normals) for _ in range(trials // num_weights)]
         return np.concatenate(rounds)
 
     with_canary = collect_scores(present=True)
@@ -47,13 +47,13 @@ def audit_sum(mechanism: Mechanism, client: str, trials: int, confidence: float,
 
 
 def _run_round(
-    mechanism: Mechanism, client: str, weights: int, present: bool, normals: NoiseSource
+    mechanism: Mechanism, client: str, num_weights: int, present: bool, normals: NoiseSource
 ) -> NDArray[np.float64]:
-    """Run one round from a model of `weights` zeros, with or without the canary, and return the new model."""
+    """Run one round from a model of `num_weights` zeros, with or without the canary, and return the new model."""
     assert mechanism.canary_norm is not None, "there is a single release to try"
     secrets = {name: X25519PrivateKey.generate() for name in mechanism.settings.roster}
     settings = _with_keys(mechanism.settings, secrets)
-    parent = _start_parent(settings, weights)
+    parent = _start_parent(settings, num_weights)
     if present:
         canary = mechanism.canary_norm
     elif mechanism.privacy.adjacency == "replace-one":
@@ -64,10 +64,11 @@ def _run_round(
     honest_clients = _choose_honest_clients(settings, client)
     participants = []
     for name in settings.roster:
-        difference = np.full(weights, canary if name == client else 0.0)
+        difference = np.full(num_weights, canary if name == client else 0.0)
         noise: NoiseSource = normals if name in honest_clients else np.zeros
         participants.append(_make_client(settings, name, secrets[name], parent, difference, noise))
 
+    # Play round 0. The parent aggregates twice: first to close the round, and then to unmask the sum.
     for participant in participants:
         update = client_rounds.train(participant, settings.name, 0)
         assert update is not None, "the round is open"
@@ -94,9 +95,9 @@ def _choose_honest_clients(settings: FederationSettings, client: str) -> set[str
     return {client, *others[: count - 1]}
 
 
-def _start_parent(settings: FederationSettings, weights: int) -> Parent:
+def _start_parent(settings: FederationSettings, num_weights: int) -> Parent:
     store = MemoryStore(lambda: 0.0)
-    model = layout.dump({"weights": np.zeros(weights)}, {"federation": settings.name, "round": "0"})
+    model = layout.dump({"weights": np.zeros(num_weights)}, {"federation": settings.name, "round": "0"})
     parent_rounds.start(store, settings, model)
     return Parent(store, lambda _: store, time_limit=0)
 

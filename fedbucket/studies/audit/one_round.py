@@ -6,9 +6,9 @@ The canary game tests the noise. One data set gives an update of the largest nor
 The other gives zero or, under replace-one, the opposite update.
 
 The training games test that bound on the norm, if ε protects an example. A client trains on data sets that differ in
-one row, from weights that a hostile parent could choose (`learners.neural.privacy.audit_probes`). Of many such weights,
-the game uses those under which the two updates differ most. The general gradient path has its own game, with models
-that try to remember a row.
+one row. It starts from a *probe*: a model with weights that a hostile parent could choose
+(`learners.neural.privacy.audit_probes`). The game uses the probe under which the two updates differ most. The general
+gradient path, for models that cannot be vectorised, has its own game. Its probes try to remember a row.
 
 Every update takes the production path, and is read back from the parent bucket. Its score is its inner product with
 the difference of the two noiseless updates. For Gaussian noise, that is the likelihood-ratio test.
@@ -156,8 +156,9 @@ def _trains_networks(mechanism: Mechanism) -> bool:
 
     They do not if noise is added only after several local steps, because that guarantee needs a convex model.
     """
-    one_step = mechanism.settings.train.local_epochs == 1 or mechanism.canary_norm is None
-    return mechanism.privacy.unit == "example" and one_step
+    # A mechanism without a canary norm, such as DP-SGD, has one release per step.
+    noises_every_step = mechanism.settings.train.local_epochs == 1 or mechanism.canary_norm is None
+    return mechanism.privacy.unit == "example" and noises_every_step
 
 
 def _training_game(
@@ -210,10 +211,10 @@ class _NeighbouringData:
         self._noisy = make_trainings(normals)
         self._noiseless = make_trainings(np.zeros)
 
-        spacing = np.spacing(np.abs(_flatten(self._model, like=self._model)))
-        noise_sd = mechanism.noise_sd(spacing.size) or _noise_of_a_step(mechanism)
+        float_spacing = np.spacing(np.abs(_flatten(self._model, like=self._model)))
+        noise_sd = mechanism.noise_sd(float_spacing.size) or _noise_of_a_step(mechanism)
         difference = self._train_without_noise(present=True) - self._train_without_noise(present=False)
-        self.difference = np.where(spacing < noise_sd, difference, 0.0)
+        self.difference = np.where(float_spacing < noise_sd, difference, 0.0)
 
     def release_update(self, present: bool) -> NDArray[np.float64]:
         """Return the uploaded weights minus the model's, as a vector, with or without the extra row."""

@@ -30,7 +30,7 @@ def client_settings(mechanism: Mechanism, client: str) -> ClientSettings:
 def make_audited_client(mechanism: Mechanism, client: str, parent: Store, learn: Learn, normals: NoiseSource) -> Client:
     """Return a client with a new privacy ledger, whose updates go to the bucket `parent`."""
     state = MemoryStore(lambda: 0.0)
-    Ledger(state, "data").open(mechanism.privacy.unit, mechanism.privacy.adjacency, bytes(32))
+    Ledger(state, "data").open(mechanism.privacy.unit, mechanism.privacy.adjacency, nonce=bytes(32))
     return Client(
         settings=client_settings(mechanism, client),
         open_parent=lambda _: parent,

@@ -112,6 +112,7 @@ def _audit_round(
         exact_sum = sums.with_unit if present else sums.without_unit
         return float(_release(mechanism, exact_sum, normals) @ difference)
 
+    # Sums are scaled so that one unit's contribution has a norm of at most 1.
     with_canary = release_canaries(1.0)
     without_canary = release_canaries(-1.0 if privacy.adjacency == "replace-one" else 0.0)
     return Audited(

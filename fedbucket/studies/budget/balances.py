@@ -224,7 +224,8 @@ def list_ledger_tables(client: ClientSettings, dataset: str, budget: Budget) -> 
 def list_studies_without_dp(member: Member, tables: Sequence[str] = ()) -> list[str]:
     """Return the studies that used a member's data without differential privacy.
 
-    These are the studies noted beside its ledgers, and the approved studies without privacy that have started.
+    These are the studies that its private state records as such, and any approved study without privacy that has
+    started.
 
     Args:
         tables: if given, count only the studies on these tables, or on tables that share a ledger with them.

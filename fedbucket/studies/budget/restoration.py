@@ -54,7 +54,7 @@ def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
 
     Raises:
         LedgerError: the study's settings are not those that were signed, so its cost is unknown.
-        ConsentRefused: the backup lacks the study's table too, so its ledger is unknown until it is offered again.
+        ConsentRefused: the restored client.toml does not offer the study's table, so the paying ledger is unknown.
     """
     settings = read_settings(member.state, study.federation)
     guarantee = settings.guarantee

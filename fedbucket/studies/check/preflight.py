@@ -91,7 +91,8 @@ def run_preflight(
             require_extra("client")
     except FedbucketError as error:
         return Preflight("not run", [str(error)])
-    agreement = Agreement(federation=settings.name, task=str(task))  # names the task, and consents to nothing
+    # This temporary agreement only tells the site which task to load. It is never stored.
+    agreement = Agreement(federation=settings.name, task=str(task))
     try:
         with redirect_stdout(sys.stderr):  # what a task prints would corrupt --json
             trial_client = client.model_copy(update={"agreement": (agreement,)})

@@ -87,7 +87,10 @@ def _is_as_declared(entry: ClientEntry, checked: Checked, settings: FederationSe
 
 
 def _declares_whole_table(declared: int, checked: Checked, settings: FederationSettings) -> bool:
-    """Return whether a member's declared size suits its table before the inclusion criteria, as `join` counts it."""
+    """Return whether a member's declared size suits its table before the inclusion criteria, as `join` counts it.
+
+    Any size from the training rows alone up to all rows is accepted, with a tolerance at both ends.
+    """
     if settings.study is None or settings.table is None or settings.protects_persons:
         return False
     labelled_rows = checked.rows
@@ -104,7 +107,7 @@ def _declares_persons(entry: ClientEntry | None, checked: Checked, settings: Fed
     """Return whether, in an exact study, the declared size matches the number of persons instead of rows."""
     if entry is None or checked.trained_persons is None or not settings.sends_exact_sums:
         return False
-    return entry.fits(*divide_as_declared(settings, checked.trained_persons, 0))
+    return entry.fits(*divide_as_declared(settings, checked.trained_persons, held_out=0))
 
 
 def _describe_copies(checked: Checked, table: Table) -> Iterator[str]:

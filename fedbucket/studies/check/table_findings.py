@@ -185,7 +185,7 @@ class TableFindings:
 
 
 def count_units(checked: Checked, settings: FederationSettings) -> tuple[int, int]:
-    """Return the rows or persons to train on, and the held-out rows."""
+    """Return the numbers of training and held-out rows. If ε protects persons, return the training persons and 0."""
     if settings.protects_persons:
         return (checked.trained_persons or 0, 0)
     return (checked.trained, checked.held_out)
@@ -231,6 +231,7 @@ def _warn_of_growth(findings: TableFindings) -> Iterator[Notice]:
 
 
 def _warn_of_crossed_cells(findings: TableFindings) -> Iterator[Notice]:
+    """Yield a notice of the cells that are below `min_rows`, but of a kind for which a study is not refused."""
     min_rows = findings.min_rows or 0
     small = [str(cell) for cell in findings.cells if not cell.is_binding and cell.size < min_rows]
     if small and not findings.small_cells:

@@ -17,7 +17,7 @@ from fedbucket.studies.create.templates import PRIVATE_WITHOUT_TEMPLATE, TEST_SE
 DEFAULT_SITES = 3
 MAX_SITES = len(ascii_lowercase)
 _RELATIVE_SIZES = (200, 150, 100)  # the sites' relative sizes, repeated if there are more than three sites
-_MIN_ROWS = 40
+_MIN_ROWS = 40  # the fewest synthetic examples at a site
 _SMALLEST_EPSILON = 1e-3  # noise cannot be calibrated for a smaller ε
 _EXAMPLES_COMMENT = "          # declared: the weight in the average; at least the rows to train on"
 _FEATURES = 8
@@ -80,7 +80,7 @@ def new_federation(
 
 
 def _share_rows(sites: int, scale: int) -> dict[str, int]:
-    """Return each site's number of examples. Their total hardly depends on the number of sites."""
+    """Divide the synthetic examples among the sites. `scale` multiplies their total."""
     weights = list(islice(cycle(_RELATIVE_SIZES), sites))
     total_rows = scale * sum(_RELATIVE_SIZES)
     sizes = {}
@@ -122,8 +122,8 @@ def _make_data(template: TaskTemplate | None, sizes: Mapping[str, int]) -> Itera
             yield f"data/{name}.csv", text.encode()
         return
     random = np.random.default_rng(0)
-    for client, (name, rows) in enumerate(sizes.items()):
-        yield f"data/{name}.{template.suffix}", template.make(random, rows, client)
+    for site_number, (name, rows) in enumerate(sizes.items()):
+        yield f"data/{name}.{template.suffix}", template.make(random, rows, site_number)
     yield f"data/test.{template.suffix}", template.make(random, _TEST_ROWS, TEST_SET)
 
 

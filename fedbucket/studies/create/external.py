@@ -155,7 +155,7 @@ def _read_initial_weights(request: ExternalRequest) -> tuple[bytes, ExternalRequ
 
 def draft_settings(name: str, request: ExternalRequest) -> FederationSettings:
     """Return just enough settings to build the initial model. Secure aggregation and sampling are left out."""
-    text = _format_federation(name, replace(request, sampling_probability=1.0), {})
+    text = _format_federation(name, replace(request, sampling_probability=1.0), public_keys={})
     return validate(FederationSettings, tomllib.loads(text), "federation.toml")
 
 

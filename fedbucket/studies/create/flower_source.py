@@ -10,7 +10,7 @@ from typing import Any
 
 _ROUND_KEYS = {"server-round", "server_round", "current_round"}  # the task sends these itself
 _SYNONYMS = {"lr": "learningrate", "epochs": "localepochs", "numepochs": "localepochs"}
-_MAX_STEPS = 5  # assignments that are followed from a name to its value
+_MAX_STEPS = 5  # the longest chain of assignments that `_resolve` follows from a name to its value
 
 
 def parse_module(module: str) -> ast.Module:

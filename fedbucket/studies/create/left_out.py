@@ -55,7 +55,11 @@ def note_left_out_rows(
 
 
 def _warn_of_targets(proposal: SchemaProposal, checked: Mapping[str, Checked], has_warned: bool) -> Iterator[Notice]:
-    """Yield warnings of rows without a usable target or exposure, however few, and of negative amounts."""
+    """Yield warnings of rows without a usable target or exposure, however few, and of negative amounts.
+
+    Args:
+        has_warned: whether another notice already warns of excluded rows. Missing targets alone then add no warning.
+    """
     table = proposal.table
     unusable_rows = sum(site.without_target for site in checked.values())
     if unusable_rows and proposal.rare:

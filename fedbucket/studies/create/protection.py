@@ -61,7 +61,7 @@ def format_client(settings: FederationSettings, client: str, data: str) -> str:
             "table-client.toml",
             **names,
             unit=guarantee.unit,
-            budget=repr(guarantee.epsilon + STATISTICS_EPSILON),
+            budget=repr(guarantee.epsilon + STATISTICS_EPSILON),  # leaves room for `fedbucket statistics`
             epsilon=repr(guarantee.epsilon),
             unmasked=repr(limit_unmasked_epsilon(settings)),
         )

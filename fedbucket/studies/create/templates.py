@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 FULL_BATCH = "ornstein-uhlenbeck"
 DP_SGD = "dp-sgd"
-TEST_SET = -1  # in place of a client's number
+TEST_SET = -1  # passed in place of a client's number, to generate the test set
 
 _IMAGE_SIZE = 28  # pixels
 _STRIPE_PERIOD = 3  # rows of pixels from one stripe to the next

@@ -43,7 +43,8 @@ from fedbucket.tables.schema.width import refuse_wide_table
 from fedbucket.wording import count
 
 _DEFAULT_QUORUM = 2
-_LEARNING_RATES = {"classification": 4.0, "regression": 0.75}  # these do not overshoot on rows of norm at most 1
+# Gradient descent at these rates does not overshoot on rows of norm at most 1.
+_LEARNING_RATES = {"classification": 4.0, "regression": 0.75}
 _LOCAL_FILES = ("clients/", "local.toml")  # needed only for a run on this machine
 
 
@@ -163,7 +164,7 @@ def draft_trial(
         checked = {client: _check_site(client, source, proposal.table) for client, source in sources.items()}
         proposal = note_left_out_rows(proposal, sources, checked)
         sites_per_person = 1
-        if trial_sites.ids and proposal.persons:
+        if trial_sites.ids and proposal.persons:  # `ids` is empty if the sites were given as a list of files
             sites_per_person = count_sites_per_person(sites.sources, proposal.persons.column)
         proposal, federation, private_keys = _draft_federation(
             path, proposal, request, scope, epsilon=epsilon, masked=masked, clients=trial_sites.labels, checked=checked
@@ -180,7 +181,8 @@ def draft_trial(
     for client, source in sources.items():
         proposal, declaration = _declare_file(proposal, client, source, checked[client])
         data = toml_value(trial_sites.locate(client, path))
-        if sites.is_large and proposal.table.person:  # a large table is streamed by the site's own `person` column
+        # To stream a large table person by person, the site needs the setting `person`. It follows the line of `data`.
+        if sites.is_large and proposal.table.person:
             data += f"\nperson = {toml_value(proposal.table.person)}"
         texts[f"clients/{client}.toml"] = format_client(settings, client, data) + declaration
     return Trial(
@@ -263,7 +265,8 @@ def _declare_file(
     proposal flags the column as doubtful.
     """
     table = proposal.table
-    # A loss in a column of risks is never accepted by default: percentages below 1 would be read as probabilities.
+    # Never accept lost values in a column of predicted risks. If it holds percentages, those above 1 are the lost
+    # values, and the others would be misread as probabilities.
     lost_columns = [name for name, _ in list_losses(checked, table) if name != table.risk_column]
     doubt = f"loses a class or most of its values at {client}, whose client.toml accepts that"
     doubtful = dict.fromkeys(lost_columns, doubt) | dict(proposal.doubtful)
@@ -318,7 +321,7 @@ def _refuse_image_folders(sites: Sites) -> None:
 
 
 def _propose(sites: Sites, request: ModelRequest, scope: Scope) -> SchemaProposal:
-    """Return the kind's proposal, with the criteria, the labels, the newest method and the rule for held-out rows."""
+    """Return the request's proposed schema, with the criteria, the labels and the current method versions added."""
     if not request.reads_images:
         _refuse_image_folders(sites)
     narrow_columns(sites, request, scope)

@@ -1,4 +1,4 @@
-"""The sites of a trial: their ids, and where their rows are."""
+"""The sites of a trial (a study that runs on one machine): their ids, and where their rows are."""
 
 import os
 import re

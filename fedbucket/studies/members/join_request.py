@@ -40,7 +40,9 @@ def draft_member(path: Path, invitation: Invitation, request: JoinRequest, index
     first_data = None if path.exists() else request.data  # in an existing file, other data become another table
     draft = joining.draft_client(path, request.id, first_data)
     before = draft.settings
-    draft = table_drafts.choose_table(draft, invitation.consortium, None, request.data, request.dataset)
+    draft = table_drafts.choose_table(
+        draft, invitation.consortium, label=None, data=request.data, dataset=request.dataset
+    )
     has_joined = bool(before.consortium) and before.state is not None
     if has_joined and before.list_tables() != draft.settings.list_tables():
         refuse_ledger_change(open_member(path), draft, index)
@@ -67,6 +69,7 @@ def count_for_card(data: str, checked: Checked, table: Table, guarantee: Guarant
         return declared_examples(data, checked, table, "example")
     per_person = bool(table.person) and guarantee.unit == "person"
     estimate = max(1, joining.estimate_examples(checked, table, per_person))
+    # `declared_examples` is used only for its rounding, so the estimate is passed as rows even if it counts persons.
     return declared_examples(data, checked.model_copy(update={"trained": estimate}), table, "example")
 
 

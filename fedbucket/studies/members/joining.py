@@ -219,7 +219,7 @@ def require_privacy(draft: Draft, consortium: str, is_required: bool | None) -> 
     membership = find_membership_section(document, consortium)
     if not is_required:
         membership.pop("mechanisms", None)
-    elif "none" in membership.get("mechanisms", ["none"]):  # a narrower choice is kept
+    elif "none" in membership.get("mechanisms", ["none"]):  # a list that already excludes "none" stays as it is
         membership["mechanisms"] = _list_private_mechanisms()
     return replace(draft, text=tomlkit.dumps(document))
 
@@ -250,7 +250,7 @@ def limit_fallback(draft: Draft, consortium: str, epsilon: float | None) -> Draf
 
 
 def offers_to_require_privacy(draft: Draft, consortium: str) -> bool:
-    """Return whether to ask `ASK_TO_REQUIRE_PRIVACY`: on first joining, and with a budget that could pay."""
+    """Return whether to ask `ASK_TO_REQUIRE_PRIVACY`: the member joins for the first time, and has a budget."""
     return draft.own.budget is not None and draft.settings.membership_of(consortium) is None
 
 
@@ -278,7 +278,7 @@ def check_data(draft: Draft, table: Table, is_private: bool = False) -> tuple[Dr
         source = client_source(Path(), settings.model_copy(update={"data": data}), cache)
         judge = judge_table if is_private else assess
         fitness = judge(source, table)
-        for _ in range(2):  # another encoding can reveal more columns
+        for _ in range(2):  # twice, because a corrected encoding can reveal columns whose format needs detecting too
             if fitness.proposed is not None:
                 draft = replace(draft, text=update_declaration(draft.text, fitness.proposed, draft.table))
                 source = Source.of(source, fitness.proposed)
@@ -332,7 +332,7 @@ def open_ledger(
     if is_new:
         make_private(index.folder)  # fail before the ledger exists if the index cannot be written
         require_create_only(state, "", random_bytes(6).hex())
-        ledger.open(settings.budget.unit, settings.budget.adjacency, random_bytes(32))
+        ledger.open(settings.budget.unit, settings.budget.adjacency, nonce=random_bytes(32))
     index.record(marks, IndexedLedger(client=str(draft.path.resolve()), state=settings.state, dataset=settings.dataset))
     return is_new
 

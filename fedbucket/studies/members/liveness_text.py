@@ -16,7 +16,7 @@ _NEVER = "never"
 
 
 def list_unable_to_decline(store: Store, settings: FederationSettings, liveness: Liveness) -> list[str]:
-    """Return the members that are too old for a study, and probably run 0.2.0, which could not even decline it.
+    """Return the members that probably run 0.2.0, if the study needs a later version. They could not even decline it.
 
     Version 0.2.0 sends no heartbeats. A member without a heartbeat probably runs it if the member has cloud functions
     or has answered a round before. Otherwise it has probably just not started its client. Members that the study
@@ -83,7 +83,7 @@ def describe_age(presence: Presence) -> str:
     seconds = presence.last_seen
     if seconds is None:
         return _NEVER
-    if seconds < INTERVAL:
+    if seconds < INTERVAL:  # the interval between heartbeats is one hour
         return "within the last hour"
     if seconds < 2 * DAY:
         amount = int(seconds // INTERVAL)

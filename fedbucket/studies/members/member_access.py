@@ -1,4 +1,4 @@
-"""Open a consortium's member for commands that a person runs, who may have fewer permissions than its functions."""
+"""Open a member for interactive commands. Their user may have fewer permissions than the member's cloud functions."""
 
 import logging
 import time

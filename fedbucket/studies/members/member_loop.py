@@ -169,7 +169,7 @@ class MemberLoop:
         approval = find_approval(self._member, federation)
         if approval is None or approval.answer != "ready":
             return AS_INTENDED
-        if departure_reason(self._member, federation, None):
+        if departure_reason(self._member, federation, approval=None):  # without the approval, its expiry is not checked
             return AS_INTENDED
         parent = self._member.open_parent(federation)
         try:

@@ -102,8 +102,9 @@ def store_offer(
 ) -> None:
     """Open the table's ledger if it is new, and store the settings and the offer."""
     if draft.own.budget is not None:
-        stored = draft.with_values({"state": member.client.settings.state})  # a Terraform root's settings have none
-        joining.open_ledger(stored, member.state, index, random_bytes, offer.is_disjoint)
+        # The client.toml in a Terraform folder has no `state`, so take that from the member.
+        with_state = draft.with_values({"state": member.client.settings.state})
+        joining.open_ledger(with_state, member.state, index, random_bytes, offer.is_disjoint)
     draft.write()
     record_offer(member, offer.consortium, offer.label, size.examples, size.persons)
 
@@ -119,7 +120,7 @@ def retract_offer(member: Member, draft: Draft, consortium: str, label: str) -> 
     """Withdraw the offer under a label, and return the draft that was written."""
     draft = table_drafts.unassign_table(draft, consortium, label)
     draft.write()
-    record_offer(member, consortium, label, None, None)
+    record_offer(member, consortium, label, examples=None, persons=None)  # an offer without a size is a retraction
     return draft
 
 

@@ -136,7 +136,7 @@ def _is_used_elsewhere(settings: ClientSettings, name: str, use: tuple[str, str 
         use: the consortium and the label for which the table is changed.
         dataset: the table's new ledger; None if that stays.
     """
-    if settings.state is None and not settings.consortium:  # a trial's settings, under which nothing was approved
+    if settings.state is None and not settings.consortium:  # a client.toml for local runs only, which approved nothing
         return False
     if any(other_use != use for other_use in _list_uses(settings, name)):
         return True

@@ -145,6 +145,7 @@ def _name_table(review: TableReview, table: BoundTable) -> str:
 
 
 def _observe(member: Member, settings: FederationSettings, with_query: bool) -> BoundTable:
+    """Return the table that the study would use now, without its query's digest if that cannot be read."""
     try:
         return bindings.observe_table(member, settings, with_query=with_query)
     except (FedbucketError, OSError):  # an approver may lack access to the data

@@ -171,7 +171,7 @@ def read_without_dp(path: Path) -> list[str]:
 
 def read_study(store: Store, name: str) -> StudyOverview:
     """Return one federation's entry. An error is reported in the entry, so that it does not hide the others."""
-    return read_details(store, name, None).study
+    return read_details(store, name, client=None).study
 
 
 def read_details(store: Store, name: str, client: str | None) -> StudyDetails:
@@ -183,7 +183,7 @@ def read_details(store: Store, name: str, client: str | None) -> StudyDetails:
             return StudyDetails(StudyOverview(name, "not started"))
         proposed_at = store.stat(str(keys.Settings(name))).created
         settings = read_settings(store, name)
-        status = status_of(store, name, None)
+        status = status_of(store, name, run=None)
         findings = _read_findings(store, settings, status)
         rejected = _read_rejection_codes(store, name, client) if client else {}
     except FedbucketError as error:

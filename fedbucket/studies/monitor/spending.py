@@ -21,6 +21,7 @@ class SpendingBound:
 
     Attributes:
         terms: the guarantee whose unit and δ apply.
+        studies: the number of those studies.
     """
 
     epsilon: float

@@ -20,6 +20,7 @@ def describe_blockers(found: inspection.Status) -> Iterator[str]:
     """Yield whom the federation waits for, and since when."""
     blocking = found.blocking
     if blocking is not None:
+        # A round may wait for updates beyond its deadline only while it lacks a quorum.
         lacks_quorum = blocking.awaited == "update" and blocking.limit > found.deadline
         reason = ""
         if lacks_quorum:

@@ -107,6 +107,7 @@ def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettin
     if derived.samples_rounds:
         yield "To keep the earlier fallback, lower privacy.epsilon or raise privacy.sampling_probability with --set."
     else:
+        # With noise shared by h clients, an unmasked update has √h times the μ of the sum. Solve for the sum's ε.
         mu = gaussian_mu(before, guarantee.delta) / math.sqrt(count_honest_clients(derived))
         epsilon = math.floor(100 * gaussian_epsilon(mu, guarantee.delta)) / 100  # rounded down to two decimals
         if epsilon:

@@ -43,7 +43,7 @@ _CODES_TO_CONFIRM = {"old-party", "silent-party", "task-requirements"}
 
 @dataclass(frozen=True)
 class FromFiles:
-    """A trial in a new folder, on tables of this machine. Without `epsilon`, the kind of study chooses it."""
+    """A local study in a new folder, on tables of this machine. Without `epsilon`, the model's default is used."""
 
     folder: Path
     files: SiteData

@@ -68,7 +68,8 @@ def _reveals_sites(earlier: FederationSettings, derived: FederationSettings) -> 
         return False  # a per-site regression has already shown each site's whole fit
     if derived.guarantee is None:
         return True
-    # Private models have noised site effects by default. They weaken only an earlier private model that had none.
+    # Private models have noised site effects by default. So these count as a weakening only if the earlier study was
+    # a private model without them, and not if it was a report or had no differential privacy.
     follows_report = table is not None and table.entry.is_report
     return earlier.guarantee is not None and not follows_report
 
@@ -110,7 +111,11 @@ def _weaker_masks(earlier: FederationSettings, derived: FederationSettings) -> I
 def _weaker_fallback(
     earlier: FederationSettings, comparable: FederationSettings, derived: FederationSettings
 ) -> Iterator[str]:
-    """Yield a line if the ε that holds when secure aggregation fails has risen."""
+    """Yield a line if the ε that holds when secure aggregation fails has risen.
+
+    Args:
+        comparable: `earlier`, with its ε adjusted by `_align_epsilon`.
+    """
     if earlier.table is not None and earlier.table.per_site:
         return  # a per-site study cannot use secure aggregation, so there is nothing to compare with
     new = epsilon_if_masks_fail(derived)

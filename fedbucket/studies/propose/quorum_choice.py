@@ -12,7 +12,8 @@ from fedbucket.protocol.settings.optional_masks import are_masks_optional, find_
 from fedbucket.studies.propose.study_content import find_sum_model
 from fedbucket.studies.propose.study_request import StudyPlan, StudyRequest
 
-# By default, this share of a masked roster may be absent from a round. More would add much noise to the sum.
+# With secure aggregation, the default quorum lets this share of the clients be absent. A larger share would add much
+# noise to the sum, because each client must add more to make up for the absent ones.
 _ABSENT_SHARE = 0.2
 _NO_MASKS = "secure aggregation is not possible: "
 

@@ -68,6 +68,7 @@ def list_script_notices(settings: FederationSettings, weights: Weights) -> list[
 
 
 def _list_normalisation_notices(weights: Weights) -> Iterator[Notice]:
+    # Batch normalisation starts with running variances of exactly 1, so such a layer has never been trained.
     has_initial_variances = any((weights[name] == 1).all() for name in list_variances(weights))
     if has_initial_variances:
         yield Notice(

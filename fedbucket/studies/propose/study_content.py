@@ -63,7 +63,7 @@ def build_content(
         raise SettingsError("--set", problems)
 
     content = deepcopy(dict(base)) | {"client": deepcopy(roster)}
-    drop_calibration(content)  # it depends on the roster and the quorum
+    drop_calibration(content)  # the noise of sampled rounds was calibrated for the earlier roster and quorum
     changes = {**_propose_analysis(content, source, request), **request.changes}
     if request.analysis is not None or changes.get("table.model") in REPORTS:
         content = _without_training(content, changes["table.model"])
@@ -236,9 +236,9 @@ def _choose_epsilon(content: dict[str, Any], base: Mapping[str, Any], request: S
     """If the request changes the kind of study, use the new kind's default ε, unless the request sets one."""
     model = find_sum_model(content)
     privacy = content.get("privacy")
-    is_other_kind = request.analysis is not None or request.changes.get("table.model") in REPORTS
+    changes_kind = request.analysis is not None or request.changes.get("table.model") in REPORTS
     sets_epsilon = "privacy" in request.changes or "privacy.epsilon" in request.changes
-    if model is None or not is_other_kind or sets_epsilon:
+    if model is None or not changes_kind or sets_epsilon:
         return
     if isinstance(privacy, dict) and isinstance(privacy.get("epsilon"), int | float):
         source_model = (base.get("table") or {}).get("model")
@@ -251,7 +251,7 @@ def _list_invalid_changes(changes: Mapping[str, Any], roster: Collection[str]) -
             case ["study"]:
                 yield "study: expected one of its settings, such as study.wait"
             case ["client", client, setting] if client in roster and setting.endswith("examples"):
-                pass
+                pass  # the only settings of a client that may be changed
             case ["client", *_]:
                 yield f"{path}: expected client.ID.examples or client.ID.validation_examples, of {', '.join(roster)}"
             case _ if path in _DERIVED_SETTINGS:

@@ -20,7 +20,7 @@ def describe_privacy(settings: FederationSettings) -> str:
     """Return ε with its unit and δ, or that there is none, and whether secure aggregation is on."""
     guarantee = settings.guarantee
     masks = "on" if settings.secure_aggregation else "off"
-    if settings.sends_exact_sums:  # a warning says what they disclose
+    if settings.sends_exact_sums:  # a separate warning explains what exact sums disclose
         return f"exact sums; secure aggregation is {masks}"
     if guarantee is None:
         return f"{NO_PRIVACY} Secure aggregation is {masks}."
