@@ -33,12 +33,13 @@ def refuse_unfit_test(federation: FederationFolder, run: RunFolder, table: Table
     if source is None:
         return
     try:
-        fitness = assess(source, table.model_copy(update={"person": None}))
+        fitness = assess(source, table.model_copy(update={"person": None}))  # a test file needs no person column
     except TaskError as error:
         raise TaskError(escape_invisible(f"{where}, test: {error}")) from error
     if not fitness.problems:
         return
     lines = [f"{where}, test: {source} would be misread. Declare how it is written in local.toml:"]
+    # Leave out the advice to fix client.toml, which does not declare the test set.
     lines += [f"  {problem}" for problem in fitness.problems if "client.toml" not in problem]
     if fitness.proposed is not None:
         lines += ["", format_declaration(fitness.proposed)]

@@ -101,6 +101,7 @@ def compare(
 def _train_baselines(
     pool: Executor, roster: Sequence[str], progress: Progress, seconds: float
 ) -> dict[str, dict[str, Scores]]:
+    """Train the baselines, and return their scores by client (`_POOLED` for the pooled model) and evaluation set."""
     seconds_per_client = seconds / 2 / len(roster)  # half of the time; the pooled model gets the other half
     jobs = {pool.submit("baseline", list(roster), seconds / 2): _POOLED}  # first, because it takes longest
     jobs |= {pool.submit("baseline", [client], seconds_per_client): client for client in roster}

@@ -12,13 +12,13 @@ from fedbucket.reports.runs.table_models import read_file_model
 from fedbucket.tables.rows.columns import join_columns
 from fedbucket.tables.rows.encoding import Floats
 
-_THRESHOLDS = 100
-_ROWS_PER_BIN = 20
+_THRESHOLDS = 100  # the ROC curve is evaluated at this many quantiles of the predictions
+_ROWS_PER_BIN = 20  # the calibration curve gets one bin for this many predictions, up to `_MAX_BINS`
 _MAX_BINS = 10
 
 
 def measure_curves(federation: FederationFolder, run: RunFolder) -> Evaluation | None:
-    """Return the curves of the run's table model; None for a regression, or without rows of two classes."""
+    """Return the curves of the run's table model; None unless it is a fitted classifier with events and non-events."""
     model = read_file_model(run.model)
     settings = federation.settings
     if not model.classes or not model.is_fitted:

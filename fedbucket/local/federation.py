@@ -72,7 +72,7 @@ class LocalFederation:
         self._progress = progress
         self._store = NotifyingStore(run.parent, partial(self._on_created, _PARENT))
         self._inboxes = {entry.inbox: entry.id for entry in self._settings.client if entry.inbox is not None}
-        # No time limit: nobody else aggregates here.
+        # A time limit of 0 lets a sweep take over an aggregation at once: no other process can be working on it.
         self._parent = Parent(
             self._store, self._open_inbox, time_limit=0, workers=min(cores(), _MAX_THREADS), tickets=_PARALLEL_TICKETS
         )
@@ -194,7 +194,7 @@ class LocalFederation:
             self._queue.retry(delivery, time.monotonic())
 
     def _record_span(self, key: str, started: float, ended: float) -> None:
-        """Record the time of the step that an object triggered, under the client's id if it handled an answer."""
+        """Record the time of the step that an object triggered. A step on a client's upload gets that client's id."""
         parsed: Any = keys.parse(key)
         step = parent_rounds.STEPS.get(type(parsed))
         if step is not None:
@@ -249,7 +249,7 @@ class LocalFederation:
             self._on_round_completed(round_)
 
     def _fire_timers(self) -> None:
-        """Sweep on both sides. No job is running, so any object that is missing will not arrive by itself."""
+        """Run the sweeps of the parent and of the awaited clients. No client job or event is pending at this point."""
         self._timer_due = time.monotonic() + _TIMER_SECONDS
         if not self._run.path.exists():
             raise RunStopped(f"{self._run.path} is gone, with everything that this run had written: run it again")
@@ -324,7 +324,7 @@ class LocalFederation:
         round_ = self._evaluation_jobs.pop(future)
         outcome = self._collect_outcome(future)
         if outcome is None:
-            self._on_round_completed(round_)
+            self._on_round_completed(round_)  # the worker died, so submit the evaluation again
             return
         if outcome.error is not None:
             raise RunStopped(outcome.error)
@@ -332,18 +332,18 @@ class LocalFederation:
         self._close_round(round_, outcome.value)
 
     def _on_client_done(self, future: Future[JobResult]) -> None:
-        delivery = self._client_jobs.pop(future)
+        trigger = self._client_jobs.pop(future)
         outcome = self._collect_outcome(future)
         if outcome is not None:
             self._process_outcome(outcome)
-        if isinstance(delivery, str):
-            self._record_timer_result(delivery, outcome.error if outcome else None)
+        if isinstance(trigger, str):  # the id of a client whose timer fired
+            self._record_timer_result(trigger, outcome.error if outcome else None)
         elif outcome is None:
-            self._retry(delivery, "its worker process died")
+            self._retry(trigger, "its worker process died")
         elif outcome.error is not None:
-            self._retry(delivery, outcome.error)
-        elif delivery.failing == "after":
-            self._queue.retry(delivery, time.monotonic())
+            self._retry(trigger, outcome.error)
+        elif trigger.failing == "after":
+            self._queue.retry(trigger, time.monotonic())
 
     def _process_outcome(self, outcome: JobResult) -> None:
         for key in outcome.created:

@@ -44,13 +44,13 @@ def can_fork(federation: FederationFolder) -> bool:
 def forking() -> Iterator[None]:
     """Defer Ctrl-C until all new forks are recorded. Forks never receive Ctrl-C, because this process ends them."""
     with deferring_interrupts(), warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-        yield  # Python warns of idle threads of NumPy and torch, which hold no lock
+        yield  # Python warns against forking with threads, but the idle threads of NumPy and torch hold no lock
 
 
 def ask_for_huge_pages() -> None:
-    """Let torch, once this process imports it, keep large tensors in pages of 2 MiB, as NumPy does by itself.
+    """Make torch keep large tensors in pages of 2 MiB, as NumPy does by itself. Call this before importing torch.
 
-    After each fork, the first write to a page causes a page fault.
+    After each fork, the first write to a page causes a page fault, so larger pages mean fewer faults.
     """
     if Path("/sys/kernel/mm/transparent_hugepage").exists():  # torch warns if the kernel has no huge pages
         os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
@@ -81,7 +81,7 @@ class Fork:
             self._run.bucket(bucket).create(key, contents[index])
         for (future, _), outcome in zip(self._jobs, outcomes, strict=True):
             future.set_result(outcome)
-        self._process.join(1)  # it may have to end processes that its task started
+        self._process.join(timeout=1)  # give the fork time to end any processes that its task started
 
     def close(self) -> None:
         """Kill the fork and release its resources, whether or not its results were collected."""

@@ -53,7 +53,7 @@ class LocalSites:
         self._site = cache(self._open_site)
         self.kind = self._kind_of(federation.task_path(self._roster[0]))
         if tasks is not None:
-            self.kind.load_task()  # a mistake in the caller's functions is raised to the caller
+            self.kind.load_task()  # load now, so that a mistake in these functions raises here and not inside a job
 
     def close(self) -> None:
         """Release the sites with their rows."""
@@ -132,7 +132,7 @@ class LocalSites:
         return own_scores, personalized_scores
 
     def count_training_rows(self) -> int:
-        """Return how many rows all clients' sums cover."""
+        """Return the total number of rows that enter the clients' sums in a table study."""
         return sum(self._site(client).count_summed_rows() or 0 for client in self._roster)
 
     def personalized(self, client: str, round_: int, seconds: float) -> ScoresBySet:

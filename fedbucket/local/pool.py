@@ -137,7 +137,7 @@ def _choose_context(federation: FederationFolder) -> BaseContext:
 
 
 def _can_create_socket() -> bool:
-    """Return whether the temporary folder can hold a socket: its path may be too long, or its file system refuse."""
+    """Return whether the temporary folder can hold a socket. A long path or its file system can prevent that."""
     try:
         with TemporaryDirectory(prefix="pymp-") as folder, socket(AF_UNIX) as listener:
             listener.bind(f"{folder}/{_SOCKET_NAME}")
@@ -150,7 +150,7 @@ def _can_create_socket() -> bool:
 def _starting_workers() -> Iterator[None]:
     """Defer Ctrl-C, and hide the main module from processes that are started meanwhile.
 
-    A new process imports the main module, and would so rerun a script that calls `fedbucket.run`.
+    A new process imports the main module, which would rerun a script that calls `fedbucket.run`.
     """
     with deferring_interrupts():
         main = sys.modules["__main__"]

@@ -84,7 +84,7 @@ class Progress:
             self._write(f"{stage}: {done}/{total}\n")
 
     def note(self, text: str) -> None:
-        """Print a line that stays."""
+        """Print a permanent line, in place of the live line."""
         prefix = _CLEAR if self._is_terminal else ""
         self._write(f"{prefix}{text}\n")
 

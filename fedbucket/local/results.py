@@ -101,7 +101,8 @@ def write_results(
     _add_comparison(summary, comparison, settings.roster)
     summary.update(federation.kind.read_results(run.parent, finished.round))
     summary.update(more or {})
-    if summary.by_client or settings.guarantee is None:  # exact figures are in the summary anyway
+    # Exact row counts are not private. Add them only without DP, or if the summary has exact scores already.
+    if summary.by_client or settings.guarantee is None:
         summary.update(count_local_rows(federation, run, finished.round))
     if ending.learned and not settings.uses_sums:
         summary.update(measure_gradients(pool, settings, finished.round))
@@ -158,6 +159,7 @@ def _add_exact_evaluation(
     if not summary.evaluation:
         return
     if summary.by_client:
+        # The scores on the test set have the empty name, and are left out.
         held_out = sum(scores.rows for client, scores in comparison.federated.items() if client)
         summary.exact_rows = pool.call("count_training_rows") + held_out
     if summary.evaluation.get("withheld"):
@@ -185,7 +187,7 @@ def _add_local_notices(
 
 
 def _check_tasks(federation: FederationFolder, pool: Executor) -> tuple[Notice, ...]:
-    """Return warnings of custom tasks that void ε or spoil the model. Each task is checked at its largest client."""
+    """Warn of custom tasks that break the DP guarantee or train badly. Each task is checked at its largest client."""
     settings = federation.settings
     if settings.uses_sums or settings.guarantee is None or settings.is_external:
         return ()

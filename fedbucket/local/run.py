@@ -76,8 +76,8 @@ def run_federation(
         changes: settings that override the file's, by dotted path: {"train.learning_rate": 0.1}.
         tasks: the task's functions by name, which all clients use instead of their task files. They run in this
             process, because some functions, such as those of a notebook, cannot be sent to another.
-        own_process: whether this process only serves runs of one kind, and nothing else in it uses torch. A simulation
-            may then configure torch's memory allocator.
+        own_process: whether fedbucket has this process to itself, as on the command line. A simulation may then
+            configure torch's memory allocator.
         charge_ledgers: use each client's own `state`, and charge its real ledger instead of a scratch one.
         announce: called with the results before the report is rendered.
         report: whether to write report.html.
@@ -155,6 +155,7 @@ def _sharing_accountant_cache(run: RunFolder) -> Iterator[None]:
 
 @contextmanager
 def _deleting_blocks(folder: FederationFolder, run: RunFolder) -> Iterator[None]:
+    """On exit, stop the Dask clusters and delete the clients' scratch copies of their tables."""
     try:
         yield
     finally:
@@ -187,9 +188,9 @@ def _print_launch_notes(
         elif not has_started:
             progress.note(notice.line)
 
-    is_variant = run.path != Path("runs", settings.name).resolve()
+    has_other_folder = run.path != Path("runs", settings.name).resolve()
     opens_scratch_ledgers = settings.guarantee is not None and not has_started and not is_charged
-    if opens_scratch_ledgers and is_variant:
+    if opens_scratch_ledgers and has_other_folder:
         progress.note("this run has its own privacy ledgers: the ε of all runs on the same data adds up")
 
 

@@ -234,7 +234,11 @@ def _write_result(recorded: Recorded, out: Path) -> Path:
 
 
 def _build_content(parent: Store, study: Counting, table: Table) -> dict[str, Any]:
-    """Return the JSON content of the result. It holds no range or level that came from data without noise."""
+    """Return the JSON content of the result. It holds no range or level that came from data without noise.
+
+    Args:
+        table: the study's table, after private estimates have replaced its learned ranges and levels where possible.
+    """
     figures = _read_figures(parent, study)
     columns = {}
     for name, column in figures["columns"].items():

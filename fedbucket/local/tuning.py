@@ -19,8 +19,9 @@ log = logging.getLogger(__name__)
 NOT_PRIVATE = "not private: computed from the training rows without noise"
 
 _EXAMPLES = 96  # gradients per model, from all measured clients together
-_MAX_CLIENTS = 8
-_MIN_GAIN = 0.05  # the smallest gain that counts, as a share of the constant's score or error
+_MAX_CLIENTS = 8  # gradients are measured at no more than this many clients, spread evenly over the roster
+# The smallest gain that counts, as a share of the constant's error, or of the distance from its score to 1.
+_MIN_GAIN = 0.05
 
 
 def measure_gradients(pool: Executor, settings: FederationSettings, last_round: int) -> dict[str, Any]:
@@ -28,7 +29,7 @@ def measure_gradients(pool: Executor, settings: FederationSettings, last_round: 
     guarantee = settings.guarantee
     if guarantee is None or guarantee.unit != "example" or settings.uses_sums:
         return {}
-    # With several local steps, this mechanism clips the inputs instead of the gradients.
+    # With several local steps, the Ornstein-Uhlenbeck mechanism clips the inputs instead of the gradients.
     if guarantee.mechanism != "dp-sgd" and settings.train.local_epochs > 1:
         return {}
     clip_norm: float = getattr(guarantee, "clip_norm", math.inf)
@@ -54,7 +55,7 @@ def measure_gradients(pool: Executor, settings: FederationSettings, last_round: 
 
 
 def is_near_constant(summary: Mapping[str, Any]) -> bool:
-    """Return whether the federated model fails to clearly beat the constant prediction in every metric.
+    """Return whether there is no metric in which the federated model clearly beats the constant prediction.
 
     The models are compared on the test set, or else on the clients' held-out rows. Without either, the result is False.
     """

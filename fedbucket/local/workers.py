@@ -113,7 +113,7 @@ def initialize(federation: FederationFolder, run: RunFolder, environment: dict[s
     """Set up this process as a worker, with the run's environment, its own random numbers and one thread."""
     global _worker
     die_with_parent()
-    os.environ.clear()  # the fork server has the environment of the first run in its parent
+    os.environ.clear()  # an earlier run may have started the fork server, with a different environment
     os.environ.update(environment)
     os.dup2(2, 1)  # a task's output goes to standard error, so that `fedbucket run --json` prints only JSON
     np.random.seed()  # otherwise the tasks of all workers, which are forks of one process, would draw the same numbers

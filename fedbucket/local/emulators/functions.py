@@ -140,6 +140,7 @@ def start_functions(
         router.subscribe(PubSub(name, host))
         router.timer(timer, "/", period)
         return [host, timer]
+    # The app needs a schedule, but the emulated host ignores it: the router fires the timer.
     settings = {"FEDBUCKET_QUEUE": _QUEUE, "FEDBUCKET_TIMER": "0 */5 * * * *"}
     host = running.enter_context(azure_function(source, {**environment, **settings}, log))
     router.subscribe(StorageQueue(name, host, _QUEUE))
@@ -148,7 +149,10 @@ def start_functions(
 
 
 def _lease_scratch(running: ExitStack) -> dict[str, str]:
-    """Return the variables that keep a party's copies of its data, and gunicorn's socket, in one leased folder."""
+    """Create a party's scratch folder, which is deleted when `running` closes, and return the variables that name it.
+
+    The folder holds the party's copies of its data, and gunicorn's socket.
+    """
     folder = running.enter_context(private_scratch())
     running.callback(delete_abandoned, scratch_root(folder))  # a killed client may have had its own `scratch`
     return dict.fromkeys(("TMPDIR", "FEDBUCKET_SCRATCH", "XDG_RUNTIME_DIR"), str(folder))

@@ -33,7 +33,7 @@ from fedbucket.reports.content.run_summary import parse_run_summary, write_run_s
 from fedbucket.reports.runs.folder import FederationFolder
 
 _POLL_SECONDS = 0.2  # the pause between two reads of the logs while nothing is created
-_STALL_SECONDS = 90.0  # without progress after an error; a function has been retried many times by then
+_STALL_SECONDS = 90.0  # how long after an error a new model must appear; a function has been retried many times by then
 
 
 class LocalCloud:
@@ -44,7 +44,7 @@ class LocalCloud:
 
     Attributes:
         federation: the federation, with the settings as they are published here.
-        variables: the environment that leads an SDK to the emulator, while it runs.
+        variables: the environment variables that point an SDK at the emulator, while it runs.
     """
 
     def __init__(

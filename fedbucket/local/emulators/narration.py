@@ -70,6 +70,7 @@ class Narrator:
         return None
 
     def _describe_ignored(self, key: keys.Answer) -> str | None:
+        """Describe an upload that is repeated or late; return None for any other upload."""
         is_repeated = key in self._answers
         self._answers.add(key)
         if is_repeated and key.round <= self._open_round:

@@ -27,7 +27,7 @@ class Placement:
     """The cloud of the parent, and the place of each client.
 
     Attributes:
-        clouds: the clients' clouds, which they take in turn.
+        clouds: the clouds to which the clients are assigned, round-robin.
         has_own_hardware: whether the last client instead polls from a machine, with its buckets in S3.
         parent_name: the name of the parent bucket.
     """

@@ -29,7 +29,7 @@ def copy_buckets(placement: Placement, run: RunFolder) -> None:
 
 
 def write_rounds(federation: FederationFolder, run: RunFolder, pool: Executor, began: float) -> None:
-    """Write rounds.jsonl, from the buckets that were kept and from the functions' log.
+    """Write rounds.jsonl, from the local copy of the buckets and from the functions' logs.
 
     Args:
         began: the start of the run, in seconds since 1970.
@@ -51,7 +51,7 @@ def write_rounds(federation: FederationFolder, run: RunFolder, pool: Executor, b
 
 
 def seconds_to_model(created: Mapping[str, float], federation: str) -> list[float]:
-    """Return for each round the seconds from its last update to the model made of it.
+    """Return for each round the seconds from its last upload until the next model was published.
 
     Args:
         created: the creation time of each key of the parent bucket, in seconds on any clock.

@@ -119,7 +119,7 @@ def _compare_with_local(folder: FederationFolder, run: RunFolder, model: bytes, 
     embedded.path.mkdir()
     progress.note("the same in one process, to compare")
     with lock_run(embedded), Pool(folder, embedded) as pool:
-        LocalFederation(folder, embedded, pool, Queue(None), Progress(None, 0)).run(model)
+        LocalFederation(folder, embedded, pool, Queue(chaos=None), Progress(None, 0)).run(model)
     lines = read_rounds(embedded.rounds)
     is_same_model = results.final_model(run) == results.final_model(embedded)
     return {

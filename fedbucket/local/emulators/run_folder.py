@@ -11,8 +11,8 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.reports.runs.lock import lock_run
 
-_MARK = ".emulated"
-_PARTS = ("buckets", "private", "functions", "embedded")
+_MARK = ".emulated"  # an empty file, which shows that an emulated run wrote the folder
+_PARTS = ("buckets", "private", "functions", "embedded")  # subfolders of a run
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,7 @@ def claim_folder(run: EmulatedRun, keep_earlier: bool) -> Iterator[Path | None]:
     This yields the folder to which the earlier run was moved, or None if nothing was kept.
 
     Raises:
-        RunStopped: the folder is in use, or holds files with a run's names that no emulated run has written.
+        RunStopped: the folder is in use, or the run would overwrite files that no emulated run has written.
     """
     run_paths = [run.path / name for name in _PARTS]
     run_paths += [run.logs, run.client_files, run.environment_file, run.dead_letters, run.rounds, *run.results]

@@ -50,7 +50,7 @@ def running_storage(
 
 
 def list_variables(emulators: list[Emulator]) -> dict[str, str]:
-    """Return the environment variables that lead the SDKs to the emulators, and past any proxy."""
+    """Return the environment variables that point the SDKs at the emulators, bypassing any proxy."""
     variables: dict[str, str] = {}
     for emulator in emulators:
         variables.update(emulator.environment)

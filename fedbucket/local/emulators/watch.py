@@ -16,7 +16,7 @@ class BucketRecorder:
     Args:
         bucket: the parent bucket, as events name it.
         progress: shows how far the run has come.
-        asked: returns the clients that a round asks.
+        asked: returns the ids of a round's participants, given the round's number.
 
     Attributes:
         created: by key, when the object was created, in seconds on a monotonic clock.

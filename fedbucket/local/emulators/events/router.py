@@ -41,7 +41,7 @@ class DeliveryAttempt:
         started: seconds since the epoch.
         seconds: how long it took.
         status: the function's HTTP status; 0 without a response.
-        outcome: what becomes of the notification; `dead` is final.
+        outcome: whether the notification is acknowledged (`done`), redelivered (`again`) or given up (`dead`).
     """
 
     subscription: str
@@ -72,6 +72,8 @@ class DeadLetter:
 
 @dataclass(frozen=True)
 class _Posted:
+    """A notification for one subscription, posted `at` a time on the monotonic clock."""
+
     subscription: Subscription
     workers: ThreadPoolExecutor
     notification: Notification

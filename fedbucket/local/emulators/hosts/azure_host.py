@@ -37,6 +37,7 @@ class Message:
         self.__dict__.update(fields)
 
     def WhichOneof(self, _group: str) -> str | None:
+        """Imitate protobuf: return the name of the field that holds the value. `name` is never that field."""
         return next((field for field in vars(self) if field != "name"), None)
 
 
@@ -45,7 +46,7 @@ class StatusResult(Message):
     exception: ClassVar = None
 
 
-BindingInfo = type("BindingInfo", (Message,), {"in": 0, "out": 1, "inout": 2})
+BindingInfo = type("BindingInfo", (Message,), {"in": 0, "out": 1, "inout": 2})  # a class body cannot assign to `in`
 _PLAIN_MESSAGES = (
     "FunctionLoadResponse",
     "FunctionMetadataResponse",
@@ -95,7 +96,7 @@ class App:
         return next(binding for binding in self.bindings(name) if binding["type"].endswith("Trigger"))
 
     def of_queue(self, queue: str) -> str | None:
-        """Return the name of the function that a queue's messages call."""
+        """Return the name of the function that a queue triggers; None if there is none."""
         for name in self.functions:
             queue_name = self.trigger(name).get("queueName", "")
             if _expand_settings(queue_name) == queue:

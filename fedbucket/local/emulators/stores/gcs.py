@@ -41,7 +41,7 @@ from fedbucket.local.emulators.stores.gcs_requests import (
 )
 from fedbucket.loopback import FOREIGN_REQUEST, LoopbackServer, is_local_request
 
-PAGE = 1000  # objects of a listing, as in Cloud Storage
+PAGE = 1000  # the most objects per page of a listing, as in Cloud Storage
 _LISTING = re.compile(r"(?:/storage/v1)?/b/([^/]+)/o")
 _SERVED = "/emulator/served"
 _END_OF_HEADERS = b"\r\n\r\n"
@@ -58,7 +58,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
     wfile: BinaryIO
     lock: ClassVar = Lock()
     served: ClassVar = Counter[str]()  # counts requests, bytes in and bytes out, for GET /emulator/served
-    # A resumable upload is held to the conditions and the length with which it began.
+    # By upload id, the target (with its preconditions) and the announced length. Both are checked when the upload ends.
     sessions: ClassVar[dict[str, tuple[Target, str | None]]] = {}
 
     def parse_request(self) -> bool:

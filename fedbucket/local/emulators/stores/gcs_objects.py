@@ -45,6 +45,7 @@ class PersistentStorage(MemoryStorage):
         for name, resource in self._database.execute("select * from buckets"):
             self.buckets[name] = json.loads(resource)
         for bucket, name, resource, content in self._database.execute("select * from objects"):
+            # Bypass the overrides, which would store and announce the object again.
             Storage.create_file(self, bucket, name, content, json.loads(resource))
 
     def create_bucket(self, bucket_name: str, bucket_obj: dict[str, Any]) -> Any:

@@ -18,7 +18,7 @@ from fedbucket.local.emulators.hosts.ports import free_port
 from fedbucket.local.emulators.hosts.process import Process
 
 ACCOUNT = "emulator"  # the storage account that Azurite emulates
-TELLING_AZURITE = Path(__file__).with_name("azurite.js")
+TELLING_AZURITE = Path(__file__).with_name("azurite.js")  # runs Azurite, and prints a JSON line for each new blob
 
 Created = Callable[[Mapping[str, Any]], None]
 """Called with each new object, from a separate thread."""
