@@ -113,7 +113,7 @@ class Commands(click.Group):
         self._prefix = before
 
     def list_commands(self, context: click.Context) -> list[str]:
-        """Return the next words, sorted."""
+        """Return the names of this group's commands and subgroups, sorted."""
         remainders = {name.removeprefix(self._prefix) for name in COMMANDS if name.startswith(self._prefix)}
         return sorted({remainder.partition(" ")[0] for remainder in remainders})
 
@@ -216,5 +216,6 @@ def main(context: click.Context) -> None:
 
 
 def _delete_abandoned_copies() -> None:
+    """Delete the scratch copies of data that dead processes have left behind."""
     with suppress(FileNotFoundError):  # a read-only container has no temporary folder
         delete_abandoned(scratch_root())

@@ -48,11 +48,11 @@ def format_list(heading: str, items: Sequence[str]) -> Iterator[str]:
 
 def format_summary(headline: str, fields: Mapping[str, str]) -> Iterator[str]:
     """Yield a headline and aligned fields, each cut off after a few lines."""
-    yield from _shorten(headline, "", "  ")
+    yield from _shorten(headline, first_indent="", hanging_indent="  ")
     width = max(map(len, fields), default=0)
     for name, value in fields.items():
         prefix = f"  {name.ljust(width)}  "
-        yield from _shorten(value, prefix, " " * len(prefix))
+        yield from _shorten(value, first_indent=prefix, hanging_indent=" " * len(prefix))
 
 
 def format_command(prefix: str, words: Sequence[str]) -> list[str]:
@@ -74,18 +74,18 @@ def format_command(prefix: str, words: Sequence[str]) -> list[str]:
 
 
 def format_notices(notices: Iterable[Notice]) -> Iterator[str]:
-    """Yield each notice, whole."""
+    """Yield the wrapped lines of each notice and of its snippet. Nothing is cut off."""
     for notice in notices:
         yield from wrap(notice.line)
         yield from notice.snippet_lines
 
 
-def _shorten(text: str, first: str, hanging: str) -> list[str]:
+def _shorten(text: str, first_indent: str, hanging_indent: str) -> list[str]:
     return textwrap.wrap(
         escape_invisible(text),
         WIDTH,
-        initial_indent=first,
-        subsequent_indent=hanging,
+        initial_indent=first_indent,
+        subsequent_indent=hanging_indent,
         break_on_hyphens=False,
         max_lines=_MAX_LINES,
         placeholder=" …",

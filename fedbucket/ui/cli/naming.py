@@ -1,6 +1,6 @@
 """How every command names a study (`--study NAME`) and a parent bucket (`--parent URL`).
 
-Earlier spellings still work and are not shown: `--federation NAME`, and a study or a bucket without an option.
+Earlier spellings still work, but the help omits them: `--federation NAME`, and a positional study or bucket.
 """
 
 from collections.abc import Callable

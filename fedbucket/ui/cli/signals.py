@@ -58,7 +58,8 @@ def ignore_further_signals() -> None:
     """Ignore further signals while a command exits, so that they cannot interrupt its clean-up or change its status."""
     for number in _ENDING_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
-        atexit.register(signal.signal, number, signal.SIG_IGN)  # `unwinding_on_signals` restores the handlers
+        # `unwinding_on_signals` restores the earlier handlers, so ignore the signal again when Python exits.
+        atexit.register(signal.signal, number, signal.SIG_IGN)
 
 
 def _is_unwinding() -> bool:

@@ -40,7 +40,7 @@ class Driver(NamedTuple):
 
     Attributes:
         inputs: the label and the value of each of its columns.
-        figures: its effect as text, once or for each class.
+        figures: its effect as text: a single figure, or one per class.
         bar: the length of its bar, from −1 to 1: its effect on the first output, divided by the largest such effect.
     """
 
@@ -116,6 +116,7 @@ def describe_accuracy(model: TableModel, names: Names, result: CaseResult | None
 
 
 def _list_risks(model: TableModel, names: Names, outputs: list[float]) -> Iterator[Risk]:
+    """Yield the risk up to a survival horizon, that of a binary outcome's event, or each class's probability."""
     averages = model.averages or (None,) * len(outputs)
     if model.prediction_name == "risk":
         yield Risk(describe_outcome(model, names), outputs[0], averages[0])

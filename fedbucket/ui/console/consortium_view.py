@@ -18,6 +18,7 @@ from fedbucket.studies.monitor.status_text import OVERDUE, format_wait
 from fedbucket.ui.console.study_rows import is_held_up
 from fedbucket.wording import count, join_first_few
 
+# The noun that the console shows for each value of `blocking.awaited` in a study's status.
 _AWAITED = {"decision": "decision", "heartbeat": "heartbeat", "update": "update", "shares": "unmasking answer"}
 
 
@@ -79,7 +80,7 @@ def view_consortium(store: Store, members: Members, studies: Sequence[StudyDetai
         presence = read_presence(store, name, member.id, now)
         rows.append(MemberRow(member.id, presence, _list_tables(member, offers), _list_awaited(member.id, studies)))
 
-    parent_presence = read_presence(store, name, None, now)
+    parent_presence = read_presence(store, name, client=None, now=now)
     next_step = _choose_next_step(store.url, members, parent_presence, studies)
     return ConsortiumView(members, rows, sum_spending(studies), next_step)
 
@@ -91,6 +92,7 @@ def _list_tables(member: MemberEntry, offers: Sequence[Offer]) -> list[str]:
 
 
 def _list_awaited(client: str, studies: Sequence[StudyDetails]) -> list[str]:
+    """Return the answers that the studies are waiting for from a member, as phrases such as "2 decisions"."""
     blockings = [details.status.blocking for details in studies if details.status and details.status.blocking]
     awaited = Counter(_AWAITED[blocking.awaited] for blocking in blockings if client in blocking.clients)
     return [count(number, noun) for noun, number in awaited.items()]
@@ -103,7 +105,8 @@ def _choose_next_step(url: str, members: Members, parent: Presence, studies: Seq
         return NextStep("admit the members", reason, f"fedbucket admit CARD… --parent {url}")
 
     statuses = [details.status for details in studies if details.status is not None and not details.status.finished]
-    parent_delays = [status.parent_due or 0 for status in statuses]  # seconds since its next step became possible
+    # For each study, the seconds for which the aggregator's next step has been possible.
+    parent_delays = [status.parent_due or 0 for status in statuses]
     is_overdue = any(delay >= OVERDUE for delay in parent_delays)
     has_never_run = parent.last_seen is None and not studies
     if is_overdue or parent.is_silent or has_never_run:

@@ -101,7 +101,13 @@ def _read_request(members: Members) -> StudyRequest:
     _refuse_overridden_fields(changes)
     included = proposals.read_included()
     without = [client for client in members.signing_keys if client not in included]
-    return StudyRequest(read_field("new_name"), read_field("purpose") or None, changes, without, included)
+    return StudyRequest(
+        name=read_field("new_name"),
+        purpose=read_field("purpose") or None,
+        changes=changes,
+        without=without,
+        including=included,
+    )
 
 
 def _refuse_overridden_fields(changes: dict[str, Any]) -> None:

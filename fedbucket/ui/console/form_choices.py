@@ -40,7 +40,7 @@ CONDITIONS = {
     "<=": "is at most",
     "<": "is below",
 }
-# The values of the field `validated` that name no study.
+# The field `validated` names the study whose model is validated, or else a published score or a column of predictions.
 SCORE = "a score"
 COLUMN = "a column"
 
@@ -124,7 +124,7 @@ def _fill_terms(form: MultiDict[str, str], schema: Table, positions: Mapping[str
         return positions[source_column(term, schema.columns)]
 
     section = schema.regression
-    logarithms = [term for term in section.inputs or () if term not in positions]
+    logarithms = [term for term in section.inputs or () if term not in positions]  # such as "log(age)"
     form.setlist("logged", [locate(term) for term in logarithms])
     for first, second in section.interactions:
         form.update({"first": locate(first), "second": locate(second)})

@@ -68,7 +68,7 @@ class Guard:
             return self._exchange_secret()
         if not _is_equal(request.cookies.get(COOKIE, ""), self._session):
             abort(403, _USE_LINK)
-        g.is_admitted = True
+        g.is_admitted = True  # without this, layout.html omits the links that reveal the secret path
 
         is_read = request.method in {"GET", "HEAD"}
         origin = request.headers.get("Origin")

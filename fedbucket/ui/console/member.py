@@ -93,7 +93,7 @@ def sheet(name: str) -> str:
 def fingerprint(name: str) -> str:
     """Show the member list's fingerprint for reading aloud. It is a POST, as it copies the study to private state."""
     member, settings = _open_study(name)
-    members = review_study(member, settings, None).members
+    members = review_study(member, settings, checks=None).members
     if members is None:
         raise ConsentRefused("the member list that the study names was not published: ask the coordinator")
     return render("fingerprint.html", name=name, members=members)
@@ -161,15 +161,16 @@ def decline(name: str) -> str:
         try:
             member, settings = _open_undecided(name)
         except UpgradeNeeded as error:
-            return _decline_newer(name, error.settings_sha256, cast(DeclineCode, code))
-        study_review = review_study(member, settings, None)
+            return _decline_unreadable_study(name, error.settings_sha256, cast(DeclineCode, code))
+        study_review = review_study(member, settings, checks=None)
         final_review = decisions.decline(
             member, study_review, cast(DeclineCode, code), _read_decider(), _REFUSAL_LIFETIME
         )
         return _relay(member, name, f"{name} is declined", describe_decision(final_review))
 
 
-def _decline_newer(name: str, settings_sha256: str, code: DeclineCode) -> str:
+def _decline_unreadable_study(name: str, settings_sha256: str, code: DeclineCode) -> str:
+    """Decline a study whose settings need a later version of fedbucket."""
     party = current_party()
     member = open_member(party.client_file)
     name = decisions.select_study_to_review(member, name, party.source)
@@ -255,5 +256,6 @@ def _read_decider() -> str:
 
 
 def _relay(member: Member, name: str, title: str, outcome: str) -> str:
+    """Pass a recorded decision on to the coordinator, and return a page that says whether that worked."""
     relay_error = relay_decision(current_party().client_file, member, name)
     return render_notice(title, outcome, describe_relay(relay_error), name=name)

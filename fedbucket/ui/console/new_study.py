@@ -29,6 +29,7 @@ from fedbucket.wording import series
 
 pages = Blueprint("new_study", __name__)
 
+# The form's own fields determine these settings, so "other settings" may not name them.
 _SET_BY_FIELDS = ("name", "privacy.epsilon", "privacy.mechanism", "privacy", "study.purpose", "table.model", "table")
 
 
@@ -81,6 +82,7 @@ def check() -> str | tuple[str, int]:
         prepared = _prepare(consortium, source, name)
         addresses = (url_for("new_study.propose"), url_for("new_study.check"))
         fields = [(key, value) for key, value in request.form.items(multi=True) if key != "new_name"]
+        # `chosen_name` is published. `new_name` is what the user typed, possibly nothing, for a return to the form.
         fields += [("chosen_name", name), ("new_name", read_field("new_name"))]
         return proposals.render_preview(consortium.store, prepared, addresses, fields)
     except StoreError:
@@ -180,7 +182,7 @@ def _prepare(consortium: _Consortium, source: DraftSource, name: str) -> Prepare
         **_keep_sizes(source, members, included),
         **_read_other_settings(),
     }
-    keeps_default_masking = can_mask(len(included), form.is_per_site) or are_masks_optional(source.draft, ())
+    keeps_default_masking = can_mask(len(included), form.is_per_site) or are_masks_optional(source.draft, changed=())
 
     study_request = StudyRequest(
         name,
@@ -198,6 +200,7 @@ def _prepare(consortium: _Consortium, source: DraftSource, name: str) -> Prepare
 
 
 def _read_validated(consortium: _Consortium) -> Table | None:
+    """Return the schema of the study whose model is to be validated; None if the form names no such study."""
     study = read_field("validated")
     if read_field("kind") != "validation" or study in (form_choices.SCORE, form_choices.COLUMN):
         return None
@@ -234,6 +237,7 @@ def _read_table(consortium: _Consortium, source: DraftSource, included: list[str
 
 
 def _is_other_table(source: DraftSource) -> bool:
+    """Return whether the chosen table differs from the source's, without the tick that it has the same columns."""
     return not source.is_about(read_field("table")) and not read_field("same_columns")
 
 

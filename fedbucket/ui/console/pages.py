@@ -21,7 +21,7 @@ from fedbucket.ui.console.reading import Memory
 
 UPLOAD_MEGABYTES = 20
 UPLOAD_LIMIT = UPLOAD_MEGABYTES * 10**6
-REQUEST_LIMIT = UPLOAD_LIMIT + 2**16  # with the form's other fields
+REQUEST_LIMIT = UPLOAD_LIMIT + 2**16  # bytes: an upload, and room for the form's other fields
 
 # Messages are written for the command line. Each pattern that names a flag is replaced by the console's control.
 _CONTROLS = {

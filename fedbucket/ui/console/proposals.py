@@ -125,7 +125,7 @@ def render_preview(
 
 
 def publish_shown(store: Store, prepared: PreparedStudy) -> str:
-    """Publish a study if it is the one that was shown, and all is confirmed. Publishing it again changes nothing."""
+    """Publish a study if it matches the preview and the required boxes are ticked. A repeat changes nothing."""
     settings = prepared.settings
     require_shown(settings.name, settings.sha256)
     prepared.check_protection(allow_weaker=bool(read_field("allow_weaker")))

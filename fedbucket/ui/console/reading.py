@@ -48,7 +48,7 @@ class Reading:
         self._memory.ended = self._used.ended
 
     def view(self, store: Store, *groups: str) -> Snapshot:
-        """Return a snapshot of a bucket, in which these prefixes are listed as a whole."""
+        """Return a snapshot of a bucket that lists each prefix in `groups` as a whole. "" is the whole bucket."""
         snapshot = Snapshot(store, self._memory.contents, self._used.contents)
         snapshot.group(groups)
         return snapshot
@@ -101,6 +101,7 @@ def _snapshot_uploads(member: Member) -> None:
 
 
 def _group_objects(store: Store, name: str) -> None:
+    """Make a snapshot list a study's public objects, its rounds and each client's updates with one listing each."""
     if not isinstance(store, Snapshot):
         return
     store.group([keys.public(name), keys.rounds(name)])

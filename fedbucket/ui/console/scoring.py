@@ -150,6 +150,7 @@ def _describe_early_end(store: Store, settings: FederationSettings) -> str | Non
 
     completed_rounds = newest - 1 if reason in DISCARDING else newest
     plan = kind_of(settings).plan
+    # The rounds on held-out rows only evaluate. The model is complete if no other kind of round was left.
     defects = []
     if not plan or not all(planned.held_out for planned in plan[completed_rounds:]):
         defects.append("is unfinished")
@@ -206,7 +207,7 @@ def _score(model: TableModel, rows: Source, keep: list[str]) -> tuple[str, Input
 
 
 def _render_case(name: str, model: TableModel, case: dict[str, str], source: Source) -> str:
-    predictions, check = _score(model, source, [])
+    predictions, check = _score(model, source, keep=[])
     ((block, _),) = read_blocks_to_score(source, model.table, [])  # one block, with the case as its only row
     row = parse_block(model.table.features, block)
     outputs_by_row = model.order_outputs(model.predictor.outputs(row))
@@ -259,7 +260,7 @@ def _render_scores(name: str, model: TableModel, predictions: str, check: InputC
     """Return a page with the first rows of the CSV text `predictions`, and all of it embedded as a download."""
     reader = csv.reader(io.StringIO(predictions, newline=""))
     head = next(reader)
-    number_columns = len(model.classes) or 1  # at the end of each row
+    number_columns = len(model.classes) or 1  # each row ends with the classes' probabilities, or with one value
     preview = []
     for row in islice(reader, _PREVIEW_ROWS):
         numbers = [f"{float(cell):.6g}" if cell else "" for cell in row[-number_columns:]]

@@ -109,6 +109,7 @@ class Snapshot:
         return first
 
     def _find_listing(self, prefix: str) -> _Listing | None:
+        """Return a listing that covers `prefix`, listing an enclosing group if needed; None if there is none."""
         for listed_prefix, listing in self._listings.items():
             if prefix.startswith(listed_prefix):
                 return listing
@@ -120,7 +121,8 @@ class Snapshot:
         with suppress(Refused, PermissionError):
             self._listings[group] = [*self._store.list(group)]
             return self._listings[group]
-        self._groups = [other for other in self._groups if other != group]  # the caller may still read single objects
+        # The listing was refused, so do not try it again. The caller may still be allowed to read single objects.
+        self._groups = [other for other in self._groups if other != group]
         return None
 
 

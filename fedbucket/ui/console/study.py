@@ -114,9 +114,9 @@ def _read_progress(name: str) -> dict[str, Any]:
     party = current_party()
     store = party.open_study(name)
     settings = read_settings(store, name)
-    view = Watch(store, name, None).poll()
+    view = Watch(store, name, run=None).poll()
     status = view.status
-    details = read_details(store, name, None)
+    details = read_details(store, name, client=None)
     if party.is_member:
         rejected = read_own_part(party.client_file, store, name).rejected
     else:

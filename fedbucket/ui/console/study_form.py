@@ -256,6 +256,7 @@ class StudyForm:
         return options
 
     def _read_odds(self) -> dict[str, Any]:
+        """Return a logistic regression's options. The level that is not the event becomes the outcome's reference."""
         name, level = self._read_event()
         column = self.source.schema.columns[name]
         assert isinstance(column, Category), "only a category has events"

@@ -65,7 +65,7 @@ ORDERS: dict[str, Callable[[StudyRow], Any]] = {
     "purpose": lambda row: row.title.casefold(),
     "kind": lambda row: row.kind,
     "date": lambda row: -(row.details.proposed_at or 0.0),
-    "state": lambda row: (row.state.tone == "plain", row.state.key),
+    "state": lambda row: (row.state.tone == "plain", row.state.key),  # states that need attention come first
 }
 
 

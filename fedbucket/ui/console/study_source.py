@@ -79,7 +79,7 @@ def from_study(earlier: FederationSettings) -> DraftSource:
     draft = json.loads(earlier.to_bytes())
     del draft["client"]
     draft["round"].pop("sample", None)
-    draft["table"].pop("holdout", None)  # a new study does not inherit an outdated rule
+    draft["table"].pop("holdout", None)  # the earlier study's rule for choosing held-out rows may be outdated
     draft["study"] = earlier.study.model_dump(include={"table", "wait"})
     if earlier.secure_aggregation is None or earlier.secure_aggregation.colluding <= 1:
         draft.pop("secure_aggregation", None)  # without the section, secure aggregation is used wherever possible

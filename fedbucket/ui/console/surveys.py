@@ -62,7 +62,7 @@ def survey_member(party: ConsoleUser) -> MemberSurvey:
     if not client.consortium:
         return MemberSurvey(
             client=client.id,
-            client_state=describe_client(party, None, federations),
+            client_state=describe_client(party, member=None, studies=federations),
             studies=federations,
             balances=read_own_balances(path),
             without_dp=read_without_dp(path),
@@ -89,7 +89,7 @@ def survey_bucket(party: ConsoleUser) -> BucketSurvey:
     """Return the studies and the consortiums of a parent bucket."""
     with Reading(party.memory) as reading:
         store = reading.view(open_store(party.source))
-        studies = [reading.read_details(store, name, None) for name in list_federations(store)]
+        studies = [reading.read_details(store, name, client=None) for name in list_federations(store)]
         member_lists = [find_consortium(store, name) for name in list_consortiums(store)]
         consortiums = [view_consortium(store, members, studies) for members in member_lists]
         return BucketSurvey(store.url, studies, consortiums)

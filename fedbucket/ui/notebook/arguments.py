@@ -39,13 +39,14 @@ _ARGUMENT_BY_FLAG = {  # the flags that all kinds of study have
     "--task": "task=",
 }
 _FLAG = re.compile(r"(?<![\w'-])--[a-z][a-z-]*")
-_UNSUPPORTED = {
+_UNSUPPORTED = {  # the explanation for an unknown argument whose name contains one of these words
     "formula": NO_FORMULA,
     "weight": NO_WEIGHTS,
     "spline": NO_SPLINES,
     "knots": NO_SPLINES,
     "offset": NO_OFFSET,
 }
+# A flag whose value is rewritten too: one with a known choice, or one in a message that ends "pass --target COLUMN."
 _FLAG_WITH_VALUE = re.compile(
     r"--(task|link|model) (classification|regression|identity|log|additive|glm)\b"
     r"|(?<=pass )--(category|target) ('.*'|\S+)(?=\.$)"
@@ -56,7 +57,7 @@ _ARGUMENT_BY_FIELD = {
     "only_counts": "model",
     "masked": "secure_aggregation",
 }
-_REMEDIES = {
+_REMEDIES = {  # advice that refers to federation.toml, and its replacement for Python
     "Use more rounds": 'Use more rounds, as in study.run(changes={"rounds": 30})',
     "Raise `rounds`": 'Use more rounds, as in study.run(changes={"rounds": 50})',
     "table.site_effects = true": "site_effects=True",
@@ -194,8 +195,9 @@ def _map_flags() -> dict[str, str]:
 
 
 def _write_argument(match: re.Match[str]) -> str:
+    """Return a match of `_FLAG_WITH_VALUE` as a Python argument: `--model glm` becomes model='glm'."""
     flag, value = [group for group in match.groups() if group]  # only one alternative of the pattern has matched
-    with suppress(ValueError):  # not quoted for a shell
+    with suppress(ValueError):  # remove the shell's quotes, or keep the value if it is not one shell word
         (value,) = shlex.split(value)
     if flag == "category":
         return f"categories={[value]!r}"

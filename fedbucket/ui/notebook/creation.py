@@ -106,6 +106,7 @@ def new(
         _check_plain_arguments({"site": site, "target": target, "model": model, "person": person, "name": name}, task)
         request_class = choose_request_class(model, model_options)
         columns = _list_texts("inputs", inputs)
+        # Some kinds, such as regressions, have their own option `inputs`. The others get the columns from the scope.
         if columns is not None and "inputs" in list_options(request_class):
             model_options["inputs"] = columns or ("",)  # "" asks for no inputs
             columns = None
@@ -125,7 +126,7 @@ def new(
         tables = _read_sites(data, site, sites)
         epsilon = _check_epsilon(epsilon, privacy)
         with naming_arguments(list_options(request_class)), private_scratch() as scratch:
-            folder = scratch / (make_id(name) or "study")  # it only names the study
+            folder = scratch / (make_id(name) or "study")  # the study takes the name of this folder
             basis = FromFiles(folder, tables, epsilon)
             prepared = prepare_study(basis, StudyRequest(analysis=request, scope=scope, masked=secure_aggregation))
     study = Study(prepared, request)

@@ -37,8 +37,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
     """The base of both estimators. Each fit runs one local study."""
 
     result_: Result | None
-    __metadata_request__fit = {"sites": True, "persons": True}  # noqa: RUF012 - scikit-learn's form of a default
-
+    # These make scikit-learn's metadata routing pass `sites` and `persons` by default.
+    __metadata_request__fit = {"sites": True, "persons": True}  # noqa: RUF012
     __metadata_request__score = {"sites": True}  # noqa: RUF012
     __metadata_request__predict = {"sites": True}  # noqa: RUF012
 
@@ -132,10 +132,10 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         if reserved_names:
             name = reserved_names[0]
             raise UnusableInput(f"options: leave out {name!r}, which the estimator and fit have their own way to set")
-        is_prediction = request_named(self.model) is request_named(None)
+        is_prediction = request_named(self.model) is request_named(None)  # the default kind of study is a prediction
         if is_prediction and "inputs" not in arguments:
-            labels = dict(zip(inputs, frame.columns, strict=True))
-            usable_inputs = [name for name in inputs if not _identifies_site(frame[labels[name]], sites)]
+            column_by_input = dict(zip(inputs, frame.columns, strict=True))
+            usable_inputs = [name for name in inputs if not _identifies_site(frame[column_by_input[name]], sites)]
             arguments["inputs"] = usable_inputs or None
         for role, values in {"target": y, "site": sites, "person": persons}.items():
             if values is not None:
@@ -236,6 +236,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
 
     @classmethod
     def _wrap(cls, model: TableModel) -> Self:
+        """Return a fitted estimator around an existing model, and issue that model's warnings."""
         model.require_fitted("the model")
         estimator = cls()
         estimator.model_ = model
@@ -393,8 +394,9 @@ def _check_target(y: Any) -> NDArray[Any]:
     if pd.isna(values).any():
         raise UnusableInput("Input y contains NaN or missing values: leave these rows out")
     assert_all_finite(values, input_name="y")
-    is_nullable = isinstance(y, pd.Series) and y.dtype.kind in "biu"  # scikit-learn reads these as floats
-    return np.asarray(y) if is_nullable else values
+    # scikit-learn converts pandas' nullable integers and Booleans to floats, so take such labels from `y` itself.
+    is_integer_or_boolean = isinstance(y, pd.Series) and y.dtype.kind in "biu"
+    return np.asarray(y) if is_integer_or_boolean else values
 
 
 def _add_column(frame: pd.DataFrame, role: str, values: Any) -> str:

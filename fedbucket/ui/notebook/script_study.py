@@ -67,7 +67,7 @@ def new_from_model(
         check_identifier(str(name))
 
     request = ExternalRequest(
-        weights=b"",
+        weights=b"",  # `_add_model` fills them in
         examples=clients,
         epsilon=epsilon,
         masked=secure_aggregation,
@@ -85,7 +85,7 @@ def new_from_model(
 
     weights = layout.load((folder / INITIAL_WEIGHTS).read_bytes())
     lines = [f"Created {settings.name}: {count(settings.rounds, 'round')} of your own training"]
-    for heading, text in list_script_fields(folder, settings, weights, "quorum=").items():
+    for heading, text in list_script_fields(folder, settings, weights, quorum_option="quorum=").items():
         lines.append(f"  {heading:<8} {text}")
     lines += [notice.line for notice in list_script_notices(settings, weights)]
     for line in lines:
@@ -94,9 +94,11 @@ def new_from_model(
 
 
 def _add_model(request: ExternalRequest, model: Any, name: str) -> ExternalRequest:
+    """Return the request with the model's weights and, for a PyTorch module, its untrained and tied tensors."""
     if not callable(model):
         return replace(request, weights=layout.dump(flatten_tree(model), {}))
     initial = describe_module(model, draft_settings(name, request))
+    # Batch statistics are recognised by their names, so only the other untrained tensors must be declared.
     undetected = set(initial.untrained) - list_statistics(initial.untrained)
     untrained = [*request.untrained, *sorted(undetected)]
     return replace(request, weights=initial.content, untrained=untrained, tied=group_tied_names(initial.tied))

@@ -27,10 +27,11 @@ from fedbucket.studies.propose.trial_text import list_fields, list_left_out
 from fedbucket.ui.notebook.arguments import naming_arguments, reword_flags
 
 _SILENT_SECONDS = 3  # a shorter run shows no progress
+# Advice to edit the [file] section of a client.toml, which a data frame does not have.
 _DECLARATION = re.compile(
     r"declare (a `factor`|`levels`|`missing[^`]*`) in \[file\.[^\]]*\]( of the client\.toml of \S+)?"
 )
-_LIBRARIES = ("fedbucket", "sklearn", "joblib")
+_LIBRARIES = ("fedbucket", "sklearn", "joblib")  # `warn_caller` skips the stack frames of these packages
 
 
 class StudyWarning(UserWarning):

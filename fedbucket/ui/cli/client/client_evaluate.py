@@ -46,7 +46,7 @@ def command(client: Path, federation: str | None, as_json: bool) -> None:
             names = _list_evaluable(settings, client)
         for name in names:
             if consortium_of(name):
-                evaluation = _evaluate_study(client, name)
+                evaluation = _evaluate_consortium_study(client, name)
             else:
                 evaluation = evaluate(settings, client.resolve().parent, name)
             click.echo(_format_json(evaluation) if as_json else format_evaluation(evaluation))
@@ -60,11 +60,15 @@ def _format_json(evaluation: ClientEvaluation) -> str:
 
 
 def _list_evaluable(settings: ClientSettings, path: Path) -> list[str]:
-    """Return every agreed federation, and every study that has finished with a model; raises NotFound for none."""
+    """Return the studies of the client's agreements, and its consortiums' studies that have finished with a model.
+
+    Raises:
+        NotFound: the client is in a consortium, and there is nothing to evaluate.
+    """
     names = [agreement.federation for agreement in settings.agreement]
     for name in list_own_studies(settings):
         store = open_federation(settings, name, str(path))
-        outcome = status_of(store, name, None).outcome
+        outcome = status_of(store, name, run=None).outcome
         has_model = outcome is not None and outcome.learned and outcome.fitted
         if has_model and can_evaluate(read_settings(store, name)):
             names.append(name)
@@ -73,7 +77,7 @@ def _list_evaluable(settings: ClientSettings, path: Path) -> list[str]:
     return names
 
 
-def _evaluate_study(path: Path, study: str) -> ClientEvaluation:
+def _evaluate_consortium_study(path: Path, study: str) -> ClientEvaluation:
     store, settings = open_study(path, study)
     return _evaluate_in(store, settings, path.resolve().parent, study)
 
@@ -133,6 +137,7 @@ def _compare_models(evaluation: ClientEvaluation) -> dict[str, MetricComparison]
 
 
 def _describe_fit(evaluation: ClientEvaluation) -> str:
+    """Format the scores of a model that holds out no rows, and so has no baselines."""
     metrics = evaluation.federated.metrics
     lines = [f"{evaluation.federation}, model {evaluation.round}, on your {evaluation.federated.rows} rows:"]
     lines += [f"  {label(name)}  {metric(name, metrics[name])}" for name in metric_order(metrics)]

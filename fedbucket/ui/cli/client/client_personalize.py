@@ -90,7 +90,7 @@ def _open_model(path: Path, federation: str | None, run: str | None) -> _ModelTo
         return _open_run(client, run, federation)
     name = find_federation(client, federation, str(path))
     if not keys.consortium_of(name) and consent.require_agreement(client, name).parent is None:
-        return _open_run(client, name, name)
+        return _open_run(client, run=name, federation=name)  # without a parent bucket, look in runs/NAME
     store, client = open_agreed_study(path, name)
     settings, model = read_newest_model(client, store, name)
     return _ModelToAdapt(client, settings, model)

@@ -76,7 +76,11 @@ def _is_running(path: Path, client: ClientSettings, name: str) -> bool:
 
 
 def _list_federations(client: ClientSettings, source: str) -> Iterator[tuple[str, Store, str]]:
-    """Yield each federation and study, with the bucket that has its models and the ledger that paid for it."""
+    """Yield the name of each of the client's studies, the bucket with its models, and the name of its ledger.
+
+    Args:
+        source: the path of client.toml.
+    """
     for agreement in client.agreement:
         yield agreement.federation, open_store(parent_url(agreement, source), client.identity), client.dataset
     for name in list_own_studies(client):

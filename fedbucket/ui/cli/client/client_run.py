@@ -92,23 +92,23 @@ def command(
     with plain_errors():
         try:
             scratch = scratch_root(read_client(client).scratch)
-            with _open_health(client).mark_running(), console_server, temporary_folder(scratch) as data:
-                status = _participate(client, data, once, every, out, until)
+            with _open_health(client).mark_running(), console_server, temporary_folder(scratch) as downloads:
+                status = _participate(client, downloads, once, every, out, until)
         except _Terminated:
             click.echo("terminated; rerun the command to resume", err=True)
             raise SystemExit(_EXIT_TERMINATED) from None
         raise SystemExit(status)
 
 
-def _participate(client: Path, data: Path, once: bool, every: int | None, out: Path, until: str | None) -> int:
+def _participate(client: Path, downloads: Path, once: bool, every: int | None, out: Path, until: str | None) -> int:
     """Take part, and start again whenever the settings change. Nothing is sent while changed settings are invalid."""
     watched = WatchedFile(client)
-    status = _run(watched, data, once, every, out, until)
+    status = _run(watched, downloads, once, every, out, until)
     while status is None:
         log.info("%s has changed: continuing with its new settings", client)
         watched = WatchedFile(client)
         try:
-            status = _run(watched, data, once, every, out, until)
+            status = _run(watched, downloads, once, every, out, until)
         except (SettingsError, FileNotFoundError) as error:
             log.error("%s\nNothing is sent until %s is corrected", escape_invisible(str(error)), client)
             problem = Problem(subject=client.name, message=str(error), retry_at=None)
@@ -118,7 +118,9 @@ def _participate(client: Path, data: Path, once: bool, every: int | None, out: P
     return status
 
 
-def _run(watched: WatchedFile, data: Path, once: bool, every: int | None, out: Path, until: str | None) -> int | None:
+def _run(
+    watched: WatchedFile, downloads: Path, once: bool, every: int | None, out: Path, until: str | None
+) -> int | None:
     """Take part under the current settings, and return the exit status. Return None as soon as the settings change."""
     client = watched.path
     settings = read_client(client)
@@ -129,32 +131,32 @@ def _run(watched: WatchedFile, data: Path, once: bool, every: int | None, out: P
     if any(task_needs_torch(folder / task) for task in tasks):
         require_extra("client")
     study = _full_study_name(settings, until) if until else None
-    deployed_client = deployed(settings, folder, data, str(client), is_function=False, environment=os.environ)
+    deployed_client = deployed(settings, folder, downloads, str(client), is_function=False, environment=os.environ)
     if once:
         pace = replace(deployed_client.pace, is_shutting_down=heed_sigterm())
         deployed_client = replace(deployed_client, pace=pace)
 
-    def participate(acting: Client) -> Participation:
+    def participate(participant: Client) -> Participation:
         return Participation(
-            acting,
+            participant,
             alone=not once,
-            at_end=None if once else partial(_describe_evaluation, acting.settings, folder),
-            save_model=partial(save_final_model, acting.settings, out),
-            check_libraries=partial(_require_libraries, acting.settings, folder),
+            at_end=None if once else partial(_describe_evaluation, participant.settings, folder),
+            save_model=partial(save_final_model, participant.settings, out),
+            check_libraries=partial(_require_libraries, participant.settings, folder),
         )
 
     participation = participate(deployed_client)
     pauses = Pauses(_open_health(client), list_watched_files(settings, folder))
     if not settings.consortium:
-        delete_unused_blocks(deployed_client, None)
+        delete_unused_blocks(deployed_client, member=None)
         return _run_stand_alone(participation, pauses, watched, once, every)
     from fedbucket.studies.members.member_loop import MemberLoop  # needs the extra "secure"
 
-    member = member_of(deployed_client, folder, str(client), data)
+    member = member_of(deployed_client, folder, str(client), downloads)
     loop = MemberLoop(member, participate)
     pacing = Pacing(every)
     while not watched.has_changed():
-        loop.send_heartbeats()  # before a stand-alone federation reads data
+        loop.send_heartbeats()  # first, so that a study outside the consortium cannot delay them by reading its data
         stand_alone_status = participation.once()
         status = loop.poll()
         delete_unused_blocks(deployed_client, member)
@@ -165,7 +167,7 @@ def _run(watched: WatchedFile, data: Path, once: bool, every: int | None, out: P
             if study_status is None:
                 return stand_alone_status or status
             return study_status
-        # Each call resets a flag, so `or` must not skip the second.
+        # Each call resets a flag, so both must run: use `|`, which does not short-circuit.
         has_progress = participation.take_progress() | loop.take_progress()
         should_retry = pauses.wait(problems, pacing.next_pause(has_progress))
         if should_retry:

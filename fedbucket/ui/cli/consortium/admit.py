@@ -61,11 +61,11 @@ def command(
         members = change_members(current, verified_cards, replaced, removed)
         policies = _write_policies(parent, members, out)
         publish_members(store, current, members)
-        echo_lines(_summary(current, members, policies, has_root=root is not None))
+        echo_lines(_summary(current, members, policies, has_terraform_root=root is not None))
 
         if root is None:
             cloud_parent.export_cards(terraform_cards, out)
-        elif verified_cards or removed or deployment != CloudOptions():
+        elif verified_cards or removed or deployment.has_any_option:
             updates = {card.member.id: terraform_cards.get(card.member.id) for card in verified_cards}
             cloud_parent.update_root(root, updates, removed)
             if deployment.apply_root(root, "fedbucket admit"):
@@ -81,14 +81,14 @@ def _write_policies(parent: str, members: Members, out: Path) -> list[Path]:
     return list(policies)
 
 
-def _summary(current: Members, members: Members, policies: list[Path], has_root: bool) -> Iterator[str]:
+def _summary(current: Members, members: Members, policies: list[Path], has_terraform_root: bool) -> Iterator[str]:
     yield from describe_changes(current, members) or [f"{members.consortium} has no members yet."]
     yield f"\nfingerprint: {members.fingerprint}"
     if members.sha256 != current.sha256:
         yield "Members compare it among themselves, not through you, before they approve the next study."
     yield "Every member can read every study's settings and models, including studies in which it takes no part."
     removed = sorted(current.signing_keys.keys() - members.signing_keys.keys())
-    if removed and not has_root:
+    if removed and not has_terraform_root:
         yield f"Revoke the bucket permissions of {', '.join(removed)}: removal from the list does not."
     if policies:
         yield "\nAttach each policy to that party's access key:"

@@ -45,7 +45,7 @@ _MIN_WIDTH = 40
 
 @dataclass(frozen=True)
 class _Answers:
-    """The flags that answer prompts, and whether the remaining ones may be asked."""
+    """The flags that answer prompts in advance. `can_ask` is whether the user may be prompted for the other answers."""
 
     yes: bool
     fingerprint: str | None
@@ -131,8 +131,8 @@ def command(
         try:
             settings = refresh_study(member, name)
         except UpgradeNeeded as error:
-            _decline_newer(member, name, error, decline, answers, approver, expires)
-            _report_newer(member, name, relay_decision(client, member, name), as_json)
+            _decline_unreadable_study(member, name, error, decline, answers, approver, expires)
+            _print_decision_without_review(member, name, relay_decision(client, member, name), as_json)
             return
         if not show and not confirm_table:
             decisions.require_undecided(member, settings.name)
@@ -142,7 +142,7 @@ def command(
             with show_reading(sys.stderr):
                 checks = run_local_checks(member, client.resolve().parent, settings)
         review = review_study(member, settings, checks, other_budget)
-        sheet_path = _save_sheet(client, sheet, member, review, keep=review.approval is not None)
+        sheet_path = _save_sheet(client, member, review, explicit_path=sheet, keep=review.approval is not None)
         if show:
             _show_review(review, sheet_path, as_json=as_json)
             return
@@ -157,7 +157,7 @@ def command(
                 review = _decide(member, review, decline, answers, approver, expires)
             relay_error = relay_decision(client, member, settings.name)
             if sheet_path is not None:
-                sheet_path = _save_sheet(client, None, member, review, default=sheet_path)
+                sheet_path = _save_sheet(client, member, review, default_path=sheet_path)  # now with the decision
         finally:
             if as_json:  # also after a refusal, so that a script can read the reasons
                 is_sent = None if review.approval is None else relay_error is None
@@ -231,7 +231,7 @@ def _confirm_table(member: Member, review: Review, answers: _Answers, approver: 
     return decisions.confirm_table(member, review, confirmed, approver)
 
 
-def _decline_newer(
+def _decline_unreadable_study(
     member: Member,
     study: str,
     error: UpgradeNeeded,
@@ -249,7 +249,7 @@ def _decline_newer(
     decisions.decline_newer(member, study, error.settings_sha256, code, approver, lifetime)
 
 
-def _report_newer(member: Member, study: str, relay_error: str | None, as_json: bool) -> None:
+def _print_decision_without_review(member: Member, study: str, relay_error: str | None, as_json: bool) -> None:
     decision = read_own_decision(member, study)
     if as_json:
         fields = {
@@ -265,7 +265,7 @@ def _report_newer(member: Member, study: str, relay_error: str | None, as_json: 
 
 
 def _ask_questions(review: Review, answers: _Answers) -> list[questions.Topic]:
-    """Return the topics that a flag or the person has confirmed; raises if one is not."""
+    """Have a flag or the user confirm each question, and return their topics. An unconfirmed question raises."""
     flags = {
         "unchecked-data": ("--unchecked-data", answers.unchecked_data),
         "partial": ("--partial", answers.partial),
@@ -290,21 +290,29 @@ def _require_typed_name(question: str, study: str) -> None:
 
 
 def _save_sheet(
-    client: Path, named: Path | None, member: Member, review: Review, keep: bool = False, default: Path | None = None
+    client: Path,
+    member: Member,
+    review: Review,
+    *,
+    explicit_path: Path | None = None,
+    default_path: Path | None = None,
+    keep: bool = False,
 ) -> Path | None:
-    """Write the sheet and return its path. A failure gives a warning and None, unless the user has `named` the file.
+    """Write the sheet and return its path.
 
     Args:
+        explicit_path: the value of --sheet. A failure to write there raises. Any other failure warns, and returns None.
+        default_path: the file to write without `explicit_path`; approval-STUDY.html beside `client` if None.
         keep: leave an existing default sheet as it is, because it records the budget at the time of the decision.
     """
-    path = named or default or client.with_name(f"approval-{review.settings.name}.html")
+    path = explicit_path or default_path or client.with_name(f"approval-{review.settings.name}.html")
     try:
         with wrap_user_errors("report"):
-            keeps_existing = named is None and keep and path.exists()
+            keeps_existing = explicit_path is None and keep and path.exists()
             if not keeps_existing:
                 write_sheet(path, review, member.clock())
     except FedbucketError as error:
-        if named:
+        if explicit_path:
             raise
         echo_notice(Notice("sheet-not-written", f"the sheet was not written: {error}"))
         return None
@@ -348,7 +356,7 @@ def _print_sections(sections: Mapping[str, Sequence[str]]) -> None:
 
 
 def _print_wrapped(paragraph: str, prefix: str, indent: int = 2) -> None:
-    """Print a paragraph after a prefix. The parent's line breaks are dropped, so its text cannot forge a line."""
+    """Print a paragraph after a prefix. Line breaks are dropped, so that the coordinator's text cannot forge a line."""
     width = min(get_terminal_size().columns - 1, _WIDTH)
     width = max(width, _MIN_WIDTH)
     text = " ".join(escape_invisible(paragraph).split()).replace(" = ", _UNBROKEN)

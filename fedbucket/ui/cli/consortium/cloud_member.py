@@ -81,6 +81,7 @@ def read_deployment(root: Root, record: Record, client: Path) -> tuple[Draft, di
     """Return the deployed settings as a draft of the file `client`, and the member's Terraform card."""
     settings, cards = root.read_outputs("settings", "cards")
     source = root.folder / "client.toml"
+    # The deployed settings contain the text of `source`, unless that file has changed since the last apply.
     if record.consortium not in cards or source.read_bytes().decode("utf-8-sig") not in settings:
         raise root.not_applied()
     return Draft(client, _HEADING.format(source=source) + settings), cards[record.consortium]
@@ -102,7 +103,7 @@ def refuse_other_client(root: Root, client: Path) -> None:
 def list_next_steps(root: Root, record: Record, card: Card, out: Path, client: str) -> Iterator[str]:
     """Yield a member's next steps after its deployment."""
     parent = root.read_card(record.consortium) or {}
-    if parent.get("access") is None:
+    if parent.get("access") is None:  # only the coordinator's reply to the member's card has access details
         yield f"\nSend {out} to the coordinator. All members see your id and {card.member.examples} declared examples."
         if parent.get(record.cloud) is None:
             yield "The coordinator is in the other cloud, and will reply. Then run `fedbucket join REPLY --apply`."

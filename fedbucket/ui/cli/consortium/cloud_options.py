@@ -57,7 +57,7 @@ JOB = (
 
 @dataclass(frozen=True)
 class CloudOptions:
-    """The values of the cloud options; a command that lacks an option has its default."""
+    """The values of the cloud options. An option that a command does not offer keeps its default."""
 
     apply: bool = False
     auto_approve: bool = False
@@ -97,7 +97,8 @@ class CloudOptions:
             if self.has_any_option:
                 raise click.UsageError(f"there is no Terraform root in {root.folder} yet: write one with --cloud")
             return None
-        if self.finish and self not in (CloudOptions(finish=True), CloudOptions(finish=True, cloud=self.cloud)):
+        is_only_finishing = self in (CloudOptions(finish=True), CloudOptions(finish=True, cloud=self.cloud))
+        if self.finish and not is_only_finishing:
             raise click.UsageError("--finish changes no deployment: leave out the other cloud options")
 
         content = existing.model_dump() if existing else {}

@@ -68,12 +68,12 @@ def command(
         cloud = _read_cloud_card(cloud_card)
         if parent is None:
             draft_argument = [str(federation)] if federation else []
-            finishing = ["fedbucket", "invite", *draft_argument, "--name", name]
-            cloud = _deploy(Root(Path(FOLDER)), name, deployment, shlex.join(finishing))
+            finish_command = ["fedbucket", "invite", *draft_argument, "--name", name]
+            cloud = _deploy(Root(Path(FOLDER)), name, deployment, shlex.join(finish_command))
             if cloud is None:
                 return
             parent = str(cloud["bucket"])
-        elif deployment != CloudOptions():
+        elif deployment.has_any_option:
             raise click.UsageError("Terraform creates the shared bucket: give either --parent or the cloud options")
 
         store = open_store(parent)
@@ -88,22 +88,24 @@ def command(
                 publish_members(store, find_consortium(store, name), members)
 
         click.echo(f"{out}\n\nSend this file to every member. Each one runs:")
-        functions = ""
+        cloud_flags = ""
         if cloud:
-            functions = " --cloud gcp|azure --project ID --region NAME --apply"
+            cloud_flags = " --cloud gcp|azure --project ID --region NAME --apply"
         # Without a schema, `join` cannot count the examples.
-        examples = " --examples N" if invitation.table is None else ""
-        click.echo(f"fedbucket join {shlex.quote(out.name)} --id ID --data TABLE{examples} --budget EPSILON{functions}")
+        examples_flag = " --examples N" if invitation.table is None else ""
+        click.echo(
+            f"fedbucket join {shlex.quote(out.name)} --id ID --data TABLE{examples_flag} --budget EPSILON{cloud_flags}"
+        )
 
 
-def _deploy(root: Root, name: str, deployment: CloudOptions, finishing: str) -> dict[str, Any] | None:
+def _deploy(root: Root, name: str, deployment: CloudOptions, finish_command: str) -> dict[str, Any] | None:
     """Write the parent's Terraform root, and return its card; None until it is applied."""
     record = deployment.choose_record(root, "parent", name)
     if record is None:
         raise click.UsageError("give the shared bucket with --parent, or create one with --cloud")
     if not deployment.finish:
         _write_root(root, record, deployment)
-    if not deployment.apply_root(root, finishing):
+    if not deployment.apply_root(root, finish_command):
         return None
     card, settings = root.read_outputs("card", "settings")
     root.write_record(record.model_copy(update={"bucket": card["bucket"]}))
@@ -133,7 +135,7 @@ def _read_draft(path: Path, yes: bool) -> dict[str, Any]:
     problem = describe_learned_columns(settings)
     if problem:
         raise SettingsError(str(path), [problem])
-    facts = list_public_facts(settings)[:-1]  # the last is the roster, which the invitation leaves out
+    facts = list_public_facts(settings)[:-1]  # the last fact is the sites' sizes, which the invitation leaves out
     if facts:
         click.echo("\n  ".join(["Everyone who gets the invitation will see the following:", *facts]))
         if is_interactive() and not yes:

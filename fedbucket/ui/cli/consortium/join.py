@@ -148,7 +148,10 @@ def command(
             draft_member, invitation=invitation, request=request, index=LedgerIndex.of_user(os.environ)
         )
         add_membership = partial(
-            _add_membership, invitation=invitation, require_dp=require_dp, fallback=max_epsilon_if_masks_fail
+            _add_membership,
+            invitation=invitation,
+            require_dp=require_dp,
+            max_epsilon_if_masks_fail=max_epsilon_if_masks_fail,
         )
 
         record = deployment.choose_record(root, "client", invitation.consortium)
@@ -172,26 +175,31 @@ def command(
             confirm_same_persons(draft, same_persons)
             record = _prepare_root(root, record, draft, invitation, examples, deployment)
 
-        finishing = shlex.join(["fedbucket", "join", str(invite), "--client", str(client)])
-        if deployment.apply_root(root, finishing):
+        finish_command = shlex.join(["fedbucket", "join", str(invite), "--client", str(client)])
+        if deployment.apply_root(root, finish_command):
             draft, cloud = cloud_member.read_deployment(root, record, client)
-            draft = joining.add_membership(draft, invitation)  # refuses another invitation
-            draft = table_drafts.choose_table(draft, invitation.consortium, None, None, None)
+            draft = joining.add_membership(draft, invitation)  # raises if the deployment used a different invitation
+            draft = table_drafts.choose_table(draft, invitation.consortium, label=None, data=None, dataset=None)
             card, out = _finish(draft, invitation, examples or record.examples, new_ledger, out, cloud)
             steps = cloud_member.list_next_steps(root, record, card, out, shlex.quote(str(client)))
             echo_lines(steps)
 
 
 def _add_membership(
-    draft: Draft, invitation: Invitation, require_dp: bool | None, fallback: float | None, relayed: bool = False
+    draft: Draft,
+    invitation: Invitation,
+    require_dp: bool | None,
+    max_epsilon_if_masks_fail: float | None,
+    relayed: bool = False,
 ) -> Draft:
+    """Return the draft with the membership and its privacy limits. A terminal may ask about DP and `min_rows`."""
     if require_dp is None and is_interactive() and joining.offers_to_require_privacy(draft, invitation.consortium):
         require_dp = click.confirm(ASK_TO_REQUIRE_PRIVACY, default=invitation.guarantee is not None)
     is_new = draft.settings.membership_of(invitation.consortium) is None
     joined = joining.add_membership(draft, invitation, relayed=relayed)
-    joined = table_drafts.assign_table(joined, invitation.consortium, None)
+    joined = table_drafts.assign_table(joined, invitation.consortium, label=None)
     joined = joining.require_privacy(joined, invitation.consortium, require_dp)
-    joined = joining.limit_fallback(joined, invitation.consortium, fallback)
+    joined = joining.limit_fallback(joined, invitation.consortium, max_epsilon_if_masks_fail)
     if is_new and is_interactive() and joining.offers_min_rows(joined, invitation.consortium):
         min_rows = click.prompt(ASK_FOR_MIN_ROWS, default=_USUAL_MIN_ROWS, type=click.IntRange(0))
         return joined.with_values({"min_rows": min_rows} if min_rows else {})

@@ -94,9 +94,9 @@ def command(
         check_identifier(label)
         consortium = offering.choose_consortium(member.client.settings, consortium, str(client))
         root = Root(client.parent / FOLDER)
-        has_root = root.read_record("client") is not None
-        settings_file = root.folder / "client.toml" if has_root else client
-        draft = joining.draft_client(settings_file, None, None)
+        has_terraform_root = root.read_record("client") is not None
+        settings_file = root.folder / "client.toml" if has_terraform_root else client
+        draft = joining.draft_client(settings_file, client=None, data=None)
 
         if retract:
             draft = _retract(member, draft, consortium, label, yes)
@@ -105,11 +105,11 @@ def command(
             draft = offering.draft_offer(member, draft, offer, LedgerIndex.of_user(os.environ))
             if persons is not None and draft.own.person is None:
                 raise click.UsageError("--persons needs --person, the column that identifies a person")
-            if has_root:
+            if has_terraform_root:
                 require_one_data_bucket(draft.settings)
             confirm_same_persons(draft, same_persons)
             draft = _offer(member, draft, offer, examples, persons, yes=yes)
-        _finish(client, draft, consortium, has_root)
+        _finish(client, draft, consortium, has_terraform_root)
 
 
 def _list_tables(member: Member) -> Iterator[str]:
@@ -159,12 +159,12 @@ def _retract(member: Member, draft: Draft, consortium: str, label: str, yes: boo
     return offering.retract_offer(member, draft, consortium, label)
 
 
-def _finish(client: Path, draft: Draft, consortium: str, has_root: bool) -> None:
+def _finish(client: Path, draft: Draft, consortium: str, has_terraform_root: bool) -> None:
     """Send the offer, unless the member's cloud functions will send it, and print what remains to be done."""
     member = open_member(client)
     notices = [Notice("table-changed", text) for text in list_stopped_studies(member, draft.settings)]
     echo_lines(format_notices(notices))
-    if has_root:
+    if has_terraform_root:
         step = "Deploy it with `fedbucket join INVITATION --apply`. Your functions then inform the coordinator."
     elif is_deployed(member, consortium):
         step = "Deploy it to your functions, which then inform the coordinator."

@@ -37,7 +37,7 @@ _ROUNDS_WIDTH = 9
 
 @dataclass(frozen=True)
 class _Overview:
-    """The content of the output. A parent bucket has only `studies`."""
+    """The content of the output. An overview of a parent bucket fills only `studies`."""
 
     studies: Sequence[StudyOverview]
     budgets: Sequence[tuple[Balance, FurtherStudies | None]] = ()

@@ -18,7 +18,7 @@ SAME_PERSONS = click.option(
 
 
 def confirm_same_persons(draft: Draft, is_confirmed: bool) -> None:
-    """Ask a person to confirm that two tables identify the same persons, if the draft newly declares that."""
+    """Ask the user to confirm that two tables identify persons in the same way, if the draft newly declares that."""
     saved_settings = read_client(draft.path) if draft.path.exists() else None
     question_text = ask_about_persons(saved_settings, draft)
     if question_text is not None:

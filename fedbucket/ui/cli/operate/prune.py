@@ -34,7 +34,8 @@ def command(parent: str, federation: str | None, before: int | None, keep: int |
     """
     if federation is None and (before, keep) != (None, None):
         raise click.UsageError("name the study to prune with --study NAME")
-    if federation is not None and (before is None) == (keep is None):
+    has_one_selector = [before, keep].count(None) == 1
+    if federation is not None and not has_one_selector:
         raise click.UsageError("pass either --before ROUND or --keep NUMBER to select the rounds to prune")
     with plain_errors():
         if is_client_file(parent):
@@ -52,11 +53,11 @@ def command(parent: str, federation: str | None, before: int | None, keep: int |
         if "://" in parent:
             store = open_store(parent)
         else:
-            store, _ = parent_bucket(parent, None)
+            store, _ = parent_bucket(parent, federation=None)
         consortiums = [folder for folder in store.folders() if list_member_lists(store, folder)]
         if not consortiums:
             raise click.UsageError("name the study to prune with --study NAME")
-        _prune(store, None, 0, consortiums, yes)
+        _prune(store, name=None, before=0, consortiums=consortiums, yes=yes)
 
 
 def _prune(store: PrunableStore, name: str | None, before: int, consortiums: Sequence[str], yes: bool) -> None:

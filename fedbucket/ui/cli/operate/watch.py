@@ -77,7 +77,11 @@ def _serve(run: str, federation: str | None, pause: int) -> NoReturn:
 
 
 def format_view(view: View, by_state: bool = False) -> str:
-    """Return the view as lines: the round and its clients, then each metric's curve, ε, and the time left."""
+    """Return the view as lines: the round and its clients, then each metric's curve, ε, and the time left.
+
+    Args:
+        by_state: give one line per state of the answers, instead of one per client.
+    """
     lines = [status_table(view.status, by_state), *_format_curves(view.metrics)]
     if view.privacy:
         lines.append(f"privacy: a site that answered every round has spent {view.privacy}")

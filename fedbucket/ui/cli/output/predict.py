@@ -124,7 +124,7 @@ def _adapt_to_site(model: TableModel, client_file: Path) -> TableModel:
 
 
 def _find_own_rows(model: TableModel, client: Path | None, study: str | None, scratch: Path) -> str | None:
-    """Return the client's data, if a Cox model needs them."""
+    """Return the source of the client's rows if a Cox model needs them for its baseline hazard, and otherwise None."""
     if client is None or not model.needs_own_rows:
         return None
     return client_source(client.resolve().parent, read_client_for(client, study), scratch / "own")

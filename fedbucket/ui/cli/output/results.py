@@ -146,7 +146,7 @@ def _list_next_steps(folder: RunFolder, recorded: Recorded) -> Iterator[str]:
 
 
 def relative_path(path: Path) -> Path:
-    """Return a path from the working directory, if it lies below that."""
+    """Return `path` relative to the working directory, or unchanged if it lies outside that directory."""
     if path.is_relative_to(Path.cwd()):
         return path.relative_to(Path.cwd())
     return path

@@ -63,7 +63,7 @@ def command(federation: Path, client: str | None, trials: int, confidence: float
 
 
 def _audit_rounds(settings: FederationSettings, client: str, trials: int, confidence: float) -> "list[Audited]":
-    # Imported here: they load SciPy's statistics, and the second one torch.
+    # The audits are imported late, because both load SciPy, and `one_round` loads torch too.
     if settings.uses_sums:
         require_extra("tables")
         from fedbucket.studies.audit.sum_rounds import audit_plan

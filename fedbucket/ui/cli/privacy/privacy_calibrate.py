@@ -178,16 +178,17 @@ def _list_noise_shares(
         raise ValueError("\n".join(mistakes))
     for candidate_quorum in range(quorum, clients + 1):
         threshold = secure.best_threshold(clients, candidate_quorum)
-        noises = min_honest_clients(clients, candidate_quorum, colluding, threshold)
-        fallback_epsilon = gaussian_epsilon((rounds * noises) ** 0.5 / multiplier, delta)
+        honest_clients = min_honest_clients(clients, candidate_quorum, colluding, threshold)
+        # Each client adds 1/√honest_clients of the noise. If secure aggregation fails, only that share protects it.
+        fallback_epsilon = gaussian_epsilon((rounds * honest_clients) ** 0.5 / multiplier, delta)
         shares.append(
             {
                 "clients": clients,
                 "quorum": candidate_quorum,
                 "colluding": colluding,
                 "threshold": threshold,
-                "noises": noises,
-                "share": noises**-0.5,
+                "noises": honest_clients,
+                "share": honest_clients**-0.5,
                 "epsilon_if_masks_fail": fallback_epsilon,
             }
         )
@@ -197,15 +198,15 @@ def _list_noise_shares(
 def _describe_calibration(calibration: dict[str, Any]) -> str:
     """Return the fields of the --json output as text, with warnings of a weak guarantee."""
     unit = format_guarantee(calibration["unit"], calibration["adjacency"], calibration["delta"])
-    rounds = calibration["epsilon_by_round"]
+    epsilon_by_round = calibration["epsilon_by_round"]
     lines = [
-        f"ε = {calibration['epsilon']:.6g} after {len(rounds)} rounds ({unit})",
+        f"ε = {calibration['epsilon']:.6g} after {len(epsilon_by_round)} rounds ({unit})",
         f"  z  noise multiplier     {calibration['noise_multiplier']:.6g}",
         f"  Δ  L2 sensitivity       {calibration['sensitivity']:.6g}",
         f"  σ  diffusion            {calibration['sigma']:.6g}",
         f"  a  contraction          {calibration['contraction']:.6g}",
         f"  s  noise per coordinate {calibration['noise_sd']:.6g}",
-        "  ε after each round      " + " ".join(f"{value:.3g}" for value in rounds),
+        "  ε after each round      " + " ".join(f"{value:.3g}" for value in epsilon_by_round),
     ]
     lines += [_describe_share(share, unit) for share in calibration.get("shares", ())]
     notices = _warn_of_weakness(calibration["epsilon"], calibration["delta"], calibration["examples"])

@@ -49,7 +49,7 @@ def command(client: Path, run: str | None, federation: str | None, as_json: bool
     with plain_errors():
         settings = read_client(client)
         if run:
-            state = RunFolder(run_path(run, ["private"])).state(settings.id)
+            state = RunFolder(run_path(run, holding=["private"])).state(settings.id)
         else:
             state = require_state(client, settings)
         if run and not any(state.list(keys.ledger(settings.dataset))):
@@ -145,6 +145,7 @@ def _summarize_ledger(
         "charges": [charge.model_dump(mode="json") for charge in charges],
     }
     if federation is not None:
+        # Leave out this study's own reservation, because the forecast adds its rounds.
         reserved = [charge for charge in chain.reserved_charges() if charge.settings_sha256 != federation.sha256]
         summary |= forecast(settings.id, federation, chain.genesis, [*charges, *reserved], budget.delta)
     return summary

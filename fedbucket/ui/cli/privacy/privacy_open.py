@@ -35,7 +35,7 @@ def command(client: Path, yes: bool = False, table: str | None = None) -> None:
         other_spending = describe_other_unit_spending(state, settings.budget)
         if other_spending:
             _confirm(other_spending, yes)
-        require_create_only(state, "", os.urandom(6).hex())
+        require_create_only(state, prefix="", name=os.urandom(6).hex())
         Ledger(state, settings.dataset).open(settings.budget.unit, settings.budget.adjacency, nonce=os.urandom(32))
         click.echo(
             f"the privacy ledger of data set {settings.dataset!r} is open in {state.url}: its unit is permanently one "

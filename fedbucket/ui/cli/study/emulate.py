@@ -48,7 +48,7 @@ def command(
     It runs until Ctrl-C. You can then pass the run folder to `report` and `verify`. An earlier emulated run in that
     folder moves to earlier-N. Exits as `fedbucket run` does, and with 130 if it was stopped before the end.
     """
-    with plain_errors("emulators", _UNFINISHED):
+    with plain_errors("emulators", after=_UNFINISHED):
         folder = read_folder(federation)
         if until_finished and folder.settings.is_external:
             raise click.UsageError("--until-finished would stop the bucket before your scripts fetch the final model")

@@ -16,7 +16,7 @@ def run_on_emulators(
     federation: Path, parent: str, out: Path | None, init: Path | None, chaos: int | None, as_json: bool
 ) -> None:
     """Run a federation across emulated clouds, print its results, and exit with its status."""
-    with plain_errors("emulators", "an emulated run cannot resume"):
+    with plain_errors("emulators", after="an emulated run cannot resume"):
         from fedbucket.local.emulators.run import run_emulated  # imports the clouds' SDKs
         from fedbucket.local.progress import log_beside_the_line
 

@@ -44,6 +44,7 @@ _FLAGS = {  # maps each field of a request to the flag that sets it, for error m
 }
 _KINDS = RequestOptions(lambda request_class: request_class.options, _FLAGS)
 _DATA = [
+    # A click option takes a fixed number of values, so the tables after the first arrive as the argument `others`.
     click.Option(
         ["--from", "first"], type=TABLE, metavar="TABLE…", help="Files, folders or bucket URLs, one per site."
     ),
@@ -197,6 +198,7 @@ def command(
 
     has_table_options = any([others, site_column, target, task, person, include, labels, units, noun])
     has_privacy_option = bool(epsilon or no_privacy)
+    # --deployed takes no privacy option. Given one, the user gets the advice to use --from.
     has_privacy_for_cards = cards is not None and has_privacy_option
     needs_tables = has_table_options or has_privacy_for_cards or not choice.is_default
     if first is None and needs_tables:

@@ -120,6 +120,7 @@ def _check_privacy_options(options: dict[str, Any]) -> None:
 
 
 def _parse_clients(pairs: Sequence[str], sites: int | None) -> dict[str, int]:
+    """Return each site's number of examples, by id. Without --client, every site gets 1, for equal weights."""
     if not pairs:
         return {f"site-{letter}": 1 for letter in ascii_lowercase[: sites or DEFAULT_SITES]}
     if sites is not None:
@@ -136,6 +137,6 @@ def _parse_clients(pairs: Sequence[str], sites: int | None) -> dict[str, int]:
 def _describe(path: Path, settings: FederationSettings) -> Iterator[str]:
     weights = layout.load((path / INITIAL_WEIGHTS).read_bytes())
     headline = f"Created {settings.name}: {count(settings.rounds, 'round')} of your own training"
-    yield from format_summary(headline, list_script_fields(path, settings, weights, "--quorum "))
+    yield from format_summary(headline, list_script_fields(path, settings, weights, quorum_option="--quorum "))
     yield from format_notices(list_script_notices(settings, weights))
     yield from format_command("next: ", ["fedbucket", "emulate", str(path / "federation.toml")])

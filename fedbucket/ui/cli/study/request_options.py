@@ -28,7 +28,7 @@ class Choice:
         model: the value of `--model`.
         options: this kind's options in the command.
         given: the value of each option that the user has given.
-        flags: the command's own flag for each field of the scope.
+        flags: the flags that all kinds of study share, by the request's field that each sets. Errors name them.
     """
 
     request_class: type[ModelRequest]
@@ -86,7 +86,7 @@ class RequestOptions:
 
     Args:
         select: returns a request class's options in this command.
-        flags: the command's own flag for each field of the scope.
+        flags: the flags that all kinds of study share, by the request's field that each sets. Errors name them.
     """
 
     def __init__(self, select: Callable[[type[ModelRequest]], Sequence[Option]], flags: Mapping[str, str]) -> None:
@@ -123,7 +123,7 @@ class RequestOptions:
         return Choice(kind, model, self._options[kind], given_values, self._flags)
 
     def _find_class(self, flags: Sequence[str], model: str | None) -> type[ModelRequest]:
-        """Return the request class that the flags select. If they select several, take the one that accepts most."""
+        """Return the request class that the flags select; of several, the one that accepts the most flags."""
         candidates = []
         for request_class, options in self._options.items():
             if any(option.selects and option.name in flags for option in options):

@@ -44,7 +44,7 @@ _NO_MODEL = (
 )
 
 
-_KINDS = RequestOptions(lambda request_class: request_class.study_options, {})
+_KINDS = RequestOptions(lambda request_class: request_class.study_options, flags={})
 _PUBLISHING = [
     click.Option(["--parent"], required=True, metavar="URL", help="The shared bucket."),
     click.Option(
@@ -204,17 +204,17 @@ def _publish(parent: str, prepared: PreparedStudy, yes: bool, verbose: bool) -> 
     """Show what becomes public, ask for confirmation if needed, and publish the study."""
     settings = prepared.settings
     model = prepared.model
-    old_members = list(prepared.unable)
+    outdated_members = list(prepared.unable)
     echo_lines(format_disclosures(settings, proposing.list_facts_to_confirm(settings)))
     if verbose:
         echo_lines(format_details(settings, model))
 
-    has_question = bool(old_members) or (is_interactive() and prepared.needs_confirmation)
+    has_question = bool(outdated_members) or (is_interactive() and prepared.needs_confirmation)
     must_ask = has_question and not yes
     if must_ask:
         verb = "start" if settings.study is None else "propose"
         echo_lines(["", *format_proposal(f"About to {verb}", prepared)])
-        question = ask_to_propose(old_members) if old_members else "Publish this?"
+        question = ask_to_propose(outdated_members) if outdated_members else "Publish this?"
         if not is_interactive():
             raise FedbucketError(f"nothing was published. {question} Confirm with --yes")
         click.confirm(question, abort=True)
