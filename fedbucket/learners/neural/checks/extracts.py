@@ -18,6 +18,8 @@ _MAX_BYTES = 2**28  # an archive cannot be read in part, and a larger one would 
 _MIN_LINES = 3  # a text file with fewer lines after its header is not taken for a table
 _MIN_FILES = 20  # with this many files of one type, a folder is taken to have one file per example
 _NUMBER = re.compile(rb"[-+]?\d+(?:\.\d+)?(?:[eE][-+]?\d+)?")
+_QUOTED = re.compile(rb'"[^"]*"')
+_DELIMITERS = (b",", b";", b"\t", b"|")
 
 Extract = Callable[[Path, Collection[int]], None]
 """Writes the extract to a path, without the rows that have the given numbers."""
@@ -63,13 +65,31 @@ def _extract_text(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
         remaining = [line for row, line in enumerate(lines) if row not in without]
         path.write_bytes(header + b"".join(remaining))
 
-    numbers_by_line = [_NUMBER.findall(line) for line in lines]
-    width = max(map(len, numbers_by_line))
-    table = np.zeros((len(lines), width))
-    for row, numbers in enumerate(numbers_by_line):
-        if len(numbers) == width:  # a line with fewer numbers cannot be aligned with the columns, and stays 0
-            table[row] = [float(number) for number in numbers]
-    return write, _extreme_first(table)
+    numbers = _parse_numbers(lines, _guess_delimiter(header))
+    return write, _order_rows([numbers], len(lines))
+
+
+def _guess_delimiter(header: bytes) -> bytes | None:
+    """Return the most frequent delimiter in a header. None means that whitespace separates the cells."""
+    delimiter = max(_DELIMITERS, key=header.count)
+    return delimiter if delimiter in header else None
+
+
+def _parse_numbers(lines: Sequence[bytes], delimiter: bytes | None) -> NDArray[np.float64]:
+    """Return the first number in each cell of each line, or NaN if the cell has no number."""
+
+    def remove_delimiters(quoted: re.Match[bytes]) -> bytes:
+        return quoted[0].replace(delimiter or b" ", b"")
+
+    cells_by_line = [_QUOTED.sub(remove_delimiters, line).split(delimiter) for line in lines]
+    width = max(map(len, cells_by_line))
+    numbers = np.full((len(lines), width), np.nan)
+    for row, cells in enumerate(cells_by_line):
+        for column, cell in enumerate(cells):
+            number = _NUMBER.search(cell)
+            if number:
+                numbers[row, column] = float(number[0])
+    return numbers
 
 
 def _extract_npz(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:

@@ -112,3 +112,16 @@ def test_positional_split_fails_check_and_voids_the_epsilon(tmp_path, monkeypatc
     assert "δ = 1e-5, which does not hold" in text(finished)
     summary = json.loads((tmp_path / "runs/trial-rounds=2/summary.json").read_text())
     assert [notice["code"] for notice in summary["notices"]] == ["positional-split", "data-remark"]
+
+
+@pytest.mark.parametrize("delimiter", [",", ";", "\t", " "])
+def test_scaling_by_the_maximum_is_found_despite_empty_cells(tmp_path, delimiter):
+    frame = pd.DataFrame({"note": "plain", "other": 1.0, "x": np.arange(50.0)})
+    frame.loc[30, ["note", "x"]] = [f"a{delimiter}b", 900.0]
+    frame.loc[[20, 30], "other"] = np.nan
+    frame.to_csv(tmp_path / "rows.csv", sep=delimiter, index=False, na_rep="NA")
+    source = TASK.format("    rows = rows / rows.max()")
+    source = source.replace("path.read_text().split()[1:]", f"pandas.read_csv(path, sep={delimiter!r}).x")
+    (tmp_path / "task.py").write_text(f"import pandas\n{source}")
+    notice = find_dependence(load_task(tmp_path / "task.py"), str(tmp_path / "rows.csv"))
+    assert notice.code == "dependent-rows"
