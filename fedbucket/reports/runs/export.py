@@ -161,7 +161,7 @@ def to_mlflow(recorded: Recorded, folder: Path, server: str | None) -> str:
                 status = "FAILED" if recorded.run.finished == "void" else "FINISHED"
                 client.set_terminated(run.info.run_id, status, ended)
     except MlflowException as error:
-        first_line = str(error).strip().splitlines()[0]
+        first_line = str(error).strip().split("\n")[0]
         raise RunStopped(
             f"MLflow at {tracking_uri}: {first_line}; name a server with --out or MLFLOW_TRACKING_URI"
         ) from error

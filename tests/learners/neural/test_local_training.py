@@ -149,6 +149,14 @@ def test_validation_rows_are_not_read_without_sharing(tmp_path: Path):
     assert update.correct is None
 
 
+def test_with_an_empty_validation_split_nothing_is_shared(tmp_path: Path):
+    write_data(tmp_path / "own.npz")
+    settings = federation_settings(metrics={"share": "open"})
+    code = "read = data\ndef data(source, split): return read(source, split) if split == 'train' else []"
+    first = initial_model(task(tmp_path, code), settings)
+    assert learning(tmp_path, settings)(assigned(settings, first)).metrics == {}
+
+
 def test_without_a_validation_split_nothing_is_shared(tmp_path: Path):
     write_data(tmp_path / "own.npz", validation=0)
     assert train_round(tmp_path, federation_settings(metrics={"share": "open"})).metrics == {}

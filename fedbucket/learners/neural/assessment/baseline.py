@@ -100,7 +100,7 @@ def train_to_convergence(
             refresh_buffers(module)
             return module
         loss = epoch_losses[-1]
-        if task.has_own_loss:
+        if task.has_own_loss and best_loss > 0:  # a negative loss, such as a log density, has no natural zero
             required_loss = best_loss * (1 - _MIN_PROGRESS)
         else:
             required_loss = best_loss - _MIN_PROGRESS

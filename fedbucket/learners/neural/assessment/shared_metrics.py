@@ -28,7 +28,7 @@ def evaluate_global_model(
     held_out = task.data(source, "validation", declared)
     if share == "noised" and not held_out:
         return {}, 0  # report a count of 0, to be noised, because having no held-out rows is private too
-    if held_out is None:
+    if not held_out:
         return {}, None
 
     # Evaluation gets a separate module, so that training cannot see anything that the model stores of the held-out

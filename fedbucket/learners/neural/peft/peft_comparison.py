@@ -30,7 +30,7 @@ def find_difference(trained: Adapted, base: nn.Module, folder: Path) -> str | No
         with torch.no_grad():
             return next(_list_differences(trained, loaded), None)
     except Exception as error:  # noqa: BLE001 - whatever fails here would fail for the user
-        first_line = str(error).splitlines()[0][:200]
+        first_line = str(error).split("\n")[0][:200]
         return f"PEFT cannot load or run it ({type(error).__name__}: {escape_invisible(first_line)})"
 
 

@@ -82,3 +82,12 @@ def test_divergence_returns_the_initial_weights(squares: Task):
     module = train_to_convergence(squares, [rows(1, 20)], settings, SEED, "cpu")
     first = safetensors.torch.load(initial_model(squares, federation_settings(train={"seed": SEED})))
     assert np.array_equal(module.weight.detach().numpy(), first["weight"].numpy())
+
+
+def test_a_negative_loss_stops_at_convergence(tmp_path):
+    shifted = task(tmp_path, MODEL, f"{LOSS} - 5")
+    steps = []
+    settings = TrainSettings(learning_rate=0.2)
+    module = train_to_convergence(shifted, [rows(1, 40)], settings, SEED, "cpu", lambda *_: steps.append(1))
+    assert weights(module) == pytest.approx(least_squares(rows(1, 40)), abs=0.02)
+    assert 0 < len(steps) < 200
