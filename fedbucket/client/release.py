@@ -233,7 +233,10 @@ def _check_first_charge(client: Client, settings: FederationSettings, round_: in
     chain = Ledger(client.state, client.settings.dataset, client.entries).chain()  # another process may have charged
     if settings.sha256 in chain.costs:
         return False
-    shortfall = describe_shortfall(client.settings, settings, chain.genesis, list(chain.charges.values()), round_)
+    committed = list(chain.charges.values())
+    if settings.sha256 not in chain.reservations:  # it cannot use the budget that other studies have reserved
+        committed += chain.reserved_charges()
+    shortfall = describe_shortfall(client.settings, settings, chain.genesis, committed, round_)
     if shortfall:
         log.warning("%s: %s", settings.name, shortfall)
     return True
