@@ -67,6 +67,7 @@ WarningCode = Literal[
     "unused-settings",
     "excess-noise",
     "few-rounds",
+    "maximised-error",
     "no-evaluation",
     "doubtful-column",
     "unchecked-weights",

@@ -166,3 +166,18 @@ def test_excessive_noise_is_flagged_at_every_stage(tmp_path):
     assert "warning in the report" in flatten(run("studies", grove.bucket.url).stdout)
     assert "warning in the report" in flatten(read_page(Visitor(grove.bucket.url).overview().text))
     assert "almost only noise" in read_page(page.render(*read_bucket(grove.bucket, "grove.first")))
+
+
+@pytest.mark.lengthy
+@pytest.mark.parametrize(("metric", "warnings"), [("mae", 1), ("r2", 0)])
+def test_early_stopping_on_an_error_is_warned_of(tmp_path, monkeypatch, metric, warnings):
+    monkeypatch.chdir(tmp_path)
+    for site in "ab":
+        (tmp_path / f"{site}.csv").write_text(
+            "x,y\n" + "".join(f"{row % 37 / 3},{row % 41 / 7}\n" for row in range(200))
+        )
+    run("new", "study", "--model", "mlp", "--target", "y", "--no-privacy", "--from", "a.csv", "b.csv")
+    stopping = ("--set", "metrics.share=open", "--set", "stop.patience=2", "--set", f"stop.metric={metric}")
+    finished = run("run", "study/federation.toml", "--simulate", "--no-baselines", "--rounds", 1, *stopping)
+    assert finished.exit_code == 0, finished.output
+    assert text(finished).count("that is the worst model") == warnings

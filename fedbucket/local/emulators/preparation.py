@@ -13,7 +13,12 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.stores.urls import in_bucket
 from fedbucket.reports.content.study_notices import list_launch_notices
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
-from fedbucket.studies.propose.start import check_noise, describe_learned_columns, describe_noise_level
+from fedbucket.studies.propose.start import (
+    check_noise,
+    check_stop_metric,
+    describe_learned_columns,
+    describe_noise_level,
+)
 
 
 def prepare_run(
@@ -47,9 +52,9 @@ def prepare_run(
     for text in (describe_learned_columns(settings), describe_noise_level(settings, model)):
         if text:
             note(text)
-    noise_notices = check_noise(settings, model)
+    start_notices = check_noise(settings, model) + check_stop_metric(settings)
     launch_notices = list_launch_notices(settings, with_terms=settings.is_external)
-    for notice in (*noise_notices, *launch_notices):
+    for notice in (*start_notices, *launch_notices):
         note(notice.line)
     return federation, model
 

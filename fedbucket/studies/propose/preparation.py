@@ -304,7 +304,8 @@ def _add_study_model(
 
 
 def _with_model(prepared: PreparedStudy, model: bytes) -> PreparedStudy:
-    return replace(prepared, model=model).with_notices(starting.check_noise(prepared.settings, model))
+    notices = starting.check_noise(prepared.settings, model) + starting.check_stop_metric(prepared.settings)
+    return replace(prepared, model=model).with_notices(notices)
 
 
 def _add_liveness(prepared: PreparedStudy, store: Store) -> PreparedStudy:

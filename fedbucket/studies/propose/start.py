@@ -9,6 +9,7 @@ from fedbucket.client.privacy.mechanisms import mechanism_of
 from fedbucket.client.privacy.noise_level import describe_noise_size, list_noise_warnings, refuse_unreachable_tolerance
 from fedbucket.files import private_scratch
 from fedbucket.learners.kinds import kind_of
+from fedbucket.learners.results.scores import is_error
 from fedbucket.learners.sums.plans import describe_plan
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.heartbeats import DAY
@@ -80,6 +81,18 @@ def check_noise(settings: FederationSettings, model: bytes) -> list[Notice]:
     if settings.uses_sums:
         return []
     return list_noise_warnings(settings, layout.count_floating(layout.load(model)))
+
+
+def check_stop_metric(settings: FederationSettings) -> list[Notice]:
+    """Warn if early stopping would maximise a metric whose name suggests that lower values are better."""
+    stop = settings.stop
+    if stop.patience is None or not is_error(stop.metric):
+        return []
+    sentence = (
+        f"Early stopping keeps the model with the highest {stop.metric!r}. For an error, that is the worst model."
+    )
+    remedy = 'Set stop.metric to a metric for which higher is better, such as "r2" or a negated loss named "neg_loss".'
+    return [Notice("maximised-error", sentence, remedy=remedy)]
 
 
 def count_initial_weights(store: Store, settings: FederationSettings) -> int | None:
