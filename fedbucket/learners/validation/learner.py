@@ -30,7 +30,7 @@ from fedbucket.learners.validation.predictions import (
     section_of,
 )
 from fedbucket.learners.validation.survival import SurvivalSums
-from fedbucket.learners.validation.values import TARGET, ValueSums
+from fedbucket.learners.validation.values import MIN_SCALE, TARGET, ValueSums
 from fedbucket.protocol.settings import Category, Table
 from fedbucket.protocol.sums import FIT, State, SumRound, Total
 from fedbucket.tables.rows.columns import Columns
@@ -192,7 +192,7 @@ class ValidationLearner(SumLearner):
             distribution = self._ranges.distributions(updates)[self.study.table.target]
             low, median, high = distribution.quantiles(np.array([0.1, 0.5, 0.9])).tolist()
             # If most outcomes are equal, fall back on a small share of the median, or on a tiny positive scale.
-            scale = max((high - low) / _DECILE_SPAN, 1e-3 * abs(median), 1e-12)
+            scale = max((high - low) / _DECILE_SPAN, 1e-3 * abs(median), MIN_SCALE)
             return {**updates, TARGET: np.array([median, scale])}
         if kind == "locate":
             return self._sums.read_location(state, total)

@@ -22,6 +22,8 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 TARGET = "validation.target"  # a centre and a scale of the outcome
+MIN_SCALE = 1e-12  # the scale of an outcome whose first and last deciles are both 0
+_NO_SCALE = "nearly all outcomes are 0, so their scale could not be learned: give the outcome a `range` in the settings"
 
 # The weights of the three parts of a row's vector. Their squares add up to 1.
 _EVALUATION_WEIGHT = math.sqrt(0.7)
@@ -70,6 +72,9 @@ class ValueSums(OutcomeSums):
         evaluation_total = Total(total.values[:-_EXTRA_SUMS] / _EVALUATION_WEIGHT, total.noise_sd / _EVALUATION_WEIGHT)
         moments = read_error_moments({**state, **self._evaluation.step(1, state, evaluation_total)})
         _, scale = state[TARGET].tolist()
+        if scale <= MIN_SCALE:  # every error has been clipped to almost 0
+            return Findings(moments.rows, dict.fromkeys(("r2", "mean_error", "mae", "rmse"), _NO_SCALE))
+
         evaluation = evaluate_errors(moments, scale, largest_error=math.inf)
         limit = moments.limit * scale
         # The estimate, or else the most specific reason why it is withheld.
@@ -94,8 +99,11 @@ class ValueSums(OutcomeSums):
             "rmse": _rescale(mean_square, limit, least=0.0, power=0.5),
         }
         notes = []
-        if evaluation.clipping:
-            notes.append(f"Errors and deviations were clipped at {limit:.3g}.")
+        if evaluation.clipping or self.is_noised:
+            notes.append(
+                f"Errors and deviations were clipped at {limit:.3g}. If a few errors are far larger, the true mean "
+                "errors lie outside their intervals."
+            )
         return Findings(moments.rows, figures, notes=tuple(notes))
 
     def _standardize(self, state: State, predictions: Floats, rows: Columns) -> tuple[Floats, Floats]:

@@ -125,3 +125,17 @@ def test_the_random_effects_summary_is_dersimonian_and_lairds():
     )
     assert pool([estimate_from_sd(0.7, 0.1)], "logit") is None
     assert cover_random_effects(4, 0.4, 500) > 0.92
+
+
+@pytest.mark.parametrize("epsilon", [None, 4.0])
+def test_an_outcome_that_is_mostly_zero_needs_a_range(epsilon, generator):
+    claims = generator.gamma(4, 250, 5000) * (generator.random(5000) < 0.04)
+    sites = {"insurer": columns_of(y=claims, p=claims / 2, t=0 * claims, g=np.zeros(5000, int))}
+    table = TABLES["values"]()
+    figures = run_study(table, sites, epsilon, generator)[ALL].figures
+    assert all("`range`" in figure for figure in figures.values())
+
+    bounded = table.columns["y"].model_copy(update={"range": (0.0, 4000.0)})
+    table = table.model_copy(update={"columns": table.columns | {"y": bounded}})
+    mae = run_study(table, sites, epsilon, generator)[ALL].figures["mae"]
+    assert mae.low < claims.mean() / 2 < mae.high
