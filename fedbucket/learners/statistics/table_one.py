@@ -182,6 +182,10 @@ class TableOne:
     def _make_median_row(self, column: str, quartiles: Sequence[BaselineLine], deviations: BaselineLine | None) -> Row:
         decimals = self._choose_decimals(quartiles, deviations)
         values = [cell.value for cell in _list_cells(quartiles) if isinstance(cell.value, float)]
+        if decimals is not None and any(values):
+            # A skewed column's quartiles can be far smaller than its standard deviation. Do not round them to 0.
+            largest = max(map(abs, values))
+            decimals = max(decimals, decimals_for(largest, 2))
         if decimals is not None and all(round(value, decimals) == round(value) for value in values):
             decimals = min(decimals, 0)  # every decimal would be 0
         cells = []

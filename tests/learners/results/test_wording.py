@@ -198,3 +198,25 @@ def test_word_table_repeats_its_header_and_fits_short_columns():
 def test_mechanism_none_drops_the_privacy_parameters(rows):
     run("new", "study", "--target", "ill", "--from", "a.csv", "b.csv")
     assert read_federation(Path("study/federation.toml"), {"privacy.mechanism": "none"}).guarantee is None
+
+
+@pytest.mark.lengthy
+def test_small_quartiles_of_a_skewed_column_keep_their_digits(rows):
+    rows["dose"] = np.resize([0.01, 0.01, 0.01, 0.02, 0.02, 0.02, 0.04, 0.04, 0.04, 12.0], 900)
+    rows["dose"] += np.linspace(0, 1e-4, 900)
+    rows[:450].to_csv("a.csv", index=False)
+    rows[450:].to_csv("b.csv", index=False)
+    run("new", "study", "--target", "ill", "--no-privacy", "--from", "a.csv", "b.csv")
+    assert "0.020 (0.010 to 0.040)" in plain(run("statistics", "study/federation.toml").stdout)
+
+
+@pytest.mark.lengthy
+def test_a_rare_flag_is_reported_per_whole_unit(rows):
+    rows["flag"] = (rows.index % 150 == 0) * 1
+    rows[:450].to_csv("a.csv", index=False)
+    rows[450:].to_csv("b.csv", index=False)
+    result = fit(*GLM, "--input", "flag", "--no-site-effects")
+    reference = smf.logit("I((ill == 'yes') * 1) ~ flag", rows).fit(disp=0)
+    (row,) = result.exhibits[0].rows
+    assert row.label == "flag, per unit"
+    assert row.cells[0].startswith(f"{np.exp(reference.params['flag']):.2f}")

@@ -24,7 +24,7 @@ from fedbucket.learners.results.rounding import (
     format_ratio,
     format_significant,
 )
-from fedbucket.protocol.settings import Category, Date
+from fedbucket.protocol.settings import Category, Date, Numeric
 from fedbucket.wording import capitalize_first
 
 _DAYS_PER_YEAR = 365.25
@@ -106,7 +106,11 @@ class TermTable:
         if name != self.design.source(name):  # the input is the logarithm of a column
             return EffectUnit(math.log(2), "per doubling")
         spread = self.estimates.spreads.get(name, 1.0)
-        if isinstance(self.design.inputs[name], Date):
+        column = self.design.inputs[name]
+        if isinstance(column, Numeric) and column.centre == 0 and column.scale == 1:
+            # This is how `new` declares a rare 0/1 input. Its spread is small, but it only changes by a whole unit.
+            spread = max(spread, 1.0)
+        if isinstance(column, Date):
             if spread > _DAYS_PER_QUARTER:
                 return EffectUnit(_DAYS_PER_YEAR, "per year")
             return EffectUnit(7.0, "per week")
