@@ -185,7 +185,7 @@ def _check_order(update: WeightFile, model: WeightFile, expected: Mapping[str, T
     if out_of_order > allowed:
         raise UpdateRejected(
             RejectionCode.ORDER,
-            f"{out_of_order} tensors do not lie behind their neighbours, expected at most {allowed}",
+            f"{out_of_order} tensors are out of the global model's order, expected at most {allowed}",
         )
 
 

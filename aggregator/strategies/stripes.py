@@ -147,7 +147,7 @@ def write_data(model: WeightFile, rule: Rule | None, out: Out, workers: int = 1,
         shift_square += stripe.shift_square
     if rule is not None and sqrt(shift_square) > rule.reach:
         raise SumNormExceeded(
-            f"the mean update leads {sqrt(shift_square):.3g} away from its model, honest sites {rule.reach:.3g}"
+            f"the mean update has the norm {sqrt(shift_square):.3g}, but honest sites reach at most {rule.reach:.3g}"
         )
     return Change(sqrt(moved_square), sqrt(old_square))
 

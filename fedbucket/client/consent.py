@@ -219,7 +219,8 @@ def list_warnings(client: ClientSettings, settings: FederationSettings) -> list[
     warnings = []
     if agreement.max_epsilon_if_masks_fail is None and epsilon_if_masks_fail(settings) is not None:
         warnings.append(
-            f"{settings.name} has {format_promised_epsilon(settings)}: limit the second with max_epsilon_if_masks_fail"
+            f"{settings.name} has {format_promised_epsilon(settings)}: set max_epsilon_if_masks_fail to limit the ε if "
+            f"secure aggregation fails"
         )
     others = [other.federation for other in client.agreement if other is not agreement and other.key == agreement.key]
     if agreement.key is not None and others:

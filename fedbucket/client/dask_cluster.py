@@ -157,7 +157,7 @@ class Cluster:
                 cause = repr(error)
             raise ClusterError(
                 f"{name} gave no result: {cause}. Nothing was sent. Check its scheduler and workers, or remove [dask] "
-                "from client.toml to sum in the site"
+                "from client.toml to compute the sums without Dask"
             ) from error
 
 

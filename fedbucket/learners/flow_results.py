@@ -165,7 +165,7 @@ def _list_notes(settings: FederationSettings, is_counted: bool, is_noised: bool)
     elif settings.guarantee is not None:
         yield "Counted in the files without noise, which only a local run can do. The counts are not covered by ε."
     if is_noised and settings.table is not None and settings.table.encoder is not None:
-        yield "No line counts a held-out input that is empty or unreadable. At each site, `fedbucket check` does."
+        yield "Empty or unreadable held-out inputs are not counted here. `fedbucket check` counts them at each site."
 
 
 def _list_site_notes(absences: Absences | None, is_counted: bool, is_local: bool) -> Iterator[str]:

@@ -36,10 +36,10 @@ PAUSED = 75  # EX_TEMPFAIL of sysexits.h: the same command resumes the run
 
 _CAUSES: Mapping[str, str] = {
     "rejected: non-finite": "NaN or infinity: use a smaller learning_rate, or look for NaN in the data",
-    "withdrawn": "no round was within the privacy budget",
+    "withdrawn": "no round was both approved and within the privacy budget",
     "absent": "the rounds closed without an answer",
     "left out": "by the strategy",
-    "void": "too few others were accepted",
+    "void": "the round gave no average; the report shows why",
 }
 _MAX_NAMED = 5  # clients named in a sentence; `status` and summary.json list all of them
 

@@ -119,7 +119,7 @@ def test_baseline_outputs_explain_what_is_counted(cli, option, meaning):
 @pytest.mark.lengthy
 def test_risks_in_percent_are_refused_at_that_site(cli):
     files = write(a=patients(0), b=patients(1), c=patients(2).eval("risk = 100 * risk"))
-    assert "'risk' in c.csv is no risk from 0 to 1" in cli(f"new study --validate-column risk --target died {files}")
+    assert "'risk' in c.csv is not a risk from 0 to 1" in cli(f"new study --validate-column risk --target died {files}")
     cli("check study/clients/a.toml")
     assert "declare `factor = 0.01`" in cli("check study/clients/c.toml", status=1)
     assert "no risks from 0 to 1" in cli(f"run {FEDERATION_FILE}", status=1)

@@ -168,7 +168,6 @@ def test_excessive_noise_is_flagged_at_every_stage(tmp_path):
     assert "almost only noise" in read_page(page.render(*read_bucket(grove.bucket, "grove.first")))
 
 
-@pytest.mark.lengthy
 @pytest.mark.parametrize(("metric", "warnings"), [("mae", 1), ("r2", 0)])
 def test_early_stopping_on_an_error_is_warned_of(tmp_path, monkeypatch, metric, warnings):
     monkeypatch.chdir(tmp_path)
@@ -180,4 +179,4 @@ def test_early_stopping_on_an_error_is_warned_of(tmp_path, monkeypatch, metric, 
     stopping = ("--set", "metrics.share=open", "--set", "stop.patience=2", "--set", f"stop.metric={metric}")
     finished = run("run", "study/federation.toml", "--simulate", "--no-baselines", "--rounds", 1, *stopping)
     assert finished.exit_code == 0, finished.output
-    assert text(finished).count("that is the worst model") == warnings
+    assert flatten(finished.output).count("that is the worst model") == warnings

@@ -282,6 +282,6 @@ def test_a_stated_event_rate_replaces_that_of_the_files(cli, options, expected):
 @pytest.mark.parametrize("options", [(), ("--input", "age", "--input", "language")])
 def test_an_input_without_a_term_removes_no_row(cli, options):
     frame = rare_events(0.3).assign(language=[f"rare{row % 6}" if row < 60 else "english" for row in range(3500)])
-    assert "yields no term" in " ".join(new(cli, frame, *GLM[:4], "--no-privacy", *options).split())
+    assert "has only one listed level" in " ".join(new(cli, frame, *GLM[:4], "--no-privacy", *options).split())
     assert "language" in read_federation(Path("study/federation.toml")).table.ignore
     assert json.loads(cli("check", "study/clients/site0.toml", "--json"))["usable_rows"] == (frame["site"] == 0).sum()

@@ -148,9 +148,9 @@ def describe_uncharged(studies: list[Uncharged]) -> str | None:
         return None
     names = ", ".join(study.federation for study in studies)
     return (
-        f"the privacy ledger lacks the charges of {names}, in which the "
-        "shared bucket shows this member's part: private state was probably restored from an older backup. Nothing "
-        "is approved or released until `fedbucket privacy restore client.toml` has charged them"
+        f"the privacy ledger lacks the charges of {names}, although the "
+        "shared bucket shows that this site took part: private state was probably restored from an older backup. "
+        "Nothing is approved or released until `fedbucket privacy restore client.toml` has charged them"
     )
 
 

@@ -235,7 +235,7 @@ def _check_versioning(visit: Visit) -> Iterator[Finding]:
     features = {
         "versions": protection.versions,
         "days of soft delete": protection.soft_delete,
-        "of retention": protection.retention,
+        "days of retention": protection.retention,
     }
     description = ", ".join(f"{name}: {value}" for name, value in features.items() if value is not None)
     if protection.versions is None:

@@ -353,8 +353,8 @@ class Connection:
             self._warn_once(
                 "lost-state",
                 f"the global model has negative variances in {join_first_few(negative)}, so it predicts NaN. "
-                "Noise causes that, or a server optimizer in a study of fedbucket 0.4.0. Start a new study, "
-                "under noise with group normalisation",
+                "The cause is privacy noise, or a server optimizer in a study of fedbucket 0.4.0. Start a new study, "
+                "and use group normalisation if it is private",
             )
         return content
 

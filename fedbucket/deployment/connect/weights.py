@@ -101,7 +101,7 @@ def refuse_finished_weights(settings: FederationSettings) -> None:
     """
     if settings.protects_examples:
         raise TaskError(
-            f"{settings.name} protects single examples, whose effect on finished weights nothing bounds: call "
+            f"{settings.name} protects single examples, so it needs their gradients and not trained weights: call "
             "round.train() or round.submit_gradients() from Python instead. Nothing was charged or sent"
         )
 

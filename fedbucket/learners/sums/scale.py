@@ -78,6 +78,7 @@ def warn_of_samples(shares: Mapping[str, float]) -> list[Notice]:
         return []
     detail = (
         f"The share of the training rows is {series(sampled)}. On all rows they could be better, so gains over them "
-        "may be overstated. The federated model uses every training row, and all scores every held-out row."
+        "may be overstated. The federated model uses every training row, and every model is scored on all held-out "
+        "rows."
     )
     return [Notice("sampled-baselines", "The models for comparison were fitted on a sample.", detail)]

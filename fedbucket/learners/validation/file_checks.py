@@ -101,7 +101,7 @@ def _describe_invalid_risks(table: Table, left_out: str) -> Remark:
     first_column = _list_sources(table)[0]
     if section_of(table).score is None:
         remedy = f"percentages need `factor = 0.01` in [file.columns.{first_column}] of that site's client.toml"
-        return Remark(first_column, f"is no risk from 0 to 1 in {left_out}: {remedy}")
+        return Remark(first_column, f"is not a risk from 0 to 1 in {left_out}: {remedy}")
     return Remark(first_column, f"and the rest of the score give no risk from 0 to 1 in {left_out}: check the units")
 
 

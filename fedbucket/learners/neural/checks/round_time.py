@@ -101,7 +101,7 @@ class RoundTimer:
                 f"of {self.client.time_limit} s or more: use a job, your own hardware or DP-SGD"
             )
         if step_seconds * self.settings.rounds > _LONG_STUDY_SECONDS:
-            notes.append("every round is a pass over all rows; privacy.sampling_probability = 0.1 takes a tenth")
+            notes.append("every round is a pass over all rows; privacy.sampling_probability = 0.1 uses a tenth of them")
         return notes
 
     def _time_per_row(self, work: Callable[[Dataset[Any]], object], rows: Dataset[Any], max_rows: int) -> float:

@@ -20,7 +20,7 @@ from fedbucket.tables.rows.inclusion import parse_criteria, with_criteria
 from fedbucket.tables.schema.column_options import match_leading_name, match_term, split_level
 from fedbucket.tables.schema.levels import find_event
 
-_TERMLESS = "has only one level that can be named, and so yields no term"
+_TERMLESS = "has only one listed level, so there is nothing to compare it with"
 FIELDS = {name: name for name in (*Glm.model_fields, *Survival.model_fields) if name not in ("version", "ties")}
 FIELDS |= {"reference": "references", "range": "bounds"}
 """Maps each setting of `[table]` to the request's field that sets it, so that errors can name that field."""
