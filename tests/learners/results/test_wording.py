@@ -220,3 +220,12 @@ def test_a_rare_flag_is_reported_per_whole_unit(rows):
     (row,) = result.exhibits[0].rows
     assert row.label == "flag, per unit"
     assert row.cells[0].startswith(f"{np.exp(reference.params['flag']):.2f}")
+
+
+@pytest.mark.lengthy
+def test_stage_zero_is_the_reference_beside_roman_stages(rows):
+    rows["stage"] = rows.ward.map({"east": "stage 0", "north": "stage I", "south": "stage II"})
+    rows[:450].to_csv("a.csv", index=False)
+    rows[450:].to_csv("b.csv", index=False)
+    result = fit(*GLM, "--input", "stage", "--no-site-effects")
+    assert [row.label for row in result.exhibits[0].rows if "1 (reference)" in row.cells] == ["stage 0"]

@@ -74,4 +74,6 @@ def _rank_grade(level: str) -> tuple[int, list[float]]:
     """Return a sort key that puts a level such as "<40" first, and orders the others by their numbers."""
     priority = 0 if level.startswith(("<", "≤")) else 1
     numbers = [float(text) for text in re.findall(r"\d+\.?\d*", level)]
+    if not numbers:
+        numbers = [1.0]  # Roman numerals come after "stage 0", in the order of the levels
     return priority, numbers
