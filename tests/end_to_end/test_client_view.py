@@ -7,6 +7,8 @@ import pytest
 
 import fedbucket
 from fedbucket.aggregator.rounds import request_stop, start
+from fedbucket.client.consortium.budgets import plan_spending
+from fedbucket.client.ledger.ledger import Ledger
 from fedbucket.deployment.self_hosted.client_loop import Participation
 from fedbucket.deployment.self_hosted.parent_loop import list_finished, report_outcomes
 from fedbucket.protocol import keys
@@ -145,3 +147,14 @@ def test_insufficient_budget_warns_once(caplog, share):
     warnings = [message for message in caplog.messages if "covers only" in message]
     assert len(warnings) == (paid < 5) == (share < 1)
     assert all(f"covers only {paid} of the 5" in message for message in warnings)
+
+
+def test_the_budget_warning_counts_reservations(caplog):
+    federation = new_federation(rounds=5, privacy=PRIVATE)
+    alder = federation.client("alder")
+    budget = alder.settings.budget
+    other_study = federation_settings(privacy=PRIVATE | {"epsilon": 0.7 * budget.epsilon})
+    Ledger(alder.state, alder.settings.dataset).reserve(budget, plan_spending("alder", other_study))
+    federation.run()
+    paid = sum("alder" in federation.summary(round_).averaged for round_ in range(5))
+    assert f"alder covers only {paid} of the 5" in caplog.text

@@ -176,6 +176,8 @@ def test_early_stopping_on_an_error_is_warned_of(tmp_path, monkeypatch, metric, 
             "x,y\n" + "".join(f"{row % 37 / 3},{row % 41 / 7}\n" for row in range(200))
         )
     run("new", "study", "--model", "mlp", "--target", "y", "--no-privacy", "--from", "a.csv", "b.csv")
+    for file in tmp_path.glob("study/clients/*.toml"):
+        file.write_text(file.read_text().replace("[[agreement]]", "[[agreement]]\nshare_metrics = true"))
     stopping = ("--set", "metrics.share=open", "--set", "stop.patience=2", "--set", f"stop.metric={metric}")
     finished = run("run", "study/federation.toml", "--simulate", "--no-baselines", "--rounds", 1, *stopping)
     assert finished.exit_code == 0, finished.output

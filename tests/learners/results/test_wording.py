@@ -212,14 +212,15 @@ def test_small_quartiles_of_a_skewed_column_keep_their_digits(rows):
 
 @pytest.mark.lengthy
 def test_a_rare_flag_is_reported_per_whole_unit(rows):
-    rows["flag"] = (rows.index % 150 == 0) * 1
+    rows["flag"] = (rows.index % 300 == 0) * 1
+    rows["age"] += 30 * rows.flag
     rows[:450].to_csv("a.csv", index=False)
     rows[450:].to_csv("b.csv", index=False)
-    result = fit(*GLM, "--input", "flag", "--no-site-effects")
-    reference = smf.logit("I((ill == 'yes') * 1) ~ flag", rows).fit(disp=0)
+    result = fit("--model", "glm", "--target", "age", "--no-privacy", "--input", "flag", "--no-site-effects")
+    reference = smf.ols("age ~ flag", rows).fit()
     (row,) = result.exhibits[0].rows
     assert row.label == "flag, per unit"
-    assert row.cells[0].startswith(f"{np.exp(reference.params['flag']):.2f}")
+    assert float(row.cells[0].split()[0]) == pytest.approx(reference.params["flag"], abs=0.5)
 
 
 @pytest.mark.lengthy

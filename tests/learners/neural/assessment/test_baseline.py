@@ -84,10 +84,10 @@ def test_divergence_returns_the_initial_weights(squares: Task):
     assert np.array_equal(module.weight.detach().numpy(), first["weight"].numpy())
 
 
-def test_a_negative_loss_stops_at_convergence(tmp_path):
-    shifted = task(tmp_path, MODEL, f"{LOSS} - 5")
-    steps = []
+def test_a_negative_loss_stops_at_convergence(tmp_path, capsys):
+    loss = "def loss(output, target):\n    print('step')\n    return ((output - target) ** 2).mean() - 5"
+    shifted = task(tmp_path, MODEL, loss)
     settings = TrainSettings(learning_rate=0.2)
-    module = train_to_convergence(shifted, [rows(1, 40)], settings, SEED, "cpu", lambda *_: steps.append(1))
+    module = train_to_convergence(shifted, [rows(1, 40)], settings, SEED, "cpu")
     assert weights(module) == pytest.approx(least_squares(rows(1, 40)), abs=0.02)
-    assert 0 < len(steps) < 200
+    assert 0 < capsys.readouterr().err.count("step") < 200
