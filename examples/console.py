@@ -22,13 +22,13 @@ from fedbucket.ui.console.server import serve_console
 
 def prepare(parties: Parties, bucket: str) -> None:
     """Finish a first study, and propose a second one that waits for one hospital. All parties keep running."""
-    write_admissions(parties.root / "parent/pilot.csv", 0)
+    write_admissions(parties.root / "parent/pilot.csv", seed=0)
     for seed, hospital in enumerate(HOSPITALS, start=1):
         write_admissions(parties.root / hospital / "admissions.csv", seed)
     where = f"--parent {shlex.quote(bucket)}"
     parties.run("parent", "new readmission --from pilot.csv")
     parties.run("parent", f"invite readmission/federation.toml {where} --name cardio")
-    fingerprint = admit(parties, shlex.quote(bucket), HOSPITALS, None)
+    fingerprint = admit(parties, shlex.quote(bucket), HOSPITALS, grant=None)
     parties.serve("parent", f"parent run {where} --every 1")
     parties.run("parent", f"start readmission/federation.toml {where} --purpose 'Predict readmission' --set rounds=6")
     for hospital in HOSPITALS:
@@ -48,7 +48,7 @@ def main(no_browser: bool) -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as after Ctrl-C
     with tempfile.TemporaryDirectory() as folder, suppress(KeyboardInterrupt):
         root = Path(folder).resolve()
-        parties = Parties(root, {})
+        parties = Parties(root, administrator={})
         bucket = (root / "bucket").as_uri()
         try:
             prepare(parties, bucket)

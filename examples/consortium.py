@@ -39,8 +39,13 @@ Grant = Callable[[str, Path], Mapping[str, str]]
 class Parties:
     """Runs each party's commands in its own folder, and counts them by phase.
 
+    Args:
+        administrator: the parent's initial environment variables, with the credentials for its bucket.
+
     Attributes:
-        environments: each party's own variables.
+        phase: the label under which the next commands are counted.
+        commands: for each phase, how often each command was run.
+        environments: each party's own environment variables.
         edited: the settings files that changed other than through a command.
     """
 
@@ -187,7 +192,7 @@ def run_first_study(parties: Parties, bucket: str, grant: Grant | None) -> None:
 
 
 def run_second_study(parties: Parties, bucket: str, grant: Grant | None) -> None:
-    """Admit a fourth hospital, validate the model, and derive a study that goes through an absence and is stopped."""
+    """Admit a fourth hospital, validate the model, and start a study. Stop it after one hospital has missed a round."""
     parties.phase = "a fourth hospital joins"
     fingerprint = admit(parties, bucket, (NEWCOMER,), grant)
     parties.phase = "validation"
@@ -218,7 +223,7 @@ def perform(root: Path, bucket: str, administrator: Mapping[str, str], grant: Gr
         bucket: the URL of the parent bucket.
         administrator: the environment variables with which the parent reaches that bucket until it has its own key.
     """
-    write_admissions(root / "parent/pilot.csv", 0)
+    write_admissions(root / "parent/pilot.csv", seed=0)
     for seed, hospital in enumerate((*HOSPITALS, NEWCOMER), start=1):
         write_admissions(root / hospital / "admissions.csv", seed)
     for seed, party in enumerate(("parent", *HOSPITALS)):
@@ -239,7 +244,7 @@ def main(out: Path) -> None:
     """Form a consortium on a folder bucket, run five studies, and count the commands."""
     if out.exists():
         raise click.ClickException(f"{out} exists already: remove it, or name another folder with --out")
-    parties = perform(out.resolve(), (out.resolve() / "bucket").as_uri(), {})
+    parties = perform(out.resolve(), (out.resolve() / "bucket").as_uri(), administrator={})
     click.echo()
     for phase, commands in parties.commands.items():
         listed = ", ".join(f"{number} {name}" for name, number in commands.items())

@@ -1,8 +1,9 @@
 """`python -m examples.emulate`: five runs across two emulated clouds and a client's own machine.
 
-1. The digits without noise, with the parent in Google Cloud. The model must equal that of a run in one process.
+1. The digits without differential privacy (DP), with the parent in Google Cloud. The model must equal that of a run in
+   one process.
 2. The same with the parent in Azure.
-3. The digits with noise and secure aggregation. Beside the first run, this shows the time that masking adds.
+3. The digits with DP and secure aggregation. A comparison with the first run shows the time that masking adds.
 4. A table study in functions without PyTorch (`examples.table_study`).
 5. A consortium's studies (`emulation.consortium`).
 """

@@ -49,7 +49,7 @@ _LEDGER = "data"
 
 @dataclass(frozen=True)
 class Example:
-    """One of examples/.
+    """One of the example federations in examples/.
 
     Attributes:
         path: its folder, with task.py and the settings.
@@ -137,6 +137,7 @@ def deal(example: Example, seed: int, folder: Path) -> Dealt:
 
 
 Learning = Callable[[str, Learn], Learn]
+"""Given a client's id and its honest training function, returns the training function that it uses instead."""
 
 
 def run(

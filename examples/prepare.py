@@ -82,8 +82,8 @@ def federate(
         clients: each client's training examples.
         test: examples that no client trains on.
         split: how the examples were dealt out, in words.
-        emulators: run across emulated clouds, with the parent in this one.
-        masked: whether clients mask their updates, and share the noise.
+        emulators: "gcp" or "azure" runs across emulated clouds, with the parent in the named cloud.
+        masked: whether to use secure aggregation, in which each client adds only a share of the noise.
         options: further arguments of `fedbucket run`.
         baseline: the training settings of the pooled and local-only models, as TOML.
         held_back: each client's held-out examples; by default, the test examples of that client's classes.
@@ -147,6 +147,7 @@ def _client_toml(name: str, client: str, privacy: Privacy) -> str:
         f'\n[budget]\nunit = "{privacy.unit}"\nadjacency = "{privacy.adjacency}"\n'
         f"epsilon = {privacy.epsilon}\ndelta = {privacy.delta}\n"
     )
-    # The clients share their noise, so ε is larger if secure aggregation fails. Ten times ε admits these examples.
+    # Each client adds only a share of the noise, so its ε is larger if secure aggregation fails.
+    # A limit of ten times ε is high enough for these examples.
     limits = f"max_epsilon = {privacy.epsilon}\nmax_epsilon_if_masks_fail = {10 * privacy.epsilon}\n"
     return head + budget + agreement + limits

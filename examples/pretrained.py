@@ -29,6 +29,7 @@ def read_fashion(split: str, count: int, folder: Path = DATA) -> tuple[NDArray[n
     except FileNotFoundError as error:
         advice = "apt-get install dataset-fashion-mnist, or name a folder with its four files by --data"
         raise click.ClickException(f"{error.filename} is missing: {advice}") from error
+    # The offsets skip the headers of the IDX files.
     pixels = np.frombuffer(images, np.uint8, offset=16).reshape(-1, SIDE, SIDE)
     return pixels[:count], np.frombuffer(labels, np.uint8, offset=8)[:count].astype(np.int64)
 
@@ -52,7 +53,7 @@ def main(out: Path, data: Path, count: int) -> None:
         raise click.ClickException(f"{out} exists already: remove it, or name another folder with --out")
     images, labels = read_fashion("train", count, data)
     generator = np.random.default_rng(0)
-    shares = generator.dirichlet([0.3] * len(SITES), len(CLASSES))
+    shares = generator.dirichlet([0.3] * len(SITES), len(CLASSES))  # [class, site]: the site's share of the class
     owners = np.array([generator.choice(len(SITES), p=shares[label]) for label in labels])
     for number, site in enumerate(SITES):
         write_images(out / site, images[owners == number], labels[owners == number])

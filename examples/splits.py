@@ -18,7 +18,8 @@ def by_class(
 ) -> list[Indices]:
     """Give each client `classes_each` of the classes, and divide each class's examples evenly among its clients.
 
-    `clients` × `classes_each` must be a multiple of the number of classes.
+    Client k gets the shuffled classes k, k + 1, …, wrapping around. Every class needs a client, so
+    `clients` + `classes_each` must exceed the number of classes.
     """
     classes = random.permutation(np.unique(labels))
     holders: dict[int, list[int]] = {int(label): [] for label in classes}
@@ -62,6 +63,7 @@ def case_mix(
     Args:
         shares: for each client, its share of all examples, and the share of its own examples that have class 1.
     """
+    # [client, class]: the requested share of all examples
     demand = np.array([[size * (1 - positive), size * positive] for size, positive in shares])
     parts: list[list[Indices]] = [[] for _ in shares]
     for label in (0, 1):

@@ -29,7 +29,8 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
     rest, reference = hold_out(Data(measurements, 1 - benign), REFERENCE_SHARE, random)
     # All hospitals standardise by a public reference sample, so that none shares statistics of its patients.
     scaled = (rest.inputs - reference.inputs.mean(axis=0)) / reference.inputs.std(axis=0)
-    train, test = hold_out(Data(scaled.astype(np.float32), rest.targets), TEST_SHARE / (1 - REFERENCE_SHARE), random)
+    test_share_of_rest = TEST_SHARE / (1 - REFERENCE_SHARE)
+    train, test = hold_out(Data(scaled.astype(np.float32), rest.targets), test_share_of_rest, random)
     parts = case_mix(train.targets, list(HOSPITALS.values()), random)
     return {name: train.part(part) for name, part in zip(HOSPITALS, parts, strict=True)}, test
 

@@ -20,7 +20,7 @@ SPLITS = {
 
 
 def deal(split: str, labels: Labels, random: np.random.Generator, clients: int, classes_each: int) -> list[Indices]:
-    """Return each client's examples."""
+    """Return the indices of each client's examples, under one of `SPLITS`."""
     if split == "by-class":
         return by_class(labels, clients, random, classes_each)
     if split == "dirichlet":

@@ -20,7 +20,8 @@ def main(seed: int, out: Path) -> None:
     for name, value in _SETTINGS.items():
         options += ["--set", f"{name}={value}"]
     split = "each of 200 sites holds two of the ten classes"
-    federate(Path(__file__).parent, out, "study", seed, None, clients, test, split, options=options)
+    example = Path(__file__).parent
+    federate(example, out, "study", seed, epsilon=None, clients=clients, test=test, split=split, options=options)
 
 
 if __name__ == "__main__":

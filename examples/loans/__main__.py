@@ -32,7 +32,13 @@ CODES = {
     19: ("A191", "A192"),  # telephone
 }
 # The numeric columns, with their divisors: public constants, which come from no client's data.
-UNITS = {2: 24, 5: 5000, 8: 4, 11: 4, 16: 4}  # months, marks, share of income, years at the address, loans here
+UNITS = {
+    2: 24,  # duration in months
+    5: 5000,  # amount in German marks
+    8: 4,  # instalment as a share of income
+    11: 4,  # years at the present address
+    16: 4,  # number of loans at this bank
+}
 LENDERS = {
     "household": ("A42", "A43", "A44", "A45"),  # furniture, television, appliances, repairs
     "cars": ("A40", "A41"),
@@ -60,7 +66,7 @@ def encode(loans: NDArray[np.str_]) -> Data:
 
 
 def deal(split: str, loans: NDArray[np.str_], random: np.random.Generator) -> list[Indices]:
-    """Return each lender's loans."""
+    """Return the indices of each lender's loans, under one of `SPLITS`."""
     if split == "purpose":
         return [np.flatnonzero(np.isin(loans[:, PURPOSE - 1], purposes)) for purposes in LENDERS.values()]
     return even(loans[:, OUTCOME - 1], len(LENDERS), random)

@@ -1,4 +1,4 @@
-"""`python -m examples.lora_text`: opinions in four kinds of texts; four clients, an adapter."""
+"""`python -m examples.lora_text`: four clients, each with its own kind of text, train a LoRA adapter for sentiment."""
 
 import tarfile
 from io import BytesIO
@@ -13,7 +13,7 @@ from examples.prepare import Data, federate, privacy_options
 # Hutto and Gilbert, "VADER: A Parsimonious Rule-based Model for Sentiment Analysis of Social Media Text", ICWSM 2014:
 # texts, each with the mean of twenty people's ratings from −4 to 4.
 TEXTS = Path(__file__).parents[2] / ".cache" / "texts" / "vaderSentiment-0.5.zip"
-INSIDE = "vaderSentiment-0.5/additional_resources/hutto_ICWSM_2014.tar.gz"
+INSIDE = "vaderSentiment-0.5/additional_resources/hutto_ICWSM_2014.tar.gz"  # the archive of texts within the zip file
 CLIENTS = {
     "films": "movieReviewSnippets",
     "goods": "amazonReviewSnippets",
@@ -80,6 +80,7 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
 def main(seed: int, epsilon: float | None, out: Path) -> None:
     """Train an adapter over four sites, each with another kind of texts."""
     clients, test = dealt(seed)
+    # The test set consists of one block of TESTED texts per client.
     held_out = {client: test.part(np.arange(TESTED) + TESTED * number) for number, client in enumerate(clients)}
     split = "four sites: opinions on films, on goods, in messages and in the press"
     federate(

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from sqlalchemy import BigInteger, Column, Date, Integer, MetaData, NullPool, Numeric, Table, create_engine
 
+# OMOP concept ids.
 FEMALE = 8532
 MALE = 8507
 INPATIENT = 9201
@@ -19,7 +20,8 @@ METFORMIN = 1503297
 LISINOPRIL = 1308216
 HBA1C = 3004410
 CREATININE = 3016723
-METFORMIN_ODDS_RATIO = 0.6
+
+METFORMIN_ODDS_RATIO = 0.6  # the true effect of metformin on admission, which the study should recover
 
 _SCHEMA = MetaData()
 _PERSON = Table(
@@ -31,10 +33,10 @@ _PERSON = Table(
 )
 
 
-def _event_table(name: str, concept: str, day: str, *more: Column[Any]) -> Table:
+def _event_table(name: str, concept_column: str, date_column: str, *extra_columns: Column[Any]) -> Table:
     key = Column(f"{name}_id", BigInteger, primary_key=True)
     person = Column("person_id", BigInteger, index=True)
-    return Table(name, _SCHEMA, key, person, Column(concept, Integer), Column(day, Date), *more)
+    return Table(name, _SCHEMA, key, person, Column(concept_column, Integer), Column(date_column, Date), *extra_columns)
 
 
 _VISIT = _event_table("visit_occurrence", "visit_concept_id", "visit_start_date")
@@ -72,9 +74,11 @@ class _Hospital:
         takes_metformin = self._happens(0.35 if has_heart_failure else 0.6)
         if takes_metformin:
             self._add_events(_DRUG, person, METFORMIN, 2022)
+
         logit = -1 + 0.02 * (age - 55) + 0.3 * (hba1c - 7.5) + 0.9 * has_heart_failure
         logit += math.log(METFORMIN_ODDS_RATIO) * takes_metformin
-        self._add_events(_VISIT, person, INPATIENT if self._random.logistic() < logit else OUTPATIENT, 2023)
+        is_admitted = self._random.logistic() < logit
+        self._add_events(_VISIT, person, INPATIENT if is_admitted else OUTPATIENT, 2023)
         self._add_events(_VISIT, person, INPATIENT if self._happens(0.2) else OUTPATIENT, 2022)
 
     def _happens(self, probability: float) -> bool:
@@ -82,9 +86,11 @@ class _Hospital:
 
     def _add_events(self, table: Table, person: int, concept: int, year: int, *values: float) -> None:
         """Add one to three events in a year, so that a plain join would multiply the person's rows."""
-        for days in self._random.integers(365, size=self._random.integers(1, 4)).tolist():
+        event_count = self._random.integers(1, 4)
+        for days in self._random.integers(365, size=event_count).tolist():
             day = date(year, 1, 1) + timedelta(days)
-            self.rows[table].append((len(self.rows[table]) + 1, person, concept, day, *values))
+            event_id = len(self.rows[table]) + 1
+            self.rows[table].append((event_id, person, concept, day, *values))
 
 
 def generate_database(url: str, persons: int, seed: int) -> None:

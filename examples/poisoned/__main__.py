@@ -71,7 +71,7 @@ class Lying:
 
 def accuracy(data: Dealt, lie: str, strategy: str, rounds: int | None = None) -> float:
     """Return the last model's test accuracy under one of `LIES` and `STRATEGIES`. `rounds` overrides the example's."""
-    settings = data.settings(None, rounds).model_dump()
+    settings = data.settings(epsilon=None, rounds=rounds).model_dump()
     defence = STRATEGIES[strategy]
     settings["strategy"] = defence["strategy"]
     settings["round"]["max_update_norm"] = defence.get("max_update_norm")
@@ -87,7 +87,7 @@ def accuracy(data: Dealt, lie: str, strategy: str, rounds: int | None = None) ->
 
 
 def measure(seeds: int) -> Iterator[dict[str, Any]]:
-    """Yield a row for each lie and strategy: the accuracies by seed, and their mean."""
+    """Yield a row for each attack and strategy: the accuracies by seed, and their mean."""
     with TemporaryDirectory() as folder:
         data_by_seed = [deal(EXAMPLE, seed, Path(folder) / str(seed)) for seed in range(seeds)]
         for lie in LIES:
