@@ -1,4 +1,4 @@
-"""`python -m emulation FEDERATION`: a federation across emulated clouds, and the same in one process, to compare."""
+"""`python -m emulation FEDERATION`: run a federation across emulated clouds, and compare it with a one-process run."""
 
 from pathlib import Path
 

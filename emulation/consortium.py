@@ -43,7 +43,7 @@ from fedbucket.ui.cli.terminal import plain_errors
 
 PARENT = "gs://parent"
 MEMBERS: Mapping[str, Cloud] = {"hospital-a": "gcp", "clinic-b": "azure", "clinic-c": "azure"}
-STUDIES: Mapping[str, str] = {  # by name, the arguments of `fedbucket start`
+STUDIES: Mapping[str, str] = {  # each study's arguments to `fedbucket start`
     "readmission": "federation.toml --purpose 'Predict readmission' --secure-aggregation",
     "births": "births.toml --table births --statistics --counts --name births --purpose 'Count the births'",
     "stricter": "--from readmission --name stricter --set privacy.epsilon=2",
@@ -52,7 +52,7 @@ _STORES = ("state", "inbox", "approvals", "masking_keys")
 _ROWS = 400
 _TIMER_PERIOD = 2.0  # seconds between two firings
 _STEP_TIMEOUT = 300.0  # seconds for one step, on a busy machine
-_MARKER_FILE = ".emulated-consortium"
+_MARKER_FILE = ".emulated-consortium"  # marks a folder as an earlier run's, which the next run may delete
 _DRAFT = {
     "name": "readmission",
     "rounds": 1,
@@ -114,7 +114,7 @@ class Outcome:
     Attributes:
         endings: the result of each study.
         refused_requests: the paths that members in Azure requested from Cloud Storage.
-        processes: how many function hosts served all studies; none of them was restarted.
+        processes: the number of function hosts that still run after the last study. No host is ever restarted.
         masking_keys_left: the number of keys in all members' key buckets, after all studies.
     """
 
@@ -158,7 +158,7 @@ def bucket_of(client: str, purpose: str) -> str:
 def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: Subject | None = None) -> Outcome:
     """Form a consortium, start its functions, and run the studies; raises RunStopped if one stalls.
 
-    The studies of a draft run side by side. Those that are derived with --from follow, also side by side.
+    The studies that start from a draft file run first, side by side. Those that are derived with --from follow.
     """
     root = _prepare_folder(out.resolve())
     outcome = Outcome()
@@ -176,7 +176,7 @@ def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: Sub
         hosts = []
         for party in ("parent", *MEMBERS):
             hosts += _deploy(root, party, clouds, router, running, encoders=subject.encoders)
-        for client in MEMBERS:
+        for client in MEMBERS:  # wait until its functions have relayed the offer of the second table
             _wait_for(PARENT, str(keys.Offer("cardio", client, "births", 0)), root)
 
         drafted_studies = {study: options for study, options in studies.items() if "--from" not in options}
@@ -211,7 +211,10 @@ def _prepare_folder(root: Path) -> Path:
 
 
 def _form_consortium(people: _People, subject: Subject) -> str:
-    """Create the buckets and settings that Terraform would, invite, join, offer and admit; return the fingerprint."""
+    """Form the consortium with `invite`, `join`, `offer` and `admit`, and return the member list's fingerprint.
+
+    This also creates the buckets and the client settings, which Terraform does in a real deployment.
+    """
     make_bucket(PARENT)
     (people.root / "parent/federation.toml").write_text(tomli_w.dumps(subject.draft), encoding="utf-8")
     (people.root / "parent/births.toml").write_text(tomli_w.dumps(_BIRTHS_DRAFT), encoding="utf-8")
@@ -248,7 +251,7 @@ def _generate_admissions(seed: int) -> bytes:
 def _deploy(
     root: Path, party: str, clouds: Mapping[str, str], router: Router, running: ExitStack, encoders: bool
 ) -> list[Process]:
-    """Unpack a party's package, start its functions, and subscribe them."""
+    """Unpack a party's package, start its functions, and subscribe them to the events of its bucket."""
     cloud = MEMBERS.get(party, "gcp")
     folder = root / party
     if party == "parent":
@@ -266,7 +269,7 @@ def _deploy(
 
 
 def _approve(people: _People, study: str, fingerprint: str) -> None:
-    """Let each member approve its functions' copy of a study."""
+    """Wait until each member's functions have copied the proposal into its state bucket, and approve it there."""
     for client in MEMBERS:
         _wait_for(bucket_of(client, "state"), proposal_key(keys.study_name("cardio", study)), people.root)
         people.run(client, f"approve client.toml {study} --yes --fingerprint {fingerprint}")

@@ -56,7 +56,12 @@ class Issuer:
 
 @dataclass
 class Metadata:
-    """The metadata server of a Google function."""
+    """The metadata server of a Google function.
+
+    Attributes:
+        account: the id of the function's service account, which is the subject of its tokens.
+        up: False makes every request fail with 404.
+    """
 
     google: Issuer
     account: str = "104321098765432109876"
@@ -82,7 +87,13 @@ class Metadata:
 
 @dataclass
 class EntraId:
-    """Microsoft Entra ID with one federated credential; it fails the next `failures` times."""
+    """Microsoft Entra ID with one federated credential.
+
+    Attributes:
+        trusted: the issuer whose tokens for `subject` are accepted.
+        failures: the number of requests that will still fail with 503.
+        azure: the issuer of the storage tokens that are returned in exchange.
+    """
 
     trusted: Issuer
     subject: str
@@ -103,6 +114,7 @@ class EntraId:
         return _json(200, {"token_type": "Bearer", "expires_in": LIFETIME, "access_token": token})
 
     def _refusal(self, request: Asked) -> str:
+        """Return the error description for an invalid request, or "" for a valid one."""
         form = request.form
         if request.path != f"/{self.tenant}/oauth2/v2.0/token":
             return "AADSTS90002: Tenant not found."
@@ -128,7 +140,13 @@ class EntraId:
 
 @dataclass
 class AppService:
-    """The token service inside an Azure function that has two managed identities."""
+    """The token service inside an Azure function that has two managed identities.
+
+    Attributes:
+        header: the secret that a caller must send as X-IDENTITY-HEADER.
+        principals: for each identity, the `client_id` that selects it and the subject of its tokens.
+        up: False answers as if the function had no managed identity.
+    """
 
     azure: Issuer
     header: str = field(default_factory=lambda: uuid.uuid4().hex)
@@ -153,7 +171,13 @@ class AppService:
 
 @dataclass
 class GoogleSts:
-    """Google's security token service with one provider in a pool; it fails the next `failures` times."""
+    """Google's security token service, with one provider in a workload identity pool.
+
+    Attributes:
+        trusted: the issuer whose tokens for `subject` are accepted.
+        failures: the number of requests that will still fail with 503.
+        google: the issuer of the storage tokens that are returned in exchange.
+    """
 
     trusted: Issuer
     subject: str = "system-assigned"

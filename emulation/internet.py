@@ -67,7 +67,7 @@ def internet(sites: Mapping[str, Site], folder: Path) -> Iterator[Mapping[str, s
     authority, context = _certificates(list(sites), folder)
     handler = type("Handler", (_Proxy,), {"sites": sites, "context": context})
     server = _Server(("127.0.0.1", 0), handler)
-    thread = Thread(target=server.serve_forever, args=(0.02,))
+    thread = Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})
     thread.start()
     url = f"http://127.0.0.1:{server.server_address[1]}"
     try:
@@ -92,7 +92,7 @@ class _Server(ThreadingHTTPServer):
 
 class _Proxy(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    wbufsize = -1
+    wbufsize = -1  # buffer the response; the default writes each piece at once
     sites: Mapping[str, Site]
     context: ssl.SSLContext
     host = ""  # the target of the CONNECT tunnel, if there is one

@@ -80,7 +80,8 @@ def running_postgres(programs: Path) -> Iterator[Postgres]:
         options = {"cwd": folder, "env": {"LC_ALL": "C"}, **account}
         setup = ["-D", "data", "-U", USER, "--pwfile=password", "--auth=scram-sha-256", "-E", "UTF8", "--no-sync"]
         subprocess.run([programs / "initdb", *setup], check=True, capture_output=True, **options)
-        arguments = ["-D", "data", "-h", "127.0.0.1", "-p", str(server.port), "-c", "unix_socket_directories=", "-F"]
+        arguments = ["-D", "data", "-h", "127.0.0.1", "-p", str(server.port), "-c", "unix_socket_directories="]
+        arguments.append("-F")  # no fsync
         with (
             (folder / "log").open("w") as log,
             subprocess.Popen([programs / "postgres", *arguments], stdout=log, stderr=log, **options) as process,
