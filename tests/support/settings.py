@@ -31,10 +31,10 @@ def federation_settings(
         inboxes: whether all clients have an inbox, or the clients that have one.
         sections: overrides of the defaults. A mapping is merged into the section of its name.
     """
-    if not isinstance(inboxes, bool):
-        with_inbox = inboxes
-    else:
+    if isinstance(inboxes, bool):
         with_inbox = clients if inboxes else ()
+    else:
+        with_inbox = inboxes
     roster = []
     for client in clients:
         entry = {"id": client, "examples": EXAMPLES.get(client, 10)}

@@ -17,6 +17,7 @@ BLOCK_ROWS = 300
 
 def use_tiny_blocks(monkeypatch, folder):
     """Put narrow tables of more than 500 rows into blocks, and return the scratch folder."""
+    # The limits count values, which are rows × columns. Every table counts as at least eight columns wide.
     monkeypatch.setattr(limits, "LARGE_VALUES", 8 * 500)
     monkeypatch.setattr(limits, "SAMPLE_VALUES", 8 * 500)
     monkeypatch.setattr(limits, "BLOCK_VALUES", 8 * BLOCK_ROWS)
@@ -31,11 +32,14 @@ def visits(seed=0, rows=1200):
     risk = (1 / (1 + np.exp((65 - age) / 10))).round(3)
     frame = pd.DataFrame({"age": age, "risk": risk, "months": (random.exponential(5 / risk) + 0.1).round(1)})
     frame["ward"] = random.choice(["a", "b", "c"], rows)
-    frame["y"] = np.where(random.random(rows) < 0.05, "", np.where(random.random(rows) < risk, "1", "0"))
+    is_unlabelled = random.random(rows) < 0.05
+    outcomes = np.where(random.random(rows) < risk, "1", "0")
+    frame["y"] = np.where(is_unlabelled, "", outcomes)
     frame.loc[:1, "age"] = np.nan
     # Resample with replacement to get duplicates, but keep the two rows without an age.
     frame = frame.iloc[np.append([0, 1], random.integers(rows, size=rows - 2))].reset_index(drop=True)
     persons = random.integers(rows // 3, size=rows)
+    # Persons 0 to 3 have no ID.
     frame["id"] = [f"{random.choice(['p', 'P'])}{seed}x{person}" if person > 3 else "" for person in persons]
     frame["rare"] = np.where(frame.index.isin([5, 6, 7]), "yes", "no")
     return frame
@@ -58,4 +62,5 @@ def sum_round(learn, settings, round_=0, state=None):
     """Return a client's sum before noise."""
     model = model_file(settings, state or learner_of(settings).initial_state(), {})
     agreement = Agreement(federation="study", task="table")
-    return learn(Assignment(agreement, settings, round_, model, None, NO_CHECKPOINTS)).difference[SUM]
+    assignment = Assignment(agreement, settings, round_, model, mechanism=None, saves=NO_CHECKPOINTS)
+    return learn(assignment).difference[SUM]

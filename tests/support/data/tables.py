@@ -60,10 +60,15 @@ def patients(count, generator):
 
 
 def fit(table, rows, epsilon=4.0, clients=4, rounds=15, seed=0, held_out=None):
-    """Return the model and the final state of a study in which each client adds its own noise."""
+    """Return the model and the final state of a study in which each client adds its own noise.
+
+    The rows are summed in one place, and `clients` only scales the noise. With `epsilon=None`, there is no noise.
+    """
     noise_sd = clients**0.5 / gaussian_mu(epsilon, 1e-5) if epsilon else 0.0
     learner = choose_learner(StudyParameters(table, rounds, round(rows.weights.sum()), noise_sd))
-    split = Split(rows, rows.take(slice(0)) if held_out is None else held_out)
+    if held_out is None:
+        held_out = rows.take(slice(0))  # no rows
+    split = Split(rows, held_out)
     state = run_in_memory(learner, split, np.random.default_rng(seed).standard_normal)
     return AdditiveModel.from_state(table, state), state
 
@@ -113,7 +118,7 @@ class TableFederation(Federation):
             update={"task": "table", "key": "env:K" if masked else None}
         )
         settings = client.settings.model_copy(update={"agreement": (agreement,), "data": str(self.files[name])})
-        learn = self._sums.setdefault(name, TableSums(settings, self.files[name].parent, None))
+        learn = self._sums.setdefault(name, TableSums(settings, self.files[name].parent, cache=None))
         return replace(client, settings=settings, learn=learn, open_key=lambda _: key_of(name))
 
     def start(self):

@@ -18,6 +18,7 @@ def deploy(run, folder):
     state = (folder / "state").as_uri()
     parent = (folder / "parent").as_uri()
     pins = f'parent = "{parent}"\nsettings_sha256 = "{digest}"\n'
+    # `state` is a top-level setting, so it goes first. The pins extend [[agreement]], the file's last section.
     (folder / "client.toml").write_text(f'state = "{state}"\n{settings}{pins}')
     return folder / "client.toml"
 

@@ -64,6 +64,7 @@ class Federation:
         for client in self.settings.roster:
             state = f'state = "{(folder / client).as_uri()}"\n'
             pins = f'parent = "{self.bucket.url}"\nsettings_sha256 = "{self.settings.sha256}"\n'
+            # `state` is a top-level setting, so it goes first. The pins extend [[agreement]], the file's last section.
             self.file(client).write_text(state + self.file(client).read_text() + pins)
             if self.settings.guarantee:
                 run_successfully("privacy", "open", self.file(client))
@@ -76,7 +77,7 @@ class Federation:
         return fedbucket.connect(self.file(client), quiet=True)
 
     def sweep(self):
-        rounds.sweep(rounds.Parent(self.bucket, open_store, 0), uuid.uuid4().hex)
+        rounds.sweep(rounds.Parent(self.bucket, open_store, time_limit=0), uuid.uuid4().hex)
 
     def finish_round(self, train=lambda client, weights: shift_weights(weights, 1)):
         """Submit `train(client, weights)` for every client that has not answered, and close the round."""
@@ -98,9 +99,11 @@ class Federation:
         return layout.load(self.bucket.read(str(keys.Model("loop", number)), limit=ANY_SIZE))
 
     def upload(self, round_=0):
+        """Return the file that north has uploaded in a round."""
         return self.bucket.read(str(keys.Answer("loop", "north", round_)), limit=ANY_SIZE)
 
     def uploads(self):
+        """Return the keys of north's uploads."""
         return [info.key for info in self.bucket.list(keys.updates("loop", "north"))]
 
     def count_charges(self):

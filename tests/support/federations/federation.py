@@ -254,7 +254,11 @@ class Federation:
         return digests
 
     def assert_sound(self) -> None:
-        """Assert the invariants that hold at every moment: valid keys, and one paid release per client and round."""
+        """Assert the invariants that hold at every moment.
+
+        All keys belong to the protocol. A client uploads only one version of each update, which equals the copy in its
+        private state. With DP, each update has exactly one charge in the client's ledger.
+        """
         for bucket in [self.parent_bucket, *self.inboxes.values(), *self.states.values()]:
             assert foreign_keys(bucket) == []
         for key, digests in self.uploads().items():
@@ -271,6 +275,7 @@ class Federation:
                 self._assert_paid(client, state)
 
     def _assert_paid(self, client: str, state: Bucket) -> None:
+        """Assert that no round is charged twice, and that each stored update names its round's ledger entry."""
         _, charges, hashes = self._account(client, state).read()
         digest_by_round = {}
         for charge, digest in zip(charges, hashes[1:], strict=True):  # the first hash is the opening entry's
@@ -280,10 +285,11 @@ class Federation:
 
         for key, data in contents(state).items():
             match keys.parse(key):
-                case keys.Release(federation, round_, False) if federation == self.settings.name:
+                case keys.Release(federation, round_, withdrawn=False) if federation == self.settings.name:
                     assert layout.layout_of(data).metadata[ENTRY] == digest_by_round[round_]
 
     def _account(self, client: str, state: Store) -> Ledger:
+        """Return a client's privacy ledger."""
         return Ledger(state, client_settings(client, self.settings).dataset)
 
     def _document(self, kind: type[_Document], key: keys.Key) -> _Document | None:
@@ -326,7 +332,7 @@ class Federation:
 def copy_bucket(federation: Federation, without: str | None = None) -> Bucket:
     """Copy the parent bucket, except for the key `without`. The copied objects get new versions and times."""
     copy = Bucket(federation.clock)
-    copy.create("another/object.json", b"{}")
+    copy.create("another/object.json", b"{}")  # this object and the reversed order change the version numbers
     for key, data in reversed(contents(federation.parent_bucket).items()):
         if key != without:
             copy.create(key, data)

@@ -20,11 +20,11 @@ def receipt_event(client: str) -> ObjectCreated:
 def schedules(prepare: Callable[[], Federation], first: Act, second: Act) -> list[Chooser]:
     """Return every schedule in which one function interrupts the other, and 50 random schedules."""
     calls = []
-    for act in (first, second):
+    for act in (first, second):  # run each function by itself, to record its store calls
         federation = prepare()
         turns = Turns()
         federation.watch = turns.watch
-        turns.run([partial(act, federation)], min)
+        turns.run([partial(act, federation)], choose=min)
         calls += turns.calls
     return [*interruptions(calls), *(Random(seed).choice for seed in range(50))]
 

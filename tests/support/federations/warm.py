@@ -58,5 +58,5 @@ class WarmFederation(MaskedFederation):
 def start_private_federation(rounds):
     """Start three warm clients with differential privacy and secure aggregation."""
     strategy = {"name": "fedavg", "weights": "uniform"}
-    settings = masked_settings(FIVE[:3], 3, rounds=rounds, privacy=PRIVATE, strategy=strategy)
+    settings = masked_settings(FIVE[:3], quorum=3, rounds=rounds, privacy=PRIVATE, strategy=strategy)
     return WarmFederation(settings).start()

@@ -34,7 +34,10 @@ def fit_sites(sites, classes=2, noise_sd=1.3, pair_rounds=0, site_effects=True, 
     """
     table = table_of(INPUTS, classes, method=2, site_effects=site_effects)
     row_count = sum(map(len, sites.values()))
-    learner = learner_for(StudyParameters(table, 15, row_count, noise_sd, tuple(sites), pair_rounds))
+    study = StudyParameters(
+        table, rounds=15, rows=row_count, noise_sd=noise_sd, sites=tuple(sites), pair_rounds=pair_rounds
+    )
+    learner = learner_for(study)
     state = learner.initial_state()
     generator = np.random.default_rng(0)
     site_learners = {site: learner.for_site(site) for site in sites}
@@ -47,8 +50,7 @@ def fit_sites(sites, classes=2, noise_sd=1.3, pair_rounds=0, site_effects=True, 
             for site, site_rows in present.items()
         )
         coverage = sum(map(len, present.values())) / row_count
-        total = Total(
-            values + generator.normal(0, round_noise_sd, planned.size), round_noise_sd, coverage, absent=missing
-        )
+        noise = generator.normal(0, round_noise_sd, planned.size)
+        total = Total(values + noise, round_noise_sd, coverage, absent=missing)
         state = learner.advance(round_, state, total if present else None)
     return AdditiveKind.load(TableModelFile(table, state, "a test"), "the model"), state

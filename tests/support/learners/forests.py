@@ -21,12 +21,13 @@ def generate(count, classes=2, seed=0):
     random = np.random.default_rng(seed)
     a = random.normal(size=count)
     b = random.lognormal(10, 1, count).round()
-    ward = random.integers(6, size=count)
+    ward = random.integers(6, size=count)  # code 5 is none of the five declared levels
     is_missing = random.random(count) < 0.15
     signal = 2 * np.sign(a) * np.where(is_missing, 2, np.sign(np.log(b) - 10)) + 2 * (ward % 2) * (a > 0.5)
     noisy = signal + random.normal(size=count)
     if classes:
-        y = np.searchsorted(np.linspace(-3, 3, classes + 1)[1:-1], noisy)
+        class_boundaries = np.linspace(-3, 3, classes + 1)[1:-1]
+        y = np.searchsorted(class_boundaries, noisy)
     else:
         y = 1e6 + 1000 * noisy
     return columns_of(a=a, b=np.where(is_missing, np.nan, b), ward=ward, y=y)
@@ -39,9 +40,10 @@ def fit(table, sites, rounds=8, held_out=None, absent=lambda round_: ()):
         sites, held_out: each site's training rows and held-out rows.
         absent: given a round, returns the indices of the sites that miss it.
     """
-    learner = TreesLearner(StudyParameters(table, rounds, sum(map(len, sites)), 0.0))
+    learner = TreesLearner(StudyParameters(table, rounds, rows=sum(map(len, sites)), noise_sd=0.0))
     if not held_out:
-        held_out = [sites[0].take(slice(0))] * len(sites)
+        no_rows = sites[0].take(slice(0))
+        held_out = [no_rows] * len(sites)
     splits = [Split(training, evaluation) for training, evaluation in zip(sites, held_out, strict=True)]
 
     state = learner.initial_state()
@@ -49,5 +51,6 @@ def fit(table, sites, rounds=8, held_out=None, absent=lambda round_: ()):
         sums = [
             learner.row_sum(round_, state, split) for site, split in enumerate(splits) if site not in absent(round_)
         ]
-        state = learner.advance(round_, state, Total(sum(sums), 0.0) if sums else None)
+        total = Total(sum(sums), noise_sd=0.0) if sums else None
+        state = learner.advance(round_, state, total)
     return BoostedTrees.from_state(table, learner.schedule, state), state

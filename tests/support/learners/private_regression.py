@@ -30,16 +30,18 @@ def make_misspecified(kind, count=5000, spread=0.8, **more):
     if kind == "survival":
         event_time = random.weibull(1.3, count) * 4 / np.exp(linear_predictor)
         censoring_time = random.uniform(1, 5, count)
-        values |= {"years": np.minimum(event_time, censoring_time), "y": (event_time <= censoring_time) * 1}
+        has_event = event_time <= censoring_time
+        values |= {"years": np.minimum(event_time, censoring_time), "y": has_event.astype(int)}
         section |= {"time": "years", "event": "1", "grid": [1, 2, 3, 4, 5]}
         return table_of(inputs | {"years": NUMERIC}, model=kind, survival=section), Columns(values, np.ones(count))
 
     classes = 2 if kind == "binomial" else 0
     table = table_of(inputs, classes, model="glm", glm=section | {"family": kind})
     if kind == "binomial":
-        values["y"] = (linear_predictor + random.logistic(size=count) > 0) * 1
+        values["y"] = (linear_predictor + random.logistic(size=count) > 0).astype(int)
     else:
-        counts = random.poisson(random.gamma(1, 5 * np.exp(linear_predictor))) * 1.0
+        rates = random.gamma(1, 5 * np.exp(linear_predictor))
+        counts = random.poisson(rates).astype(float)
         if kind == "poisson":
             values["y"] = counts
             target_range = (0.0, 40.0)

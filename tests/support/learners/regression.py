@@ -50,7 +50,7 @@ def assert_equals_reference(coefficients, reference, tolerance=1e-6):
 
 
 def with_target_range(table, low, high):
-    """Return the table with an agreed range for its target."""
+    """Return the table with a declared range for its target."""
     target = table.columns["y"].model_copy(update={"range": (low, high)})
     return table.model_copy(update={"columns": {**table.columns, "y": target}})
 

@@ -63,6 +63,7 @@ def write_table(path, content):
 
 
 def write_study(folder: Path, model, target, count=1500):
+    """Write a study's folder for the clients a and b, with `count` rows each. `target` is a key of TARGETS."""
     task, target_column = TARGETS[target]
     age_range = ", range = [20, 90]"
     dose_range = ", range = [0, 5]"

@@ -72,5 +72,5 @@ def write_notes(path, count, seed=0):
 
 
 def embed(folder, reads, cells):
-    encoder = pin_encoder(str(folder), reads, "x")
-    return Embedder(encoder, None, EmbeddingCache(), "test").embed(cells, Path())
+    encoder = pin_encoder(str(folder), reads, column="x")
+    return Embedder(encoder, folder=None, cache=EmbeddingCache(), label="test").embed(cells, Path())

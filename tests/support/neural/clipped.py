@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from fedbucket.learners.neural.per_example import float32_sum as narrow
+from fedbucket.learners.neural.per_example import float32_sum
 from fedbucket.learners.neural.per_example.clipped_sum import ClippedGradients, ClippedSum
 from fedbucket.learners.neural.per_example.layer_hooks import Loss
 from fedbucket.learners.neural.per_example.slots import PADDING_SLOT, Slots, count_slots
@@ -21,7 +21,8 @@ def narrow_sums(wanted: bool = True) -> Iterator[None]:
     """Make small models use the float32 sums of large models, unless `wanted` is false."""
     with pytest.MonkeyPatch.context() as patch:
         if wanted:
-            patch.setattr(narrow, "_WEIGHT_COUNT_RANGE", (1, narrow._WEIGHT_COUNT_RANGE[1]))
+            _, max_weights = float32_sum._WEIGHT_COUNT_RANGE
+            patch.setattr(float32_sum, "_WEIGHT_COUNT_RANGE", (1, max_weights))
         yield
 
 

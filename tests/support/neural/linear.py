@@ -50,5 +50,6 @@ def compute_step(federation, call, rows, weights=None):
     assignment = Assignment(client.agreement[0], settings, 0, round_.content, mechanism, NO_CHECKPOINTS, client=client)
     if weights is not None:
         assignment = replace(assignment, model=layout.dump(weights, {}))
+    # Return the result of the training, instead of adding noise to it and uploading it.
     round_.connection.submit_step = lambda _round, learn, _metrics: learn(assignment)
     return answer(round_, call, rows).difference["weight"][0]

@@ -20,4 +20,6 @@ def learning(folder: Path, settings: FederationSettings, client: str = "birch") 
 
 
 def assigned(settings: FederationSettings, model: bytes) -> Assignment:
-    return Assignment(client_settings("birch", settings).agreement[0], settings, 0, model, None, NO_CHECKPOINTS)
+    """Return birch's assignment to train `model` in round 0."""
+    agreement = client_settings("birch", settings).agreement[0]
+    return Assignment(agreement, settings, round=0, model=model, mechanism=None, saves=NO_CHECKPOINTS)

@@ -57,7 +57,9 @@ class Encoder(nn.Module):
 
     def __init__(self, draw: Random, tokens: int, width: int) -> None:
         super().__init__()
-        self.layer = nn.TransformerEncoderLayer(width, _heads(draw, width), 9, dropout=0.0, batch_first=True)
+        self.layer = nn.TransformerEncoderLayer(
+            width, _heads(draw, width), dim_feedforward=9, dropout=0.0, batch_first=True
+        )
         self.masks = draw.choice((False, True))
 
     def forward(self, x: Tensor) -> Tensor:

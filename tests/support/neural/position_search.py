@@ -1,4 +1,9 @@
-"""A random search for rows that affect other rows, with weights that magnify rounding errors."""
+"""A random search for rows that affect other rows, with weights that magnify rounding errors.
+
+A kernel's rounding can depend on a row's position in its batch. The product therefore gives each row a slot, a position
+that it keeps when another row is removed. Each comparison removes one row, once with slots and once without them. The
+second case is the control, which is expected to leak.
+"""
 
 import math
 from collections.abc import Callable, Iterator
@@ -21,6 +26,7 @@ from tests.support.neural.position_models import BODIES
 from tests.support.neural.uneven import uneven_rounding
 
 KINDS = 4  # distinct rows; few suffice, because the search is about their positions
+# Each comparison draws one entry from each of these tuples. A repeated entry is drawn more often.
 MICRO_BATCHES = (1, 16, 48, 64, 100, 1024)
 ROWS = ((5, 40), (5, 40), (5, 40), (100, 400))  # the fewest and the most copies of each distinct row
 DTYPES = (torch.float32, torch.float32, torch.float32, torch.float64)
@@ -87,16 +93,16 @@ def compare(draw: Random, layer: str, device: str) -> Compared:
         neighbour_sum = _flat_clipped_sum(model, x[is_other_row], y[is_other_row], neighbour_slots, size)
         return float((full_sum - neighbour_sum).norm())
 
-    moved = movement(with_outlier, slots, slots_without_row(slots, removed_row), micro_batch)
-    control = movement(x, in_order(rows), in_order(rows - 1, rows), CONTROL_MICRO_BATCH)
-    count = _count_correct_predictions(model, with_outlier, y, slots) - _count_correct_predictions(
-        model, x[is_other_row], y[is_other_row], slots_without_row(slots, removed_row)
-    )
-    return Compared(layer, moved, abs(count), control)
+    slots_after_removal = slots_without_row(slots, removed_row)
+    moved = movement(with_outlier, slots, slots_after_removal, micro_batch)
+    control = movement(x, in_order(rows), in_order(rows - 1, declared=rows), CONTROL_MICRO_BATCH)
+    correct_before = _count_correct_predictions(model, with_outlier, y, slots)
+    correct_after = _count_correct_predictions(model, x[is_other_row], y[is_other_row], slots_after_removal)
+    return Compared(layer, moved, abs(correct_before - correct_after), control)
 
 
 def timed(seconds: float, comparisons: Iterator[Compared], clock: Callable[[], float]) -> list[Compared]:
-    """Collect comparisons for `seconds`, and then until the control shows that the search has power."""
+    """Collect comparisons for `seconds`, and then until a control exceeds CONTROL or there are PATIENCE comparisons."""
     end = clock() + seconds
     results = [next(comparisons)]
 
@@ -131,13 +137,15 @@ def hostile(draw: Random, layer: str, scale: float) -> tuple[nn.Module, Tensor, 
         head = nn.Linear(len(weights), 2)
         head.weight.copy_(torch.stack([torch.zeros_like(weights), scale * weights]))
         head.bias.copy_(-(features.float() @ head.weight.T).mean(0))
-    order = draw.sample(range(KINDS), KINDS) * draw.randint(*draw.choice(ROWS))
+    permutation = draw.sample(range(KINDS), KINDS)
+    copies = draw.randint(*draw.choice(ROWS))
+    order = permutation * copies
     targets = torch.tensor(draw.choices((0, 1), k=KINDS))
     return nn.Sequential(body, head), distinct_rows[order], targets[order]
 
 
 def _flat_clipped_sum(model: nn.Module, x: Tensor, y: Tensor, slots: Slots, micro_batch: int) -> Tensor:
-    sums = clipped_gradient_sum(model, cross_entropy, x, y, 1.0, micro_batch, slots).tensors
+    sums = clipped_gradient_sum(model, cross_entropy, x, y, clip_norm=1.0, micro_batch=micro_batch, slots=slots).tensors
     return torch.cat([total.flatten() for total in sums.values()])
 
 

@@ -48,6 +48,7 @@ def write_data(path: Path, examples: int = 12, validation: int = 5, seed: int = 
     return path
 
 
+# A task for a CSV file with two yes/no columns. It predicts the second column from the first.
 TORCH_TASK = """
 from pathlib import Path
 

@@ -36,7 +36,7 @@ def study(privacy, examples=96, rounds=3, **train):
 
 
 def make_task(**functions):
-    return task_of(functions, "1")
+    return task_of(functions, version="1")
 
 
 def trainer(task, settings, deployed=False):

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from fedbucket.learners.neural.per_example import clipped_sum as example_level
+from fedbucket.learners.neural.per_example import clipped_sum
 from fedbucket.learners.neural.per_example.slots import Slots, fill_slots
 from fedbucket.learners.neural.privacy import correct_count
 
@@ -21,7 +21,7 @@ def uneven_rounding(wanted: bool = True) -> Iterator[None]:
     """Round up every second row of each batch by its last bit, unless `wanted` is false."""
     with pytest.MonkeyPatch.context() as patch:
         if wanted:
-            patch.setattr(example_level, "fill_slots", _fill_slots_unevenly)
+            patch.setattr(clipped_sum, "fill_slots", _fill_slots_unevenly)
             patch.setattr(correct_count, "fill_slots", _fill_slots_unevenly)
         yield
 

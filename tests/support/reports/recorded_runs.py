@@ -43,6 +43,7 @@ def write_run(name: str, correct: int = 90, answer: int = 30, spent: float | Non
     summary = make_summary(CLIENTS, rounds, metrics={"federated": {"accuracy": correct / 100}}, **summary_fields)
     (folder / "summary.json").write_text(json.dumps(summary))
     (folder / "rounds.jsonl").write_text("".join(json.dumps(line) + "\n" for line in rounds))
+    # By model and then by set of rows. The name of the common test set is "".
     scores = {
         "federated": {"": make_scores(correct)},
         "constant": {"": make_scores(answer) | {"answer": "majority class"}},

@@ -39,6 +39,8 @@ def make_rounds(
     bytes_per_client = {"model_down": size, "updates_up": size, "receipts": 900}
     for number in range(amount):
         spans, clock = make_spans(clients, clock, rng)
+        _, _, round_start, _ = spans[0]
+        _, _, _, round_end = spans[-1]
         accuracy = 0.931 - 0.6 * math.exp(-6 * (number + 1) / amount) + rng.uniform(-0.006, 0.006)
         rounds.append(
             {
@@ -53,7 +55,7 @@ def make_rounds(
                 "norms": {client: rng.uniform(0.3, 0.6) for client in clients},
                 "relative_change": 0.4 / (number + 1),
                 "bytes": {kind: byte_count * len(clients) for kind, byte_count in bytes_per_client.items()},
-                "seconds": {"train": 1.2, "total": spans[-1][3] - spans[0][2]},
+                "seconds": {"train": 1.2, "total": round_end - round_start},
                 "spans": spans,
             }
         )
@@ -81,6 +83,7 @@ def make_spans(clients: Sequence[str], clock: float, rng: random.Random) -> tupl
 
 
 def gain(value: float, half: float = 0.02) -> Json:
+    """Return a gain with an interval of half-width `half`."""
     return {"gain": value, "low": value - half, "high": value + half}
 
 
@@ -97,10 +100,10 @@ def make_summary(clients: Sequence[str], rounds: Sequence[Mapping[str, Any]], **
         "constant": "majority class",
         "task": "federation/task.py",
         **compared(
-            {"accuracy": 0.931, "auc": 0.994},
-            {"accuracy": alone, "auc": dict.fromkeys(clients, 0.81)},
-            {"accuracy": 0.95, "auc": 0.997},
-            {"accuracy": 0.102, "auc": 0.5},
+            federated={"accuracy": 0.931, "auc": 0.994},
+            alone={"accuracy": alone, "auc": dict.fromkeys(clients, 0.81)},
+            pooled={"accuracy": 0.95, "auc": 0.997},
+            constant={"accuracy": 0.102, "auc": 0.5},
         ),
         "privacy": {"mechanism": "none"},
         "seconds": 41.2,
@@ -169,6 +172,7 @@ def plain() -> tuple[Json, list[Json]]:
 
 
 def private() -> tuple[Json, list[Json]]:
+    """Return a run with DP that has void rounds, a round without timings, and clients that miss rounds."""
     rounds = make_rounds(names(10), 40, void=(7, 12, 13))
     rounds[3] |= {"absent": ["client-03"], "cohort": names(10)[:2] + names(10)[3:]}
     rounds[9] |= {"withdrawn": ["client-02"], "rejected": {"client-05": "non-finite"}, "cohort": names(10)[5:]}
@@ -227,7 +231,8 @@ def many_clients() -> tuple[Json, list[Json]]:
 
 def single() -> tuple[Json, list[Json]]:
     rounds = make_rounds(names(1), 1)
-    scores = compared({"accuracy": 0.931}, {"accuracy": {"client-01": 0.929}}, {"accuracy": 0.929}, {"accuracy": 0.1})
+    alone = {"accuracy": {"client-01": 0.929}}
+    scores = compared({"accuracy": 0.931}, alone, pooled={"accuracy": 0.929}, constant={"accuracy": 0.1})
     return make_summary(names(1), rounds, **scores), rounds
 
 
@@ -243,7 +248,9 @@ def regression() -> tuple[Json, list[Json]]:
         line["metrics"] = {"mae": 1.62 + 3 * math.exp(-round_), "r2": 0.71 - 4 * math.exp(-1.2 * round_)}
     alone = {"mae": {"north": 1.95, "south": 2.31, "valley": 1.55}, "r2": {"north": 0.6, "south": 0.44, "valley": 0.74}}
     federated = rounds[-1]["metrics"]
-    scores = compared(federated, alone, {"mae": 1.58, "r2": 0.73}, {"mae": 3.4, "r2": -0.001}, half=0.06, rows=212)
+    pooled = {"mae": 1.58, "r2": 0.73}
+    constant = {"mae": 3.4, "r2": -0.001}
+    scores = compared(federated, alone, pooled, constant, half=0.06, rows=212)
     for client, rows in zip(clients, (140, 61, 38), strict=True):
         scores["by_client"][client] |= {"rows": rows, "own": True}
     return make_summary(clients, rounds, **scores, constant="mean", test_examples=212), rounds
@@ -262,7 +269,9 @@ def evenly_spread() -> tuple[Json, list[Json]]:
     clients = names(10)
     alone = {client: 0.9 + 0.003 * index for index, client in enumerate(clients)}
     rounds = make_rounds(clients, 40)
-    scores = compared({"accuracy": 0.926}, {"accuracy": alone}, {"accuracy": 0.94}, {"accuracy": 0.1}, half=0.03)
+    scores = compared(
+        {"accuracy": 0.926}, {"accuracy": alone}, pooled={"accuracy": 0.94}, constant={"accuracy": 0.1}, half=0.03
+    )
     return make_summary(clients, rounds, **scores), rounds
 
 
@@ -282,7 +291,13 @@ RUNS = {
 
 
 class Page(HTMLParser):
-    """A page's text, tables and figures. Parsing asserts that elements are closed in order."""
+    """A page's text, tables and figures. Parsing asserts that elements are closed in order.
+
+    Attributes:
+        open: the tags that have not been closed yet.
+        rows: the texts in each table row.
+        elements: each element's tag, its attributes, and the number of SVG elements around it.
+    """
 
     def __init__(self, source: str) -> None:
         super().__init__()

@@ -3,7 +3,7 @@
 The product takes no seed for its noise, so chance would decide any test of a private result. Python imports this module
 at start-up, because the package puts its folder on PYTHONPATH.
 
-A draw is a hash of the stream's name, the caller, the size, the client and the number of such draws so far. That number
+A draw is a hash of the test's seed, the caller, the size, the client and the number of such draws so far. That number
 is kept in a file, so no two processes draw the same bytes, and it does not matter which worker serves which client.
 """
 
@@ -11,7 +11,7 @@ import os
 import posix
 import sys
 
-STREAM = "FEDBUCKET_TEST_STREAM"
+STREAM = "FEDBUCKET_TEST_STREAM"  # the variable with the running test's seed; without it, draws are truly random
 COUNTERS = "FEDBUCKET_TEST_COUNTERS"  # the prefix of the counting files' paths
 # If this variable is set, only the size and order of draws matter, so moving code to another module changes no draw.
 ANY_CALLER = "FEDBUCKET_TEST_ANY_CALLER"

@@ -64,6 +64,7 @@ def queue(log: Path) -> Iterator[Queue]:
     account = emulation.ACCOUNT
     flags = ("--queuePort", str(port), "--disableTelemetry", "--skipApiVersionCheck", "--inMemoryPersistence")
     command = ["node", str(processes.TELLING_AZURITE), str(blob_server.parents[1] / "queue/main.js"), *flags]
+    # The connection string only supplies the credential. Nothing listens at its blob endpoint.
     connection_string = f"AccountName={account};AccountKey={_KEY};BlobEndpoint=http://127.0.0.1:1/{account}"
     with Process("Azurite's queues", command, {"AZURITE_ACCOUNTS": f"{account}:{_KEY}"}, port, log=log):
         new_queue = Queue(

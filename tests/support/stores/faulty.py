@@ -136,7 +136,7 @@ class _Handler(BaseHTTPRequestHandler):
 @contextmanager
 def serving(proxy: _Proxy) -> Iterator[_Proxy]:
     """Run the proxy in a thread within the context."""
-    thread = Thread(target=proxy.server.serve_forever, args=(0.02,))
+    thread = Thread(target=proxy.server.serve_forever, kwargs={"poll_interval": 0.02})
     thread.start()
     try:
         yield proxy

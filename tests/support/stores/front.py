@@ -116,7 +116,7 @@ def bucket_behind_proxy(cloud: str) -> Iterator[FilteringProxy]:
         environment = emulators.environment(cloud)
         (server.upstream,) = re.findall(r"http://([\d.]+:\d+)", " ".join(environment.values()))
         server.front = FilteringProxy(url)
-        thread = Thread(target=server.serve_forever, args=(0.02,))
+        thread = Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})
         thread.start()
         try:
             with pytest.MonkeyPatch.context() as patch:

@@ -9,6 +9,7 @@ from fedbucket.protocol.stores import Store
 from tests.support.stores.watched import WatchedStore
 
 Chooser = Callable[[list[int]], int]
+"""Given the indices of the paused functions, returns the index of the one that continues."""
 
 _ORDER_INDEPENDENT = {"read_into", "begin", "write"}
 _VISIBLE_WRITES = {"create", "commit"}
@@ -33,6 +34,7 @@ class Turns:
     steps: list[int] = field(default_factory=list)
     calls: list[list[str]] = field(default_factory=list)
     _thread_state: local = field(default_factory=local)
+    # A function reports (its index, whether it has ended) here, whenever it pauses or ends.
     _arrived: "SimpleQueue[tuple[int, bool]]" = field(default_factory=SimpleQueue)
     _semaphores: list[Semaphore] = field(default_factory=list)
 

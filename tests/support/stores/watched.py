@@ -100,7 +100,7 @@ class WatchedStore:
     @contextmanager
     def writer(self, key: str, size: int) -> Iterator[Writer]:
         with self._call(f"begin {key}"):
-            pass
+            pass  # only run the hooks
         number = None
         try:
             with self._inner.writer(key, size) as out:

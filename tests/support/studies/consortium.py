@@ -33,7 +33,7 @@ from tests.support.stores.watched import suppress_injected_failures
 
 NAME = "grove"
 ID = "1" * 64
-TASK = "7" * 64
+TASK = "7" * 64  # the digest of the task that every member has installed
 DAY = 86400
 TIME_LIMIT = 20
 MASKED = {"secure_aggregation": {"colluding": 1}, "strategy": {"name": "fedavg", "weights": "uniform"}}
@@ -62,7 +62,7 @@ class Consortium:
         if not isinstance(budget, Budget):
             budget = Budget(unit="client", adjacency="replace-one", epsilon=budget, delta=1e-5)
         self.budget = budget
-        self.bucket = self._notifying("parent")
+        self.bucket = self._bucket_with_events("parent")
         self.inboxes = {}
         self.states = {}
         self.approvals = {}
@@ -78,7 +78,7 @@ class Consortium:
         self.admit()
 
     def join(self, client: str) -> None:
-        self.inboxes[client] = self._notifying(client)
+        self.inboxes[client] = self._bucket_with_events(client)
         for buckets in (self.states, self.approvals, self.masking_keys):
             buckets[client] = Bucket(self.clock)
         self.learners[client] = Learner(client)
@@ -209,5 +209,5 @@ class Consortium:
     def _count_objects(self) -> int:
         return sum(len(list(bucket.list(""))) for bucket in (self.bucket, *self.states.values()))
 
-    def _notifying(self, name: str) -> Bucket:
+    def _bucket_with_events(self, name: str) -> Bucket:
         return Bucket(self.clock, f"memory://{name}", lambda key: self.events.append(ObjectCreated(name, key, key)))

@@ -18,6 +18,7 @@ ORDINARY = [[30 + n, 1 + n % 9, f"2024-01-{13 + n % 9}", "ab"[n % 2], f"p{n // 2
 magnitudes = st.sampled_from([1.0, 50.0, 1e-30, 1e-9, 1e9, 1e30])
 numbers = st.one_of(st.just(0.0), magnitudes, magnitudes.map(lambda value: -value))
 cells = st.sampled_from(["", "0", "-1", "97", "5e-324", "1e-300", "1e308", "-1e308", "inf", "nan", "x"])
+# One further row with the columns of HEADER.
 extra_rows = st.tuples(
     cells,
     cells,
@@ -27,6 +28,7 @@ extra_rows = st.tuples(
     st.sampled_from(["0", "1", "", "x", "-1", "1e308"]),
 )
 ranges = st.lists(numbers, min_size=2, max_size=2, unique=True).map(sorted)
+# A numeric column's settings. Each of three groups of fields is present or absent.
 numerics = st.builds(
     lambda *parts: NUMERIC | {name: value for part in parts for name, value in part.items()},
     st.just({}) | st.fixed_dictionaries({"range": ranges}),
@@ -62,9 +64,8 @@ def studies(draw, model):
     is_numeric = family != "binomial" and "regression" in MODELS[model].tasks
     date = {"kind": "date", "format": draw(st.sampled_from([None, "%Y-%m-%d"]))}
     inputs = {"age": draw(numerics), "days": draw(numerics), "seen": date, "ward": WARD}
-    table = schema(
-        inputs, 0 if is_numeric else 2, model=model, method=draw(st.sampled_from([2, 1])), include=draw(criteria)
-    )
+    classes = 0 if is_numeric else 2
+    table = schema(inputs, classes, model=model, method=draw(st.sampled_from([2, 1])), include=draw(criteria))
     if is_numeric:
         table["columns"]["y"] = NUMERIC | {"range": draw(ranges)}
     regression = {"version": draw(st.sampled_from([3, 2, 1])), "ridge": draw(st.just(0.0) | magnitudes)}
@@ -77,7 +78,8 @@ def studies(draw, model):
     }
     if family == "poisson":
         sections["glm"]["exposure"] = "days"
-    if MODELS[model].is_report and (model != "statistics" or table["method"] == 2):
+    is_method_1_statistics = model == "statistics" and table["method"] == 1
+    if MODELS[model].is_report and not is_method_1_statistics:
         table |= {"method": 2, "per_site": draw(st.booleans())}
         sections["validation"] = draw(validations(is_numeric))
     if model in sections:

@@ -118,9 +118,8 @@ class MemberFolders:
 
     def start(self, study="first", terms=None, model=None, task=BUILT_IN["table"], **sections):
         """Propose a study, and return its settings. `terms` overrides fields of the [study] section."""
-        study_section = {"purpose": "Who falls ill?", "members_sha256": read_members(self.bucket, NAME).sha256} | (
-            terms or {}
-        )
+        study_section = {"purpose": "Who falls ill?", "members_sha256": read_members(self.bucket, NAME).sha256}
+        study_section |= terms or {}
         content = {
             "name": f"{NAME}.{study}",
             "rounds": 2,
@@ -133,7 +132,7 @@ class MemberFolders:
         }
         settings = validate(FederationSettings, content | sections, "test")
         propose(self.bucket, settings, model or first_model(task, settings))
-        self.sweep("birch")
+        self.sweep("birch")  # birch's commands see only the copy of the proposal that its function makes
         return settings
 
     def approve(self, client, *flags):
@@ -149,7 +148,7 @@ class MemberFolders:
     def step(self, times=1):
         """Let the parent and then every member poll, `times` times."""
         for _ in range(times):
-            parent_rounds.sweep(parent_rounds.Parent(self.bucket, open_store, 540), os.urandom(4).hex())
+            parent_rounds.sweep(parent_rounds.Parent(self.bucket, open_store, time_limit=540), os.urandom(4).hex())
             for entry in self.entries:
                 self.sweep(entry.id)
 

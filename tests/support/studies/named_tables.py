@@ -63,6 +63,7 @@ class Network:
         return " ".join(invocation.output.split())
 
     def draft(self, target="sick", person=None, unit=None):
+        """Write draft.toml, and return its name. `unit` is the privacy unit, or "none" for a study without DP."""
         unit = unit or self.unit
         if unit == "none":
             privacy = '{ mechanism = "none" }'
@@ -100,7 +101,7 @@ class Network:
         return member_of(client, folder, "test")
 
     def sweep_parent(self):
-        parent_rounds.sweep(parent_rounds.Parent(self.bucket, open_store, 540), random.randbytes(4).hex())
+        parent_rounds.sweep(parent_rounds.Parent(self.bucket, open_store, time_limit=540), random.randbytes(4).hex())
 
     def step(self, times=1):
         for _ in range(times):
@@ -114,6 +115,7 @@ class Network:
         return float(Path(name, "eligible.csv").read_text().splitlines()[1].split(",")[1])
 
     def uploads(self, name):
+        """Return the keys of the member's uploads to a study, except study.decision.json and study.departure.json."""
         return [info.key for info in self.bucket.list(keys.updates(f"one.{name}", "hill")) if "study." not in info.key]
 
     def charged(self, dataset="data"):
@@ -131,6 +133,7 @@ class Network:
         Path("client.toml").write_text(text.replace(old, new))
 
     def extract(self, where):
+        """Add rows with n from 0 to 99 to a database, and run `fedbucket extract` with the SQL condition `where`."""
         with closing(sqlite3.connect("site.db")) as database, database:
             database.execute("CREATE TABLE IF NOT EXISTS t (n, smoker, ventilated)")
             database.executemany("INSERT INTO t VALUES (?, 'no', 'yes')", [(n,) for n in range(100)])

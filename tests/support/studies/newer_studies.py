@@ -13,6 +13,7 @@ def publish_later(grove, like, is_stated=True, roster=("alder", "birch"), **tabl
     """Publish a study whose settings this version cannot read, and return the digest of those settings.
 
     Args:
+        grove: the consortium's `MemberFolders`.
         like: the settings on which the study is based.
         is_stated: whether the study states which version it requires.
         table: changes to the [table] section. By default, one unknown setting is added.

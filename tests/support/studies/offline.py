@@ -15,4 +15,5 @@ def go_offline_at(key, **sections):
     return consortium, settings
 
 
+# For each step of round 1, the key to pass to `go_offline_at` so that cedar misses that step.
 STEPS = {"upload": keys.Model("grove.first", 1), "unmasking": keys.UnmaskTicket("grove.first", 1)}

@@ -67,6 +67,7 @@ class Parties:
         return " ".join(result.output.split())
 
     def parent(self, line, status=0):
+        """Run one of the parent's commands, with `--parent` added."""
         return self.run("parent", f"{line} --parent {self.url}", status)
 
     def invite(self):
@@ -76,7 +77,7 @@ class Parties:
         folder = folder or client
         table = self.root / folder / "rows.csv"
         if not table.exists():
-            write_table(table, folder)
+            write_table(table, seed=folder)
         line = f"join {self.invitation} --id {client} --data rows.csv --budget 10 {options}"
         return self.run(folder, line, status)
 

@@ -18,12 +18,13 @@ def fedbucket(*arguments: object, cwd: Path, status: int = 0) -> subprocess.Comp
 
     The command `run` starts workers, so it runs in a subprocess. All other commands run in this process.
     """
-    command = [sys.executable, "-m", "fedbucket", *map(str, arguments)]
+    words = [str(argument) for argument in arguments]
+    command = [sys.executable, "-m", "fedbucket", *words]
     if arguments[0] == "run":
         process = subprocess.run(command, cwd=cwd, capture_output=True, text=True, timeout=PATIENCE, check=False)
     else:
         with chdir(cwd):
-            result = CliRunner().invoke(main, command[3:], prog_name="fedbucket", catch_exceptions=False)
+            result = CliRunner().invoke(main, words, prog_name="fedbucket", catch_exceptions=False)
         process = subprocess.CompletedProcess(command, result.exit_code, result.stdout, result.stderr)
     assert process.returncode == status, f"status {process.returncode}\n{process.stdout}\n{process.stderr}"
     assert "Traceback" not in process.stderr, process.stderr

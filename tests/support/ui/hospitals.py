@@ -53,8 +53,8 @@ def write_admissions(path, seed, rows):
     kidney = random.random(rows) < 0.3
     readmitted = random.random(rows) < 1 / (1 + np.exp(1.8 - 0.04 * (age - 70) - 0.9 * kidney))
     months = random.exponential(np.where(kidney, 40, 80))
-    labels = np.array(["no", "yes"])
-    flags = (labels[flag.astype(int)] for flag in (months < 48, kidney, readmitted))
+    died = months < 48  # the follow-up ends after 48 months
+    flags = [np.where(flag, "yes", "no") for flag in (died, kidney, readmitted)]
     cells = zip(age.round(), months.clip(0, 48).round(1), *flags, strict=True)
     path.parent.mkdir()
     lines = ["age,months,died,kidney_disease,readmitted", *(",".join(map(str, row)) for row in cells)]
@@ -79,7 +79,7 @@ class Hospitals(Parties):
         members = [self._open(client) for client in self.clients]
         for _ in range(_MAX_SWEEPS):
             is_finished = exists(self.store, str(keys.Finished(study)))
-            parent_rounds.sweep(parent_rounds.Parent(self.store, open_store, 540), os.urandom(4).hex())
+            parent_rounds.sweep(parent_rounds.Parent(self.store, open_store, time_limit=540), os.urandom(4).hex())
             for member in members:
                 relay.sweep(member)
             if is_finished:

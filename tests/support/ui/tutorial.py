@@ -60,7 +60,8 @@ class Reader(ExitStack):
                 page = page.replace(old, new)
         for language, content in re.findall(r"^```(\w+)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL):
             if language == "python" and (self.cloud == "azure" or "for Azure" not in content):
-                (self.folder / re.match(r"# (\w+\.py)", content)[1]).write_text(content)
+                file_name = re.match(r"# (\w+\.py)", content)[1]  # a script's first line names its file
+                (self.folder / file_name).write_text(content)
             elif language == "text":
                 self.watch(content.splitlines())
             elif language == "console":
@@ -74,6 +75,7 @@ class Reader(ExitStack):
             assert self.emulator.stop() == 0
 
     def type(self, command, *shown):
+        """Run a command of the tutorial, and check that its output has the lines in `shown`."""
         if command.startswith(". "):
             self.sourced = command
         elif command.startswith("fedbucket emulate") and "--until-finished" not in command:

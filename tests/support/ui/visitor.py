@@ -20,6 +20,7 @@ def text(response):
 
 
 def list_files(root):
+    """Return the content of every file below `root`, by path."""
     return {path: path.read_bytes() for path in root.rglob("*") if path.is_file()}
 
 
