@@ -8,6 +8,7 @@ from markupsafe import Markup
 from fedbucket.reports.figures.svg import tag, text
 
 WIDTH = 1000
+# The classes "first", "second" and "third" are the colours of the data series: blue, brown and grey on a light page.
 STYLE = """
 :root { --page: #ffffff; --edge: #d0d7de; --ink: #1f2328; --dim: #57606a; --grid: #e8ebee; --tint: #f6f4ef;
         --first: #0a57b0; --second: #9a4b00; --third: #57606a; }

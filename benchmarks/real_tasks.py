@@ -50,6 +50,7 @@ class Training:
 
 
 def _classes(random: np.random.Generator, rows: int, features: int) -> tuple[Tensor, Tensor]:
+    """Return normal inputs, and labels of ten classes that a linear model can separate."""
     true_weights = np.random.default_rng(_PATTERN_SEED).standard_normal((features, 10))
     inputs = random.standard_normal((rows, features)).astype(np.float32)
     return torch.from_numpy(inputs), torch.from_numpy((inputs @ true_weights).argmax(1))
@@ -109,8 +110,10 @@ class Transformer(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.words = nn.Embedding(4096, 192)
-        layer = nn.TransformerEncoderLayer(192, 4, 512, dropout=0.0, batch_first=True, norm_first=True)
-        self.layers = nn.TransformerEncoder(layer, 2, enable_nested_tensor=False)
+        layer = nn.TransformerEncoderLayer(
+            192, nhead=4, dim_feedforward=512, dropout=0.0, batch_first=True, norm_first=True
+        )
+        self.layers = nn.TransformerEncoder(layer, num_layers=2, enable_nested_tensor=False)
         self.head = nn.Linear(192, 4)
 
     def forward(self, words: Tensor) -> Tensor:

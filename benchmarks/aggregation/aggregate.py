@@ -101,7 +101,7 @@ def check(entrants: list[Contender], task: Task) -> Iterator[str]:
             if reference is None:
                 reference = values
             difference = float(np.max(np.abs(values - reference)))
-            if not difference <= TOLERANCE:
+            if not difference <= TOLERANCE:  # also true for NaN
                 raise RuntimeError(f"{contender.label}: {difference} from ours, expected at most {TOLERANCE}")
             yield f"{contender.label}: at most {difference:.1e} from ours"
 
@@ -116,7 +116,7 @@ def measure(entrants: list[Contender], task: Task, runs: int) -> list[dict[str, 
     rows: list[dict[str, Any]] = []
     for contender, samples in by_contender.items():
         medians = {figure: median(sample[figure] for sample in samples) for figure in samples[0]}
-        fedbucket_figures = rows[0] if rows else medians
+        fedbucket_figures = rows[0] if rows else medians  # the first contender is fedbucket
         row = {
             "name": contender.name,
             "threads": contender.threads,

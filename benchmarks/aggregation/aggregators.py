@@ -80,6 +80,7 @@ def fedbucket(task: Task) -> Prepared:
                 rule = trimmed_mean_of(files, byzantine)
             case _:
                 # Computing the norms is not timed: in production, they are known from validating each update.
+                # √parameters is an upper bound, because no weight differs from the global one by more than 1.
                 norms = [float(task.parameters) ** 0.5] * clients
                 selected = select_nearest(model, files, norms, byzantine, clients - byzantine, task.threads)
                 rule = mean_of([(files[index], 1) for index in selected])
@@ -149,11 +150,11 @@ def main() -> None:
     task = Task(options.clients, options.parameters, options.tensors, options.rule, options.threads)
     aggregate, decode = AGGREGATORS[options.name](task)
     with PeakMemory() as peak:
-        wall = time.perf_counter()
-        cpu = time.process_time()
+        wall_start = time.perf_counter()
+        cpu_start = time.process_time()
         output = aggregate()
-        wall = time.perf_counter() - wall
-        cpu = time.process_time() - cpu
+        wall = time.perf_counter() - wall_start
+        cpu = time.process_time() - cpu_start
     if options.result is not None:
         np.save(options.result, decode(output))
     json.dump({"seconds": wall, "cpu_seconds": cpu, "peak_mib": peak.mib}, sys.stdout)

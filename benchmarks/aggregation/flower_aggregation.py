@@ -55,6 +55,7 @@ def flower_arrayrecords(task: Task) -> Prepared:
         record = ArrayRecord({name: Array(array) for name, array in arrays.items()})
         return encode_responses(RecordDict({"arrays": record, "metrics": MetricRecord({weight_key: count})}))
 
+    # Only the mean is weighted by examples. The robust rules give every client the weight 1.
     received = [encode_update(arrays, count if task.rule == "mean" else 1) for arrays, count in task.received]
     clients = task.clients
     byzantine = task.byzantine

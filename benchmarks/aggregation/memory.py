@@ -110,20 +110,23 @@ def peak_mib() -> float:
 
 
 def computed_mib(strategy: str, clients: int, workers: int) -> float:
-    """Return the memory that docs/specification/architecture.md predicts for float32 stripes, without the imports."""
-    stripe_mib = 8 * STRIPE_ELEMENTS / MIB
-    gathered_mib = 4 * MAX_GATHERED_VALUES / MIB
+    """Return the memory that aggregating float32 updates should need, without the imports.
+
+    The comments give the formulas of docs/specification/architecture.md, in MiB, for W workers and n clients.
+    """
+    stripe_mib = 8 * STRIPE_ELEMENTS / MIB  # float64 accumulators
+    gathered_mib = 4 * MAX_GATHERED_VALUES / MIB  # float32 values from all updates
     per_update = MAX_GATHERED_VALUES / clients / MIB  # elements of each update that are gathered, in units of 2²⁰
     mean_mib = workers * (2.5 * stripe_mib + 1)
     match strategy:
-        case "fedavg":
+        case "fedavg":  # 11 W
             return mean_mib
-        case "fedadam":
+        case "fedadam":  # 28 W + 1; an optimizer's stripes are half as long
             return workers * 14 * stripe_mib / 2 + 1
-        case "multi-krum":
+        case "multi-krum":  # (23 + 24/n) W
             # The threads keep the memory from selecting the updates while the mean is computed, so both add up.
             return workers * (gathered_mib + _ROUNDED_MIB + 12 * per_update) + mean_mib
-        case _:
+        case _:  # the median and the trimmed mean: (10 + 40/n) W
             return workers * (gathered_mib + 20 * per_update + 2)
 
 

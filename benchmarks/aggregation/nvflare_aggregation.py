@@ -58,14 +58,14 @@ def nvflare_in_time(task: Task, downloads: bool) -> Prepared:
             return encode_payloads(from_shareable(model).data)
         return [bytes(fobs.dumps(model))]
 
-    def values(out: list[bytes]) -> Vector:
+    def decode_model(payloads: list[bytes]) -> Vector:
         if downloads:
-            arrays = decode_payloads(out)
+            arrays = decode_payloads(payloads)
         else:
-            arrays = from_shareable(fobs.loads(out[0])).data
+            arrays = from_shareable(fobs.loads(payloads[0])).data
         return np.concatenate(list(arrays.values()))
 
-    return aggregate, values
+    return aggregate, decode_model
 
 
 def encode_payloads(arrays: dict[str, Vector]) -> list[bytes]:

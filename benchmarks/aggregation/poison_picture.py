@@ -23,13 +23,13 @@ def draw(measurements: dict[str, Any]) -> str:
     conditions = measurements["conditions"]
     rows = measurements["rows"]
     accuracy_without_attack = {row["strategy"]: row["mean"] for row in rows if row["lie"] == "nobody lies"}
+    fedavg_without_attack = accuracy_without_attack["mean"]  # here, "mean" is the name of a strategy
     parts = [text(_TITLE, class_="title", x=28, y=40), *_subtitle(conditions)]
     for number, attack in enumerate(dict.fromkeys(row["lie"] for row in rows)):
         left = _LEFT + (number % 2) * WIDTH / 2
         top = _TOP + (number // 2) * _PANEL_HEIGHT
-        parts += _panel(
-            left, top, attack, [row for row in rows if row["lie"] == attack], accuracy_without_attack["mean"]
-        )
+        attack_rows = [row for row in rows if row["lie"] == attack]
+        parts += _panel(left, top, attack, attack_rows, fedavg_without_attack)
     parts += _notes(conditions)
     return picture(_TITLE, _description(conditions, rows), _HEIGHT, parts)
 

@@ -41,7 +41,7 @@ def delaying_proxy(variables: Mapping[str, str], delay: float, requests: list[Re
     """
     (emulator,) = _ADDRESS.findall(" ".join(variables.values()))
     with LoopbackServer(0, partial(_Forwarder, emulator, delay, requests)) as server:
-        Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+        Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02}, daemon=True).start()
         proxy = f"127.0.0.1:{server.server_port}"
         try:
             yield {name: value.replace(emulator, proxy) for name, value in variables.items()}

@@ -110,7 +110,7 @@ def readers(address: str) -> dict[str, Read]:
         )
 
     def make_store_reader(store: Store) -> Read:
-        return lambda offset, buffer: store.read_into("object", offset, buffer, "1")
+        return lambda offset, buffer: store.read_into("object", offset, buffer, version="1")
 
     sdks = {"google-cloud-storage": google_sdk, "azure-storage-blob": azure_sdk, "boto3": amazon_sdk}
     return {
@@ -165,7 +165,7 @@ def fold_rows(members: int, workers: int, repeats: int) -> list[dict[str, object
         weighted_files = [(file, weight) for weight in range(1, members + 1)]
         write_data(file, mean_of(weighted_files), discard, workers)
 
-    mean()
+    mean()  # record the reads, which `fetch` then repeats
     reads = list(store.reads)
     longest_read = max(length for _, _, length, _ in reads)
     buffers = [memoryview(bytearray(longest_read)) for _ in range(workers)]
@@ -208,7 +208,7 @@ def main(megabytes: int, members: int, repeats: int, out: Path | None) -> None:
         with serving(file) as address:
             rows = {
                 "downloads": download_rows(address, file.stat().st_size, repeats),
-                "mean": fold_rows(members, 1, repeats) + fold_rows(members, 2, repeats),
+                "mean": fold_rows(members, workers=1, repeats=repeats) + fold_rows(members, workers=2, repeats=repeats),
             }
     conditions = {
         "bytes": megabytes * 1_000_000,

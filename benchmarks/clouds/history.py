@@ -40,7 +40,7 @@ def record_round(state: Store, entries: Entries, number: int) -> None:
     """Check the ledger and record a charge, a release and a cohort, for the client's `number`-th round overall."""
     study, round_ = divmod(number, _ROUNDS_PER_STUDY)
     name = f"valley.study-{study}"
-    digest = sha256(name.encode())
+    digest = sha256(name.encode())  # stands in for the digests of the settings, the model and the cohort
     ledger = Ledger(state, "data", entries, snapshot_checked_ledgers(state, entries))
     charge = ledger.charge(_BUDGET, Spending(name, digest, round_, "ornstein-uhlenbeck", (_EVENT,), digest))
     release = layout.dump({"sum": np.zeros(1)}, {ENTRY: charge})
@@ -54,7 +54,7 @@ def measure_run(rounds: int) -> dict[str, float]:
     """Return the CPU time of a simulated run, including its child processes."""
     with TemporaryDirectory() as scratch:
         folder = Path(scratch, "study")
-        new_federation(folder, None, 4.0)
+        new_federation(folder, epsilon=4.0)
         started = cpu_seconds()
         run_federation(
             folder / "federation.toml", folder / "run", baselines=False, simulate=True, changes={"rounds": rounds}
@@ -64,7 +64,10 @@ def measure_run(rounds: int) -> dict[str, float]:
 
 
 def measure_ledger(size: int) -> dict[str, float]:
-    """Return the CPU time of a round's bookkeeping on a ledger of about `size` entries, warm and cold."""
+    """Return the CPU time of a round's bookkeeping on a ledger of about `size` entries.
+
+    A warm process has the earlier entries in its cache. A cold process must read and verify them all.
+    """
     state = MemoryStore(time.time)
     Ledger(state, "data").open(_BUDGET.unit, _BUDGET.adjacency, bytes(32))
     entries = Entries(state)

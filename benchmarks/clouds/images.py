@@ -85,9 +85,12 @@ def answer_round(state: Store, time_limit: float, scratch: Path) -> None:
     client = read_client(Path("skin/clients/pilot.toml")).model_copy(update={"data": "gs://photos/skin/"})
     kind = kind_of(settings)
     pace = pace_of_function(time.monotonic, time_limit)
-    checkpoints = Checkpoints(state, settings.name, 0, dict, pace, time.monotonic(), lambda: True)
+    checkpoints = Checkpoints(
+        state, settings.name, round_=0, training=dict, pace=pace, begun=time.monotonic(), is_open=lambda: True
+    )
     site = kind.open_site(SiteAccess(client, Path(), scratch, is_deployed=True, state=state))
-    site.update(Assignment(client.agreement[0], settings, 0, kind.initial_model(), None, checkpoints))
+    model = kind.initial_model()
+    site.update(Assignment(client.agreement[0], settings, round=0, model=model, mechanism=None, saves=checkpoints))
 
 
 def measure(name: str, work: Callable[[Path], object]) -> None:

@@ -62,18 +62,21 @@ class _ProxiedPlacement(Placement):
 def measure(case: Case, scratch: Path) -> dict[str, Any]:
     """Run the study's first rounds, and return the mean time and requests per round, without the warm-up rounds."""
     folder = read_folder(_create_study(case, scratch))
-    placement = _ProxiedPlacement(folder, case.cloud, {}, clouds=(case.cloud,), has_own_hardware=False)
+    placement = _ProxiedPlacement(folder, case.cloud, client_variables={}, clouds=(case.cloud,), has_own_hardware=False)
     settings = placement.settings()
     rounds = range(_WARM_UP_ROUNDS, min(_WARM_UP_ROUNDS + case.rounds, settings.total_rounds))
     last_model = str(keys.Model(settings.name, rounds.stop))
-    recorder = BucketRecorder(placement.parent_bucket.partition("://")[2], Progress(None, 0), lambda _: settings.roster)
+    _, _, bucket_name = placement.parent_bucket.partition("://")
+    no_progress = Progress(None, rounds=0)
+    recorder = BucketRecorder(bucket_name, no_progress, lambda _: settings.roster)
     run = EmulatedRun(scratch / "run")
     parent_requests: list[Request] = []
     client_requests: list[Request] = []
     with claim_folder(run, keep_earlier=False), ExitStack() as stack:
         _, model = prepare_run(placement, run, None, print)
         router = stack.enter_context(Router())
-        emulator_variables = list_variables(stack.enter_context(running_storage(placement, run, router, recorder.saw)))
+        emulators = stack.enter_context(running_storage(placement, run, router, recorder.saw))
+        emulator_variables = list_variables(emulators)
         parent_variables = stack.enter_context(delaying_proxy(emulator_variables, case.delay, parent_requests))
         placement.client_variables.update(
             stack.enter_context(delaying_proxy(emulator_variables, case.delay, client_requests))

@@ -63,6 +63,7 @@ class _Consortium:
 
     @property
     def proposal(self) -> str:
+        """The command that proposes the study."""
         return f"start {self.root}/parent/study/federation.toml --purpose Benchmark --yes {self.parent}"
 
     @property
@@ -73,7 +74,12 @@ class _Consortium:
 
 
 class _Machines:
-    """Runs one thread at a time: the one whose simulated clock is earliest. A thread yields when it sleeps."""
+    """Runs one thread at a time: the one whose simulated clock is earliest. A thread yields when it sleeps.
+
+    Attributes:
+        ended: the simulated time at which the last program ended.
+        statuses: the exit status of each program that has ended without an exception.
+    """
 
     def __init__(self) -> None:
         self._clocks: dict[Thread, float] = {}
@@ -153,7 +159,7 @@ def time_study(root: Path, options: str, idle: float, seed: int) -> float:
     with (
         _sleeping_with(machines.sleep),
         patch.object(FileStore, "writer", write_in_turn),
-        patch("signal.signal"),
+        patch("signal.signal"),  # only the main thread may install signal handlers
         redirect_stdout(StringIO()),
     ):
         machines.run([*loops, (idle, propose_and_approve)])
@@ -171,6 +177,7 @@ def compare_polling(root: Path, idle: float, repeats: int) -> dict[str, float]:
 
 @contextmanager
 def _sleeping_with(sleep: Callable[[float], None]) -> Iterator[None]:
+    """Replace `time.sleep`, also where `run_parent` has already bound it as a default argument."""
     with patch("time.sleep", sleep), patch.dict(run_parent.__kwdefaults__ or {}, sleep=sleep):
         yield
 
@@ -185,7 +192,7 @@ def count_idle_days(root: Path) -> dict[str, dict[str, int]]:
             with _simulated_day() as requests, suppress(_DayIsOver):
                 consortium.run(party, consortium.loops[party])
             counts[case][role] = len(requests)
-        consortium.run("parent", consortium.proposal)
+        consortium.run("parent", consortium.proposal)  # the waiting study of the second case
     return counts
 
 
@@ -241,8 +248,8 @@ def main(only: str | None, repeats: int, out: Path | None) -> None:
         root = Path(folder)
         if only != "idle":
             result["study_seconds"] = {
-                "parties just started": compare_polling(root, 5, repeats),
-                "parties idle for 10 min": compare_polling(root, 600, repeats),
+                "parties just started": compare_polling(root, idle=5, repeats=repeats),
+                "parties idle for 10 min": compare_polling(root, idle=600, repeats=repeats),
             }
         if only != "study":
             result["idle_day_requests"] = count_idle_days(root / "idle")

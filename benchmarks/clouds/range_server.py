@@ -31,7 +31,8 @@ class _Connection(socketserver.StreamRequestHandler):
 
     def _answer(self, line: list[str], headers: dict[str, str], file: BinaryIO, size: int) -> None:
         method, target = line[:2]
-        if target.startswith("/storage/v1/") and "alt=media" not in target:
+        is_gcs_metadata_request = target.startswith("/storage/v1/") and "alt=media" not in target
+        if is_gcs_metadata_request:
             fields = {"name": "object", "bucket": "bucket", "generation": "1", "size": str(size), "timeCreated": _TIME}
             body = json.dumps(fields).encode()
             self._send(200, "application/json", len(body))

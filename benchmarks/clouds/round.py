@@ -134,7 +134,7 @@ def client_id(number: int) -> str:
 
 def unpacked(folder: Path) -> Path:
     """Return a folder with the parent's package for Google Cloud, unpacked below `folder`."""
-    (zip_,) = package("gcp", folder, [])
+    (zip_,) = package("gcp", folder, tasks=[])
     with ZipFile(zip_) as content:
         content.extractall(folder / "parent")
     return folder / "parent"

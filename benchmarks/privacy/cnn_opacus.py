@@ -147,7 +147,8 @@ def worker(seeds: int) -> None:
         final_accuracies = ", ".join(f"{way} {curve[-1]:.3f}" for way, curve in runs[-1].items())
         print(f"{time.perf_counter() - start:5.0f} s  seed {seed}: {final_accuracies}", flush=True)
     rows = table(runs)
-    difference = round(rows[0]["mean"] - rows[1]["mean"], 4)
+    fedbucket_row, opacus_row, _ = rows
+    difference = round(fedbucket_row["mean"] - opacus_row["mean"], 4)
     verdict = {"difference": difference, "within": WITHIN, "kept": abs(difference) <= WITHIN}
     print(json.dumps({"conditions": conditions(seeds), "rows": rows, "fedbucket_and_opacus": verdict}))
 
@@ -171,6 +172,7 @@ def main(seeds: int, out: Path, cache: Path, redraw: bool, is_worker: bool) -> N
         for line in run_worker(opacus_python(cache), "--seeds", str(seeds)):
             if not line.startswith("{"):
                 click.echo(line, nl=False, err=True)
+        # The worker's last line holds the results.
         json_file.write_text(json.dumps(json.loads(line), indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
     measurements = json.loads(json_file.read_text(encoding="utf-8"))
     out.with_suffix(".svg").write_text(draw(measurements), encoding="utf-8")

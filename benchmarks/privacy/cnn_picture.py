@@ -45,7 +45,7 @@ def _subtitle(conditions: dict[str, Any]) -> list[Markup]:
 def _labels(plot: Plot, rows: list[dict[str, Any]]) -> list[Markup]:
     x = plot.left + plot.width + 14
     parts = []
-    label_ys = spread_labels([plot.y(row["mean"]) for row in rows], 38)
+    label_ys = spread_labels([plot.y(row["mean"]) for row in rows], gap=38)
     for row, y, class_, meaning in zip(rows, label_ys, _CSS_CLASSES, _CURVE_NOTES, strict=True):
         parts.append(
             text(f"{format_share(row['mean'], 3)} {row['name']}", class_=f"strong {class_}", x=x, y=round(y, 1))

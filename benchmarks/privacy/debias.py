@@ -2,8 +2,9 @@
 
     python -m benchmarks.debias --seeds 5
 
-The digits example is trained with FedAvg under each value of `privacy.debias`, without secure aggregation, which allows
-only "exact". Everything else is the same. A seed fixes the split and the initial weights, and the noise is always new.
+The digits example is trained with FedAvg under each value of `privacy.debias`, and all other settings are the same.
+Secure aggregation is off, because it allows only "exact". A seed fixes the split and the initial weights, and the noise
+is always new.
 """
 
 import statistics

@@ -1,4 +1,4 @@
-"""The accuracy that privacy costs a deep model trained from scratch, and an adapter. Writes OUT.json and OUT.svg.
+"""Accuracy lost to privacy, for a deep model trained from scratch and for an adapter. Writes OUT.json and OUT.svg.
 
     python -m benchmarks.deep_price --seeds 3 --out docs/images/deep-price
 

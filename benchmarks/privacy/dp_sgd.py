@@ -143,7 +143,8 @@ def work(system: str, network: str, seconds: float) -> dict[str, float]:
     start = time.process_time()
     run_steps(1)
     seconds_per_step = time.process_time() - start
-    steps = max(2, min(EXAMPLES // BATCH, round(seconds / seconds_per_step)))
+    steps_per_epoch = EXAMPLES // BATCH  # Opacus's loader ends after one epoch
+    steps = max(2, min(steps_per_epoch, round(seconds / seconds_per_step)))
     start = time.process_time()
     examples = run_steps(steps)
     elapsed = time.process_time() - start

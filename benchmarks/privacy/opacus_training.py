@@ -73,7 +73,7 @@ def _step(
     assert sample.any(), "Opacus takes no step without examples"
     optimizer.zero_grad()
     cross_entropy(private_module(inputs[sample]), targets[sample]).backward()  # type: ignore[no-untyped-call]
-    optimizer.pre_step()
+    optimizer.pre_step()  # clips the gradients and adds noise, but does not yet change the weights
     if global_weights is not None:
         for parameter, anchor in zip(private_module.parameters(), global_weights, strict=True):
             parameter.grad += mechanism.settings.train.proximal_mu * (parameter.detach() - anchor)

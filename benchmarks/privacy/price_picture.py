@@ -81,7 +81,7 @@ def _panel(
 
 
 def _baselines(plot: Plot, rows: list[_Row]) -> list[Markup]:
-    label_positions = spread_labels([plot.y(row["mean"]) for row in rows], 17)
+    label_positions = spread_labels([plot.y(row["mean"]) for row in rows], gap=17)
     parts = [plot.level(row["mean"], "third") for row in rows]
     for row, y in zip(rows, label_positions, strict=True):
         label = f"{format_share(row['mean'])} {_BASELINE_LABELS[row['curve']]}"

@@ -61,7 +61,7 @@ def settings_of(dealt: Dealt, unit: str, epsilon: float) -> FederationSettings:
         return dealt.settings(epsilon)
     privacy = {"mechanism": "ornstein-uhlenbeck", "unit": "client", "epsilon": epsilon, "delta": DELTA}
     privacy["clip_norm"] = CLIP_NORM
-    return FederationSettings.model_validate(dealt.settings(None).model_dump() | {"privacy": privacy})
+    return FederationSettings.model_validate(dealt.settings(epsilon=None).model_dump() | {"privacy": privacy})
 
 
 def measure(
@@ -80,7 +80,7 @@ def measure(
                 yield Point(name, "pooled", None, seed, dealt.baseline(clients))
                 local_only = statistics.mean(dealt.baseline([client]) for client in clients)
                 yield Point(name, "alone", None, seed, local_only)
-                noiseless = dealt.federated(_with_rounds(dealt.settings(None), rounds))
+                noiseless = dealt.federated(_with_rounds(dealt.settings(epsilon=None), rounds))
                 yield Point(name, "no noise", None, seed, noiseless)
                 for unit, budgets in epsilons.items():
                     for epsilon in budgets:
@@ -125,7 +125,7 @@ def conditions(examples: Mapping[str, Example], seeds: range) -> dict[str, Any]:
     for name, example in examples.items():
         with tempfile.TemporaryDirectory() as folder:
             dealt = deal(example, seeds[0], Path(folder))
-            settings = dealt.settings(1.0)
+            settings = dealt.settings(epsilon=1.0)  # the sizes are the same for any ε
             sizes[name] = {
                 "clients": len(settings.client),
                 "training_examples": sum(entry.examples for entry in settings.client),

@@ -23,7 +23,7 @@ from benchmarks.printing import publish
 from benchmarks.real_tasks import TRAININGS
 from benchmarks.training.real_models import write_federation
 
-MODELS = {"650 weights": "clients-1000", "74 thousand weights": "table-74k"}
+MODELS = {"650 weights": "clients-1000", "74 thousand weights": "table-74k"}  # each model's key in TRAININGS
 STEPS = (4, 10)  # steps per round
 _GUARANTEE = 'unit = "example"\nadjacency = "add-or-remove"\nepsilon = 4.0\ndelta = 1e-5\n'
 

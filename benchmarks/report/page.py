@@ -78,7 +78,7 @@ def _line(settings: FederationSettings, round_: int) -> dict[str, Any]:
     )
     accuracy = 0.9 - 0.5 / (round_ + 1)
     traffic = count_transferred_bytes(_MODEL_BYTES, [_MODEL_BYTES] * len(present))
-    return round_line(summary, _scores(accuracy).metrics, traffic, spans, None)
+    return round_line(summary, _scores(accuracy).metrics, traffic, spans, unmasking=None)
 
 
 def _scores(accuracy: float) -> Scores:
@@ -88,6 +88,7 @@ def _scores(accuracy: float) -> Scores:
 
 def _summary(settings: FederationSettings) -> dict[str, Any]:
     constant = ConstantScores(**_scores(0.1).model_dump(), answer="majority class")
+    # Scores are keyed by the set of rows. The name of the common test set is "".
     alone = {client: {"": _scores(0.4 + number / 1000)} for number, client in enumerate(settings.roster)}
     comparison = Comparison(
         constant={"": constant}, federated={"": _scores(0.9)}, pooled={"": _scores(0.95)}, alone=alone

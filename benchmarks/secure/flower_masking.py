@@ -80,6 +80,7 @@ class Clients:
 
     @contextmanager
     def _masks(self, computes_masks: bool) -> Iterator[None]:
+        """Within the context, replace Flower's mask generator by one fixed mask, unless `computes_masks` is true."""
         original = mod.pseudo_rand_gen
         if not computes_masks:
             mod.pseudo_rand_gen = lambda *_: self._mask
@@ -103,8 +104,9 @@ class Strategy:
         return [(proxy, FitIns(parameters, {})) for proxy in self._proxies]
 
     def aggregate_fit(self, _: int, results: Any, __: Any) -> tuple[None, dict[str, float]]:
-        """Keep the mean, which the workflow has made."""
-        (self.mean,) = parameters_to_ndarrays(results[0][1].parameters)
+        """Store the mean, which the workflow has already computed and put into the results."""
+        _, first_result = results[0]
+        (self.mean,) = parameters_to_ndarrays(first_result.parameters)
         return None, {}
 
 

@@ -73,9 +73,9 @@ def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, abs
     header = layout.encode_header(shapes, {BODY: _BODY_DIGEST})
     for client in settings.roster[absent:]:
         party = parties[client]
-        pairs = [0 if other == client else party.pair_secret(other) for other in settings.roster]
-        self_secret = int.from_bytes(system_bytes(31))
-        rows, commitments = deal_shares(party, [self_secret, *pairs], system_bytes)
+        pair_secrets = [0 if other == client else party.pair_secret(other) for other in settings.roster]
+        self_secret = int.from_bytes(system_bytes(31))  # 31 bytes are always below Shamir's prime, 2²⁵⁵ − 19
+        rows, commitments = deal_shares(party, [self_secret, *pair_secrets], system_bytes)
         sealed = [party.seal(other, row, _BODY_DIGEST) for other, row in zip(settings.roster, rows, strict=True)]
         update = str(keys.Answer(_NAME, client, 0))
         _write_sparse(bucket, update, header, {"commit": commitments.tobytes(), "sealed": b"".join(sealed)})

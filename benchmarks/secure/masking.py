@@ -103,10 +103,10 @@ def ours(task: Task) -> dict[str, float]:
     """Return the CPU times of a round with fedbucket, and check its model against the unmasked updates."""
     round_ = _Round(task)
     masking_seconds = [round_.upload(client) for client in round_.present]
-    round_.time += round_.settings.round.deadline
-    server_seconds = _seconds(round_.aggregate)
+    round_.time += round_.settings.round.deadline  # the parent waits for the dropped clients until the deadline
+    server_seconds = _seconds(round_.aggregate)  # freezes the cohort and requests the shares
     answer_seconds = [round_.answer(client) for client in round_.present]
-    server_seconds += _seconds(round_.aggregate)
+    server_seconds += _seconds(round_.aggregate)  # removes the masks and writes the model
     round_.check()
     return {
         "client_s": float(np.mean(masking_seconds[:_TIMED_CLIENTS]) + np.mean(answer_seconds[:_TIMED_CLIENTS])),
@@ -176,6 +176,7 @@ class _Round:
     def check(self) -> None:
         """Raise AssertionError unless the next model is the mean of the noisy updates."""
         model = layout.load(self.store.read(str(keys.Model(NAME, 1))))["weights"]
+        # `release_share` has multiplied each update by its client's number of examples.
         np.testing.assert_allclose(model, self._sum / (EXAMPLES * len(self.present)), rtol=0, atol=1e-3)
 
     def _party(self, client: str) -> Party:

@@ -96,7 +96,7 @@ def accuracy_rows(epsilons: tuple[float, ...], seeds: int) -> list[dict[str, Any
 
 def _measure(data: str, dealt: Dealt, epsilons: tuple[float, ...], accuracies: Accuracies) -> None:
     """Append the results of one seed to `accuracies`."""
-    noiseless = dealt.federated(dealt.settings(None))
+    noiseless = dealt.federated(dealt.settings(epsilon=None))
     for epsilon in epsilons:
         local = dealt.federated(dealt.settings(epsilon))
         masked = _measure_masked_accuracy(dealt, epsilon)

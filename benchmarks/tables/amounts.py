@@ -47,10 +47,10 @@ class Measured(NamedTuple):
 def measure_run(settings: FederationSettings, sites: dict[str, Columns], tests: list[Columns], seed: int) -> Measured:
     """Run one study with simulated noise."""
     table = learner_of(settings).study.table
-    generator = np.random.default_rng([seed, 1])
+    generator = np.random.default_rng([seed, 1])  # independent of the noise, which `run_rounds` draws from `seed`
     splits = {}
     for site, rows in sites.items():
-        is_held_out = generator.integers(HELD_OUT, size=len(rows)) == 0
+        is_held_out = generator.integers(HELD_OUT, size=len(rows)) == 0  # one row in HELD_OUT
         splits[site] = Split(rows.take(~is_held_out), rows.take(is_held_out))
     state = run_rounds(settings, splits, seed)
     model = AdditiveModel.from_state(table, state)
@@ -62,9 +62,8 @@ def measure_run(settings: FederationSettings, sites: dict[str, Columns], tests: 
     ]
     released = read_evaluation(table, state).metrics.get(RATIO)
     is_warned = any(notice.code in ("clipped-values", "excess-noise") for notice in list_notices(table, state))
-    return Measured(
-        float(predicted / observed), float(np.mean(deviances)), released.ends if released else None, is_warned
-    )
+    interval = released.ends if released else None
+    return Measured(float(predicted / observed), float(np.mean(deviances)), interval, is_warned)
 
 
 def measure_table(folder: Path, epsilon: float, repeats: int) -> dict[str, Any]:
@@ -80,7 +79,7 @@ def measure_table(folder: Path, epsilon: float, repeats: int) -> dict[str, Any]:
         "range": [round(min(ratios), 2), round(max(ratios), 2)],
         "explained_deviance": round(float(np.mean([run.deviance for run in runs])), 3),
         "released": len(released),
-        "upper_bounds": sum(low == 0 for _, low, _ in released),
+        "upper_bounds": sum(low == 0 for _, low, _ in released),  # intervals that only bound the ratio from above
         "covered": sum(low <= ratio <= high for ratio, low, high in released),
         "warned": sum(run.is_warned for run in runs),
         "far_off": len(far_off),

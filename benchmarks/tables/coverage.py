@@ -62,7 +62,7 @@ def judge(kind: str, estimate: Estimate | None, exact: float, unit: float = 1.0)
     if estimate is None:
         return Trial(kind)
     low, high = estimate.ends
-    slack = 1e-9 * abs(exact) + 1e-12
+    slack = 1e-9 * abs(exact) + 1e-12  # for rounding errors
     covers = bool(low - slack <= exact <= high + slack)
     return Trial(kind, covers, error=abs(estimate.value - exact) / unit)
 
@@ -87,7 +87,7 @@ def judge_evaluation(evaluation: Evaluation, outputs: Floats, targets: Floats) -
     for group in evaluation.calibration:
         low = group.predicted_from or 0.0
         high = group.predicted_below or 1.0
-        in_group = (risks >= low) & ((risks < high) | (high == 1))
+        in_group = (risks >= low) & ((risks < high) | (high == 1))  # the last group includes a risk of exactly 1
         observed_share = happened[in_group].mean() if in_group.any() else np.nan
         yield judge("calibration", group.observed_share, observed_share)
 
@@ -114,8 +114,8 @@ def _judge_cell(line: dict[str, Any], cell: dict[str, Any], table: Table, rows: 
             return Estimate(value=cell[name], error=cell[f"{prefix}noise"], **ends)
         return None
 
-    if not line["column"]:
-        yield judge("count", read(), len(rows), len(rows))
+    if not line["column"]:  # the line with the number of rows
+        yield judge("count", read(), len(rows), unit=len(rows))
         return
     column = table.columns[line["column"]]
     statistic = line["statistic"]
@@ -126,7 +126,7 @@ def _judge_cell(line: dict[str, Any], cell: dict[str, Any], table: Table, rows: 
             is_counted = np.isnan(values)
         else:
             is_counted = np.equal(values, levels.index(line["level"]))
-        yield judge("count", read(), is_counted.sum(), len(rows))
+        yield judge("count", read(), is_counted.sum(), unit=len(rows))
         yield judge("share", read("share"), is_counted.mean())
     elif isinstance(column, Numeric) and not np.isnan(values).all():
         values = values[~np.isnan(values)]
@@ -255,6 +255,7 @@ def main(folders: tuple[Path, ...], epsilons: tuple[float, ...], runs: int, meth
     trials_by_setting: dict[str, list[Trial]] = defaultdict(list)
     for folder in folders:
         for case, settings, split in list_studies(folder, epsilons, method):
+            # From method 2 on, a baseline table also counts the held-out rows.
             baseline_rows = join_columns(list(split)) if method > 1 else split.training
             trials = list(evaluate_repeatedly(settings, split, runs, seed=len(cases)))
             trials += tabulate_repeatedly(settings, baseline_rows, runs, seed=len(cases))

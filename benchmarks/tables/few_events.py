@@ -69,7 +69,8 @@ def judge_sites(
         for site in sites:
             yield from ((name, _contains(findings[site].figures[name], value)) for name, value in truth.items())
         if events:  # a ratio of 0 has no logarithm
-            results = ValidationResults(findings["all"], {site: findings[site] for site in sites}, {}, "rows", ())
+            by_site = {site: findings[site] for site in sites}
+            results = ValidationResults(findings["all"], by_site, groups={}, unit="rows", notes=())
             pooled = results.summarise("observed_over_expected")
             yield "summary", _contains(pooled.mean if pooled else None, truth["observed_over_expected"])
 

@@ -1,7 +1,7 @@
 """From four table files to a federated model with privacy: `python -m benchmarks.first_hour --json OUT`.
 
-Runs the three commands of the README in an empty folder, and reports their time and
-the result. `--csv DIR` takes other tables, each with a column `target`.
+Runs `fedbucket new`, `run` and `predict` in an empty folder, and reports their time and the result. `--csv DIR` takes
+other tables, each with a column `target`.
 """
 
 import json

@@ -58,11 +58,8 @@ def run_rounds(settings: FederationSettings, splits: dict[str, Split], seed: int
 
 def explain_deviance(outputs: Floats, amounts: Floats) -> float:
     """Return the share of Tweedie's deviance that the predictions explain."""
-    return float(
-        d2_tweedie_score(
-            amounts, np.maximum(outputs[:, 0], _SMALLEST_PREDICTION * amounts.mean()), power=_TWEEDIE_POWER
-        )
-    )
+    predictions = np.maximum(outputs[:, 0], _SMALLEST_PREDICTION * amounts.mean())
+    return float(d2_tweedie_score(amounts, predictions, power=_TWEEDIE_POWER))
 
 
 def read_sites(folder: Path, epsilon: float) -> tuple[FederationSettings, dict[str, Split], list[Columns]]:
@@ -125,10 +122,11 @@ def _summarize(table: Table, runs: list[list[Floats]], tests: list[Columns]) -> 
         metrics = measure(outputs, targets)
         observed = targets
         if table.classes:
-            observed = targets == len(table.classes) - 1
+            observed = targets == len(table.classes) - 1  # the ratio refers to the last class
         if table.has_log_link:
             metrics[quality] = explain_deviance(outputs, targets)
-        figures[run, site] = metrics[quality], metrics[loss], outputs[:, -1].mean() / observed.mean()
+        ratio = outputs[:, -1].mean() / observed.mean()
+        figures[run, site] = metrics[quality], metrics[loss], ratio
     qualities, losses, ratios = figures.mean(axis=0).T
     return {
         quality: round(float(qualities.mean()), 4),

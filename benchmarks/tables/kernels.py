@@ -45,6 +45,7 @@ def time_sums(federation: Path, table: str) -> float:
 
 
 def _run_python(source: Path, folder: Path, *arguments: str) -> str:
+    """Run Python in `folder` with the fedbucket package in `source`, and return its output."""
     environment = os.environ | {"PYTHONPATH": str(source), "OMP_NUM_THREADS": "1"}
     command = [sys.executable, "-P", *arguments]
     process = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)

@@ -134,7 +134,8 @@ def interval(gain: float, deviation: float, splits: int) -> dict[str, float]:
     Bengio (2003) therefore multiply the variance by 1 / splits + test rows / training rows, instead of 1 / splits.
     """
     error = deviation * sqrt(1 / splits + TEST_SHARE / (1 - TEST_SHARE))
-    half_width = float(stdtrit(splits - 1, 0.975)) * error
+    t_quantile = float(stdtrit(splits - 1, 0.975))
+    half_width = t_quantile * error
     return {"gain": round(gain, 4), "low": round(gain - half_width, 4), "high": round(gain + half_width, 4)}
 
 

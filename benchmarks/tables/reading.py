@@ -51,6 +51,7 @@ def prepare_step(step: str, rows: int) -> Callable[[], object]:
         return lambda: pd.read_csv("site.csv")
     if step == "scikit-learn":
         return _prepare_pipeline()
+    # Import the reader now, so that its import is not timed.
     import fedbucket.tables.formats.arrow  # noqa: F401
     from fedbucket.protocol.settings import read_federation
     from fedbucket.tables.rows.columns import read_split

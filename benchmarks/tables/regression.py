@@ -43,7 +43,13 @@ _OUTCOMES: Mapping[str, dict[str, Any]] = {
 
 
 def simulated_table(kind: str, public_scales: bool = True, **more: Any) -> Table:
-    """Return the schema of `simulate_rows` for a family, or for "survival"; `more` goes into the model's section."""
+    """Return the schema of `simulate_rows`.
+
+    Args:
+        kind: "survival", or the family of a GLM.
+        public_scales: whether the schema states each numeric input's centre and scale.
+        more: further settings of the model's section.
+    """
     columns: dict[str, Any] = {}
     for name, levels in CATEGORIES.items():
         columns[name] = {"kind": "category", "levels": list(levels)}
@@ -114,7 +120,7 @@ def fit_sites(
     Args:
         noise_sd: the standard deviation that a sum's noise would have if that one sum spent the whole privacy budget.
     """
-    units = round(sum(rows.weights.sum() for rows in sites))
+    units = round(sum(rows.weights.sum() for rows in sites))  # the number of rows, or of persons if those are protected
     learner = learner_for(StudyParameters(table, rounds, units, noise_sd))
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
@@ -144,7 +150,7 @@ def measure_concordance(folder: Path, runs: int) -> dict[str, float]:
 
     def propose(ridge: float) -> Table:
         request = RegressionRequest(time="time", event="event", ridge=ridge)
-        table = propose_regression(Sites(files), None, None, request).table
+        table = propose_regression(Sites(files), target=None, person=None, request=request).table
         return table.model_copy(update={"method": NEWEST_METHOD})
 
     def score(table: Table, noise_sd: float) -> float:

@@ -111,6 +111,7 @@ def measure_coverage(table: Table, sites: list[Columns], noise_sd: float, studie
 
 
 def _exact_medians(table: Table, sites: list[Columns]) -> dict[str, float]:
+    """Return each group's Kaplan-Meier median survival time, which is infinite if its curve stays above one half."""
     if table.survival is None:
         return {}
     rows = _join(sites)
@@ -136,10 +137,12 @@ def fit_pooled(table: Table, sites: list[Columns]) -> Estimates:
     elif table.survival:
         sites = [_join(sites)]
     reference_table = table.model_copy(update={table.model: section.model_copy(update=changes)})
-    return estimate(fit_sites(reference_table, sites, 0.0, np.random.default_rng(0), rounds=12))
+    model = fit_sites(reference_table, sites, noise_sd=0.0, random=np.random.default_rng(0), rounds=12)
+    return estimate(model)
 
 
 def _exact_curves(table: Table, sites: list[Columns]) -> dict[tuple[str, float], float]:
+    """Return the survival probabilities of the life table without noise, by (group, time)."""
     if table.survival is None:
         return {}
     life_table = LifeTable(table)
@@ -173,6 +176,7 @@ def _resample(sites: list[Columns], random: np.random.Generator) -> Columns:
         rows_by_person = np.split(np.argsort(rows.persons, kind="stable"), np.cumsum(sizes)[:-1])
         persons = random.integers(len(sizes), size=len(sizes))
         sample = rows.take(np.concatenate([rows_by_person[person] for person in persons]))
+        # Each draw counts as a new person, even if the same person was drawn before.
         samples.append(replace(sample, persons=np.repeat(np.arange(len(sizes)), sizes[persons])))
     return _join(samples)
 
@@ -226,7 +230,7 @@ def main(names: tuple[str, ...], studies: int, epsilon: float, masked: bool, out
     for name in model_names:
         with tempfile.TemporaryDirectory() as folder:
             table, sites = load_model(models[name], Path(folder))
-        noise_sd = total_noise(epsilon, masked and len(sites) > 2, len(sites))
+        noise_sd = total_noise(epsilon, masked=masked and len(sites) > 2, clients=len(sites))
         measured[name] = measure_coverage(table, sites, noise_sd, studies)
     slopes = {name: coverage.select(intercepts=False) for name, coverage in measured.items()}
     by_model = {name: {"rows": coverage.rows} | summarise([coverage]) for name, coverage in slopes.items()}

@@ -107,7 +107,9 @@ HELD_OUT = {
     "mgus": _survival("survival::mgus2", 2, "futime death ~ age sex hgb creat mspike", group="sex"),
     "vocabulary, interaction": vary(_GSS, interactions=["educ:gender", "age:educ"]),
     "nafld, exposure": glm("survival::nafld1", 5, "status ~ age male", exposure="futime", **counts(1)),
-    "pupils, persons": glm("mlmRev::egsingle", 3, "math ~ year female black lowinc", "childid", **numbers(-6, 6)),
+    "pupils, persons": glm(
+        "mlmRev::egsingle", 3, "math ~ year female black lowinc", person="childid", **numbers(-6, 6)
+    ),
     "vaccines, persons": glm("mlmRev::guImmun", 2, "immun ~ kid2p rural pcInd81", person="mom"),
     "berkeley, site effects": glm("datasets::UCBAdmissions", "Dept", "Admit ~ Gender", site_effects=True),
     "nwtco, site effects": _survival("survival::nwtco", "study", "edrel rel ~ histol age", site_effects=True),
@@ -161,7 +163,7 @@ def load_model(model: RealModel, folder: Path) -> tuple[Table, list[Columns]]:
 
     table = propose_regression(Sites(list(files.values())), model.target, model.person, request).table
     table = table.model_copy(update={"method": NEWEST_METHOD})
-    sites = {name: read_split(file, table, bool(model.person)).training for name, file in files.items()}
+    sites = {name: read_split(file, table, per_person=bool(model.person)).training for name, file in files.items()}
     if request.site_effects:
         table = with_site_effects(table, {name: len(rows) for name, rows in sites.items()})
     return table, [Design(table).at_site(rows, name) for name, rows in sites.items()]

@@ -100,4 +100,5 @@ def _measure_loss(table: Table, outputs: Floats, targets: Any) -> float:
     if table.classes:
         likelihoods = outputs[np.arange(len(targets)), targets]
         return float(-np.log(np.maximum(likelihoods, 1e-6)).mean())
-    return float(mean_tweedie_deviance(targets, outputs[:, 0], power=_TWEEDIE_POWER if table.has_log_link else 0))
+    power = _TWEEDIE_POWER if table.has_log_link else 0  # the power 0 gives the mean squared error
+    return float(mean_tweedie_deviance(targets, outputs[:, 0], power=power))

@@ -103,7 +103,7 @@ def time_client(folder: Path, settings: FederationSettings, workers: int) -> tup
         The seconds to start the workers, to build the blocks, and to compute all sums; and the digest of the sums.
     """
     client = validate(ClientSettings, {"id": "large", "data": "large.csv", "dask": {"workers": workers}}, "client.toml")
-    learn = TableSums(client, folder, None)
+    learn = TableSums(client, folder, cache=None)
     learner = learner_of(settings)
     digest = sha256()
     agreement = Agreement(federation=settings.name, task="table")
@@ -120,7 +120,8 @@ def time_client(folder: Path, settings: FederationSettings, workers: int) -> tup
 
     sum_seconds = 0.0
     for round_, planned in enumerate(learner.plan):
-        assignment = Assignment(agreement, settings, round_, model_file(settings, state, {}), None, NO_CHECKPOINTS)
+        model = model_file(settings, state, {})
+        assignment = Assignment(agreement, settings, round_, model, mechanism=None, saves=NO_CHECKPOINTS)
         start = time.perf_counter()
         total = learn(assignment).difference[SUM]
         sum_seconds += time.perf_counter() - start

@@ -23,7 +23,7 @@ SKEWED_DEVELOPMENT = {
         "AER::Medicaid1986", 2, "visits ~ gender married program health1", exposure="exposure", **counts(50)
     ),
     "murders, exposure": glm(
-        "wooldridge::countymurders", 4, "murders ~ percblack percmale", "", "", exposure="popul", **counts(2000)
+        "wooldridge::countymurders", 4, "murders ~ percblack percmale", exposure="popul", **counts(2000)
     ),
     "prison rules, exposure": glm(
         "wooldridge::recid", 3, "rules ~ black alcohol married age", exposure="tserved", **counts(30)

@@ -43,20 +43,20 @@ def write_sites(folder: Path, rows: int) -> list[Path]:
 
 def measure(files: list[Path]) -> tuple[float, float, float]:
     """Return the CPU seconds of all clients' sums, of reading their files in every round, and of scikit-learn."""
-    table = propose(files, "target", "trees", "").table
+    table = propose(files, target="target", model="trees", person="").table
     start = time.process_time()
     splits = [read_split(file, table) for file in files]
     read_seconds = time.process_time() - start
 
     rows = join_columns([split.training for split in splits])
-    learner = TreesKind.make_learner(StudyParameters(table, TreesKind.default_rounds, len(rows), 0.0))
+    learner = TreesKind.make_learner(StudyParameters(table, TreesKind.default_rounds, len(rows), noise_sd=0.0))
     state = learner.initial_state()
     sum_seconds = 0.0
     for round_, planned in enumerate(learner.plan):
         start = time.process_time()
         total = sum((learner.row_sum(round_, state, split) for split in splits), np.zeros(planned.size))
         sum_seconds += time.process_time() - start
-        state = learner.advance(round_, state, Total(total, 0.0))
+        state = learner.advance(round_, state, Total(total, noise_sd=0.0))
 
     inputs = np.column_stack([rows.values[name] for name in table.features])
     are_categories = [column.kind == "category" for column in table.features.values()]

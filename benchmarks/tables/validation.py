@@ -65,7 +65,9 @@ def run_study(
 ) -> dict[str, Findings]:
     """Return the findings of all rows, of each site and of each group, from a study in memory."""
     site_sd = 1 / gaussian_mu(epsilon, 1e-5) if epsilon else 0.0
-    study = StudyParameters(table, 1, sum(map(len, sites.values())), site_sd * math.sqrt(len(sites)), tuple(sites))
+    total_sd = site_sd * math.sqrt(len(sites))
+    row_count = sum(map(len, sites.values()))
+    study = StudyParameters(table, rounds=1, rows=row_count, noise_sd=total_sd, sites=tuple(sites))
     learner = ValidationKind.build_learner(study)
     reader = ValidationLearner(study)
     state = learner.initial_state()
@@ -106,7 +108,10 @@ def judge_calibration(table: Table, findings: Findings, rows: Columns) -> Iterat
     for group in findings.calibration:
         is_below = (predictions < group.predicted_below) | (group.predicted_below == 1)
         group_rows = rows.take((predictions >= group.predicted_from) & is_below)
-        yield bool(len(group_rows)) and _contains(group.observed, compute_risk(table, group_rows))
+        if len(group_rows) == 0:
+            yield False  # a released bin without rows counts as a miss
+        else:
+            yield _contains(group.observed, compute_risk(table, group_rows))
 
 
 def compute_exact(table: Table, rows: Columns) -> dict[str, float]:
@@ -170,7 +175,8 @@ def judge_sampling(table: Table, rows: Columns, size: int, runs: int) -> Iterato
         exact["concordance"] = concordance(rows.values["p"], rows.values["t"], rows.values["y"])
     for _ in range(runs):
         sample = rows.take(generator.integers(len(rows), size=size))
-        findings = run_study(table.model_copy(update={"per_site": False}), {"a": sample}, None, generator)[ALL]
+        without_sites = table.model_copy(update={"per_site": False})
+        findings = run_study(without_sites, {"a": sample}, epsilon=None, generator=generator)[ALL]
         yield from (("calibration", covers) for covers in judge_calibration(table, findings, rows))
         for figure, value in exact.items():
             yield _without_threshold(figure), _judge(findings.figures[figure], value)
@@ -282,7 +288,7 @@ def main(folders: tuple[str, ...], runs: int, out: Path | None) -> None:
             for kind, covers in judge_study(table, sites, epsilon, runs):
                 trials[epsilon, kind][Path(folder).name].append(covers)
         for kind, covers in judge_sampling(table, join_columns(list(sites.values())), _SAMPLE_ROWS, runs):
-            trials[math.inf, kind][Path(folder).name].append(covers)
+            trials[math.inf, kind][Path(folder).name].append(covers)  # ε = ∞ stands for no noise
     lines = []
     for (epsilon, kind), by_table in sorted(trials.items()):
         lines.append({"ε": f"{epsilon:g}", "figure": kind, **_summarize(by_table)})

@@ -45,7 +45,7 @@ from fedbucket.learners.neural.task import Task, load_task
 _TASKS = Path(__file__).resolve().parent / "architectures"
 _ROWS = 64
 _REPEATS = 3
-_TOLERANCE = 1e-3
+_TOLERANCE = 1e-3  # the limit on a sum's relative error
 
 
 def sum_plainly(task: Task, model: nn.Module, examples: Any) -> Tensor:
@@ -64,7 +64,7 @@ def sum_plainly(task: Task, model: nn.Module, examples: Any) -> Tensor:
 
 def sum_privately(sums: RowSums) -> Tensor:
     """Return fedbucket's clipped sum over all rows, as a vector."""
-    total = sums(None, np.arange(_ROWS), NO_CHECKPOINTS)
+    total = sums(sample=None, slots=np.arange(_ROWS), saves=NO_CHECKPOINTS)
     return torch.cat([tensor.reshape(-1) for tensor in total.tensors.values()])
 
 
@@ -100,7 +100,8 @@ def compare(name: str) -> dict[str, Any]:
     convert_batch_norms(model, "auto")
 
     def bind() -> RowSums:
-        return bind_rows(model, task.loss, 1.0, None, *private_rows(task, examples, "cpu", None))
+        inputs, targets = private_rows(task, examples, "cpu", micro_batch=None)
+        return bind_rows(model, task.loss, clip_norm=1.0, micro_batch=None, inputs=inputs, targets=targets)
 
     sum_privately(bind())  # a warm-up, which loads torch's kernels
     default = bind()
@@ -112,8 +113,16 @@ def compare(name: str) -> dict[str, Any]:
     with without_draws(model):
         expected = sum_plainly(task, model, examples)
         error = max((way(bind()) - expected).norm() / expected.norm() for way in (sum_privately, sum_generally))
+
+    rows_on_general_path = default.lazy.singles
+    if rows_on_general_path == 0:
+        path = "vectorised"
+    elif rows_on_general_path == _ROWS:
+        path = "general"
+    else:
+        path = "both"
     return {
-        "path": {0: "vectorised", _ROWS: "general"}.get(default.lazy.singles, "both"),
+        "path": path,
         "default": round(default_seconds / loop_seconds, 2),
         "default, with trials": round(first_default_seconds / loop_seconds, 2),
         "general": round(general_seconds / loop_seconds, 2),
@@ -166,9 +175,8 @@ def main(names: tuple[str, ...], runs: bool, out: Path | None) -> None:
         if runs:
             models[name]["trains"] = trains(name, is_private=True) and trains(name, is_private=False)
         click.echo(f"{name}: {models[name]}", err=True)
-    publish(
-        {"models": models, "median, general": statistics.median(figures["general"] for figures in models.values())}, out
-    )
+    median_general = statistics.median(figures["general"] for figures in models.values())
+    publish({"models": models, "median, general": median_general}, out)
     if not all(figures["error"] < _TOLERANCE and figures.get("trains", True) for figures in models.values()):
         sys.exit("a sum differs from the plain loop's, or a run failed")
 

@@ -31,22 +31,27 @@ def model() -> nn.Module:
 
 
 def collate(texts: list[Tensor]) -> tuple[dict[str, Tensor], Tensor]:
-    return {"input_ids": pad_sequence(texts, batch_first=True)}, torch.stack([text[0] % 2 for text in texts])
+    labels = torch.stack([text[0] % 2 for text in texts])  # the parity of each text's first token
+    return {"input_ids": pad_sequence(texts, batch_first=True)}, labels
 
 
 def measure(lengths: tuple[int, int], micro_batch: int | None) -> float:
     """Return the CPU seconds of a clipped sum. The second of two sums is timed, as the first inspects the model."""
     random = np.random.default_rng(0)
     texts: Any = [torch.from_numpy(random.integers(1, 999, size)) for size in random.integers(*lengths, _TEXTS)]
-    task = task_of({"model": model, "data": lambda *_: texts, "collate": collate}, "")
-    sum_rows = bind_rows(model(), task.loss, 1.0, micro_batch, *private_rows(task, texts, "cpu", micro_batch))
+    task = task_of({"model": model, "data": lambda *_: texts, "collate": collate}, version="")
+    module = model()
+    inputs, targets = private_rows(task, texts, "cpu", micro_batch)
+    sum_rows = bind_rows(module, task.loss, clip_norm=1.0, micro_batch=micro_batch, inputs=inputs, targets=targets)
     for _ in range(2):
         start = time.process_time()
-        sum_rows(None, random_slots(_TEXTS, _TEXTS, random.random), NO_CHECKPOINTS)
+        sum_rows(sample=None, slots=random_slots(_TEXTS, _TEXTS, random.random), saves=NO_CHECKPOINTS)
     return time.process_time() - start
 
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
     for name, lengths in _LENGTHS.items():
-        print(f"{name}: {measure(lengths, None):.1f} s; one at a time: {measure(lengths, 1):.1f} s", flush=True)
+        default_seconds = measure(lengths, micro_batch=None)
+        single_seconds = measure(lengths, micro_batch=1)
+        print(f"{name}: {default_seconds:.1f} s; one at a time: {single_seconds:.1f} s", flush=True)

@@ -33,7 +33,8 @@ SITES = 5
 TESTED = 1000  # test rows
 RUNS = 5
 ROWS = 5000  # the number of images, and of texts, that `--embed` embeds
-SHARED_NOISE = math.sqrt(SITES / (SITES - 1))  # by default, the noise suffices without one colluding site's share
+# With secure aggregation, each site adds 1 / (SITES − 1) of the needed variance, so that one site may collude.
+SHARED_NOISE = math.sqrt(SITES / (SITES - 1))
 # The standard deviation of the noise in each setting. None stands for the pooled baseline.
 NOISES = {
     "ε = 4, secure aggregation": SHARED_NOISE / gaussian_mu(4, 1e-5),
@@ -79,11 +80,11 @@ def embed_data(folder: Path) -> list[Path]:
 
     folder.mkdir(parents=True, exist_ok=True)
     generator = np.random.default_rng(0)
-    kinds = opinions().values()
+    corpora = opinions().values()
     rated_texts = []
-    for kind in kinds:
-        indices = generator.permutation(len(kind))[: ROWS // len(kinds)]
-        rated_texts += [kind[index] for index in indices]
+    for corpus in corpora:
+        indices = generator.permutation(len(corpus))[: ROWS // len(corpora)]
+        rated_texts += [corpus[index] for index in indices]
     images, labels = read_fashion("train", ROWS)
     with TemporaryDirectory() as scratch:
         paths = [str(path) for path in write_images(Path(scratch), images, labels)]
@@ -95,7 +96,7 @@ def embed_data(folder: Path) -> list[Path]:
 
 def _embed(reads: Literal["image", "text"], cells: list[str], side: int | None = None) -> NDArray[np.float32]:
     encoder = pin_encoder(DEFAULT_ENCODERS[reads], reads, "x", side)
-    return Embedder(encoder, None, EmbeddingCache(), "benchmark").embed(cells, Path())
+    return Embedder(encoder, folder=None, cache=EmbeddingCache(), label="benchmark").embed(cells, Path())
 
 
 @click.command()

@@ -33,13 +33,14 @@ class Trainer(NumPyClient):  # type: ignore[misc]
 
     def fit(self, parameters: Arrays, config: dict[str, Any]) -> tuple[Arrays, int, dict[str, Any]]:
         """Train for one epoch."""
-        names = begin(self._name)  # also limits torch to one thread
-        weights = trained(self._name, self._client, _name_arrays(names, parameters))
+        initial_weights = begin(self._name)  # also limits torch to one thread
+        weights = trained(self._name, self._client, _name_arrays(initial_weights, parameters))
         return [tensor.numpy() for tensor in weights.values()], TRAININGS[self._name].rows, {}
 
 
-def _name_arrays(names: Weights, arrays: Arrays) -> Weights:
-    return {name: torch.from_numpy(np.array(array)) for name, array in zip(names, arrays, strict=True)}
+def _name_arrays(like: Weights, arrays: Arrays) -> Weights:
+    """Return the arrays as tensors, under the names that `like` has."""
+    return {name: torch.from_numpy(np.array(array)) for name, array in zip(like, arrays, strict=True)}
 
 
 def main() -> None:
@@ -72,6 +73,7 @@ def main() -> None:
 
     resources = {"client_resources": {"num_cpus": 1, "num_gpus": 0.0}}
     run_simulation(ServerApp(server_fn=server), ClientApp(client_fn=client), training.clients, backend_config=resources)
+    # Flower also evaluates the initial model. Skipping that entry leaves out the first round, as for the other systems.
     print(json.dumps({"round_s": statistics.median(np.diff(round_ends[1:])), "accuracy": accuracies[-1]}))
 
 

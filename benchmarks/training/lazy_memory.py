@@ -42,9 +42,16 @@ def train_and_evaluate(system: str, rows: int) -> None:
     model = nn.Conv2d(3, 4, 1)
     images = Images(rows)
     if system == "fedbucket":
-        task = task_of({"model": lambda: model, "data": lambda *_: images}, "")
-        steps = DpSgd(1.0, 1.0, sampling_probability=0.25, steps=4, learning_rate=0.1, declared_examples=rows)
-        inputs, targets = private_rows(task, images, "cpu", None)
+        task = task_of({"model": lambda: model, "data": lambda *_: images}, version="")
+        steps = DpSgd(
+            clip_norm=1.0,
+            noise_multiplier=1.0,
+            sampling_probability=0.25,
+            steps=4,
+            learning_rate=0.1,
+            declared_examples=rows,
+        )
+        inputs, targets = private_rows(task, images, "cpu", micro_batch=None)
         dp_sgd(model, task.loss, inputs, targets, steps, normals=system_normals, uniforms=system_uniforms)
         score(task, model, images)
         return

@@ -56,13 +56,17 @@ def main() -> None:
     users = FederatedDataset(
         lambda client: PyTorchTensorDataset(rows[client]), get_user_sampler("minimize_reuse", range(len(rows)))
     )
-    model = PyTorchModel(module, torch.optim.SGD, torch.optim.SGD(module.parameters(), 1.0))
+    server_optimizer = torch.optim.SGD(module.parameters(), lr=1.0)  # applies the mean update unchanged, as in FedAvg
+    model = PyTorchModel(module, torch.optim.SGD, server_optimizer)
     evaluator = Evaluator(name, module)
+    evaluation_interval = training.rounds
+    validation_clients = 0
+    local_epochs = 1
     FederatedAveraging().run(
-        NNAlgorithmParams(training.rounds, training.rounds, training.clients, 0),
+        NNAlgorithmParams(training.rounds, evaluation_interval, training.clients, validation_clients),
         SimulatedBackend(users, None),
         model,
-        NNTrainHyperParams(training.batch or training.rows, 1, training.learning_rate),
+        NNTrainHyperParams(training.batch or training.rows, local_epochs, training.learning_rate),
         callbacks=[evaluator],
         send_metrics_to_platform=False,
     )

@@ -77,6 +77,7 @@ def time_job(folder: Path, client: str, ranks: int) -> tuple[float, float]:
         "FEDBUCKET_CLIENT": client,
         "FEDBUCKET_POLL_SECONDS": "600",
         "OMP_NUM_THREADS": "1",
+        # With the file rendezvous below, this keeps torchrun from listening on all interfaces.
         "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",
     }
     command = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={ranks}", "--local-addr=127.0.0.1"]

@@ -91,7 +91,7 @@ def write_federation(name: str, training: Training, folder: Path) -> None:
     batch = f"batch_size = {training.batch}\n" if training.batch else ""
     settings = f'name = "{name}"\nrounds = {training.rounds}\n[round]\nquorum = {training.clients}\ndeadline = "1h"\n'
     settings += f'[train]\nlearning_rate = {training.learning_rate}\n{batch}[privacy]\nmechanism = "none"\n'
-    for client in range(training.clients + 1):
+    for client in range(training.clients + 1):  # the extra file is the test set
         torch.save(training.data(client), folder / f"{client}.pt")
     for client in range(training.clients):
         settings += f'[[client]]\nid = "client-{client}"\nexamples = {training.rows}\n'
@@ -109,7 +109,7 @@ def plain(name: str, processes: int) -> dict[str, Any]:
     weights = begin(name)
     round_ends = [time.perf_counter()]
     accuracy = 0.0
-    with ProcessPoolExecutor(processes, get_context("spawn"), torch.set_num_threads, (1,)) as pool:
+    with ProcessPoolExecutor(processes, get_context("spawn"), initializer=torch.set_num_threads, initargs=(1,)) as pool:
         map_clients = pool.map if processes > 1 else map
         for _ in range(training.rounds):
             train_client = partial(trained, name, weights=weights)
@@ -245,7 +245,7 @@ def _compare_systems(name: str, systems: list[str], repeats: int, cache_folder: 
     for system in systems:
         if system == "limit":
             workers += ["1", "2"]  # the plain loop in one process and in two
-        elif name != "lora" or system not in _PEERS:
+        elif name != "lora" or system not in _PEERS:  # the peers do not run the task "lora"
             workers.append(system)
     runs: dict[str, list[dict[str, Any]]] = {worker: [] for worker in workers}
     for _ in range(repeats):

@@ -68,9 +68,9 @@ def data(source: str, split: str) -> TensorDataset | None:
 
 def train_locally(number: int) -> float:
     """Return the test accuracy of one site's own model, without privacy and with ordinary batch normalisation."""
-    task = task_of({"model": model, "data": data}, "")
+    task = task_of({"model": model, "data": data}, version="")
     module = task.model(0)
-    fit(task, module, load_site(number), _LOCAL, 0, _LOCAL_EPOCHS, "cpu")
+    fit(task, module, load_site(number), _LOCAL, seed=0, epochs=_LOCAL_EPOCHS, device="cpu")
     return evaluate(task, module, load_site(_TEST_SET), "cpu")["accuracy"]
 
 

@@ -57,7 +57,7 @@ def measure(folder: Path, sites: dict[str, Rows], test: Rows, share: float, seed
     model = fashion_task.model()
     counts = {site: len(labels) for site, (_, labels) in sites.items()}
     file = fedbucket.new_from_model(folder / "study", model, counts, sampling_probability=share)
-    parent = parent_rounds.Parent(open_store((folder / "bucket").as_uri()), open_store, 0)
+    parent = parent_rounds.Parent(open_store((folder / "bucket").as_uri()), open_store, time_limit=0)
     connections = start_study(file, parent.store.url)
     seconds = 0.0
     while not (folder / "bucket/study/public/finished.json").exists():
