@@ -24,6 +24,7 @@ from fedbucket.tables.blocks.scratch import Lease, explaining_disk_errors, scrat
 from fedbucket.tables.blocks.spill import ScratchTable
 from fedbucket.tables.detect.detection import Detection
 from fedbucket.tables.formats.arrow import ArrowColumn, ArrowText
+from fedbucket.tables.formats.limits import MAX_CELL
 from fedbucket.tables.formats.normalising import level_key, match_name, tidy_text
 from fedbucket.tables.formats.raw import Indices, RawColumn
 from fedbucket.tables.formats.sources import Source, detect_kind, list_shards, read_names, read_raw
@@ -264,8 +265,14 @@ def _join_cells(parts: Sequence[RawColumn]) -> Any:
     texts: list[str] = []
     for part in parts:
         distinct, indices = part.distinct()
-        texts += [distinct[index] for index in indices.tolist()]
-    if not (parts[0].is_category or parts[0].level_order):
+        # `distinct` normalises typed numbers, but it also empties long texts, which an encoder needs.
+        for index, written in zip(indices.tolist(), part.texts(), strict=True):
+            texts.append(written if len(written) > MAX_CELL else distinct[index])
+    # A numeric column can have labels too, for a few codes such as 999 = "unknown".
+    labels = set(parts[0].level_order)
+    has_unlabelled_values = bool(set(texts) - labels - {""})
+    is_fully_labelled = bool(labels) and not has_unlabelled_values
+    if not (parts[0].is_category or is_fully_labelled):
         return pa.array(texts, pa.string())
     levels = list(dict.fromkeys([*parts[0].level_order, *sorted(set(texts))]))
     index_by_level = {level: index for index, level in enumerate(levels)}

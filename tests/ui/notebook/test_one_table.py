@@ -5,6 +5,7 @@ from pathlib import Path
 import dp_accounting
 import numpy as np
 import pandas as pd
+import pyreadstat
 import pytest
 
 import fedbucket
@@ -95,3 +96,16 @@ def test_generated_site_ids_avoid_other_sites_names(frame):
 def test_site_codes_that_are_equal_as_numbers_are_not_merged(frame):
     frame.assign(hospital=["1.1", "1.2", "1.10"] * 300).to_csv("all.csv", index=False)
     assert "same number" in " ".join(run("new", "s", "--from", "all.csv", "--site-column", "hospital").output.split())
+
+
+def test_long_texts_survive_the_split(frame):
+    frame["note"] = "word " * 250 + "end"
+    new(frame, "--site-column", "hospital", "--target", "died")
+    assert set(pd.concat(read_sites().values()).note) == set(frame.note)
+
+
+def test_a_number_with_a_labelled_code_stays_a_number(frame):
+    frame["age"] = 20.0 + np.arange(len(frame)) % 25
+    pyreadstat.write_sav(frame, "all.sav", variable_value_labels={"age": {999: "unknown"}})
+    assert run("new", "s", "--from", "all.sav", "--site-column", "hospital", "--target", "died").exit_code == 0
+    assert read_federation(Path("s/federation.toml")).table.columns["age"].kind == "numeric"
