@@ -303,7 +303,7 @@ def read_numbers(detection: Detection, name: str) -> Counter[float]:
     """Return the numbers that a column's survey holds, without declared missing-value codes."""
     mark = thousands_mark(detection.declared, name, detection.survey.separator)
     declared = detection.declared.column(name)
-    codes = {parse_number(code, "") for code in (*detection.declared.missing, *declared.missing)}
+    codes = {parse_number(code, mark) for code in (*detection.declared.missing, *declared.missing)}
     numbers: Counter[float] = Counter()
     for text, rows in detection.survey.present(name).items():
         value = parse_number(text, mark)

@@ -28,6 +28,7 @@ _GROUPED = re.compile(
     r"(?:(?!(?P=mark))[.,](?P<fraction>\d*))?"
 )
 _AMBIGUOUS = re.compile(r"[1-9]\d{0,2}(?P<mark>[.,])\d{3}")  # 1,234 or 1.234
+_RAISED_OR_LOWERED_DIGIT = re.compile("[⁰¹²³⁴-⁹₀-₉]")
 
 _ISO = re.compile(r"(?P<year>\d{4})(?P<mark>[-/.]?)(?P<month>\d\d)(?P=mark)(?P<day>\d\d)(?:$|[ t])")
 # Captures the first part of a date, the punctuation after it, and the other two parts. A part may be a month's name.
@@ -163,6 +164,8 @@ def decimal_evidence(cell: str) -> str:
 
 def _split_number(cell: str) -> tuple[str, str, str]:
     """Return the sign, the digits with their marks, and the exponent. The digits are empty if it is not a number."""
+    if _RAISED_OR_LOWERED_DIGIT.search(cell):  # folding would turn 10⁵, or 10 with footnote 5, into 105
+        return "", "", ""
     text = fold_text(cell).removeprefix("'")
     if text.startswith('="') and text.endswith('"'):  # how exports keep Excel from converting a value
         text = text[2:-1]
@@ -229,9 +232,11 @@ def _arrange_date(parts: re.Match[str], form: str | None) -> date | None:
         order = "ymd"
     elif first in _MONTHS:
         order = "mdy"
+    elif second in _MONTHS and (declared != "ymd" or len(third) == 4):
+        order = "dmy"
     elif len(declared) == len("dmy"):
         order = declared
-    elif second in _MONTHS or is_dotted_with_year:
+    elif is_dotted_with_year:
         order = "dmy"
     else:
         return None

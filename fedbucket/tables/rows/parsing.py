@@ -129,14 +129,15 @@ def parse_raw(columns: Mapping[str, Numeric | Category | Date], raw: RawBlock, d
     for name, cells in raw.columns.items():
         column = columns.get(name)
         column_format = declared.column(name)
-        codes = {level_key(code) for code in (*declared.missing, *column_format.missing)}
+        written_codes = (*declared.missing, *column_format.missing)
+        codes = {level_key(code) for code in written_codes}
         if isinstance(column, Category):
             parsed[name] = _parse_levels(cells, column, column_format.levels or {}, codes)
         elif isinstance(column, Date):
             date_format = column_format.date_format or declared.date_format or column.format
             parsed[name] = _parse_dates(cells, date_format, codes)
         elif isinstance(column, Numeric):
-            numbers = _parse_numbers(cells, thousands_mark(declared, name, raw.separator), codes)
+            numbers = _parse_numbers(cells, thousands_mark(declared, name, raw.separator), written_codes)
             _convert_unit(numbers, column, column_format.factor, column_format.offset)
             parsed[name] = numbers
         else:
@@ -166,8 +167,13 @@ def parse_identifiers(raw: RawColumn, codes: Set[str] = frozenset()) -> ParsedCe
     return cells
 
 
-def _parse_numbers(raw: RawColumn, thousands: str, codes: set[str]) -> ParsedCells:
-    """Parse the plain numbers all at once, and the other texts one by one. `codes` are the missing-value codes."""
+def _parse_numbers(raw: RawColumn, thousands: str, written_codes: Sequence[str]) -> ParsedCells:
+    """Parse the plain numbers all at once, and the other texts one by one.
+
+    Args:
+        written_codes: the missing-value codes, which are spelled like the file's cells.
+    """
+    codes = {level_key(code) for code in written_codes}
     values, unparsed_rows = raw.plain_numbers(thousands)
     missing = np.isnan(values)
     if len(unparsed_rows):
@@ -182,7 +188,7 @@ def _parse_numbers(raw: RawColumn, thousands: str, codes: set[str]) -> ParsedCel
         ]
         missing[unparsed_rows] = np.array(is_absent)[indices]
     if codes:
-        missing |= np.isin(values, [parse_number(code, thousands="") for code in codes])
+        missing |= np.isin(values, [parse_number(code, thousands) for code in written_codes])
         values[missing] = np.nan
     return ParsedCells(raw, values, missing)
 

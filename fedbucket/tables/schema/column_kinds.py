@@ -82,7 +82,7 @@ def propose_target(file: Path, name: str, counts: ValueCounts, task: str | None 
     if len(common) < 2:
         raise RequestError(
             "target",
-            f"{file}: expected a target with two classes or more that {MIN_EVIDENCE} rows have, "
+            f"{file}: expected a target with two classes or more, of at least {MIN_EVIDENCE} rows each; "
             f"{name!r} has {len(common)}: name another",
         )
     return {"kind": "category", "levels": common}

@@ -13,7 +13,7 @@ import pytest
 from pyarrow import parquet
 
 from fedbucket.protocol.errors import TaskError
-from fedbucket.protocol.settings import FileFormat, Table, validate
+from fedbucket.protocol.settings import FileFormat, Numeric, Table, validate
 from fedbucket.tables.detect.detection import detect
 from fedbucket.tables.formats import delimited
 from fedbucket.tables.formats.arrow import ArrowText
@@ -289,3 +289,19 @@ def test_dates_are_read_without_guessing_the_order():
 def test_codes_keep_their_leading_zeros():
     level_keys = [level_key(text) for text in ("007", "1.0", "1,50", "100", " None ", "N/A")]
     assert level_keys == ["007", "1", "1.5", "100", "none", ""]
+
+
+def test_a_superscript_is_not_read_as_a_digit():
+    assert np.isnan([parse_number(text) for text in ("10⁵", ">10³", "12.5¹")]).all()
+
+
+@pytest.mark.parametrize("form", ["%m/%d/%Y", "%d/%m/%Y", "%Y/%m/%d"])
+def test_a_month_name_is_read_under_any_declared_format(form):
+    assert parse_day("05-Jan-2020", form) == date(2020, 1, 5).toordinal()
+
+
+@pytest.mark.parametrize(("decimal", "code", "number"), [(".", "9,999", "9.999"), (",", "9.999", "9,999")])
+def test_a_missing_code_is_spelled_like_the_cells(decimal, code, number):
+    block = RawBlock({"x": RawColumn([code, number])}, "\t")
+    parsed = parse_raw({"x": Numeric(kind="numeric")}, block, FileFormat(decimal=decimal, missing=(code,)))
+    np.testing.assert_array_equal(parsed["x"].values, [np.nan, 9.999])
