@@ -177,3 +177,8 @@ def test_interval_of_a_mean_matches_students_t(groups: int):
     ]
     expected = ttest_1samp(values, 0).confidence_interval(0.95)
     assert (gain.low, gain.high) == pytest.approx((expected.low, expected.high), abs=1e-4)
+
+
+@pytest.mark.parametrize("metric", ["negative_log_likelihood", "false_negative_rate", "FalsePositives"])
+def test_likelihood_losses_and_false_rates_are_errors(metric):
+    assert is_error(metric)

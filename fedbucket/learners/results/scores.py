@@ -86,8 +86,10 @@ class Gain(Document):
 def is_error(metric: str) -> bool:
     """Return whether lower is better, by a metric's name: "mae", "log_loss" or "MSELoss", but not "neg_log_loss"."""
     words = {word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", metric)}
+    if metric.lower().startswith("false"):  # as in "false_negative_rate", where "negative" is a class and not a sign
+        return True
     if words & {"neg", "negative"}:
-        return False
+        return bool(words & {"likelihood", "loglikelihood", "loglik"})
     return bool(words & _ERROR_METRIC_WORDS or _ERROR_METRIC_PATTERN.search(metric.lower()))
 
 
