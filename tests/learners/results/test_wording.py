@@ -216,7 +216,13 @@ def test_a_rare_flag_is_reported_per_whole_unit(rows):
     rows["age"] += 30 * rows.flag
     rows[:450].to_csv("a.csv", index=False)
     rows[450:].to_csv("b.csv", index=False)
-    result = fit("--model", "glm", "--target", "age", "--no-privacy", "--input", "flag", "--no-site-effects")
+    options = ("--model", "glm", "--target", "age", "--no-privacy", "--input", "flag", "--no-site-effects")
+    run("new", "study", *options, "--from", "a.csv", "b.csv")
+    file = Path("study/federation.toml")
+    numeric = 'flag = { kind = "numeric", centre = 0, scale = 1 }'
+    file.write_text(re.sub(r"(?m)^flag = .*", numeric, file.read_text()))
+    fedbucket.run("study", out="run", simulate=True, quiet=True)
+    result = read_recorded_run("run").result
     reference = smf.ols("age ~ flag", rows).fit()
     (row,) = result.exhibits[0].rows
     assert row.label == "flag, per unit"
