@@ -188,9 +188,9 @@ def _choose_classes(sites: Sites, target: str, counts: ValueCounts) -> list[str]
     are_usable = 2 <= len(levels) <= MAX_CLASSES and (covers_most_rows or has_few_classes)
     if not are_usable or are_measurements(counts.words):
         raise TaskError(
-            f"{sites.files[0]}: expected 2 to {MAX_CLASSES:,} classes in {target!r} that have {MIN_PERSONS} rows "
-            f"each and most rows together, got {len(levels)} among {len(counts.words):,} values. Images need a folder "
-            "per class, and a table needs a target with class names"
+            f"{sites.files[0]}: expected 2 to {MAX_CLASSES:,} classes in {target!r}, each with {MIN_PERSONS} rows "
+            f"or more, that cover most rows; got {len(levels)} among {len(counts.words):,} values. Images need a "
+            f"folder per class, and a table needs a target with class names"
         )
     return levels
 

@@ -9,7 +9,7 @@ from fedbucket.learners.results.rounding import format_spent
 from fedbucket.protocol.notices import Notice
 from fedbucket.wording import WITHOUT_NOISE, format_compact, join_first_few, series
 
-INCOMPLETE = "The summary lacks its ε, unit or δ, and none means anything without the others."
+INCOMPLETE = "The summary lacks its ε, unit or δ, so the privacy guarantee cannot be stated."
 # With a larger ε, one record can make a result over e¹⁰ ≈ 22,000 times as likely.
 WEAK_EPSILON = 10.0
 NO_COLLUSION = Notice(
@@ -105,8 +105,8 @@ def _list_notices(privacy: Mapping[str, Any], epsilon: float) -> tuple[Notice, .
         notices.append(
             Notice(
                 "unverified-device",
-                f"{join_first_few(sorted(devices))} computed on {kinds}, where it has not been shown that "
-                "one row leaves the rounding of others alone: the guarantee assumes that.",
+                f"{join_first_few(sorted(devices))} computed on {kinds}. The guarantee assumes that "
+                "one row cannot change the rounding of another row's result, which is not verified on that device.",
             )
         )
     return tuple(notices)

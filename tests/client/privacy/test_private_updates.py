@@ -371,7 +371,7 @@ def test_unverified_device_is_reported_everywhere(
     assert federation.receipt("alder", 0).outcome == "accepted"
     summary, rounds = read_bucket(federation.parent_bucket, "orchard")
     assert summary["privacy"]["unshown_devices"] == {"alder": "cuda"}
-    assert "alder computed on cuda, where it has not been shown" in " ".join(read_result(summary, rounds).warnings)
+    assert "alder computed on cuda. The guarantee assumes" in " ".join(read_result(summary, rounds).warnings)
 
 
 @pytest.mark.lengthy

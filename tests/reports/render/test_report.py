@@ -241,7 +241,7 @@ def test_page_lists_what_the_guarantee_does_not_cover() -> None:
 def test_a_budget_without_its_unit_or_delta_is_refused(missing: str) -> None:
     privacy = make_privacy(names(10)) | {missing: None, "by_client": {}}
     report = page_with_changes(private(), privacy=privacy)
-    assert "none means anything without the others" in report.text
+    assert "the privacy guarantee cannot be stated" in report.text
     assert not re.search(r"ε\W{0,3}\d", report.text)
 
 
