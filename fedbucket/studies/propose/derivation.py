@@ -99,11 +99,17 @@ def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettin
         return
     if after <= before or count_honest_clients(derived) <= count_honest_clients(earlier):
         return
-    yield (
+    explanation = (
         f"The noise is now shared by {count_honest_clients(derived)} sites instead of {count_honest_clients(earlier)}, "
-        f"so each adds less. The guarantee stays ε = {guarantee.epsilon:g} ({guarantee.in_words}) while secure "
-        f"aggregation holds; only the fallback is weaker. That is normal when a consortium grows."
+        "so each adds less."
     )
+    is_only_weakening = len(list_weakenings(earlier, derived)) == 1
+    if guarantee == earlier.guarantee and is_only_weakening:
+        explanation += (
+            f" The guarantee stays ε = {guarantee.epsilon:g} ({guarantee.in_words}) while secure aggregation holds; "
+            "only the fallback is weaker. That is normal when a consortium grows."
+        )
+    yield explanation
     if derived.samples_rounds:
         yield "To keep the earlier fallback, lower privacy.epsilon or raise privacy.sampling_probability with --set."
     else:

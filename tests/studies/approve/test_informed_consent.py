@@ -129,6 +129,9 @@ def test_grown_consortium_gets_a_remedy_for_its_fallback(parties):
     refusal = parties.parent("start --from readmission --name next", 1)
     assert "The guarantee stays ε = 4" in refusal
     assert "--without porto" in refusal
+    with_larger_epsilon = parties.parent("start --from readmission --name next --set privacy.epsilon=8", 1)
+    assert "instead of ε = 4" in with_larger_epsilon
+    assert "guarantee stays" not in with_larger_epsilon
     suggested_option = re.search(r"--set privacy.epsilon=[0-9.]*[0-9]", refusal)[0]
     parties.parent(f"start --from readmission --name next {suggested_option}")
     first = epsilon_if_masks_fail(read_settings(parties.store, "cardio.readmission"))
