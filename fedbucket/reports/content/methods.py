@@ -1,5 +1,6 @@
 """The sentences of the methods paragraph that all kinds of study share. They follow from the settings that ran."""
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -141,24 +142,25 @@ def describe_protocol(run: RunFacts, settings: FederationSettings | None, summar
 def _describe_missing_sites(run: RunFacts, summary: Mapping[str, Any]) -> Iterator[str]:
     """Yield sentences on the rounds that each site missed, from the summary's `row_flow` or else from the rounds."""
     flow = parse_run_summary(summary).row_flow or {}
+    verb = "missed"
     if flow.get("missing_sites") is not None:
         missed = {site: sum(rounds.values()) for site, rounds in flow["missing_sites"].items()}
         total = sum(flow["rounds"].values())
+        if run.stated_privacy.sample:
+            verb = "missed or was not sampled for"  # the stored counts include both
     elif run.rounds:
         completed = [round_ for round_ in run.rounds if not round_.void]
-        ever_missing: set[str] = set()
+        missed_rounds: Counter[str] = Counter()
         for round_ in completed:
-            ever_missing.update(round_.absent, round_.withdrawn, round_.rejected, round_.left_out)
-        missed = {}
-        for site in sorted(ever_missing):
-            missed[site] = sum(site not in round_.cohort for round_ in completed)
+            missed_rounds.update({*round_.absent, *round_.withdrawn, *round_.rejected, *round_.left_out})
+        missed = dict(sorted(missed_rounds.items()))
         total = len(completed)
     else:
         if run.hidden_rounds:
             yield "Whether a site was missing from a round is known only to the coordinator."
         return
     if missed:
-        absences = [f"{site} missed {rounds}" for site, rounds in missed.items()]
+        absences = [f"{site} {verb} {rounds}" for site, rounds in missed.items()]
         yield f"Of {count(total, 'completed round')}, {series(absences)}."
     if run.not_taking_part:
         yield f"Not every member took part ({'; '.join(run.not_taking_part)})."

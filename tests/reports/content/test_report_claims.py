@@ -100,3 +100,16 @@ def test_the_terminal_has_the_tables_of_the_page() -> None:
     assert any(line.startswith("accuracy") and line.endswith("+82.6 (79.6 to 85.6)") for line in lines)
     assert "client-10 449 10.0 % 92.7 % 92.6 % 94.0 % −0.1 (−3.1 to 2.9)" in lines
     assert any("(not significantly): client-10 (−0.1)" in line for line in lines)
+
+
+def test_a_site_misses_only_rounds_that_asked_it() -> None:
+    summary, rounds = plain()
+    rounds = [line | {"cohort": names(10)[1:4]} for line in rounds]
+    rounds[0] |= {"cohort": names(10)[1:3], "absent": ["client-01"]}
+    assert "client-01 missed 1." in page((summary, rounds)).text
+
+
+def test_stored_absences_of_a_sampled_study_include_unsampled_rounds() -> None:
+    row_flow = {"rounds": {"fitting": 40}, "missing_sites": {"client-01": {"fitting": 28}}}
+    text = page_with_changes(private(), privacy=make_privacy(names(10)) | {"sample": 3}, row_flow=row_flow).text
+    assert "client-01 missed or was not sampled for 28." in text
