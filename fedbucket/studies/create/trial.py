@@ -214,7 +214,7 @@ def _draft_federation(
     model = proposal.table.model
     if not scope.is_private:
         epsilon = None
-    elif not epsilon:
+    elif epsilon is None:
         epsilon = choose_epsilon(model)
     protects_persons = scope.is_private and bool(proposal.table.person)
     unit = choose_unit(protects_persons, model)
