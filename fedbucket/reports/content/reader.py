@@ -251,7 +251,7 @@ def _mark_small_counts(result: StudyResult) -> StudyResult:
     details = tuple(annotate(exhibit) for exhibit in result.details)
 
     notices = result.notices
-    was_annotated = exhibits != result.exhibits or flow != result.flow
+    was_annotated = exhibits != result.exhibits or details != result.details or flow != result.flow
     if was_annotated:
         warning = (
             f"Counts from 1 to {LARGEST_UNSAFE}, marked with {UNSAFE}, can identify someone and are unsafe to publish."

@@ -7,6 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from fedbucket.learners.results.exhibits import Row, Table
+from fedbucket.learners.results.study import StudyResult
+from fedbucket.reports.content.reader import _mark_small_counts
 from fedbucket.reports.runs.folder import RunFolder
 from fedbucket.ui.cli.output.results import results_in_words
 from tests.support.reports.report_runs import (
@@ -113,3 +116,9 @@ def test_stored_absences_of_a_sampled_study_include_unsampled_rounds() -> None:
     row_flow = {"rounds": {"fitting": 40}, "missing_sites": {"client-01": {"fitting": 28}}}
     text = page_with_changes(private(), privacy=make_privacy(names(10)) | {"sample": 3}, row_flow=row_flow).text
     assert "client-01 missed or was not sampled for 28." in text
+
+
+def test_small_count_in_the_details_gets_a_notice() -> None:
+    table = Table("at-risk", "At risk", ("Year", "Rows"), (Row("5", ("3†",)),))
+    result = _mark_small_counts(StudyResult("Survival", details=(table,)))
+    assert [notice.code for notice in result.notices] == ["small-counts"]
