@@ -57,7 +57,7 @@ def data(source: str, split: str) -> Dataset[tuple[Tensor, ...]] | None:
     """Return a split (train, validation or test) of `source`: a CSV with the columns text and label."""
     # For privacy, adding a text must not affect another one. So each line is parsed on its own, since an unclosed
     # quotation mark would otherwise swallow the next lines, and the split depends on a hash of each text.
-    header, *lines = Path(source).read_text(encoding="utf-8").split("\n")
+    header, *lines = Path(source).read_text(encoding="utf-8-sig").split("\n")
     rows: list[dict[str, str]] = []
     for line in lines:
         rows.extend(csv.DictReader([header, line], strict=True))
