@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from fedbucket.protocol.settings import Category, Date, FederationSettings, Numeric
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
 from fedbucket.protocol.visible import escape_invisible
+from fedbucket.wording import format_compact
 
 
 def list_public_facts(settings: FederationSettings) -> list[str]:
@@ -20,6 +21,9 @@ def _describe_facts(settings: FederationSettings) -> Iterator[str]:
     for name, column in table.columns.items():
         role = "target" if name == table.target else "column"
         yield f"{role} {name!r}: {_describe_column(column)}{_quote_labels(column)}"
+    if table.survival is not None:
+        times = ", ".join(map(format_compact, table.survival.grid))
+        yield f"the time grid of {table.survival.time!r}: {times}"
     encoder = table.encoder
     if encoder is not None:
         unit = "pixels" if encoder.reads == "image" else "tokens"

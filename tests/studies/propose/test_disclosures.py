@@ -1,4 +1,4 @@
-"""Notices about the limits of secure aggregation."""
+"""What a proposal discloses, and notices about the limits of secure aggregation."""
 
 import pytest
 
@@ -6,6 +6,8 @@ from fedbucket.client.masking.private_key import new_key
 from fedbucket.learners.results.rounding import format_spent
 from fedbucket.protocol.privacy.promise import epsilon_if_masks_fail
 from fedbucket.reports.content.study_notices import add_study_notices, list_study_notices
+from fedbucket.studies.propose.disclosure import list_public_facts
+from tests.support.data.tables import schema, table_settings
 from tests.support.settings import federation_settings
 from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, text
 
@@ -45,3 +47,10 @@ def test_first_screen_discloses_site_effects(tmp_path, site_effects, words):
     grove = MemberFolders(tmp_path, clients=("alder", "birch", "cedar"))
     grove.start(secure_aggregation={}, table=TABLE | {"method": 2, "site_effects": site_effects})
     assert words in text(grove.approve("alder"))
+
+
+def test_public_facts_include_the_survival_grid():
+    survival = {"version": 2, "time": "days", "event": "1", "grid": [30, 182.5], "inputs": []}
+    table = schema({"days": {"kind": "numeric"}}, model="survival", survival=survival)
+    facts = list_public_facts(table_settings(rounds=1, quorum=3, table=table))
+    assert "the time grid of 'days': 30, 182.5" in facts
