@@ -40,6 +40,7 @@ class Classifier(nn.Module):
     def __init__(self, classes: int, layers: list[int] | None = None) -> None:
         super().__init__()
         encoder = AutoModel.from_pretrained(ENCODER, add_pooling_layer=False, attn_implementation="eager")
+        self.padding_id = AutoTokenizer.from_pretrained(ENCODER).pad_token_id
         self.head = nn.Linear(encoder.config.hidden_size, classes)
         adapter = LoraConfig(r=RANK, target_modules=["query", "value"], layers_to_transform=layers)
         with torch.random.fork_rng([]):
@@ -50,7 +51,7 @@ class Classifier(nn.Module):
                 weight.requires_grad_("lora_B" in name)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        is_token = tokens != 0  # 0 is padding
+        is_token = tokens != self.padding_id
         outputs = self.encoder(input_ids=tokens, attention_mask=is_token.long()).last_hidden_state
         total = (outputs * is_token.unsqueeze(-1)).sum(1)
         lengths = is_token.sum(1, keepdim=True).clamp(min=1)
