@@ -74,7 +74,7 @@ def _has_started(details: StudyDetails) -> bool:
     status = details.status
     if status is None or status.waiting:
         return False
-    return not status.finished or _count_spent_rounds(details) > 0
+    return not status.finished or status.round > 0  # sites may have uploaded in a discarded round
 
 
 def _count_spent_rounds(details: StudyDetails) -> int:
