@@ -26,6 +26,14 @@ from fedbucket.reports.render.downloads import format_csv
 _MAX_PARAMETERS = 100
 _MAX_METRICS = 1000
 _ROUNDS_TAG = "fedbucket.rounds"  # the number of rounds that were exported to MLflow
+# MLflow's status for a run's ending. Any other ending is FINISHED.
+_MLFLOW_STATUSES: Mapping[str | None, str] = {
+    "void": "FAILED",
+    "abandoned": "FAILED",
+    "declined": "FAILED",
+    "unapproved": "FAILED",
+    "stopped": "KILLED",
+}
 
 
 def to_csv(recorded: Recorded, folder: Path) -> None:
@@ -158,7 +166,7 @@ def to_mlflow(recorded: Recorded, folder: Path, server: str | None) -> str:
             ended = _log_rounds(client, run, recorded)
             client.log_artifacts(run.info.run_id, str(folder))
             if recorded.finished:
-                status = "FAILED" if recorded.run.finished == "void" else "FINISHED"
+                status = _MLFLOW_STATUSES.get(recorded.run.finished, "FINISHED")
                 client.set_terminated(run.info.run_id, status, ended)
     except MlflowException as error:
         first_line = str(error).strip().split("\n")[0]

@@ -113,7 +113,8 @@ def test_mlflow_defaults_to_a_local_database(run: Path, monkeypatch: pytest.Monk
 
 @pytest.mark.lengthy
 @pytest.mark.filterwarnings("ignore:The filesystem .* backend:FutureWarning")  # of MLflow 3.7
-def test_repeated_mlflow_export_adds_only_new_rounds(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("reason", "status"), [("rounds", "FINISHED"), ("abandoned", "FAILED"), ("stopped", "KILLED")])
+def test_repeated_mlflow_export_adds_only_new_rounds(run, monkeypatch, reason, status):
     pytest.importorskip("mlflow", reason="mlflow is not installed")
     monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
@@ -122,6 +123,7 @@ def test_repeated_mlflow_export_adds_only_new_rounds(run: Path, monkeypatch: pyt
     journal = (run / "rounds.jsonl").read_text()
     tracking_uri = Path("tracked").resolve().as_uri()
     summary = json.loads((run / "summary.json").read_text())
+    summary["finished"]["reason"] = reason
     for rounds, finished in ((2, None), (5, summary["finished"]), (5, summary["finished"])):
         (run / "rounds.jsonl").write_text("".join(journal.splitlines(keepends=True)[:rounds]))
         (run / "summary.json").write_text(json.dumps(summary | {"finished": finished}))
@@ -130,7 +132,7 @@ def test_repeated_mlflow_export_adds_only_new_rounds(run: Path, monkeypatch: pyt
     (mlflow_run,) = client.search_runs([client.get_experiment_by_name("digits").experiment_id])
     steps = [point.step for point in client.get_metric_history(mlflow_run.info.run_id, "test/accuracy")]
     assert sorted(steps) == [0, 1, 2, 3, 4]
-    assert mlflow_run.info.status == "FINISHED"
+    assert mlflow_run.info.status == status
 
 
 @pytest.mark.parametrize("rounds", [0, 2])
