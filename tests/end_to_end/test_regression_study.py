@@ -71,7 +71,7 @@ def test_start_downgrades_the_method_for_an_older_member(tmp_path, monkeypatch):
     output, glm = start("reduced")
     assert glm.version == 2
     assert len(glm.site_effects) == 4
-    assert "inseparable from site, which lyon (0.3.0) cannot run" in output
+    assert "collinear with the sites, which lyon (0.3.0) cannot run" in output
     output, glm = start("insisted", "--set table.glm.version=4 --yes")
     assert glm.version == 4
     assert "must upgrade first: lyon (0.3.0)" in output

@@ -114,7 +114,8 @@ def _explain_guarantee(privacy: StatedPrivacy) -> str:
 
     meaning = f"{change} changes the chance of whatever is seen in its updates by a factor of at most {bound}."
     if privacy.sample:
-        meaning += " Which sites a round asks is public, so that the draw hides nobody: ε is that of all rounds."
+        meaning += " Each round's sample of sites is public, so sampling does not lower ε."
+        meaning += " ε covers taking part in every round."
     return meaning
 
 

@@ -59,7 +59,7 @@ def ask_to_decide(study: str, *, is_approval: bool) -> str:
 
 def ask_to_confirm_table(study: str) -> str:
     """Return the question that precedes the confirmation of a changed table."""
-    return f"Let the approval of {study} hold for this table?"
+    return f"Approve {study} for this table as it is now?"
 
 
 def ask_to_withdraw(member: Member, study: str) -> str:

@@ -36,9 +36,11 @@ def format_masks(is_optional: bool, fallback_quorum: int | None) -> str:
     text = "\n[secure_aggregation]    # the coordinator sees only the total of all sites\n"
     if not is_optional:
         return text
-    text += "optional = true         # gives way, with a warning, to a conflicting --set or to too few members\n"
+    comment = "turned off, with a warning, if a --set conflicts with it or there are too few members"
+    text += f"optional = true         # {comment}\n"
     if fallback_quorum is not None:
-        text += f"fallback_quorum = {fallback_quorum}     # the quorum then, and the least that `start` chooses\n"
+        comment = "the quorum if secure aggregation is turned off, and the smallest that `start` chooses"
+        text += f"fallback_quorum = {fallback_quorum}     # {comment}\n"
     return text
 
 

@@ -57,7 +57,7 @@ OPTIONAL: Sequence[OptionalFeature] = (
     OptionalFeature("the solver that converges with many classes", ("table.solver",)),
     OptionalFeature("the choice of the rarer class as the event", ("table.event_first",), _use_last_output_as_event),
     OptionalFeature(
-        "the recovery from terms that are inseparable from site",
+        "the ability to continue when a term is collinear with the sites",
         ("table.glm.version", "table.survival.version"),
         _fail_on_aliased_terms,
     ),

@@ -260,7 +260,9 @@ def test_the_meaning_of_the_guarantee_fits_its_unit() -> None:
 
 
 def test_client_sampling_claims_no_amplification() -> None:
-    sentence = "Which sites a round asks is public, so that the draw hides nobody: ε is that of all rounds."
+    sentence = (
+        "Each round's sample of sites is public, so sampling does not lower ε. ε covers taking part in every round."
+    )
     assert sentence in page_with_changes(private(), privacy=make_privacy(names(10)) | {"sample": 3}).text
     assert sentence not in page(private()).text
 
