@@ -202,6 +202,12 @@ def begin(name: str) -> Weights:
     return _trainable(TRAININGS[name].model())
 
 
+@cache
+def begin_once(name: str) -> Weights:
+    """Call `begin` once per process, so that a worker's later rounds do not spend time on building a model."""
+    return begin(name)
+
+
 def _trainable(module: torch.nn.Module) -> Weights:
     return {key: weight.detach().clone() for key, weight in module.named_parameters() if weight.requires_grad}
 

@@ -50,7 +50,7 @@ def _run(out: str, options: list[str]) -> dict[str, Any]:
 def _describe_summary(summary: dict[str, Any]) -> str:
     wait = median(summary["last_upload_to_model_seconds"])
     if summary["same_model_as_embedded"] is None:
-        relation = "noise of its own, beside"
+        relation = "other privacy noise than"
     elif summary["same_model_as_embedded"]:
         relation = "the same bytes as"
     else:

@@ -2,7 +2,7 @@
 
 Each package is unpacked, and its modules are imported in a new process, in the order of a first event: the entry point,
 the handlers and the bucket's SDK. A client's `train` then imports torch or, with `--tables`, the learner, PyArrow and
-SciPy. The figures are cumulative, and exclude the bare interpreter.
+SciPy. The figures are cumulative, and exclude the bare interpreter. This benchmark needs Linux.
 """
 
 import json
@@ -25,10 +25,13 @@ TASK = Path(__file__).parents[2] / "examples/digits/task.py"
 STORES = {"gcp": "fedbucket.protocol.stores.gcs", "azure": "fedbucket.protocol.stores.azure"}
 _SIDES = ("parent", "client", "client --tables")
 MEASURE = """
-import json, resource, sys, time
+import json, sys, time
 
 def peak():
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
+    # Not ru_maxrss, which a new process inherits from its parent.
+    with open("/proc/self/status") as status:
+        (line,) = [line for line in status if line.startswith("VmHWM")]
+    return int(line.split()[1]) / 1024
 
 rows = []
 start = time.perf_counter()

@@ -198,7 +198,7 @@ def fold_rows(members: int, workers: int, repeats: int) -> list[dict[str, object
 @click.option("--megabytes", default=100, show_default=True, help="Size of the object.")
 @click.option("--members", default=4, show_default=True, help="Updates of the mean.")
 @click.option("--repeats", default=7, show_default=True, help="Counted rounds; the figures are medians.")
-@click.option("--json", "out", type=click.Path(path_type=Path), help="Write the figures there instead.")
+@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the figures there.")
 def main(megabytes: int, members: int, repeats: int, out: Path | None) -> None:
     """Measure downloads, and the mean over them, with one worker and with two."""
     with tempfile.TemporaryDirectory() as folder:

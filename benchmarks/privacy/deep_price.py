@@ -39,7 +39,7 @@ CURVES = (("alone", None), ("no noise", None), ("example", 2.0), ("example", 8.0
 def draw(measurements: dict[str, Any]) -> str:
     """Return the SVG of the benchmark's output."""
     notes = [
-        "DP-SGD with four steps a round, as the examples have it. Alone: one client by itself, as long, without noise.",
+        "DP-SGD with four steps a round, as the examples have it. Alone: one site, for equal epochs, without noise.",
         "The adapter (LoRA) stands on an encoder of 22.6 million weights that were trained elsewhere, on public texts.",
         f"Made by: python -m benchmarks.deep_price --seeds {len(measurements['conditions']['seeds'])}",
     ]

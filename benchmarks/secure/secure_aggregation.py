@@ -56,10 +56,10 @@ Accuracies = dict[tuple[str, float, str], list[float]]
 
 
 @click.command()
-@click.option("--quick", is_flag=True, help="ε = 1 alone, with five seeds; ten clients in the costs.")
+@click.option("--quick", is_flag=True, help="Only ε = 1 with five seeds, and only the costs of ten sites.")
 @click.option("--seeds", type=click.IntRange(min=1), help="In place of ten, or of five with --quick.")
 @click.option("--cache", type=click.Path(path_type=Path), default=Path(".cache/benchmarks"), show_default=True)
-@click.option("--json", "out", type=click.Path(path_type=Path), help="Where the figures go; printed if left out.")
+@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the figures there.")
 def main(quick: bool, seeds: int | None, cache: Path, out: Path | None) -> None:
     """Measure, and write the figures as JSON."""
     torch.set_num_threads(1)

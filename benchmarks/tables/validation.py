@@ -266,7 +266,7 @@ def _summarize(by_table: Mapping[str, list[bool | None]]) -> dict[str, Any]:
         all_released += released
         if len(released) >= _MIN_INTERVALS:
             coverages.append((float(np.mean(released)), name))
-    worst, worst_table = min(coverages, default=(1.0, ""))
+    worst, worst_table = min(coverages, default=(None, ""))
     return {
         "coverage": np.mean(all_released) if all_released else None,
         "worst": worst,

@@ -19,7 +19,7 @@ from flwr.server.strategy import FedAvg
 from flwr.simulation import run_simulation
 from numpy.typing import NDArray
 
-from benchmarks.real_tasks import TRAININGS, Weights, accuracy_of, begin, trained
+from benchmarks.real_tasks import TRAININGS, Weights, accuracy_of, begin, begin_once, trained
 
 Arrays = Sequence[NDArray[Any]]
 
@@ -33,7 +33,7 @@ class Trainer(NumPyClient):  # type: ignore[misc]
 
     def fit(self, parameters: Arrays, config: dict[str, Any]) -> tuple[Arrays, int, dict[str, Any]]:
         """Train for one epoch."""
-        initial_weights = begin(self._name)  # also limits torch to one thread
+        initial_weights = begin_once(self._name)  # also limits torch to one thread
         weights = trained(self._name, self._client, _name_arrays(initial_weights, parameters))
         return [tensor.numpy() for tensor in weights.values()], TRAININGS[self._name].rows, {}
 
