@@ -1,9 +1,10 @@
 """Choose the `[file]` section that applies when a model is used."""
 
+from collections.abc import Callable
 from pathlib import Path
 
-from fedbucket.protocol.errors import FedbucketError, SettingsError
-from fedbucket.protocol.settings import Table, read_client, read_toml
+from fedbucket.protocol.errors import ConsentRefused, FedbucketError, SettingsError
+from fedbucket.protocol.settings import ClientSettings, Table, read_client, read_toml
 from fedbucket.tables.detect.detection import detect
 from fedbucket.tables.detect.file_section import column_heading, format_declaration, toml_value
 from fedbucket.tables.formats.sources import Source
@@ -16,20 +17,23 @@ def find_client_file(model: str, client: Path | None) -> Path | None:
     return Path(model) if is_client else client
 
 
-def list_unapplied(model: str, client: Path | None, table: Table) -> list[str]:
+def list_unapplied(
+    model: str, client: Path | None, table: Table, read_settings: Callable[[Path], ClientSettings] = read_client
+) -> list[str]:
     """Return a warning if the user names a client.toml whose `[file]` section is not applied.
 
     Args:
         model: where the model is, which may be a client.toml.
         client: the value of `--client`.
+        read_settings: reads a client.toml, and selects the table of the model's study.
     """
     path = client or Path(model)
     is_applied = client is not None and table.version > 1
     if is_applied or path.suffix != ".toml":
         return []
     try:
-        declared = read_client(path).file
-    except SettingsError:
+        declared = read_settings(path).file
+    except (SettingsError, ConsentRefused):  # not a client.toml, or the study's table is no longer offered
         return []
     if declared is None or not format_declaration(declared):
         return []

@@ -6,6 +6,7 @@ import math
 import re
 from base64 import b64encode
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -162,12 +163,13 @@ def _describe_early_end(store: Store, settings: FederationSettings) -> str | Non
 
 def _open_upload(path: Path, model: TableModel) -> tuple[Source, list[str]]:
     party = current_party()
+    read_for_study = partial(read_client_for, federation=model.federation)
     client_file = None
     file_format = None
     if read_field("own_format"):
         client_file = party.client_file
-        file_format = read_client_for(client_file, model.federation).file
-    notes = list_unapplied(party.source, client_file, model.table)
+        file_format = read_for_study(client_file).file
+    notes = list_unapplied(party.source, client_file, model.table, read_for_study)
     rows, detection_note = complete_declaration(Source.of(path, file_format), model.table)
     if detection_note:
         notes.append(detection_note)

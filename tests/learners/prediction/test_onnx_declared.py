@@ -6,6 +6,7 @@ import pytest
 
 import fedbucket
 from tests.support.learners.table_studies import cli, outputs, run_predict, write_study, write_table
+from tests.support.studies.named_tables import Network
 
 DECLARED = """[file]
 missing = ["-999"]
@@ -54,3 +55,24 @@ def test_a_declaration_that_version_1_ignores_is_reported(trained, awkward, tmp_
     client.write_text((trained().parents[1] / "study/clients/a.toml").read_text() + DECLARED)
     assert "is not applied" in cli("predict", trained(), awkward, "--client", client).stderr
     assert "is not applied" in cli("export", trained(), "--to", "onnx", "--out", tmp_path, "--client", client).stderr
+
+
+@pytest.mark.lengthy
+def test_the_graph_applies_the_declaration_of_the_studys_table(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.chdir(tmp_path)
+    network = Network()
+    network.offer()
+    with (tmp_path / "client.toml").open("a") as file:
+        file.write('[tables.births.file.columns.smoker]\nlevels = { ja = "yes" }\n')
+    (tmp_path / "births.csv").write_text("smoker,ventilated\n" + "ja,yes\nno,no\n" * 65)
+    network.start_births(options="--set rounds=3", unit="none")
+    network.approve("births")
+    network.step(7)
+
+    export = "export client.toml --study births --to onnx --out model.onnx"
+    network.run(f"{export} --client client.toml")
+    probabilities = onnxruntime.InferenceSession("model.onnx").run(None, {"smoker": np.array(["ja", "no"], object)})[-1]
+    predicted = outputs(run_predict("client.toml", "births.csv", "--study", "births", "--client", "client.toml"))
+    np.testing.assert_allclose(probabilities, predicted[:2], rtol=0, atol=1e-7)
+    assert "is not applied" in network.run(export)

@@ -1,6 +1,7 @@
 """`fedbucket export`."""
 
 import time
+from functools import partial
 from pathlib import Path
 
 import click
@@ -14,6 +15,7 @@ from fedbucket.reports.content.ending import ending
 from fedbucket.reports.content.recorded import Recorded
 from fedbucket.reports.render.text import list_warnings
 from fedbucket.reports.runs import export
+from fedbucket.reports.runs.client_buckets import read_client_for
 from fedbucket.reports.runs.export_files import (
     awaits_model,
     export_adapter,
@@ -151,13 +153,14 @@ def _export_onnx(run: str, federation: str | None, out: str | None, client: Path
     client_file = find_client_file(run, client)
     if client_file is not None:
         model = model.at_site(read_client(client_file).id)
-    file_format = read_client(client).file if client else None
+    read_for_study = partial(read_client_for, federation=model.federation)
+    file_format = read_for_study(client).file if client else None
     content = to_onnx(model, file_format)
     path = write_model(model, content, _choose_output(run, "onnx", out), ".onnx")
 
     expected_values = f"values as {client} declares them" if client else "the agreed units and categories"
     notices = list(model.notices)
-    notices += [Notice("unapplied-format", text) for text in list_unapplied(run, client, model.table)]
+    notices += [Notice("unapplied-format", text) for text in list_unapplied(run, client, model.table, read_for_study)]
     lines = [
         f"The graph expects {expected_values}. "
         "Unlike `predict`, it detects nothing and reports no unfit values. Its inputs:",

@@ -4,6 +4,7 @@ import shutil
 import sys
 from collections.abc import Iterable
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import click
@@ -90,7 +91,8 @@ def command(
             if horizon is not None:
                 baseline_rows = _find_own_rows(table_model, client_file, study, scratch)
                 table_model = table_model.at_horizon(horizon, baseline_rows)
-            for warning in list_unapplied(model, client, table_model.table):
+            read_for_study = partial(read_client_for, federation=study)
+            for warning in list_unapplied(model, client, table_model.table, read_for_study):
                 echo_notice(Notice("unapplied-format", warning))
 
             rows = _open_source(table, client, study, scratch)
