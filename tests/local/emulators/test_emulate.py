@@ -25,7 +25,7 @@ from tests.support.data.tables import PATIENTS, patients, table_of, write_csv
 from tests.support.federations.connected import create, run_successfully, shift_weights
 from tests.support.patience import PATIENCE
 from tests.support.servers.emulating import Emulating
-from tests.support.studies.member_folders import run
+from tests.support.studies.member_folders import read_json, run
 
 EMULATE = [sys.executable, "-m", "fedbucket", "emulate"]
 
@@ -98,6 +98,10 @@ def test_functions_fit_a_table_and_leave_no_copy_of_its_rows(tmp_path):
     scored = json.loads((tmp_path / "runs/study/comparison.json").read_text())["federated"]["a"]["metrics"]["auc"]
     assert scored > 0.6
     assert scored == pytest.approx(score_as_deployed(read_folder(settings), EmulatedRun(tmp_path / "runs/study")))
+    personalized = read_json(
+        "client", "personalize", tmp_path / "study/clients/a.toml", "--run", tmp_path / "runs/study"
+    )
+    assert personalized["metrics"]["federated"]["auc"] == pytest.approx(scored)
     assert " 0 bad" in run_successfully("verify", tmp_path / "runs/study")
     assert [path for path in scratch.rglob("*") if path.is_file()] == []
 

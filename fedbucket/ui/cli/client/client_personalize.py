@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import click
 
 from fedbucket.client import consent
+from fedbucket.client.holdout_key import derive_holdout_key
 from fedbucket.files import private_scratch
 from fedbucket.learners.personalization import NOT_COVERED
 from fedbucket.learners.results.comparison import BEST_ALONE
@@ -105,6 +106,9 @@ def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Mode
         has_scratch_ledger = any(folder.state(client.id).list(keys.LEDGERS))
         if not has_scratch_ledger:  # the run has charged the real ledgers, or none
             return _ModelToAdapt(client, settings, model)
+        if _is_emulated(folder):  # its sites took the key from their scratch ledgers
+            holdout_key = derive_holdout_key(settings, client, folder.state(client.id))
+            return _ModelToAdapt(client, settings, model, holdout_key)
         return _ModelToAdapt(client, settings, model, folder.trial_holdout_key(client.id, settings))
 
     summary = read_recorded_run(str(folder.path)).fields  # a simulated run has only its results
@@ -114,6 +118,13 @@ def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Mode
     has_averaged_updates = set(summary.never_averaged) != set(settings.roster)
     require_usable(client, settings, has_averaged_updates)
     return _ModelToAdapt(client, settings, folder.model.read_bytes(), folder.trial_holdout_key(client.id, settings))
+
+
+def _is_emulated(folder: RunFolder) -> bool:
+    """Return whether a run used emulators. An unfinished run has no summary, but has its functions' folder."""
+    if folder.summary.exists():
+        return bool(read_recorded_run(str(folder.path)).fields.emulated)
+    return (folder.path / "functions").is_dir()
 
 
 def _to_json(federation: str, personalized: Personalization, out: Path) -> dict[str, Any]:
