@@ -100,11 +100,13 @@ def command(
             raise click.UsageError(f"--quorum {quorum}: expected --clients, and a quorum no larger than that")
         multiplier = calibrate_multiplier(target, delta, rounds)
         process = calibrate(multiplier, sensitivity, theta, time)
+        total_epsilon = epsilon([GaussianRelease(multiplier)] * rounds, delta)
+        notices = _warn_of_weakness(total_epsilon, delta, examples)
         calibration = {
             "unit": unit,
             "adjacency": adjacency,
             "delta": delta,
-            "epsilon": epsilon([GaussianRelease(multiplier)] * rounds, delta),
+            "epsilon": total_epsilon,
             "noise_multiplier": multiplier,
             "sensitivity": sensitivity,
             "sigma": process.sigma,
@@ -112,10 +114,11 @@ def command(
             "noise_sd": process.noise_sd,
             "examples": examples,
             "epsilon_by_round": [gaussian_epsilon(number**0.5 / multiplier, delta) for number in range(1, rounds + 1)],
+            "warnings": [notice.sentence for notice in notices],
         }
         if clients is not None:
             calibration["shares"] = _list_noise_shares(clients, quorum or clients, colluding, multiplier, rounds, delta)
-        click.echo(json.dumps(calibration, indent=2) if as_json else _describe_calibration(calibration))
+        click.echo(json.dumps(calibration, indent=2) if as_json else _describe_calibration(calibration, notices))
 
 
 def _compute_sensitivity(unit: str, clip_norm: float, examples: int | None, learning_rate: float | None) -> float:
@@ -145,8 +148,10 @@ def _describe_dp_sgd(
     noise: StepNoise, target: float, delta: float, examples: int, weights: int | None, as_json: bool
 ) -> str:
     """Return the noise of DP-SGD with its warnings, as JSON or as text. `target` is the ε of all steps."""
-    warnings = noise.list_warnings(weights)
+    notices = [Notice("excess-noise", warning) for warning in noise.list_warnings(weights)]
+    notices += _warn_of_weakness(target, delta, examples)
     if as_json:
+        warnings = [notice.sentence for notice in notices]
         guarantee = {"unit": "example", "adjacency": "add-or-remove", "delta": delta, "epsilon": target}
         sizes = {"noise_multiplier": noise.multiplier, "steps": noise.steps, "noise_sd": noise.sd, "drift": noise.drift}
         ratio = noise.signal_to_noise(weights) if weights else None
@@ -161,8 +166,6 @@ def _describe_dp_sgd(
         lines.append(f"  L2 norm of that noise   {noise_norm:.6g}; of the gradient, at most {noise.clip_norm:g}")
     if noise.drift is not None:
         lines.append(f"  noise on a final weight {noise.drift:.6g}")
-    notices = [Notice("excess-noise", warning) for warning in warnings]
-    notices += _warn_of_weakness(target, delta, examples)
     lines += [f"  {notice.line}" for notice in notices]
     return "\n".join(lines)
 
@@ -195,7 +198,7 @@ def _list_noise_shares(
     return shares
 
 
-def _describe_calibration(calibration: dict[str, Any]) -> str:
+def _describe_calibration(calibration: dict[str, Any], notices: list[Notice]) -> str:
     """Return the fields of the --json output as text, with warnings of a weak guarantee."""
     unit = format_guarantee(calibration["unit"], calibration["adjacency"], calibration["delta"])
     epsilon_by_round = calibration["epsilon_by_round"]
@@ -209,7 +212,6 @@ def _describe_calibration(calibration: dict[str, Any]) -> str:
         "  ε after each round      " + " ".join(f"{value:.3g}" for value in epsilon_by_round),
     ]
     lines += [_describe_share(share, unit) for share in calibration.get("shares", ())]
-    notices = _warn_of_weakness(calibration["epsilon"], calibration["delta"], calibration["examples"])
     lines += [f"  {notice.line}" for notice in notices]
     return "\n".join(lines)
 
@@ -226,8 +228,10 @@ def _warn_of_weakness(total_epsilon: float, delta: float, examples: int | None) 
 
 
 def _describe_share(share: dict[str, Any], unit: str) -> str:
+    sites_add = "site adds" if share["noises"] == 1 else "sites add"
     return (
-        f"  {share['quorum']} of {share['clients']} sites, {share['colluding']} colluding: {share['noises']} noises "
-        f"in every sum, each {share['share']:.3g} of it; threshold {share['threshold']}; if secure aggregation fails, "
-        f"ε = {share['epsilon_if_masks_fail']:.4g} ({unit})"
+        f"  {share['quorum']} of {share['clients']} sites, {share['colluding']} colluding: "
+        f"at least {share['noises']} honest {sites_add} noise to every sum, "
+        f"each with {share['share']:.3g} times the required standard deviation; threshold {share['threshold']}; "
+        f"if secure aggregation fails, ε = {share['epsilon_if_masks_fail']:.4g} ({unit})"
     )

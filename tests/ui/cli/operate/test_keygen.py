@@ -76,7 +76,8 @@ def test_calibrate_reports_quorum_and_fallback_epsilon() -> None:
     gradients = ("--unit", "example", "--examples", 135, "--learning-rate", 4, "--clip-norm", 1)
     budget = ("--epsilon", 1, "--delta", 1e-5, "--rounds", 40)
     output = invoke("privacy", "calibrate", *budget, *gradients, "--clients", 10, "--quorum", 9).output
-    assert "9 of 10 sites, 1 colluding: 8 noises in every sum, each 0.354 of it; threshold 8" in output
+    assert "9 of 10 sites, 1 colluding: at least 8 honest sites" in output
+    assert "each with 0.354 times the required standard deviation; threshold 8" in output
     assert "if secure aggregation fails, ε = 3.186 (unit: one example, add-or-remove; δ = 1e-05)" in output
     refused = invoke("privacy", "calibrate", *budget, *gradients, "--clients", 10, "--quorum", 3)
     assert refused.exit_code == 1
