@@ -41,7 +41,6 @@ from fedbucket.studies.propose.start import check_noise, check_stop_metric, desc
 log = logging.getLogger(__name__)
 
 _PARENT = "parent"  # the name of the parent bucket in events; a client's bucket has its client's id
-_MAX_DEATHS = 20  # consecutive jobs lost to dead workers; one death fails all pending jobs of its pool
 _PARALLEL_TICKETS = 8  # inboxes that are written concurrently: a disk syncs this many files as fast as one
 _MAX_THREADS = 4  # for aggregation; a single further thread hashes or writes all their output
 _TIMER_SECONDS = 0.5  # the pause between sweeps while the run is idle
@@ -84,7 +83,8 @@ class LocalFederation:
         self._answers: defaultdict[int, set[str]] = defaultdict(set)
         self._timer_due = 0.0
         self._timer_failures: Counter[str] = Counter()  # consecutive failures
-        self._deaths = 0
+        self._deaths = 0  # of workers, since a job last returned
+        self._pending_at_death: set[Future[JobResult]] = set()
 
     def run(self, init: bytes | None) -> None:
         """Run until the final model exists.
@@ -370,8 +370,11 @@ class LocalFederation:
         try:
             outcome = future.result()
         except BrokenProcessPool as error:
+            if future in self._pending_at_death:
+                return None  # already counted: one death fails all pending jobs of its pool
+            self._pending_at_death = {*self._client_jobs, *self._evaluation_jobs}
             self._deaths += 1
-            if self._deaths > _MAX_DEATHS:
+            if self._deaths >= MAX_ATTEMPTS:
                 raise RunStopped(
                     "worker processes keep dying: either they run out of memory (reduce train.batch_size, or "
                     "micro_batch in the sites' settings), or the task terminates them"
