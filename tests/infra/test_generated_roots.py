@@ -186,6 +186,13 @@ def test_a_job_and_its_further_settings_survive_the_next_join(parties):
     assert variables(parties, "job")["job"] is None
 
 
+def test_the_printed_finish_command_keeps_its_options(parties):
+    options = "--coordinator 'St Mary' --out sent.json"
+    assert f"{options} --finish" in parties.run("unapplied-parent", f"invite --name renal {GCP} {options}")
+    options = "--new-ledger --out own.json"
+    assert f"{options} --finish" in join(parties, "lyon", f"{GCP} {options}", folder="unapplied-member")
+
+
 def read_packaged_requirements(parties, folder, cloud="gcp"):
     with ZipFile(parties.root / folder / f"cloud/dist/{cloud}-client.zip") as package:
         return package.read("requirements.txt").decode()

@@ -69,6 +69,10 @@ def command(
         if parent is None:
             draft_argument = [str(federation)] if federation else []
             finish_command = ["fedbucket", "invite", *draft_argument, "--name", name]
+            if coordinator is not None:
+                finish_command += ["--coordinator", coordinator]
+            if out is not None:
+                finish_command += ["--out", str(out)]
             cloud = _deploy(Root(Path(FOLDER)), name, deployment, shlex.join(finish_command))
             if cloud is None:
                 return

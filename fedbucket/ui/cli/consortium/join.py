@@ -175,8 +175,12 @@ def command(
             confirm_same_persons(draft, same_persons)
             record = _prepare_root(root, record, draft, invitation, examples, deployment)
 
-        finish_command = shlex.join(["fedbucket", "join", str(invite), "--client", str(client)])
-        if deployment.apply_root(root, finish_command):
+        finish_command = ["fedbucket", "join", str(invite), "--client", str(client)]
+        if new_ledger:
+            finish_command.append("--new-ledger")
+        if out is not None:
+            finish_command += ["--out", str(out)]
+        if deployment.apply_root(root, shlex.join(finish_command)):
             draft, cloud = cloud_member.read_deployment(root, record, client)
             draft = joining.add_membership(draft, invitation)  # raises if the deployment used a different invitation
             draft = table_drafts.choose_table(draft, invitation.consortium, label=None, data=None, dataset=None)
