@@ -97,8 +97,10 @@ def describe_outcome(model: TableModel, names: Names) -> str:
 def describe_accuracy(model: TableModel, names: Names, result: CaseResult | None) -> dict[str, list[str]]:
     """Return the paragraphs on the model's held-out evaluation, by heading."""
     evaluation = model.evaluation
-    if not isinstance(evaluation, Evaluation) or evaluation.withheld:
+    if not isinstance(evaluation, Evaluation):
         return {"Tested on": ["No held-out rows, so its accuracy is not known. A validation study measures it."]}
+    if evaluation.withheld:
+        return {"Tested on": [f"Its accuracy is not known: {evaluation.withheld}. A validation study measures it."]}
     sections = {}
     if result is not None and len(result.risks) == 1:
         sections["Calibration"] = [_describe_calibration(evaluation, result.risks[0].own)]

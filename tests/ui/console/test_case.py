@@ -1,10 +1,13 @@
 """One case is shown as a risk beside the average, with the contributions that produce it."""
 
 import re
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+from fedbucket.learners.evaluation.figures import TOO_FEW, Evaluation
+from fedbucket.ui.console.case import describe_accuracy
 from tests.support.studies.member_folders import TABLE, MemberFolders
 from tests.support.ui.visitor import Visitor, finish, text
 
@@ -127,3 +130,9 @@ def test_case_shows_site_effect_and_pairs(tmp_path):
     assert float(re.search(r"smoker: yes with treated: yes × ([\d.]+)", page)[1]) < 0.8
     assert "what two inputs add together" in page
     assert "includes the effect of the site" in page
+
+
+def test_a_withheld_evaluation_gives_its_reason():
+    model = SimpleNamespace(evaluation=Evaluation(withheld=TOO_FEW))
+    (paragraph,) = describe_accuracy(model, names=None, result=None)["Tested on"]
+    assert TOO_FEW in paragraph
