@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -312,12 +313,20 @@ class _CostTotals:
     def items(self, rounds: int) -> Iterator[Item]:
         """Yield each item's mean per round."""
         for (payer, what, unit), (count, dollars) in sorted(self._sums.items(), reverse=True):
-            yield Item("a round", payer, what, f"{count / rounds:,.3g} {unit}".strip(), dollars / rounds)
+            yield Item("a round", payer, what, f"{_format_quantity(count / rounds)} {unit}".strip(), dollars / rounds)
 
     def _add_item(self, payer: str, what: str, unit: str, count: float, dollars: float) -> None:
         key = (payer, what, unit)
         total_count, total_dollars = self._sums.get(key, (0.0, 0.0))
         self._sums[key] = (total_count + count, total_dollars + dollars)
+
+
+def _format_quantity(quantity: float) -> str:
+    """Return a quantity without an exponent, with three significant digits or all digits before the point."""
+    if quantity >= 100:
+        return f"{quantity:,.0f}"
+    rounded = Decimal(f"{quantity:.3g}")
+    return f"{rounded:f}"
 
 
 def cloud_of(url: str, otherwise: CloudName) -> CloudName:

@@ -201,3 +201,7 @@ def test_bucket_bill_states_that_compute_is_omitted(run):
     (run / "summary.json").write_text(json.dumps(summary | {"source": "parent bucket"}))
     assert "not counted: a round's computing time and the jobs' waiting" in command_output("cost", run, "--job", "cpu")
     assert "computing time" in json.loads(command_output("cost", run, "--json"))["left_out"][0]
+
+
+def test_thousands_are_printed_without_an_exponent(run: Path, prices: Path) -> None:
+    assert "8,000 GiB-seconds" in command_output("cost", run, "--prices", prices)
