@@ -117,7 +117,7 @@ def _compare_with_local(folder: FederationFolder, run: RunFolder, model: bytes, 
     """Run the federation in this process, and return whether the model is the same, and its accuracy."""
     embedded = RunFolder(run.path / "embedded")
     embedded.path.mkdir()
-    progress.note("the same in one process, to compare")
+    progress.note("running the study again without emulators, to compare the models")
     with lock_run(embedded), Pool(folder, embedded) as pool:
         LocalFederation(folder, embedded, pool, Queue(chaos=None), Progress(None, 0)).run(model)
     lines = read_rounds(embedded.rounds)

@@ -230,7 +230,7 @@ def _read_table(consortium: _Consortium, source: DraftSource, included: list[str
     if _is_other_table(source):
         problem = (
             f"these are the columns of {_name_table(source.table_label)}, not of {_name_table(label)}. Upload a draft "
-            "with its own, or tick that it has the same"
+            "with that table's columns, or tick that both tables have the same columns"
         )
         raise RequestError("table", problem)
     return label

@@ -121,6 +121,12 @@ def _describe_changes(content: Mapping[str, Any], federation: Path | None) -> It
     if content["replaced"]:
         yield f"{federation}: {count(len(content['replaced']), 'column')} now with ranges and levels from the counts"
     if any(content["columns"][name]["kind"] == "category" for name in content["replaced"]):
-        yield "levels with too few rows for this noise now count as other; the names of the rest add at most δ"
+        yield (
+            "Levels too rare for this noise now count as other. "
+            "Publishing the remaining levels' names costs at most a further δ."
+        )
     if content["learned"]:
-        yield f"too few rows for this noise, still learned from data: {', '.join(content['learned'])}"
+        yield (
+            "These columns have too few rows for private estimates, so their ranges or levels still come from the data "
+            f"without noise: {', '.join(content['learned'])}"
+        )
