@@ -39,7 +39,7 @@ class Party:
         return self.binding.pair_secret(self._shared_secrets[other], self.client, other)
 
     def seal(self, recipient: str, row: bytes, body_sha256: str) -> bytes:
-        """Encrypt `row` so that only `recipient` can read it, and only this client can have written it."""
+        """Encrypt `row`, the recipient's shares of this client's secrets, and authenticate this client as sender."""
         info = self.binding.seal_info(self._shared_secrets[recipient], self.client, recipient, body_sha256)
         return _SEAL.encrypt(row, public_key(self._public_keys[recipient]), info=info)
 

@@ -1,4 +1,7 @@
-"""The round between the range rounds and fitting: it counts the rows at every node of every column."""
+"""Estimate each column's histogram, in one round after the columns' ranges are estimated and before the fit.
+
+Rows are counted at *nodes*: a numeric column's knots or a category's levels, plus one for missing or unlisted values.
+"""
 
 import numpy as np
 
@@ -48,7 +51,11 @@ class Marginals:
         return {"model.knots": knots, "model.mass": mass, "model.ranges": ranges}
 
     def sum_rows(self, state: State, rows: Columns) -> Floats:
-        """Return the counts. A value between two knots is divided between them, so its mean features are exact."""
+        """Return the weighted count of rows at each node.
+
+        A row between two knots is split between them by linear interpolation. Before noise, the counts therefore give
+        the exact mean of any feature that is linear between the knots.
+        """
         knots = AdditiveState(state).knots
         counts = []
         for term, weight in zip(self._terms, self.weights, strict=True):

@@ -28,7 +28,8 @@ class RegressionSite(SumSite):
         design = Design(self.table)
         rows = self.table_rows
         notices = []
-        for term in sorted(design.inputs.keys() - self.table.columns.keys()):
+        log_terms = design.inputs.keys() - self.table.columns.keys()  # any input that is not a column is log(COLUMN)
+        for term in sorted(log_terms):
             arguments = (design.values_of(design.source(term), part.training.values) for part in rows.parts())
             lost = sum(int((values <= 0).sum()) for values in arguments)
             if lost:
@@ -51,7 +52,7 @@ class RegressionSite(SumSite):
         return map(Design(self.table).complete_rows, super().list_scored_rows(test))
 
     def score(self, model: Predictor, test: str | None = None) -> Scores | None:
-        assert isinstance(model, RegressionModel), "this kind opened it"
+        assert isinstance(model, RegressionModel), "a regression's open_model returns a RegressionModel"
         outputs, rows = self.predict_scored(model, test)
         if not len(rows):
             return None
@@ -65,7 +66,7 @@ class RegressionSite(SumSite):
         return Scores(rows=len(rows), metrics={"concordance": float(index)})
 
     def score_own_rows(self, model: Predictor) -> Scores | None:
-        assert isinstance(model, RegressionModel), "this kind opened it"
+        assert isinstance(model, RegressionModel), "a regression's open_model returns a RegressionModel"
         return self.score(replace(model, site=self.id), self.source)
 
     def measure(self, model: Predictor, test: str) -> Metrics:

@@ -25,7 +25,7 @@ class Answer(NamedTuple):
 
 @dataclass(frozen=True)
 class StudyResult:
-    """A study's findings. A kind of model fills in its own part, and the reports' `read_result` adds the rest.
+    """A study's findings. Each model type sets the fields specific to it, and `read_result` in `reports` the rest.
 
     Attributes:
         title: what kind of result it is, such as "Odds ratios".

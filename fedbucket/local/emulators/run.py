@@ -91,7 +91,7 @@ def _choose_placement(folder: FederationFolder, parent: Cloud, progress: Progres
         require_azure_tools()
     if not list_missing_tools():
         return Placement(folder, parent)
-    progress.note("no site runs in Azure, whose tools are not installed: `--emulators azure` names them")
+    progress.note("no site runs in Azure, because tools are missing: run with `--emulators azure` to list them")
     return Placement(folder, parent, clouds=("gcp",))
 
 

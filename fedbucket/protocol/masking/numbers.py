@@ -1,8 +1,10 @@
 """The encoding of a masked update: integer multiples of a public step, modulo 2³² or 2⁶⁴.
 
-A client encodes x_k = n_k·u_k, its difference times its declared weight, so that the parent only has to add. With DP,
-the step g is the power of two in (σ/128, σ/64], where σ is the sd of one client's share of the noise. The sum of the
-clients' rounded noises is then negligibly far from a rounded Gaussian: see docs/specification/privacy-proofs.md.
+A client's *difference* u_k is its local model minus the global model, and n_k is its weight in the average. It encodes
+x_k = n_k·u_k, so that the parent only has to add. Each encoded integer is a *word*.
+
+With DP, the step g is the power of two in (σ/128, σ/64], where σ is the sd of one client's share of the noise. The sum
+of the clients' rounded noises is then negligibly far from a rounded Gaussian: see docs/specification/privacy-proofs.md.
 A client that adds all of its noise, as under DP-SGD, clips and rounds afterwards, which is post-processing.
 """
 
@@ -134,7 +136,10 @@ def client_noise_sd(settings: FederationSettings, planned: SumRound) -> float:
 
 
 def largest_total(settings: FederationSettings, planned: SumRound, num_examples: Sequence[int]) -> float:
-    """Return the L2 norm that the total of honest clients exceeds with probability 2⁻⁴⁰; see `largest_sum`."""
+    """Return the L2 norm that honest clients' total in a `SumRound` exceeds with probability at most 2⁻⁴⁰.
+
+    `largest_sum` is the corresponding bound for model updates, and explains the formula.
+    """
     if settings.guarantee is None:
         return math.inf
     members = len(num_examples)
@@ -177,7 +182,11 @@ def _bound_noise_norm(sd: float, members: int, elements: int) -> float:
 
 
 def masked_bound(settings: FederationSettings, num_examples: int, elements: int) -> float:
-    """Return the bound on the L2 norm of `elements` weights of a difference to which the client added all its noise."""
+    """Return the L2 norm to which a client clips its noised difference, if the clients do not share the noise.
+
+    Args:
+        elements: the number of weights. With 1, the result bounds each single weight.
+    """
     assert settings.guarantee is not None, "only a federation with a guarantee bounds its updates"
     return settings.guarantee.masked_bound(settings.train, settings.rounds, num_examples, elements)
 

@@ -1,7 +1,7 @@
 """Masks: the keystream of AES-256 in counter mode, read as integers from any offset.
 
 A stream is one sequence of little-endian words that covers a whole update. A worker can start it at the offset of its
-stripe, so memory depends only on the stripe.
+own slice of the update, so memory depends only on that slice's size.
 """
 
 import hashlib
@@ -28,7 +28,7 @@ def add_mask(words: Words, kind: bytes, secret: int, first: int, sign: int) -> N
 
     Args:
         kind: `OWN` or `PAIR`.
-        secret: b_i or k_ij, below 2²⁵⁶.
+        secret: the seed of a client's own mask (b_i) or of a pair's mask (k_ij), below 2²⁵⁶.
         first: the index of `words[0]` in the update.
         sign: +1 adds, −1 subtracts.
     """

@@ -1,4 +1,6 @@
-"""The extra rounds of the log link: one measures the typical amount, and two correct the predictions' level.
+"""The extra rounds of a model with the log link, whose target is a non-negative *amount*, such as a cost.
+
+One round before the fit measures the typical amount. Two rounds after it correct the mean prediction, or *level*.
 
 The fit clips residuals, which gives the curves a good shape but makes all predictions too low. A *level round* corrects
 that. It releases only two sums, so the noise stays small even with a cap of many times the mean amount. The parent then
@@ -40,7 +42,8 @@ class AmountRounds:
     """The rounds that only a model with the log link has.
 
     Args:
-        magnitudes_share, level_share: the shares of μ² for the histogram, and for both level rounds.
+        magnitudes_share, level_share: the shares of the privacy budget (μ² in Gaussian DP) for the histogram of the
+            amounts' orders of magnitude, and for the two level rounds together.
     """
 
     def __init__(self, study: StudyParameters, magnitudes_share: float, level_share: float) -> None:
@@ -78,7 +81,7 @@ class AmountRounds:
         updates = {
             "amounts.description": np.array(amounts),
             "amounts.log_exposure": np.log([exposure]),
-            "fit.target": np.array([math.log(amounts.mean / exposure), 1.0]),
+            "fit.target": np.array([math.log(amounts.mean / exposure), 1.0]),  # the target's centre and scale
             CEILING: np.log([_HEADROOM * amounts.top / exposure]),
             "level.mean": np.array([amounts.mean]),
         }

@@ -160,7 +160,7 @@ def _extract_folder(source: Path) -> tuple[Extract, int]:
 def _order_rows(arrays: Sequence[NDArray[Any]], rows: int) -> NDArray[np.int64]:
     """Return the row indices of equally long arrays, with the most extreme rows first.
 
-    Above `EXTRACT_ROWS` rows the original order is kept, because no single rows are removed from a large extract.
+    Above `EXTRACT_ROWS` rows the original order is kept, because only small extracts get leave-one-out checks.
     """
     flat = [array.reshape(rows, -1) for array in arrays if array.dtype.kind in "iuf"]
     if not flat or rows > EXTRACT_ROWS:

@@ -1,4 +1,7 @@
-"""Clipped sums over rows that are loaded when their slot comes up, and that may differ in shape.
+"""Sum the clipped gradients of rows that are loaded on demand, and that may differ in shape.
+
+A *slot* is a row's secret, random position in the sum (see `client.privacy.secret_slots`). A *pass* is one batched
+forward and backward pass. The *general path* computes one row at a time instead.
 
 Slots are processed in blocks of a public size. A pass computes up to one block of rows of one shape, and its other
 positions are padding. A row's position in its pass is its slot modulo the block size. Its gradient therefore depends
@@ -197,7 +200,7 @@ class LazyClippedGradients:
         all_slots: int,
         saves: Checkpointer = NO_CHECKPOINTS,
     ) -> int:
-        """Add the clipped gradients to the sum, and return how many examples count as 0.
+        """Add the clipped gradients to the sum, and return how many examples failed or had a non-finite gradient.
 
         Args:
             total, sums: the flat sum and its views by parameter, from `allocate_sums`.
@@ -222,7 +225,7 @@ class LazyClippedGradients:
                 vectorised = self._by_shape[layout, all_slots]
                 progress["non_finite"] += vectorised.add_to(sums, inputs, targets, pass_slots, state=general.state)
             if work.singles:
-                general.error = self.error  # discard any error of a trial
+                general.error = self.error  # discard any error from `PathChooser`'s trials on synthetic rows
                 progress["non_finite"] += general.add_clipped(total, work.singles, clip_norm, secret_key)
                 self.singles += len(work.singles)
                 self.error = general.error
@@ -263,7 +266,10 @@ class RowSums:
         return gradients(inputs[selection], targets[selection], slots, saves)
 
     def measure_spans(self) -> tuple[int, int]:
-        """Return the slots per micro-batch, and the most slots that a rank sums per request. No row affects either."""
+        """Return the micro-batch size and the maximum span size, in slots. Neither depends on any row.
+
+        A *span* is the part of a sum's slots that one torchrun rank computes at a time.
+        """
         requested_size = self.rows.block
         if self.stacked is not None:
             gradients, inputs, targets = self.stacked
@@ -275,7 +281,7 @@ class RowSums:
         return micro_batch, _SPAN_BATCHES * max(micro_batch, _GENERAL_BLOCK)
 
     def sum_span(self, slots: Slots, all_slots: int) -> tuple[torch.Tensor, int]:
-        """Return the flat sum over `slots`, and how many examples count as 0.
+        """Return the flat sum over `slots`, and how many examples failed or had a non-finite gradient.
 
         Args:
             slots: one rank's span of a sum's slots.

@@ -63,7 +63,7 @@ def _warn_of_overdispersion(model: RegressionModel) -> Iterator[Notice]:
         yield Notice(
             "narrow-intervals",
             "This study did not measure dispersion.",
-            "Counts often vary more than its errors assume.",
+            "Counts often vary more than a Poisson model assumes, so the standard errors may be too small.",
             remedy,
         )
         return
@@ -87,7 +87,8 @@ def _warn_of_counts(model: RegressionModel) -> Iterator[Notice]:
         persons = max(0, round(float(model.tensors.counts.rows), -1))
         yield Notice(
             "outcome-count",
-            f"The outcome was counted in the equivalent of about {persons:,.0f} persons, which differs from the fit.",
+            f"The outcome was counted in the equivalent of about {persons:,.0f} persons, "
+            "but the model was fitted on a different number.",
             "Some persons have incomplete rows, a table was refreshed, or a site missed rounds.",
             "Do not divide that count by the persons in the fit.",
         )
@@ -205,7 +206,7 @@ def _describe_private(model: RegressionModel) -> Iterator[str]:
         yield f"Follow-up ends at {table.survival.grid[-1]:g}, and {baseline}."
     if estimates_pooled_fit:
         yield (
-            "The intervals are robust, and are for the fit of the pooled rows without noise. A few extreme rows count "
-            "less than in that fit: take the logarithm of a skewed input, or agree on a range."
+            "The intervals are robust, and the study estimates the coefficients of a pooled model without noise. A few "
+            "extreme rows count less than in that model: take the logarithm of a skewed input, or agree on a range."
         )
     yield "Standard errors and intervals include the privacy noise. The counts are noised."

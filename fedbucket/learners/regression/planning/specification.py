@@ -37,14 +37,15 @@ class RegressionSpecification:
         inputs: the inputs that get coefficients, each as COLUMN or log(COLUMN). An empty sequence selects all columns,
             and [""] selects none.
         bounds: the agreed range of a numeric response.
-        private: False turns differential privacy off, whatever the scope says.
+        private: False turns differential privacy off, even if `Scope.is_private` is True.
         site_effects: whether each site gets an intercept. None means yes, if the data and the privacy budget allow it.
         per_site: whether an exact study also gives each site's own estimate of the main input.
-        horizon: the time at which the answer states survival.
-        steps: the most steps of the grid, whatever the number of events.
+        horizon: the time at which the main result reports the probability of survival.
+        steps: the maximum number of time points in `grid`. It overrides the choice based on the number of events.
         grid: the times at which survival curves are estimated; empty takes them from the files or the schema.
         main_input: the input that results lead with. It does not affect the fit.
-        chooses_references: whether a category without a reference level gets a natural or a common one.
+        chooses_references: whether to choose a reference level for each category that has none: a natural baseline,
+            such as "no", or else a frequent level.
     """
 
     family: str | None = None
@@ -133,7 +134,7 @@ def specify_table(
 
 
 def change_section(table: Table, **changes: Any) -> Table:
-    """Return a regression's table with other settings in its own section; raises RequestError."""
+    """Return a copy of `table` with `changes` applied to its `glm` or `survival` section; raises RequestError."""
     content = table.model_dump(mode="json")
     content[table.model] |= changes
     return build_table(content, FIELDS)

@@ -48,7 +48,7 @@ def command(source: str, port: int, no_browser: bool, origin: str | None, until_
             if until_eof:
                 sys.stdin.read()
                 return
-            click.echo("Keep this link to yourself. Ctrl-C stops the console, but no study.")
+            click.echo("Keep this link to yourself. Ctrl-C stops the console. Studies keep running.")
             if not no_browser:
                 webbrowser.open(console.issue_single_use_link())
             Event().wait()

@@ -39,9 +39,9 @@ def command(federation: Path, client: str | None, trials: int, confidence: float
     """Test a privacy claim empirically.
 
     Sends canaries through one round of FEDERATION (a federation.toml), with secure aggregation if configured, and
-    computes a lower bound on ε. For unit example, it also trains on neighbouring data sets from adversarial weights. A
-    table model is audited in every kind of round. Exits with 1 if a bound exceeds the claimed ε. An audit can refute a
-    claim but never prove it.
+    computes a lower bound on ε. With privacy per example, it also trains on neighbouring data sets, starting from
+    adversarial weights. A table model is audited in every kind of round. Exits with 1 if a bound exceeds the claimed ε.
+    An audit can refute a claim but never prove it.
     """
     with plain_errors():
         settings = read_federation(federation)
@@ -106,14 +106,14 @@ def _describe_audit(audit: "Audited", trials: int) -> str:
     if audit.if_masks_fail is not None:
         lines.append(f"           ε = {audit.if_masks_fail:.4f} if secure aggregation fails")
     attacks = [
-        (audit.found, f"canaries, {trials}"),
-        (audit.trained, f"training from adversarial weights, {audit.trainings}"),
-        (audit.trained_general, f"training on the general path, {audit.trainings}"),
+        (audit.found, "canaries", trials),
+        (audit.trained, "training from adversarial weights", audit.trainings),
+        (audit.trained_general, "training on the general path", audit.trainings),
     ]
     heading = "audited"  # only beside the first bound
-    for bound, method in attacks:
+    for bound, method, runs in attacks:
         if bound:
-            lines.append(f"  {heading:<7}  ε ≥ {bound.epsilon:.4f} by {method} runs in each world")
+            lines.append(f"  {heading:<7}  ε ≥ {bound.epsilon:.4f} by {method}, {runs} runs on each data set")
             heading = ""
     lines.append(f"           with {audit.confidence:.2%} confidence")
     if audit.found is None and audit.if_masks_fail is not None:
