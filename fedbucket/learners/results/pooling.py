@@ -14,6 +14,7 @@ from fedbucket.tables.rows.encoding import Floats
 Scale = Literal["logit", "log", "identity"]
 # Values are clipped to these limits, within which their transform is finite.
 _LIMITS = {"logit": (1e-3, 1 - 1e-3), "log": (1e-9, math.inf), "identity": (-math.inf, math.inf)}
+_MIN_VARIANCE_RATIO = 1e-12
 _TINY = 1e-200  # keeps a divisor above 0
 
 
@@ -44,6 +45,8 @@ def pool(figures: Sequence[Estimate], scale: Scale) -> Pooled | None:
     effects, slopes = _transform(values, scale)
     errors = np.array([figure.error for figure in figures]) / slopes  # on `scale`, by the delta method
     variances = np.maximum(np.square(errors), _TINY)
+    # Beside the weight of a site without any error, the other weights would be lost in rounding.
+    variances = np.maximum(variances, _MIN_VARIANCE_RATIO * np.median(variances))
 
     weights = 1 / variances
     freedom = len(figures) - 1

@@ -139,3 +139,10 @@ def test_an_outcome_that_is_mostly_zero_needs_a_range(epsilon, generator):
     table = table.model_copy(update={"columns": table.columns | {"y": bounded}})
     mae = run_study(table, sites, epsilon, generator)[ALL].figures["mae"]
     assert mae.low < claims.mean() / 2 < mae.high
+
+
+def test_a_site_without_error_is_pooled_like_a_very_precise_one():
+    others = [estimate_from_sd(0.7, 0.05), estimate_from_sd(0.8, 0.05)]
+    exact = pool([estimate_from_sd(0.5, 0.0), *others], "logit")
+    precise = pool([estimate_from_sd(0.5, 1e-4), *others], "logit")
+    assert exact.tau_squared == pytest.approx(precise.tau_squared, rel=1e-2)
