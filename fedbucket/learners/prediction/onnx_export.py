@@ -19,8 +19,8 @@ from fedbucket.learners.prediction.table_model import TableModel
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import Category, Date, FileFormat, Numeric
 from fedbucket.tables.formats.cells import cell_to_level
-from fedbucket.tables.formats.normalising import level_key, parse_day, parse_number
-from fedbucket.tables.formats.raw import RawColumn
+from fedbucket.tables.formats.normalising import parse_day, parse_number
+from fedbucket.tables.formats.raw import RawColumn, thousands_mark
 from fedbucket.tables.formats.sources import RawBlock
 from fedbucket.tables.rows.encoding import parse_level_indices, range_ends
 from fedbucket.tables.rows.parsing import index_levels, parse_raw
@@ -125,7 +125,8 @@ def _parse_column(
     in_file = declared.column(name)
     codes = _list_missing_codes(declared, name)
     if isinstance(column, Numeric):
-        values = _replace_missing_codes(graph, name, [parse_number(level_key(code), "") for code in codes])
+        thousands = thousands_mark(declared, name)
+        values = _replace_missing_codes(graph, name, [parse_number(code, thousands) for code in codes])
         if (in_file.factor, in_file.offset) != (1, 0):
             values = graph.op("Add", graph.op("Mul", values, float(in_file.factor)), float(in_file.offset))
         return graph.op("Where", graph.op("IsInf", values), np.nan, values)
