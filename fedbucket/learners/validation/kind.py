@@ -158,7 +158,7 @@ class ValidationKind(ReportKind):
             if any(site in self.settings.roster for site in model.sites):
                 notices.append(Notice("includes-site", INCLUDES_SITE))
         if all(isinstance(figure, str) for figure in results.overall.figures.values()):
-            notices.append(Notice("withheld", "Every figure is withheld: there are too few usable rows."))
+            notices.append(Notice("withheld", "Every figure is withheld."))
         return notices
 
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
