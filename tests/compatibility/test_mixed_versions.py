@@ -86,7 +86,15 @@ class MixedConsortium:
         assert all(f'"{site}"' in cohort.read_text() for cohort in cohorts for site in SITES)
 
 
-@pytest.fixture(scope="module", params=list(product(RELEASES, ["released parent", "current parent"])), ids=" ".join)
+def list_pairings():
+    """Yield each release in both roles. The releases between the oldest and the newest are marked as slow."""
+    intermediate = list(RELEASES)[1:-1]
+    for version, parent in product(RELEASES, ["released parent", "current parent"]):
+        marks = [pytest.mark.slow] if version in intermediate else []
+        yield pytest.param((version, parent), marks=marks, id=f"{version} {parent}")
+
+
+@pytest.fixture(scope="module", params=list(list_pairings()))
 def consortium(request, tmp_path_factory):
     version, parent = request.param
     root = tmp_path_factory.mktemp("mixed").resolve()

@@ -96,10 +96,10 @@ def test_every_mutant_is_found(number: int):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize("mutant", MUTANTS, ids=[mutant.name for mutant in MUTANTS])
-def test_a_mutant_is_undone_afterwards(mutant: Mutant):
-    with mutant.applied():
-        pass
+def test_every_mutant_is_undone_afterwards():
+    for mutant in MUTANTS:
+        with mutant.applied():
+            pass
     assert run(0).law is None
 
 

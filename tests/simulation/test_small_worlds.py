@@ -34,7 +34,11 @@ def test_every_interleaving_keeps_the_invariants(race: Race):
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     "name",
-    ["an aggregate and its redelivery in round 1", PAST_THE_DEADLINE.name, "train and its redelivery in round 1"],
+    [
+        "an aggregate and its redelivery in round 1",
+        pytest.param(PAST_THE_DEADLINE.name, marks=pytest.mark.slow),
+        pytest.param("train and its redelivery in round 1", marks=pytest.mark.slow),
+    ],
 )
 def test_the_reduction_finds_the_ends_of_all_interleavings(name: str):
     reduced = explore(RACES[name])

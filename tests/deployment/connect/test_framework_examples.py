@@ -28,7 +28,11 @@ def keep_one_site(text):
 @pytest.mark.lengthy
 @pytest.mark.parametrize(
     ("script", "library", "least_accuracy"),
-    [("jax_digits", "jax", 0.5), ("keras_digits", "keras", 0.5), ("lora_messages", "peft", 0.75)],
+    [
+        ("jax_digits", "jax", 0.5),
+        ("keras_digits", "keras", 0.5),
+        pytest.param("lora_messages", "peft", 0.75, marks=pytest.mark.slow),
+    ],
 )
 def test_example_learns(tmp_path, monkeypatch, script, library, least_accuracy):
     if find_spec(library) is None:

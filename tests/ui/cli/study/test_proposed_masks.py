@@ -129,7 +129,7 @@ def test_deploying_trial_keys_causes_a_warning(new):
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize(("sites", "quorum"), [(3, 3), (11, 11), (26, 26), (3, 2)])
+@pytest.mark.parametrize(("sites", "quorum"), [(3, 3), (11, 11), pytest.param(26, 26, marks=pytest.mark.slow), (3, 2)])
 def test_run_reports_when_masking_was_turned_off(new, tmp_path, sites, quorum):
     options = ("--simulate", "--no-baselines", "--rounds", 1, "--set", f"round.quorum={quorum}")
     result = run("run", new(sites), "--out", tmp_path / "out", *options)
