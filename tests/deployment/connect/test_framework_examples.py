@@ -30,8 +30,8 @@ def keep_one_site(text):
     ("script", "library", "least_accuracy"),
     [
         ("jax_digits", "jax", 0.5),
-        ("keras_digits", "keras", 0.5),
-        pytest.param("lora_messages", "peft", 0.75, marks=pytest.mark.slow),
+        pytest.param("keras_digits", "keras", 0.5, marks=pytest.mark.slow),
+        ("lora_messages", "peft", 0.75),
     ],
 )
 def test_example_learns(tmp_path, monkeypatch, script, library, least_accuracy):
