@@ -20,7 +20,7 @@ Figure = Estimate | str
 """An estimate, or the reason why it is withheld."""
 
 FEW_SURVIVORS = "most rows have the event, and noise hides the others"
-UNDERESTIMATED = "the model expects too few events to compute a ratio, although significantly more occurred"
+UNDERESTIMATED = "more events occur than the model expects, which is too few to divide by"
 RESULT_DEPENDENT_REASONS = (CLIPPED, FEW_SURVIVORS, UNDERESTIMATED)
 """Reasons for withholding that depend on a site's own result. Pooling only the other sites would be biased."""
 _SIGNIFICANT_SDS = 3.0  # standard deviations of noise
