@@ -68,7 +68,7 @@ def test_diverged_update_is_bounded(value):
 def test_a_client_that_ignores_the_bound_voids_the_round(monkeypatch):
     federation = MaskedFederation(masked(rounds=1))
     federation.learners["alder"] = lambda _: Learned({"layer.bias": np.full(3, 1e5)})
-    monkeypatch.setattr("fedbucket.client.privacy.mechanisms.dp_sgd.masked_bound", lambda *_: 1e9)
+    monkeypatch.setattr("fedbucket.client.privacy.mechanisms.dp_sgd.masked_bound", lambda *_, **__: 1e9)
     assert not federation.run().summary(0).averaged
 
 
