@@ -22,6 +22,7 @@ resource "azuread_application" "member" {
 }
 
 resource "azuread_application_federated_identity_credential" "member" {
+  # checkov:skip=CKV_AZURE_249: the rule expects a subject of GitHub Actions, but this one is the id of a single managed identity
   for_each       = local.foreign_parents
   application_id = azuread_application.member[each.key].id
   display_name   = "functions"
