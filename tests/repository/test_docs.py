@@ -53,7 +53,7 @@ SETTINGS = (ROOT / "docs" / "reference" / "settings.md").read_text(encoding="utf
 # These would run this test again, change the environment that it runs in, or fetch the project.
 NOT_RUN = re.compile(r"make (test|dev|lint|installation|clean)|\.ci/run|git clone |cd fedbucket$|(\S*/)?pip install ")
 # These take minutes, so only `make test-all` runs them.
-SLOW = ("make breast-cancer", "make loans", "make cnn", "python -m examples", "privacy audit one-round.toml")
+SLOW = ("make breast-cancer", "make loans", "make cnn", "python -m examples")
 PROGRAMS = ("README.md", "csv-to-predictions.md")  # the pages whose Python blocks are run too
 
 RECORDS: Mapping[str, type[Document]] = {
