@@ -3,7 +3,7 @@
 import math
 import re
 import shutil
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
 from itertools import islice
 from pathlib import Path
@@ -65,8 +65,10 @@ def _extract_text(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
         remaining = [line for row, line in enumerate(lines) if row not in without]
         path.write_bytes(header + b"".join(remaining))
 
-    numbers = _parse_numbers(lines, _guess_delimiter(header))
-    return write, _order_rows([numbers], len(lines))
+    if len(lines) > EXTRACT_ROWS:  # only small extracts need a ranking
+        return write, np.arange(len(lines))
+    columns = _parse_numbers(lines, _guess_delimiter(header))
+    return write, _order_rows(columns, len(lines))
 
 
 def _guess_delimiter(header: bytes) -> bytes | None:
@@ -75,21 +77,26 @@ def _guess_delimiter(header: bytes) -> bytes | None:
     return delimiter if delimiter in header else None
 
 
-def _parse_numbers(lines: Sequence[bytes], delimiter: bytes | None) -> NDArray[np.float64]:
-    """Return the first number in each cell of each line, or NaN if the cell has no number."""
+def _parse_numbers(lines: Sequence[bytes], delimiter: bytes | None) -> list[NDArray[np.float64]]:
+    """Return the numbers by column, with NaN where a row has none. Cells such as 120/80 give two columns."""
 
     def remove_delimiters(quoted: re.Match[bytes]) -> bytes:
         return quoted[0].replace(delimiter or b" ", b"")
 
-    cells_by_line = [_QUOTED.sub(remove_delimiters, line).split(delimiter) for line in lines]
-    width = max(map(len, cells_by_line))
-    numbers = np.full((len(lines), width), np.nan)
-    for row, cells in enumerate(cells_by_line):
+    series: dict[tuple[int, int], NDArray[np.float64]] = defaultdict(lambda: np.full(len(lines), np.nan))
+    for row, line in enumerate(lines):
+        cells = _QUOTED.sub(remove_delimiters, line).split(delimiter)
         for column, cell in enumerate(cells):
-            number = _NUMBER.search(cell)
-            if number:
-                numbers[row, column] = float(number[0])
-    return numbers
+            for position, number in enumerate(_NUMBER.findall(cell)):
+                series[column, position][row] = float(number)
+
+    columns = []
+    for (_, position), values in series.items():
+        # Further numbers that few rows have are usually free text, and would make those rows look extreme.
+        is_common = np.isnan(values).mean() <= 0.5
+        if position == 0 or is_common:
+            columns.append(values)
+    return columns
 
 
 def _extract_npz(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:

@@ -125,3 +125,12 @@ def test_scaling_by_the_maximum_is_found_despite_empty_cells(tmp_path, delimiter
     (tmp_path / "task.py").write_text(f"import pandas\n{source}")
     notice = find_dependence(load_task(tmp_path / "task.py"), str(tmp_path / "rows.csv"))
     assert notice.code == "dependent-rows"
+
+
+def test_scaling_by_the_second_number_in_a_cell_is_found(tmp_path):
+    rule = "values = [int(row.split('/')[1]) for row in rows]\nrows = [value / max(values) for value in values]"
+    task, source = prepare(tmp_path, rule)
+    cells = [f"120/{60 + row}" for row in range(50)]
+    cells[30] = "120/900"
+    (tmp_path / "rows.csv").write_text("\n".join(["pressure", *cells]))
+    assert find_dependence(task, source).code == "dependent-rows"
