@@ -36,7 +36,7 @@ from fedbucket.protocol.stores import ANY_SIZE, Store, exists, put
 from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 from fedbucket.reports.runs.journal import Journal
-from fedbucket.studies.propose.start import check_noise, check_stop_metric, describe_differences, describe_noise_level
+from fedbucket.studies.propose.start import describe_differences, describe_noise_level, list_start_warnings
 
 log = logging.getLogger(__name__)
 
@@ -130,7 +130,7 @@ class LocalFederation:
         noise_level = describe_noise_level(settings, model)
         if noise_level:
             self._progress.note(noise_level)
-        for notice in check_noise(settings, model) + check_stop_metric(settings):
+        for notice in list_start_warnings(settings, model):
             self._progress.note(notice.line)
 
         self._run.check_capacity(self._disk_limit.estimate_peak_bytes(settings, len(model)))

@@ -14,10 +14,9 @@ from fedbucket.protocol.stores.urls import in_bucket
 from fedbucket.reports.content.study_notices import list_launch_notices
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 from fedbucket.studies.propose.start import (
-    check_noise,
-    check_stop_metric,
     describe_learned_columns,
     describe_noise_level,
+    list_start_warnings,
 )
 
 
@@ -52,7 +51,7 @@ def prepare_run(
     for text in (describe_learned_columns(settings), describe_noise_level(settings, model)):
         if text:
             note(text)
-    start_notices = check_noise(settings, model) + check_stop_metric(settings)
+    start_notices = list_start_warnings(settings, model)
     launch_notices = list_launch_notices(settings, with_terms=settings.is_external)
     for notice in (*start_notices, *launch_notices):
         note(notice.line)

@@ -304,7 +304,7 @@ def _add_study_model(
 
 
 def _with_model(prepared: PreparedStudy, model: bytes) -> PreparedStudy:
-    notices = starting.check_noise(prepared.settings, model) + starting.check_stop_metric(prepared.settings)
+    notices = starting.list_start_warnings(prepared.settings, model)
     return replace(prepared, model=model).with_notices(notices)
 
 

@@ -75,6 +75,11 @@ def describe_noise_level(settings: FederationSettings, model: bytes) -> str | No
     return describe_noise_size(settings, layout.count_floating(weights))
 
 
+def list_start_warnings(settings: FederationSettings, model: bytes) -> list[Notice]:
+    """Return the warnings about a study's noise and early stopping, given its initial model."""
+    return check_noise(settings, model) + _check_stop_metric(settings)
+
+
 def check_noise(settings: FederationSettings, model: bytes) -> list[Notice]:
     """Return warnings if the noise is too large for a task's model. Raises the errors of `describe_noise_level`."""
     describe_noise_level(settings, model)
@@ -83,7 +88,7 @@ def check_noise(settings: FederationSettings, model: bytes) -> list[Notice]:
     return list_noise_warnings(settings, layout.count_floating(layout.load(model)))
 
 
-def check_stop_metric(settings: FederationSettings) -> list[Notice]:
+def _check_stop_metric(settings: FederationSettings) -> list[Notice]:
     """Warn if early stopping would maximise a metric whose name suggests that lower values are better."""
     stop = settings.stop
     if stop.patience is None or not is_error(stop.metric):
