@@ -56,7 +56,8 @@ def starting_clients(store: Store, settings: FederationSettings) -> list[str]:
     if settings.study is None or settings.secure_aggregation is not None:
         # A study with secure aggregation starts only if its whole roster has approved it.
         return settings.roster
-    return [client for client in settings.roster if client in read_opening(store, settings.name).ready]
+    opening = read_opening(store, settings.name)
+    return [client for client in settings.roster if client in opening.ready]
 
 
 def newest_model(store: Store, federation: str) -> int | None:
