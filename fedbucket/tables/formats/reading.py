@@ -133,7 +133,7 @@ def describe_missing(missing: Sequence[str], names: Sequence[str]) -> str:
             remainder = f" and {len(columns) - _MAX_LISTED_COLUMNS} more"
         return ", ".join(escape_invisible(repr(name)) for name in columns[:_MAX_LISTED_COLUMNS]) + remainder
 
-    return f"expected the agreed columns, and {list_names(missing)} missing; the file has {list_names(names)}"
+    return f"agreed columns are missing: {list_names(missing)}; the file has {list_names(names)}"
 
 
 def _open_table(path: Path, wanted: Sequence[str] | None = None, every_row: bool = False) -> _OpenTable:

@@ -90,7 +90,7 @@ def test_the_input_is_not_overwritten(trained, awkward):
 
 def test_a_missing_column_is_named(trained, awkward):
     awkward.write_text(AWKWARD.replace("dose", "amount"))
-    assert "'dose' missing" in cli("predict", trained(), awkward, status=1).stderr
+    assert "missing: 'dose'" in cli("predict", trained(), awkward, status=1).stderr
 
 
 def test_kept_text_is_unchanged_but_formulas_do_not_run(trained, tmp_path):

@@ -82,7 +82,7 @@ def test_invalid_file_is_refused_in_one_line(content: bytes, message: str, tmp_p
 
 def test_error_names_missing_and_present_columns(tmp_path: Path) -> None:
     (tmp_path / "loans.csv").write_text(PLAIN)
-    with pytest.raises(TaskError, match="'age' missing; the file has 'months', 'purpose'"):
+    with pytest.raises(TaskError, match="missing: 'age'; the file has 'months', 'purpose'"):
         list(read_text_blocks(tmp_path / "loans.csv", ["months", "age"]))
 
 
