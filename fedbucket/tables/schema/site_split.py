@@ -268,15 +268,23 @@ def _join_cells(parts: Sequence[RawColumn]) -> Any:
         # `distinct` normalises typed numbers, but it also empties long texts, which an encoder needs.
         for index, written in zip(indices.tolist(), part.texts(), strict=True):
             texts.append(written if len(written) > MAX_CELL else distinct[index])
-    # A numeric column can have labels too, for a few codes such as 999 = "unknown".
-    labels = set(parts[0].level_order)
-    has_unlabelled_values = bool(set(texts) - labels - {""})
-    is_fully_labelled = bool(labels) and not has_unlabelled_values
-    if not (parts[0].is_category or is_fully_labelled):
+    if not (parts[0].is_category or _is_mostly_labelled(texts, parts[0].level_order)):
         return pa.array(texts, pa.string())
     levels = list(dict.fromkeys([*parts[0].level_order, *sorted(set(texts))]))
     index_by_level = {level: index for index, level in enumerate(levels)}
     return pa.DictionaryArray.from_arrays([index_by_level[text] for text in texts], levels, ordered=True)
+
+
+def _is_mostly_labelled(texts: Sequence[str], labels: Sequence[str]) -> bool:
+    """Return whether most of a column's distinct values have a value label, which makes it a category.
+
+    A numeric column can have labels too, but only for a few codes, such as 999 = "unknown".
+    """
+    if not labels:
+        return False
+    values = set(texts) - {""}
+    unlabelled = values - set(labels)
+    return not unlabelled or len(unlabelled) < len(values) / 2
 
 
 def _format_csv(table: Any, separator: str) -> bytes:

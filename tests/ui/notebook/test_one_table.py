@@ -109,3 +109,10 @@ def test_a_number_with_a_labelled_code_stays_a_number(frame):
     pyreadstat.write_sav(frame, "all.sav", variable_value_labels={"age": {999: "unknown"}})
     assert run("new", "s", "--from", "all.sav", "--site-column", "hospital", "--target", "died").exit_code == 0
     assert read_federation(Path("s/federation.toml")).table.columns["age"].kind == "numeric"
+
+
+def test_levels_keep_their_order_beside_an_unlabelled_code(frame):
+    frame["dose"] = 1.0 + np.arange(len(frame)) % 4
+    pyreadstat.write_sav(frame, "all.sav", variable_value_labels={"dose": {1: "low", 2: "medium", 3: "high"}})
+    assert run("new", "s", "--from", "all.sav", "--site-column", "hospital", "--target", "died").exit_code == 0
+    assert read_federation(Path("s/federation.toml")).table.columns["dose"].levels == ("low", "medium", "high", "4")
