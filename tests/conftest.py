@@ -20,8 +20,6 @@ from tests.support.seeded import NOISE_SEED, seed_noise
 
 pytest.register_assert_rewrite("tests.support.stores.contract")
 
-gc.set_threshold(20_000)  # at the default of 700, the collector takes a sixth of the time of large imports
-
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # read by torch when it is loaded: on small tensors its threads only wait
 
 METADATA_SERVERS = {"169.254.169.254", "metadata.google.internal"}

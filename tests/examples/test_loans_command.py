@@ -20,7 +20,7 @@ def test_every_loan_goes_to_one_lender_or_to_the_test_set(split):
     assert test.inputs.shape[1] == 43
 
 
-@pytest.mark.lengthy
+@pytest.mark.slow
 def test_the_example_learns_which_loans_go_bad(tmp_path):
     command = [sys.executable, "-m", "examples.loans", "--no-privacy", "--out", tmp_path]
     subprocess.run(command, cwd=ROOT, check=True, timeout=PATIENCE)

@@ -31,7 +31,7 @@ def keep_one_site(text):
     [
         ("jax_digits", "jax", 0.5),
         pytest.param("keras_digits", "keras", 0.5, marks=pytest.mark.slow),
-        ("lora_messages", "peft", 0.75),
+        pytest.param("lora_messages", "peft", 0.75, marks=pytest.mark.slow),
     ],
 )
 def test_example_learns(tmp_path, monkeypatch, script, library, least_accuracy):

@@ -7,6 +7,7 @@ A draw is a hash of the test's seed, the caller, the size, the client and the nu
 is kept in a file, so no two processes draw the same bytes, and it does not matter which worker serves which client.
 """
 
+import gc
 import os
 import posix
 import sys
@@ -57,3 +58,4 @@ def _count(path):
 
 
 os.urandom = draw
+gc.set_threshold(20_000)  # at the default of 700, the collector takes a sixth of the time of large imports
