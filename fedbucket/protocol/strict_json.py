@@ -34,8 +34,8 @@ def parse_first_value(text: str, start: int) -> tuple[Any, int]:
 def _parse_strictly(text: str, read: Callable[[], _T]) -> _T:
     try:
         value = read()
-        if "\\u" in text:  # only an escape can produce a lone surrogate, which cannot be encoded again
-            json.dumps(value, ensure_ascii=False).encode()
+        if "\\u" in text:  # only an escape can produce a lone surrogate
+            json.dumps(value, ensure_ascii=False).encode()  # raises UnicodeEncodeError, a ValueError, if there is one
     except RecursionError as error:
         raise ValueError("nested too deep") from error
     return value

@@ -19,7 +19,7 @@ from fedbucket.protocol.settings import Guarantee
 State = Mapping[str, NDArray[np.float64]]
 """The tensors of a global model, by name."""
 
-SUM = "sum"  # the only tensor of an unmasked update
+SUM = "sum"  # the name of an update's only tensor, without secure aggregation
 FIT = "fit"  # the kind of the rounds that the setting `rounds` counts
 PAIRS = "pairs"  # further fitting rounds, for interactions
 
@@ -90,7 +90,8 @@ def sum_multiplier(guarantee: Guarantee, share: float) -> float:
 def sum_noise_sd(guarantee: Guarantee, share: float) -> float:
     """Return the standard deviation of the noise that protects one element of a sum.
 
-    It is rounded to nine digits, so that all parties derive the same plan and lattice from it.
+    It is rounded to nine significant digits, so that all parties derive the same plan from it, and the same integer
+    encoding for secure aggregation.
     """
     noise_sd = sum_multiplier(guarantee, share) * sum_sensitivity(guarantee)
     return float(f"{noise_sd:.9g}")

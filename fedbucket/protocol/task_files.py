@@ -1,7 +1,12 @@
 """Find the files of a task and compute their combined digest, without running any of them.
 
-A task is a Python file with the modules beside it that it imports, or a folder with task.py, all its other modules and
-its requirements.txt. The digest of a single file is that file's SHA-256.
+A task has one of two forms:
+
+- a Python file, together with the modules in its folder that it imports;
+- a folder with task.py, together with all other modules in that folder and its requirements.txt.
+
+The digest of a single file is that file's SHA-256. The digest of several files is the SHA-256 of a manifest, which
+lists each file's name and digest.
 """
 
 import ast
@@ -42,7 +47,7 @@ class TaskFiles:
 
     @property
     def sha256(self) -> str:
-        """The digest by which a study names the task. The main module enters it as "", so that it can be renamed."""
+        """The digest that identifies the task. The manifest calls the main module "", so that it can be renamed."""
         if not self.others:
             return sha256(self.code)
         digests = {"": sha256(self.code)} | {name: sha256(content) for name, content in self.others.items()}
@@ -140,7 +145,7 @@ def _list_imports(name: str, code: bytes) -> tuple[str, ...]:
         with warnings.catch_warnings(action="ignore"):
             tree = ast.parse(code)
     except (SyntaxError, ValueError, RecursionError):
-        return ()  # loading it reports the error
+        return ()  # the error is reported later, when the module is loaded
     package = name.split("/")[:-1]
     modules = []
     for node in ast.walk(tree):

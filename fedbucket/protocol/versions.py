@@ -17,7 +17,7 @@ Version = Annotated[str, Field(pattern=r"^[0-9]{1,6}(\.[0-9]{1,6}){2}[0-9a-z.+-]
 FIRST_VERSION = "0.2.0"
 """The first version with consortiums. It neither reads a study's `Requirement` nor sends heartbeats."""
 
-# The errors of pydantic that a new setting, a new value or a wider range causes.
+# The types of pydantic error that occur if a newer version has added a setting, added a value or raised a limit.
 _SIGNS_OF_NEWER = {"extra_forbidden", "literal_error", "enum", "union_tag_invalid", "less_than_equal"}
 
 
@@ -31,7 +31,7 @@ class Requirement(Extensible):
     """`public/version.json`: the oldest version with which a party can take part in a study.
 
     Attributes:
-        roster: the study's clients, for a member that cannot read its settings.
+        roster: the study's clients. A member that cannot parse the study's settings can still see if it is among them.
     """
 
     federation: FederationName
@@ -45,12 +45,12 @@ def is_older(version: str, other: str) -> bool:
 
 
 def read_requirement(store: Store, federation: str) -> Requirement | None:
-    """Return a study's version requirement; None if version 0.2.0 proposed it, or if it is not a study."""
+    """Return a study's version requirement; None outside a consortium, or if version 0.2.0 proposed the study."""
     return find(store, str(keys.RequiredVersion(federation)), Requirement)
 
 
 def require_version(store: Store, federation: str) -> None:
-    """Raise UpgradeNeeded if a study states a later version than this one."""
+    """Raise UpgradeNeeded if a study needs a later version of fedbucket than the installed version."""
     requirement = read_requirement(store, federation)
     if requirement is not None and is_older(__version__, requirement.version):
         problem = (
@@ -66,7 +66,7 @@ def explain_unreadable(store: Store, federation: str, data: bytes, error: Invali
     cause = error.__cause__
     if not isinstance(cause, ValidationError):
         return
-    if any(mistake["type"] in _SIGNS_OF_NEWER for mistake in cause.errors()):
+    if any(detail["type"] in _SIGNS_OF_NEWER for detail in cause.errors()):
         requirement = read_requirement(store, federation)
         roster = requirement.roster if requirement else None
         problem = f"{error}. A newer version of fedbucket than {__version__} probably wrote this: upgrade to take part"

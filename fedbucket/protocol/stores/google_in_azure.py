@@ -16,12 +16,19 @@ from fedbucket.protocol.stores.entra_exchange import AUDIENCE, NO_GOOGLE_TOKEN, 
 
 
 class GoogleInAzureCredential(FederatedCredential):
-    """Caches both tokens until shortly before they expire. Concurrent threads request them only once."""
+    """An Azure credential that presents a Google ID token.
+
+    The ID token and the access token are cached until shortly before they expire. Concurrent threads request them only
+    once.
+
+    Args:
+        tenant, client: the tenant id and the client id of the identity in Entra ID.
+    """
 
     def __init__(self, tenant: str, client: str) -> None:
         super().__init__(tenant, client, self._assertion)
         self._http = Request()
-        self._google: Any = None
+        self._google_credentials: Any = None
 
     def _assertion(self) -> str:
         with suppress(GoogleAuthError, ValueError):
@@ -29,11 +36,11 @@ class GoogleInAzureCredential(FederatedCredential):
         raise ClientAuthenticationError(NO_GOOGLE_TOKEN)
 
     def _id_token(self) -> str:
-        if self._google is None:
-            self._google = fetch_id_token_credentials(AUDIENCE, self._http)
-        if not self._google.valid:
-            self._google.refresh(self._http)
-        return str(self._google.token)
+        if self._google_credentials is None:
+            self._google_credentials = fetch_id_token_credentials(AUDIENCE, self._http)
+        if not self._google_credentials.valid:
+            self._google_credentials.refresh(self._http)
+        return str(self._google_credentials.token)
 
 
 @cache

@@ -1,4 +1,4 @@
-"""`memory://`: an in-process bucket for tests and simulations, and the simplest implementation of the protocol."""
+"""`memory://`: an in-process bucket for tests and simulations, and the simplest implementation of `Store`."""
 
 import time
 from bisect import bisect_left, insort
@@ -34,7 +34,7 @@ class MemoryStore:
     """A bucket in this process.
 
     Args:
-        clock: returns seconds since 1970; the store's clock.
+        clock: returns the store's time, in seconds since 1970.
     """
 
     def __init__(self, clock: Callable[[], float], url: str = "memory://") -> None:
@@ -42,7 +42,7 @@ class MemoryStore:
         self._clock = clock
         self._objects: dict[str, _Object] = {}
         self._keys: list[str] = []  # sorted, so that a listing visits only the keys that it returns
-        self._versions = 0
+        self._versions = 0  # counts the writes; each new object takes the count as its version
         self._lock = Lock()
 
     def create(self, key: str, data: bytes) -> str:
@@ -52,7 +52,7 @@ class MemoryStore:
             return self._put(key, data)
 
     def replace(self, key: str, data: bytes) -> None:
-        """Overwrite an object, which the protocol forbids. Tests of pinned reads need it."""
+        """Overwrite an object, which `Store` forbids. Tests use this to make a read of the earlier version fail."""
         with self._lock:
             self._put(key, data)
 
@@ -70,7 +70,8 @@ class MemoryStore:
         data = self._get(key, version).data
         if offset + len(buffer) > len(data):
             raise StoreError(f"{key}: bytes {offset}…{offset + len(buffer)} asked for, it has {len(data)}")
-        np.asarray(buffer)[:] = np.frombuffer(data, np.uint8, len(buffer), offset)  # NumPy releases the GIL
+        # The copy goes through NumPy, which releases the GIL.
+        np.asarray(buffer)[:] = np.frombuffer(data, np.uint8, count=len(buffer), offset=offset)
 
     @contextmanager
     def writer(self, key: str, size: int) -> Iterator[Writer]:

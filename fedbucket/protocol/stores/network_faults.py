@@ -1,7 +1,7 @@
-"""Recognise a request that the network has stopped, which no IAM permission would fix.
+"""Recognise and explain a cloud request that failed because of a proxy, a firewall, DNS or TLS.
 
-The messages are our own. An SDK's text is searched but never repeated, because it may hold a signed URL or the password
-of a proxy.
+No IAM permission would fix such a failure, so the cloud stores report it with a remedy of its own. An SDK's error text
+is searched but never quoted, because it may hold a signed URL or the password of a proxy.
 """
 
 import re

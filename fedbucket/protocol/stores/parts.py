@@ -1,4 +1,4 @@
-"""Multipart uploads and ranged downloads."""
+"""Helpers for multipart uploads and ranged downloads, which all cloud stores share."""
 
 import re
 from collections.abc import Callable
@@ -23,7 +23,7 @@ class Upload(Protocol):
         """Abort the upload."""
 
     def close(self) -> None:
-        """Release what this process holds for the upload; called last, whatever the outcome."""
+        """Release the upload's local resources. This is called last, whether the upload succeeded or failed."""
 
 
 class Parts:

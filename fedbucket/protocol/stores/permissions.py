@@ -1,4 +1,7 @@
-"""Test the caller's permissions in a bucket by trying them on probe objects. Nothing else is created or deleted."""
+"""Test the caller's permissions in a bucket by trying each action, for `fedbucket doctor`.
+
+Only probes, which are empty test objects, are created or deleted.
+"""
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -12,11 +15,15 @@ Action = Literal["list", "create in", "delete from"]
 
 
 def try_action(act: Action, store: Store, prefix: str, name: str) -> None:
-    """Try an action once; raises AccessDenied without the permission, and another StoreError if that is unclear.
+    """Try an action once, and return normally if it is permitted.
 
     Args:
         prefix: a key prefix that ends with a slash, or "".
-        name: the name of the probe to create, or of an earlier one to delete.
+        name: the name of the probe to create or delete.
+
+    Raises:
+        AccessDenied: the caller lacks the permission.
+        StoreError: the request failed for another reason, so the permission is unknown.
     """
     _ACTIONS[act](store, prefix, name)
 
@@ -31,7 +38,7 @@ def _create(store: Store, prefix: str, name: str) -> None:
 
 
 def _delete(store: Store, prefix: str, name: str) -> None:
-    prunable_store = cast(PrunableStore, store)  # every backend implements it, though no step uses it
+    prunable_store = cast(PrunableStore, store)  # every backend has `remove`, though `Store` does not declare it
     prunable_store.remove(keys.probe(prefix, name))
 
 

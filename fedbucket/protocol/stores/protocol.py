@@ -47,8 +47,8 @@ class ObjectInfo:
     def is_younger_than(self, seconds: float) -> bool:
         """Return whether the object was created within the last `seconds`.
 
-        If the store's clock was set back, an object's creation may lie in the future. If it does by more than
-        `seconds`, the object counts as old, so that nobody waits indefinitely for it to age.
+        If the store's clock was set back, an object's creation time may lie in the future. An object that is more than
+        `seconds` ahead counts as old, so that no caller waits indefinitely for it to age.
         """
         return -seconds < self.now - self.created < seconds
 
@@ -61,7 +61,7 @@ class Writer(Protocol):
 
 
 class Readable(Protocol):
-    """The operations that reading one object by ranges needs."""
+    """The part of `Store` that is needed to read an object by byte ranges."""
 
     url: str
 
@@ -114,13 +114,13 @@ class Store(Readable, Protocol):
 
 
 class PrunableStore(Store, Protocol):
-    """A bucket that also allows deletion, as pruning and the doctor need. The steps of a round never get one."""
+    """A bucket that also allows deletion, which only cleaning up and `fedbucket doctor` need."""
 
     def remove(self, key: str) -> None:
         """Remove the object; a missing object is no error."""
 
 
-@lru_cache(maxsize=2**14)  # a step checks the same few keys many times
+@lru_cache(maxsize=2**14)  # the same few keys are checked many times
 def is_key(text: str) -> bool:
     """Return whether `text` is a valid key."""
     return len(text) <= _MAX_KEY and _KEY.fullmatch(text) is not None

@@ -14,24 +14,24 @@ from fedbucket.protocol.errors import AccessDenied, NotFound, Refused, StoreErro
 
 CONNECT = 10.0  # the timeout for connecting, in seconds
 READ = 60.0  # the timeout between two bytes of a response, in seconds
-# A larger request body may fill the socket's buffer. It is sent in blocks, each of which may stall for READ seconds.
+# A request body of more bytes than this may fill the socket's buffer. Such a body is sent in blocks, each of which may
+# stall for READ seconds.
 SMALL_BODY = 2**14
 PAUSES = (0.2, 0.5, 1.0, 2.0, 4.0)  # seconds between attempts; close to the backoff that GCS and S3 recommend
 NO_RESPONSE = 0  # in place of an HTTP status
-TRANSIENT = {NO_RESPONSE, 408, 429, 500, 502, 503, 504}
+TRANSIENT = {NO_RESPONSE, 408, 429, 500, 502, 503, 504}  # the HTTP statuses after which a request is retried
 _T = TypeVar("_T")
 
 WRONG_CLOCK = "RequestTimeTooSkewed"  # S3's error code, to which the other backends also map a wrong clock
-_EXPIRED = "the login has expired: run"
-_REGION = "the bucket is in another region: run"
+_WRONG_REGION = "the bucket is in another region: run `export AWS_DEFAULT_REGION=REGION` with the bucket's region"
 REMEDIES: Mapping[str, str] = {
     "accessNotConfigured": "Cloud Storage is off in the project: run `gcloud services enable storage.googleapis.com`",
     "accountDisabled": "the project has no billing: run `gcloud billing projects link PROJECT --billing-account ID`",
-    "ExpiredLogin": f"{_EXPIRED} `gcloud auth application-default login`",
-    "ExpiredToken": f"{_EXPIRED} `aws sso login`",
+    "ExpiredLogin": "the login has expired: run `gcloud auth application-default login`",
+    "ExpiredToken": "the login has expired: run `aws sso login`",
     WRONG_CLOCK: "this machine's clock differs from the cloud's: synchronize it, as with `timedatectl set-ntp true`",
-    "PermanentRedirect": f"{_REGION} `export AWS_DEFAULT_REGION=REGION` with the bucket's own",
-    "AuthorizationHeaderMalformed": f"{_REGION} `export AWS_DEFAULT_REGION=REGION` with the bucket's own",
+    "PermanentRedirect": _WRONG_REGION,
+    "AuthorizationHeaderMalformed": _WRONG_REGION,
     "NotImplemented": "the store does not implement this request: fedbucket needs conditional writes (If-None-Match)",
     "StagedBlocksDenied": (
         "this blob has to be uploaded in blocks (it is larger than 5,000 MiB, or uncommitted blocks hold its name), "
@@ -76,7 +76,7 @@ def to_store_error(what: str, fault: Fault, taken: type[StoreError], taken_words
 
     Args:
         what: the object or bucket, for the message.
-        taken: the error class for a failed precondition.
+        taken: the error class for a failed precondition, such as AlreadyExists for a write to a key that is taken.
         taken_words: the statuses and codes with which this store reports a failed precondition.
     """
     if fault.network is not None:  # its status says nothing about the object or the caller's permissions
@@ -95,7 +95,7 @@ def to_store_error(what: str, fault: Fault, taken: type[StoreError], taken_words
 
     message = f"{what}: refused with {fault.status} {fault.code}"
     remedy = "check the credentials and their IAM permissions"
-    if fault.status == HTTPStatus.UNAUTHORIZED:  # it concerns the caller, and not the object
+    if fault.status == HTTPStatus.UNAUTHORIZED:  # not AccessDenied: the login failed, whichever object was requested
         return StoreError(f"{message}; {remedy}")
     if fault.status == HTTPStatus.FORBIDDEN:
         return AccessDenied(f"{message}; {remedy}")

@@ -6,6 +6,9 @@ which `fedbucket doctor` checks.
 
 A version is an ETag, followed in a versioned bucket by a colon and the version id. An ETag alone is forgeable, because
 it is an MD5, for which collisions can be constructed.
+
+A write token is a random value in the object's metadata, under "mark". After a lost response, `CloudStore` reads the
+token to learn whether its own write succeeded.
 """
 
 import base64
@@ -40,7 +43,7 @@ _SETTINGS = Config(
     connect_timeout=CONNECT,
     read_timeout=READ,
     max_pool_connections=64,
-    retries={"total_max_attempts": 1},
+    retries={"total_max_attempts": 1},  # `CloudStore` does all retrying
     request_checksum_calculation="when_required",  # the default sends trailers that older S3-compatible stores refuse
     response_checksum_validation="when_required",
 )
@@ -58,7 +61,7 @@ def open_url(url: str, bucket: str, prefix: str, identity: None) -> "S3Store":
 class S3Store(CloudStore):
     """A bucket of S3."""
 
-    taken = frozenset({412})  # Precondition Failed
+    taken = frozenset({412})  # Precondition Failed: the key exists already, or the object has another version
     faults = (BotoCoreError, ClientError, HTTPError, OSError)
 
     def __init__(self, bucket: str, prefix: str = "") -> None:
@@ -70,7 +73,10 @@ class S3Store(CloudStore):
         self._uploader: Any = _connect(_SETTINGS.merge(Config(connect_timeout=READ)))
 
     def refuses_overwrite(self, key: str) -> bool:
-        """Also try a multipart upload: some stores honour the condition on PutObject only."""
+        """Return whether both a simple and a multipart upload fail to overwrite the object at `key`.
+
+        Some stores honour `If-None-Match` on PutObject only.
+        """
         if not super().refuses_overwrite(key):
             return False
         with suppress(AlreadyExists, AccessDenied):
@@ -177,7 +183,8 @@ class S3Store(CloudStore):
 class _Multipart:
     """A multipart upload. If its process crashes, the bucket's lifecycle rule removes it.
 
-    After a 409 on completion S3 requires a new upload with every part sent again, so the parts are also spooled.
+    After a 409 on completion, S3 requires a new upload with every part sent again. A `Spool` therefore keeps a
+    temporary copy of the parts.
     """
 
     def __init__(self, client: Any, bucket_and_key: dict[str, str], write_token: str) -> None:

@@ -8,7 +8,7 @@ from fedbucket.protocol.stores.cached import StepView
 from fedbucket.protocol.stores.cloud import CloudStore
 from fedbucket.protocol.stores.protocol import Store
 
-AT_ONCE = 8  # requests; the SDKs keep ten connections per host
+AT_ONCE = 8  # the maximum number of concurrent requests; by default, the SDKs keep ten connections per host
 
 _Item = TypeVar("_Item")
 _Response = TypeVar("_Response")

@@ -1,4 +1,7 @@
-"""HTTP for the SDKs that use `requests` (Google's and Azure's): a timeout bounds a stall, never a whole transfer."""
+"""An HTTP adapter for the SDKs that use `requests` (Google's and Azure's).
+
+With this adapter, an upload times out only if it stalls, however long the whole transfer takes.
+"""
 
 from io import BytesIO
 from typing import Any

@@ -1,7 +1,7 @@
 """The table of bucket URL schemes, which settings, `open_store`, clients' data and the emulated clouds all use.
 
-A store consists of one module, its row here, and the extra in pyproject.toml that installs its SDK. The module has a
-function `open_url(url, bucket, prefix, identity)`, which returns the bucket.
+Each kind of store has one module, one entry in `SCHEMES`, and an extra in pyproject.toml that installs its SDK. The
+module has a function `open_url(url, bucket, prefix, identity)`, which returns the bucket.
 """
 
 import re
@@ -18,14 +18,15 @@ class Scheme:
 
     Attributes:
         name: the part before `://`.
-        bucket: the regular expression for the rest of a whole bucket's URL.
+        bucket: the regular expression for the part after `://`, in a URL without a prefix.
         example: an example URL for messages.
         module: the module in this package that opens it.
         extra: the extra that installs its SDK, as in `pip install 'fedbucket[extra]'`; None if it needs none. Schemes
             with an extra are cloud buckets, whose URLs may continue with a prefix or an object's key.
         library: the top-level package of the SDK.
-        trust: the kind of `[[identity]]` that gives another cloud's function access; None if there is none.
-        shared: whether settings may name it. An in-memory bucket means nothing to other processes.
+        trust: the kind of `[[identity]]` section in the settings that lets a function in another cloud access such a
+            bucket; None if there is no such kind.
+        shared: whether other processes can open such a bucket, so that settings may name it. False for `memory://`.
         tenant_trust: the kind of `[[identity]]` for a function in another tenant of the same cloud.
     """
 
@@ -82,7 +83,7 @@ def split(url: str) -> tuple[Scheme, str, str] | None:
     if scheme is None:
         return None
     path = url.removeprefix(f"{scheme.name}://")
-    if scheme.extra is None:
+    if scheme.extra is None:  # not a cloud bucket, so the URL has no prefix
         return scheme, path, ""
     match = re.fullmatch(f"(?P<bucket>{scheme.bucket})(?:/(?P<prefix>.*))?", path.rstrip("/"), re.DOTALL)
     if match is None or not _PATH.fullmatch(path):
@@ -124,7 +125,7 @@ def describe_url_examples(describe: Callable[[Scheme], str] = lambda scheme: sch
 
 
 def extra_of(library: str) -> str | None:
-    """Return the extra that installs the library with this module; None if no store needs it."""
+    """Return the pip extra that provides a module, such as "s3" for "boto3.s3"; None if no store needs the module."""
     package, _, _ = library.partition(".")
     for scheme in SCHEMES:
         if scheme.library == package:

@@ -1,4 +1,7 @@
-"""A listing of keys and versions only, for the folders that grow with every round and must be listed in full."""
+"""List only the keys and versions of objects, without their other metadata.
+
+A site's ledger uses this listing, because its folders grow with every round and must be listed in full.
+"""
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
@@ -23,17 +26,20 @@ class Listing(NamedTuple):
         return self.keys[:count] == earlier.keys and self.versions[:count] == earlier.versions
 
     def split(self, prefix_of: Callable[[str], str]) -> Iterator[tuple[str, "Listing"]]:
-        """Yield each group of keys with its prefix, which `prefix_of` returns for the group's first key."""
+        """Split the listing into runs of keys with a common prefix, and yield each (prefix, listing).
+
+        `prefix_of` is called only with the first key of each run.
+        """
         start = 0
         while start < len(self.keys):
             prefix = prefix_of(self.keys[start])
-            end = bisect_left(self.keys, prefix + _MAX_CHARACTER, start + 1)
+            end = bisect_left(self.keys, prefix + _MAX_CHARACTER, lo=start + 1)
             yield prefix, Listing(self.keys[start:end], self.versions[start:end])
             start = end
 
 
 def list_versions(store: Store, prefix: str) -> Listing:
-    """List the objects under `prefix` afresh."""
+    """Return the current keys and versions under `prefix`."""
     backend = store.inner if isinstance(store, StepView) else store
     if isinstance(backend, MemoryStore):  # a long simulation would spend most of its time on building `ObjectInfo`s
         return Listing(*backend.list_versions(prefix))

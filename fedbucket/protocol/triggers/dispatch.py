@@ -1,5 +1,8 @@
 """The entry points that all cloud functions and jobs share: run the triggered step, and decide what is retried.
 
+A step is the handler for one kind of new object, such as an update or a ticket. A probe is a test object with which
+`fedbucket doctor` checks that a function is triggered.
+
 A platform redelivers an event if its function raises. A transient failure therefore raises, and so does
 `TrainingPaused`, after which each cloud's function makes sure that training resumes. A permanent failure is logged once
 and acknowledged, or the event would return for a day. Permanent failures are a payload that names no object, and an
@@ -36,7 +39,7 @@ class Side:
 
     Attributes:
         client: the client's id; None for the parent.
-        bucket: the URL of the bucket whose objects trigger it; None if there is none.
+        bucket: the URL of the bucket whose new objects trigger the functions; None if there is no such bucket.
         handle: runs the step that a new object triggers.
         sweep: repeats any step whose event was lost. It takes the id of the timer event.
         responder: answers the probes of `fedbucket doctor`; None to answer none.
@@ -64,7 +67,7 @@ def on_object(
     Args:
         scheme: the URL scheme of the cloud's buckets, such as "gs".
         read: parses the payload.
-        steps: returns the party's steps. It is called only for one of fedbucket's keys.
+        steps: returns the party's steps. It is called only if the object's name is a valid fedbucket key.
         side: opens the party's stores. It is called only for an object that triggers a step, a probe or a warning.
 
     Raises:
@@ -182,7 +185,7 @@ def _log_end(level: int, started_at: float, outcome: str, message: str) -> None:
 
 
 def _describe_error(error: BaseException) -> str:
-    """Return the class and text of an error, or of all that a group holds; alerts look for the class."""
+    """Return the class name and text of an error, or of each error in a group. Alerts match the class name."""
     if isinstance(error, BaseExceptionGroup):
         return "; ".join(map(_describe_error, error.exceptions))
     return f"{type(error).__name__}: {error}"

@@ -4,7 +4,7 @@ A payload is a plain mapping that the function has parsed from JSON. If it does 
 version, parsing raises an error. All other fields are ignored, because the platforms add new ones.
 
 Notifications arrive at least once, and may be late or out of order. A bucket may hold unrelated objects, so a key can
-be any text here, and `protocol.keys.parse` identifies it.
+be any text here. The caller uses `protocol.keys.parse` to recognise fedbucket's own keys.
 """
 
 import json
@@ -58,9 +58,10 @@ def from_gcs(headers: Mapping[str, Any], body: Any) -> list[ObjectCreated]:
     """Return the created object of a GCS notification, with its generation; an empty list for other event types.
 
     Args:
-        headers: the request's headers, in any case, or a CloudEvent's attributes, which are the same without `ce-`.
-        body: the parsed Pub/Sub push message of a bucket notification. From Eventarc it is the object resource, and
-            `headers` describe the event.
+        headers: the request's headers, in upper or lower case. A CloudEvent's attributes are also accepted: they have
+            the headers' names without the prefix `ce-`.
+        body: the parsed request body. From Pub/Sub, it is the push message of a bucket notification. From Eventarc, it
+            is the object's metadata, and `headers` describe the event.
 
     Raises:
         InvalidEvent: the type is missing, or a creation event lacks its id, bucket, name or generation.
@@ -88,7 +89,7 @@ def from_event_grid(events: Any) -> list[ObjectCreated]:
             schema and CloudEvents 1.0 are accepted.
 
     Raises:
-        InvalidEvent: it is neither, or a creation event lacks its id, account, container, name or eTag.
+        InvalidEvent: `events` has neither form, or a creation event lacks its id, account, container, name or eTag.
     """
     if isinstance(events, Mapping):
         events = [events]
@@ -107,7 +108,7 @@ def from_s3(event: Any) -> list[ObjectCreated]:
 
 
 def _from_notification(push: Mapping[str, Any]) -> list[ObjectCreated]:
-    """Parse a Pub/Sub push. The message's attributes are enough, so its data, the object resource, are ignored."""
+    """Parse a Pub/Sub push message. Its attributes identify the object, so its `data` field is ignored."""
     attributes = _require_mapping(push["message"], "a Pub/Sub message").get("attributes")
     if _read_text(attributes, "eventType", "a GCS notification") != _GCS_CREATED:
         return []
@@ -152,7 +153,7 @@ def _from_s3(event: Any) -> Iterator[ObjectCreated]:
         bucket = _read_text(s3.get("bucket"), "name", "an S3 bucket")
         key = _unquote_key(_read_text(s3.get("object"), "key", "an S3 object"))
         version = _read_etag(s3.get("object"), "an S3 object")
-        yield ObjectCreated(bucket, key, f"{bucket}/{key}@{version}", version)
+        yield ObjectCreated(bucket, key, id=f"{bucket}/{key}@{version}", version=version)
 
 
 def _require_mapping(value: Any, what: str) -> Mapping[str, Any]:

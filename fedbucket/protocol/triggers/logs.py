@@ -1,4 +1,4 @@
-"""Structured logging: one JSON object per line, with the context of the current step."""
+"""Structured logging for cloud functions: one JSON object per line, with fields that identify the current event."""
 
 import json
 import logging
@@ -14,8 +14,8 @@ context: ContextVar[dict[str, Any] | None] = ContextVar("context", default=None)
 def log_as_json() -> None:
     """Format every log record as one JSON object, on the platform's handlers or else on standard output.
 
-    Cloud Logging reads `severity`, `message` and `time` from such a line and keeps the rest as fields; Application
-    Insights keeps the line as the trace's message, for parse_json().
+    Google's Cloud Logging reads `severity`, `message` and `time` from such a line, and keeps the rest as fields.
+    Azure's Application Insights keeps the whole line as the trace's message, which a query can read with parse_json().
     """
     root = logging.getLogger()
     if not root.handlers:
@@ -28,7 +28,7 @@ def log_as_json() -> None:
 
 
 class JsonLines(logging.Formatter):
-    """Formats a record as one JSON object, with the context of the current step."""
+    """Formats a record as one JSON object, which includes the fields in `context`."""
 
     def format(self, record: logging.LogRecord) -> str:
         timestamp = self.formatTime(record, "%Y-%m-%dT%H:%M:%S")
@@ -44,4 +44,4 @@ class JsonLines(logging.Formatter):
             line["stack_trace"] = self.formatException(record.exc_info)
         return json.dumps(line, ensure_ascii=False, default=str)
 
-    converter = staticmethod(time.gmtime)
+    converter = staticmethod(time.gmtime)  # makes `formatTime` use UTC

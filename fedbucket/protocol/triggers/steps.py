@@ -1,4 +1,4 @@
-"""The table that maps each kind of key to the step that it triggers.
+"""The table that maps each kind of key to its step: the handler that runs when such an object is created.
 
 The parent and the client each define such a table in their `rounds.py`. Both their `handle` functions and `dispatch`
 use the table, so a step that is not in it is never triggered, locally or in a cloud.

@@ -1,7 +1,10 @@
-"""Read weight files in blocks, at a pinned version, so that memory does not depend on the model's size.
+"""Read weight files in blocks, so that memory does not depend on the model's size.
 
-A `Piece` is a run of elements of one tensor, independent of any file. The same pieces can therefore read two files that
-hold the same tensors in different orders or dtypes.
+An open file is pinned to one version of its object: if the object is replaced, every further read fails.
+
+A `Piece` is a range of elements of one tensor, independent of any file. The same pieces can therefore read two files
+that hold the same tensors in different orders or dtypes. A *run* is a sequence of pieces that are adjacent in a file
+and have the same dtype. Each run is read with one request.
 """
 
 import hashlib
@@ -49,7 +52,7 @@ class WeightFile:
         return bytes(data)
 
     def read_raw(self, pieces: Iterable["Piece"], buffer: memoryview | None = None) -> Iterator[tuple[str, memoryview]]:
-        """Yield the bytes of `pieces` in order, each run with its dtype. Adjacent pieces share one request.
+        """Yield the bytes of `pieces` in order, as one (dtype, bytes) per run.
 
         Args:
             buffer: memory that every run is read into, so that a run is valid only until the next is yielded. By
@@ -74,7 +77,7 @@ class WeightFile:
 
 @dataclass(frozen=True)
 class Piece:
-    """Elements start…start+count of the tensor called `name`."""
+    """A range of `count` elements, from index `start`, in the flattened tensor called `name`."""
 
     name: str
     start: int
@@ -105,8 +108,8 @@ def open_weights(
         store.read_into(key, offset, memoryview(data), pinned)
         return bytes(data)
 
-    # The store may now report a more precise version than the pinned one, as S3 does with a version id. Its claim that
-    # the version is unforgeable then does not cover the pinned version.
+    # `info.forgeable` applies only to `info.version`. The pinned version may be less precise, such as an S3 ETag
+    # without its version id, so any other version counts as forgeable.
     forgeable = info.forgeable or pinned != info.version
     layout = read_layout(read, info.size, max_header_bytes, alike)
     return WeightFile(store, key, pinned, layout, forgeable=forgeable)

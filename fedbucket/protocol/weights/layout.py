@@ -25,8 +25,8 @@ MAX_HEADER_BYTES = 16 * 2**20  # about 300 bytes for each of MAX_TENSORS; the fo
 MAX_METADATA = 1000  # entries; fedbucket writes a dozen, and reading a model with a million took 15 s
 METADATA = "__metadata__"
 _LENGTH_BYTES = 8  # the header's length, at the start of a file
-_MAX_CACHED_HEADER = 16_384  # headers up to this many bytes are cached, which includes most table models'
-_METADATA_FIRST = f'{{"{METADATA}":'.encode()
+_MAX_CACHED_HEADER = 16_384  # headers up to this many bytes are cached; most table models have such a short header
+_METADATA_FIRST = f'{{"{METADATA}":'.encode()  # the start of a header whose first entry is the metadata
 _MAX_DIMENSIONS = 32  # the limit of NumPy 1
 _SIZE_LIMIT = 2**63  # sizes and offsets must fit a signed 64-bit integer
 
@@ -47,6 +47,7 @@ NUMPY_DTYPES: dict[str, np.dtype[Any]] = {
     "BOOL": np.dtype("?"),
 }
 FLOATING = frozenset({"F64", "F32", "F16", "BF16"})
+# The largest finite value of each floating-point dtype.
 LARGEST = {"F64": 1.7976931348623157e308, "F32": 3.4028234663852886e38, "F16": 65504.0, "BF16": 3.3895313892515355e38}
 _MEAN_ERROR = 2.0**-40  # a bound on the relative float64 error of a mean of 4,000 updates
 _DTYPE_NAMES = {dtype: name for name, dtype in NUMPY_DTYPES.items() if name != "BF16"}
@@ -75,7 +76,13 @@ class Tensor:
 
 @dataclass(frozen=True)
 class Layout:
-    """A file's header: its tensors in the order of their bytes, its metadata, and its size in bytes."""
+    """A file's parsed header.
+
+    Attributes:
+        tensors: the tensors by name, in the order of their bytes.
+        data_begin: the byte offset in the file at which the tensor data start.
+        size: the size of the whole file, in bytes.
+    """
 
     tensors: Mapping[str, Tensor]
     metadata: dict[str, str]
@@ -182,13 +189,11 @@ def parts(arrays: Mapping[str, NDArray[Any]], metadata: Mapping[str, str]) -> It
     """Yield the result of `dump` in parts: the header, then each tensor. Raises as `dump`."""
     shapes: dict[str, tuple[str, tuple[int, ...]]] = {}
     if METADATA in arrays:
-        raise InvalidTensorFile(
-            f"tensor {METADATA!r}: the format keeps this name for itself; give the parameter another"
-        )
+        raise InvalidTensorFile(f"tensor {METADATA!r}: the safetensors format reserves this name; rename the parameter")
     for name, array in arrays.items():
         dtype = _DTYPE_NAMES.get(array.dtype.newbyteorder("<"))
         if dtype is None:
-            raise InvalidTensorFile(f"tensor {name!r}: dtype {array.dtype} has no place in a weight file")
+            raise InvalidTensorFile(f"tensor {name!r}: dtype {array.dtype} cannot be stored in a weight file")
         shapes[name] = (dtype, array.shape)
 
     yield encode_header(shapes, metadata)
@@ -244,7 +249,7 @@ def _round_to_bfloat16(values: NDArray[np.float32]) -> NDArray[np.uint16]:
 
 
 def fits(dtype: str, value: float) -> bool:
-    """Return whether `value`, and any mean of values up to it, is finite in `dtype`; False for NaN."""
+    """Return whether `value` is finite in `dtype`, with a margin for the rounding error of a mean; False for NaN."""
     margin = 1.0 if dtype == "F64" else 1 + _MEAN_ERROR
     with np.errstate(over="ignore"):
         largest_mean = np.array([value]) * margin
@@ -288,7 +293,7 @@ def _parse_json(data: bytes) -> dict[str, Any]:
     try:
         header = strict_json.loads(data)
     except ValueError as error:
-        raise InvalidTensorFile(f"the header is not JSON as the format has it: {error}") from error
+        raise InvalidTensorFile(f"the header is not JSON, or breaks the format's rules: {error}") from error
     if not isinstance(header, dict):
         raise InvalidTensorFile(f"the header is a JSON {type(header).__name__}, expected an object")
     return header

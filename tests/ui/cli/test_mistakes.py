@@ -659,7 +659,7 @@ def test_reserved_tensor_name_is_refused(clinic: Path, run_cli: RunCli) -> None:
         clinic / "task.py", "    return torch.nn.Sequential(", f"    return {module}\n    return torch.nn.Sequential("
     )
     output = run_cli("start", "clinic/federation.toml", "--parent", "file:///nowhere", "--task", "clinic/task.py")
-    assert "tensor '__metadata__': the format keeps this name for itself" in output
+    assert "tensor '__metadata__': the safetensors format reserves this name" in output
 
 
 # The environment, and simulations.
