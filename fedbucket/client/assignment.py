@@ -20,11 +20,12 @@ class Assignment:
         model: the global model, as a safetensors file.
         mechanism: the client's differential privacy mechanism; None without DP.
         saves: the checkpoints from which interrupted training resumes.
-        is_first: whether the client has not been charged for this federation yet; without privacy, whether this is
-            round 0.
+        is_first: with DP, whether the client's ledger has no charge for this federation yet. Without DP, whether this
+            is round 0.
         began_earlier: whether the client first answered this study with a version of fedbucket that did not yet apply
             `min_rows` to groups. Such a study is finished under the old rule. False where `min_rows` does not apply.
-        client: the client's settings with this federation's table and ledger selected; None for the default ones.
+        client: the client's settings, with the table and the ledger that this federation uses. None selects the
+            client's default table and ledger.
     """
 
     agreement: Agreement

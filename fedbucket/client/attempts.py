@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 
 class Attempt(Document):
-    """Private record that training started for a round or, with `failed`, ended with an error."""
+    """A marker that training started or still runs in a round or, with `failed`, that it ended with an error."""
 
     federation: str
     round: int
@@ -60,7 +60,7 @@ def _append_marker(state: Store, federation: str, round_: int, failed: bool | No
 
 @contextmanager
 def attempting(state: Store, federation: str, round_: int, time_limit: float) -> Iterator[None]:
-    """Mark the start of training, and renew the marker twice per time limit while it runs.
+    """Write a marker when training starts, and another every `time_limit` / 2 seconds while it runs.
 
     Checkpoints also show that training is still running, but a task's own train() writes no checkpoints.
 

@@ -1,4 +1,8 @@
-"""Manage the on-disk blocks of a client's large tables, and choose the engine that sums them."""
+"""Manage the on-disk blocks of a client's large tables, and choose the engine that sums them.
+
+A large table is split into *blocks* of rows, which are kept in a scratch folder instead of in memory. An *engine* maps
+a function over the blocks, either in this process or on a Dask cluster.
+"""
 
 import atexit
 from collections.abc import Callable, Iterator, Sequence
@@ -18,11 +22,13 @@ from fedbucket.tables.blocks.table import BlockRows, name_blocks
 if TYPE_CHECKING:
     from fedbucket.client.dask_cluster import Cluster
 
-_clusters: dict[bytes, "Cluster"] = {}  # by their settings; all studies of a process share one
+_clusters: dict[bytes, "Cluster"] = {}  # keyed by the serialized [dask] settings, so that studies share a cluster
 
 
 class ClientBlocks:
     """The blocks of a client's studies, each in a folder named OWNER+STUDY+VERSION.
+
+    OWNER is a hash of the client's id and of its cache folder or private state.
 
     Args:
         cache: the cache folder of a local run or a check, whose blocks are deleted when it ends. None selects the
@@ -90,7 +96,8 @@ def _map_on_dask(
     cluster_key = settings.dask.to_bytes()
     if cluster_key not in _clusters:
         _clusters[cluster_key] = Cluster(settings.dask, folder, scratch_root(settings.scratch))
-        atexit.register(close_clusters)  # after Dask's own handlers were registered, so that it runs before them
+        # Exit handlers run in reverse order. Dask has registered its own by now, so ours runs first.
+        atexit.register(close_clusters)
     try:
         yield from _clusters[cluster_key].map(function, items)
     except ClusterError:

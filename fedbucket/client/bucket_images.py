@@ -1,8 +1,8 @@
 """Images that stay in their bucket. Each is downloaded when its content is first needed, and is not kept.
 
 The table of images is read from an *outline* of the bucket's prefix. An outline is a local folder with a real copy of
-the manifest, and an empty file in place of every other object. It yields exactly the same rows as the full copy that
-`approve` and `check` read.
+the manifest (the file that lists the images), and an empty file in place of every other object. It yields exactly the
+same rows as the full copy that `fedbucket approve` and `fedbucket check` read.
 """
 
 import hashlib
@@ -24,7 +24,7 @@ from fedbucket.tables.formats.image_folders import MANIFESTS, is_image_name
 from fedbucket.tables.formats.limits import MAX_IMAGE
 from fedbucket.tables.formats.sources import Source
 
-_PART_ROWS = 2000  # digests per stored part of the cache
+_PART_ROWS = 2000  # the cache stores its new digests as one object, a "part", whenever it has this many
 _HASH_BYTES = 32
 
 
@@ -33,7 +33,7 @@ class DigestCache:
 
     A stamp is a hash of the object's name, version and size, so it is known without a download.
 
-    The digests are as sensitive as the embeddings, and are deleted with them.
+    The digests are as sensitive as the images' cached embeddings, and are deleted together with them.
 
     Args:
         state: the client's private state; None keeps the digests in memory only.
@@ -67,7 +67,7 @@ class DigestCache:
         """Store the new digests as one more part."""
         if self._parts is not None and self._unsaved:
             pairs = np.frombuffer(b"".join(self._unsaved), np.uint8).reshape(-1, 2 * _HASH_BYTES)
-            self._parts.append(layout.dump({"digests": pairs}, {}))
+            self._parts.append(layout.dump({"digests": pairs}, metadata={}))
         self._unsaved = []
 
     def _read_part(self, data: bytes) -> None:
@@ -77,7 +77,7 @@ class DigestCache:
 
 
 class BucketImages:
-    """The objects below a prefix, at the versions of one listing. It implements `tables.formats.sources.RemoteImages`.
+    """The images below a prefix, read at the versions that were listed. Implements the protocol `RemoteImages`.
 
     Args:
         objects: the objects' metadata, by their paths below the prefix.

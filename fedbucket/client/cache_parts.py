@@ -1,4 +1,7 @@
-"""A cache in private state that grows by numbered parts, because no object there is ever overwritten."""
+"""Storage for a client's caches of embeddings and image digests.
+
+An object in private state is never overwritten, so a cache grows by adding numbered objects, called parts.
+"""
 
 import logging
 from collections.abc import Callable

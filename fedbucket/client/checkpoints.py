@@ -1,8 +1,11 @@
 """Training checkpoints in private state, from which a round resumes after a timeout or a crash.
 
-    checkpoints/R/N.safetensors     numbered and create-only; the newest valid one of the same training is used
+Checkpoint N of round R is stored as `checkpoints/R/N.safetensors`, and is never overwritten. Its metadata hold an
+*identity*: fields that describe the training, such as the global model's digest. Training resumes from the newest
+valid checkpoint with the same identity.
 
-A checkpoint holds weights without a release's noise, so it is as sensitive as the data and never leaves the client.
+A checkpoint lacks the noise that is added before an upload. It is therefore as sensitive as the data, and
+never leaves the client.
 """
 
 import json
@@ -100,7 +103,7 @@ class Checkpointer(Protocol):
     """The interface through which a training loop uses checkpoints."""
 
     def with_identity(self, **training: str | Callable[[], str]) -> "Checkpointer":
-        """Return the checkpoints whose identity also includes the fields in `training`.
+        """Return a checkpointer that adds the fields in `training` to the identity of its checkpoints.
 
         A field that is a function is computed only when a checkpoint is read or written.
         """
@@ -250,5 +253,5 @@ class Checkpoints:
         metadata.pop(_SHUTDOWN_FIELD, None)
         if metadata != self._identifying_metadata:
             return None
-        arrays = layout.load(self._state.read(key, file.version, ANY_SIZE))
+        arrays = layout.load(self._state.read(key, file.version, limit=ANY_SIZE))
         return Checkpoint(arrays, json.loads(progress_json))

@@ -1,4 +1,7 @@
-"""Consent checks of a federation against the client's agreement. They run before any write and list all objections."""
+"""Check that a federation's settings stay within the limits of the client's agreement.
+
+The checks run before the client writes anything. A refusal lists all objections at once.
+"""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -40,8 +43,8 @@ def check_round(client: ClientSettings, settings: FederationSettings, round_: in
     """Raise ConsentRefused for a round beyond the last, because the agreed ε covers only the agreed rounds."""
     if round_ >= settings.total_rounds:
         raise ConsentRefused(
-            f"{client.id} agreed to {settings.total_rounds} rounds of {settings.name}, from 0, and round {round_} is "
-            "open; nothing was sent: more rounds need a new study with a new name"
+            f"{client.id} agreed to {settings.total_rounds} rounds of {settings.name}, numbered from 0, but round "
+            f"{round_} is open; nothing was sent: more rounds need a new study with a new name"
         )
 
 
@@ -112,9 +115,9 @@ def _list_objections(client: ClientSettings, agreement: Agreement, settings: Fed
         objections.append("secure aggregation is on, but the agreement has no key: create one with `fedbucket keygen`")
 
     objections += _privacy_objections(client, agreement, settings)
-    other_person = describe_other_person(client, settings)
-    if other_person:
-        objections.append(other_person)
+    person_column_objection = describe_other_person(client, settings)
+    if person_column_objection:
+        objections.append(person_column_objection)
 
     if agreement.max_rounds is not None and settings.rounds > agreement.max_rounds:
         objections.append(
@@ -169,8 +172,8 @@ def _epsilon_objections(
         yield f"max_epsilon is not set; the study asks for {format_promised_epsilon(settings)}"
         return
 
-    fallback = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
-    request = f"privacy.epsilon is {guarantee.epsilon:g} ({guarantee.in_words}){fallback}"
+    unmasked_note = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
+    request = f"privacy.epsilon is {guarantee.epsilon:g} ({guarantee.in_words}){unmasked_note}"
     epsilon = guarantee.epsilon_at(delta)
     if settings.samples_rounds and delta != guarantee.delta:
         epsilon = compute_sampled_epsilon(settings, delta)
@@ -195,21 +198,21 @@ def _unmasked_objections(
     limit = agreement.max_epsilon_if_masks_fail
     if limit is None:
         return
-    unmasked = epsilon_if_masks_fail(settings)
-    if unmasked is None:
+    unmasked_epsilon = epsilon_if_masks_fail(settings)
+    if unmasked_epsilon is None:
         return
 
     epsilon: float | None
     if settings.samples_rounds:
         epsilon = compute_sampled_epsilon(settings, delta, masks_fail=True)
     else:
-        unmasked_guarantee = guarantee.model_copy(update={"epsilon": unmasked})
+        unmasked_guarantee = guarantee.model_copy(update={"epsilon": unmasked_epsilon})
         epsilon = unmasked_guarantee.epsilon_at(delta)
     if epsilon is not None and epsilon <= limit:
         return
     yield (
-        f"if secure aggregation fails, ε = {unmasked:.4g} ({guarantee.in_words}), but the agreement allows at most "
-        f"{limit:g} at δ = {delta:g} (max_epsilon_if_masks_fail)"
+        f"if secure aggregation fails, ε = {unmasked_epsilon:.4g} ({guarantee.in_words}), but the agreement allows at "
+        f"most {limit:g} at δ = {delta:g} (max_epsilon_if_masks_fail)"
     )
 
 

@@ -59,18 +59,18 @@ class Client:
         inbox: the client's bucket for tickets; None if it has no inbox.
         state: the client's private state.
         learn: the local training.
-        normals: standard normals for the noise; `client.privacy.noise.system_normals` in production.
-        time_limit: how many seconds a function may run. A younger attempt may still be running.
+        normals: draws standard normal values for the noise; `client.privacy.noise.system_normals` in production.
+        time_limit: how many seconds a cloud function may run. Training that started more recently may still be running.
         pace: how often training saves a checkpoint, and when it pauses.
         open_key: returns the private key that an agreement names. Only secure aggregation calls it.
         random_bytes: the randomness for the secrets of masks; `client.privacy.noise.system_bytes` in production.
         study: the verified terms of a consortium's study, if the client acts for one (`client.consortium`).
         known_entries: a cache of ledger entries to reuse.
-        erasable_state: `state`, if the client may delete its working files there; None for functions and jobs.
+        erasable_state: `state`, if the client may delete its working files there; None in cloud functions and jobs.
         has_external_weights: whether `learn` returns weights from the user's own training loop. If True, the client
             trains only for federations with `trainer = "external"`. If False, it trains only for the others.
         downloaded_model: the round's global model, if the caller has read it already.
-        on_release: called when this process, and no other, has stored a round's release.
+        on_release: called after this process has stored a round's release; not if another process stored it first.
         contents: a cache of the small objects that this instance has read or written.
         models: finds the newest model for a sweep.
     """
@@ -95,7 +95,7 @@ class Client:
     models: ModelFinder = field(default_factory=ModelFinder)
 
     def begin_step(self, agreement: Agreement) -> "tuple[Client, Store]":
-        """Return the client and an agreement's parent bucket for one step, in which no object is read twice."""
+        """Return the client and the agreement's parent bucket, with their reads cached for one event or sweep."""
         client = replace(self, state=StepView(self.state, self.contents), known_entries=self.entries)
         return client, StepView(self.open_parent(agreement), self.contents)
 

@@ -1,4 +1,7 @@
-"""Map a function over blocks on the site's own Dask cluster. Noise, masks and the ledger never leave the client."""
+"""Map a function over the blocks of rows of a large table, on the site's own Dask cluster.
+
+The workers return results without noise. Adding noise, masking and charging the ledger stay in the client's process.
+"""
 
 import logging
 import platform
@@ -25,7 +28,7 @@ from fedbucket.tables.blocks.scratch import temporary_folder
 
 log = logging.getLogger(__name__)
 
-_LOOPBACK = "127.0.0.1"  # without a host, Dask finds its address by a route to a public server
+_LOOPBACK = "127.0.0.1"  # without an explicit host, Dask would use the network interface that leads to the internet
 _TASKS_PER_THREAD = 4  # the limit on pending tasks, which bounds the memory of results that finish out of order
 _LOCAL_CLUSTER_CONFIG = {
     "distributed.scheduler.http.routes": [],  # the HTTP servers start even without a dashboard
@@ -41,7 +44,7 @@ _LOCAL_CLUSTER_CONFIG = {
 
 
 class Cluster:
-    """A connection to the site's scheduler, or to workers that it starts; raises ClusterError.
+    """A connection to the site's Dask scheduler or, without one, to new local workers. Failures raise ClusterError.
 
     Args:
         folder: the base of the paths in `settings`.
@@ -98,8 +101,9 @@ class Cluster:
         for address in workers:
             if not is_protected(address):
                 raise ClusterError(
-                    f"the Dask worker {address} is beyond loopback and has no TLS, but partial sums have no noise. "
-                    f"Nothing was sent: start the cluster with TLS, or every process with --host {_LOOPBACK}"
+                    f"the Dask worker {address} has no TLS and is not on the loopback interface, so it would expose "
+                    "sums without noise. Nothing was sent: start the cluster with TLS, or start every process with "
+                    f"--host {_LOOPBACK}"
                 )
 
         versions = self.client.run(resolve_name, "fedbucket:__version__", on_error="return")
@@ -178,7 +182,8 @@ def run_task(expected: str, function: Callable[[Item], Result], item: Item) -> R
 
 def _describe_mismatch(worker: str, actual: str, expected: str) -> ClusterError:
     return ClusterError(
-        f"{worker} has {actual}, and the site has {expected}. Nothing was sent: install the same versions on all"
+        f"{worker} has {actual}, and the site has {expected}. Nothing was sent: install the same versions on all "
+        "machines"
     )
 
 
@@ -219,7 +224,7 @@ def _start_workers(settings: DaskSettings, scratch: Path) -> Iterator[LocalClust
             threads_per_worker=1,
             processes=True,
             worker_class=RestoringNanny,
-            memory_limit=0,
+            memory_limit=0,  # no limit
             security=True,
             host=_LOOPBACK,
             dashboard_address=None,

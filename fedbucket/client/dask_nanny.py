@@ -9,10 +9,11 @@ from distributed import Nanny, Status
 
 
 class RestoringNanny(Nanny):
-    """Restores the variables that Dask sets for a worker to inherit, at each start and restart.
+    """A nanny (Dask's supervisor of one worker process) that restores the environment after each start of its worker.
 
-    They include OMP_NUM_THREADS=1, with which a later PyTorch study would train on one thread. Workers start
-    concurrently, so the first one saves the values and the last one restores them.
+    Dask sets environment variables in this process, so that the worker inherits them. They include OMP_NUM_THREADS=1,
+    with which a later PyTorch study would train on one thread. Workers start concurrently, so the first nanny saves
+    the values and the last nanny restores them.
     """
 
     _starts_in_progress: ClassVar[int] = 0

@@ -1,6 +1,6 @@
 """Locate a client's data: a local path, an object or prefix in a bucket, or any text that the task interprets.
 
-Objects in a bucket are downloaded to a local cache at a pinned version, and again only if they were replaced.
+Objects in a bucket are downloaded to a local cache. They are downloaded again only if their versions have changed.
 """
 
 import logging
@@ -32,7 +32,10 @@ _MAX_NAME_BYTES = 255  # of one file name
 
 
 def client_source(folder: Path, settings: ClientSettings, cache: Path | None) -> str:
-    """Return the `data_source` of a client, with its `[file]` declaration and its scratch folder."""
+    """Return the `data_source` of a client.
+
+    If the client sets `[file]` or `scratch`, the result is a `Source`: a string that also carries these settings.
+    """
     source = data_source(folder, settings.data, cache, settings.identity)
     if not settings.file and not settings.scratch:
         return source
@@ -77,7 +80,7 @@ def data_source(folder: Path, data: str, cache: Path | None, identities: Sequenc
 
 
 def find_query_digest(folder: Path, data: str, identities: Sequence[Identity] = ()) -> str | None:
-    """Return the digest of the SQL query that made a table; None if the table is not an extract, or does not exist.
+    """Return the digest of the SQL query that made a table; None if no query made it, or if it does not exist.
 
     Only the footers of Parquet objects are downloaded. `folder` is the base of a relative path in `data`.
     """
@@ -196,7 +199,7 @@ def list_copies(data: str, cache: Path, identities: Sequence[Identity] = ()) -> 
 
 
 def _copies_folder(store: Store, name: str, cache: Path, *, is_outline: bool) -> Path:
-    """Return the folder for all versions of a copy. An outline has empty files in place of the images."""
+    """Return the folder for all versions of a copy. An outline is a copy with empty files in place of the images."""
     identity = f"{store.url}/{name}"
     if is_outline:
         identity += " (outline)"
@@ -263,7 +266,8 @@ def _download_atomically(
         staged_copy.mkdir()
         is_prefix = all(info.key != name for info in objects.values())
         if is_prefix and _is_in_versioned_table(store, name):
-            (staged_copy / VERSIONED).touch()  # a marker for the table reader, because the copy lacks the table's log
+            # The copy lacks the table's transaction log, so this marker tells the reader that the table is versioned.
+            (staged_copy / VERSIONED).touch()
         for path, info in objects.items():
             (staged_copy / path).parent.mkdir(parents=True, exist_ok=True)
             if path in paths_to_download:
@@ -278,7 +282,10 @@ def _download_atomically(
 
 
 def _is_in_versioned_table(store: Store, name: str) -> bool:
-    """Return whether a prefix is a partition of a Delta, Hudi or Iceberg table, as far as the client may list it."""
+    """Return whether a prefix is a partition of a Delta, Hudi or Iceberg table.
+
+    Such a table is recognised by its transaction log in a parent folder. A log that the client may not list is missed.
+    """
     parts = name.strip("/").split("/")
 
     def list_sibling(folder: str) -> Iterator[ObjectInfo]:

@@ -8,7 +8,7 @@ _VERIFIED_DEVICE = "cpu"
 
 
 def find_unverified_device(device: str) -> str | None:
-    """Return the type of `device`, such as "cuda", if the guarantee per example is unverified on it; otherwise None.
+    """Return the type of `device`, such as "cuda", if per-example DP has not been verified on it; otherwise None.
 
     The guarantee assumes that the rounding of a row's gradient depends only on the row, its position in the batch and
     the tensors' shapes (docs/specification/privacy-proofs.md).

@@ -1,4 +1,8 @@
-"""Answer the doctor's probe with a client's self-checks: permissions, privacy ledger, data and keys."""
+"""Run a deployed client's self-checks for `fedbucket doctor`: permissions, privacy ledger, data and keys.
+
+The doctor asks for the checks by creating a small object, the *probe*. The client answers with one `Finding` per check,
+in which `sound` says whether the check passed, `came` is the observation, and `todo` is the remedy.
+"""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -83,7 +87,8 @@ def _permissions(client: Client) -> Iterator[Permission]:
 
 def _check_membership(client: Client, membership: Membership) -> Finding:
     """Check that the newest member list has the client's own signing key."""
-    from fedbucket.client.consortium.private_keys import read_signing_key  # both need the extra "secure"
+    # Imported here, because both modules need the extra "secure".
+    from fedbucket.client.consortium.private_keys import read_signing_key
     from fedbucket.protocol.consortium.signatures import verifying_key
 
     check = f"membership of {membership.name}"
@@ -101,9 +106,10 @@ def _check_membership(client: Client, membership: Membership) -> Finding:
 
 
 def _check_discovery(client: Client, membership: Membership) -> Iterator[Finding]:
-    """Check that the client can list by a partial name, and gets "not found" for a missing object.
+    """Check that the client can list a prefix that ends within a name, and gets "not found" for a missing object.
 
-    Finding studies needs both requests. Google does not document whether permissions on a managed folder allow them.
+    Finding studies needs both requests. In Google Cloud Storage, the client's permissions are on managed folders, and
+    Google does not document whether such permissions allow these requests.
     """
     name = membership.name
     absent_study = keys.study_name(name, "probe-absent")
@@ -155,7 +161,10 @@ def check_final_deletion(masking_keys: Store) -> Iterator[Finding]:
 
 
 def _parent_permissions(client: str, federation: str, parent: Store) -> Iterator[Permission]:
-    """Yield the permissions that docs/specification/architecture.md grants and denies, where a test is harmless."""
+    """Yield the permissions that a client must have, and must lack, in the parent bucket.
+
+    They follow docs/specification/architecture.md. Only permissions that can be tested without harm are included.
+    """
     own_updates = keys.updates(federation, client)
     models = keys.models(federation)
     yield Permission(parent, "list", models)

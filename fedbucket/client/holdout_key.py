@@ -1,8 +1,8 @@
-"""The key by which a site holds out rows under `table.holdout = "secret"`.
+"""Derive the key that decides which of a site's rows are held out, under `table.holdout = "secret"`.
 
 Under differential privacy the key is secret. It must survive crashes and restored backups, because a second split of
-the same study could put a row into both the training and the evaluation sums. Without differential privacy, and on the
-scratch ledgers of a trial, the key is public.
+the same study could put a row into both the training and the evaluation sums. The key is public without differential
+privacy, and in a trial run, whose ledgers are temporary.
 """
 
 import hashlib
@@ -48,7 +48,9 @@ def derive_holdout_key(settings: FederationSettings, client: ClientSettings, sta
 def derive_partition_key(
     settings: FederationSettings, client: ClientSettings, state: Store | None, given: bytes | None
 ) -> bytes:
-    """Return the key that assigns rows to blocks. Under differential privacy it is secret, even without a hold-out.
+    """Return the key that assigns the rows of a large table to its on-disk blocks.
+
+    Under differential privacy the key is secret, even if the study holds out no rows.
 
     Args:
         given: the hold-out key of a trial or a check, to use instead of the key from the ledger.
@@ -72,7 +74,8 @@ def _derive_key(settings: FederationSettings, client: ClientSettings, state: Sto
         state = open_state(client.state, client.identity)
 
     dataset = dataset_for(client, guarantee)
-    if dataset != client.dataset and not any(state.list(keys.ledger(dataset))):
+    is_for_other_unit = dataset != client.dataset  # such a ledger may not have been created yet
+    if is_for_other_unit and not any(state.list(keys.ledger(dataset))):
         return public_key
     genesis = Ledger(state, dataset).chain().genesis
     nonce = bytes.fromhex(genesis.nonce)

@@ -1,6 +1,7 @@
-"""The doctor's checks of a client's own inputs: its training data and its keys for secure aggregation.
+"""Check a client's training data and its keys for secure aggregation, for `fedbucket doctor`.
 
-Findings say whether an input can be read. They never hold data or a key.
+Each check returns a `Finding`, in which `sound` says whether it passed (None if it was not checked), `came` is the
+observation, and `todo` is the remedy. A finding never holds data or a private key.
 """
 
 import os
@@ -61,7 +62,8 @@ def _has_content(settings: ClientSettings, folder: Path) -> bool | None:
     is_url = "://" in settings.data
     looks_like_path = Path(settings.data).is_absolute() or path.suffix in _DATA_SUFFIXES
     is_path = looks_like_path and not is_url
-    if not (is_table or is_path or os.path.exists(path)):  # noqa: PTH110 - False, not OSError, for a long text
+    # Unlike pathlib, `os.path.exists` does not raise for text that is too long for a path.
+    if not (is_table or is_path or os.path.exists(path)):  # noqa: PTH110
         return None
 
     files: Iterable[Path]

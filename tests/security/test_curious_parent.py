@@ -101,7 +101,9 @@ def test_extra_rounds_are_refused_despite_spare_budget(mechanism: str):
         federation.train(round_=round_)
     for round_ in (2, 3, 999_999):
         model = publish(federation, round_)
-        with pytest.raises(ConsentRefused, match=f"agreed to 2 rounds of orchard, from 0, and round {round_} is"):
+        with pytest.raises(
+            ConsentRefused, match=f"agreed to 2 rounds of orchard, numbered from 0, but round {round_} is"
+        ):
             deliver(federation, str(keys.Ticket("orchard", round_)), ticket(federation.settings, round_, model))
         with pytest.raises(ExceptionGroup):
             federation.sweep_client("alder")

@@ -1,4 +1,8 @@
-"""A person's decision on a study, as it is stored in the client's approval store."""
+"""Read a person's decision on a study from the client's approval store, and check that it covers the study.
+
+A client that leaves a study after approving it records a *departure*. A member *closes* a finished study by deleting
+its masking key and freeing its reserved budget.
+"""
 
 from typing import Literal
 
@@ -20,6 +24,7 @@ class Approval(Document):
     """`approvals/approval.json`: what a person reviewed and decided. It never leaves the organisation.
 
     Attributes:
+        answer: "ready" if the person approved the study; otherwise, the reason for declining it.
         members: the member list whose fingerprint the person confirmed; None for a refusal.
         task_sha256: the digest of the task module that may run; None for the built-in task.
         rounds: only the first `rounds` rounds may be released; None allows all rounds.
@@ -81,7 +86,7 @@ def find_departure(store: Store, federation: str, client: str) -> DepartureCode 
 
 
 def drop_closed_studies(member: Member, consortium: str, studies: list[str]) -> list[str]:
-    """Return the studies that the member has not closed, from one listing instead of one request per study."""
+    """Return the studies that the member has not closed. This takes one listing, instead of one request per study."""
     if not studies:
         return []
     stored = {info.key for info in member.state.list(keys.kept_decisions(consortium))}
@@ -117,7 +122,7 @@ def check_approval(member: Member, settings: FederationSettings, approval: Appro
     if approval.answer != "ready":
         return
     if settings.study is None or approval.task_sha256 != settings.study.task_sha256:
-        raise ConsentRefused(f"{where} is for other task code than {settings.name} names; nothing was sent")
+        raise ConsentRefused(f"{where} approves different task code than {settings.name} uses; nothing was sent")
     if approval.members is None:
         raise ConsentRefused(f"{where} has no confirmed member list; nothing was sent")
     check_members(member, settings, approval.members)
@@ -175,7 +180,8 @@ def _check_epsilon_if_masks_fail(member: Member, settings: FederationSettings) -
 
 def check_members(member: Member, settings: FederationSettings, members: Members) -> None:
     """Raise ConsentRefused unless the study uses this member list, and the list has the client's own signing key."""
-    from fedbucket.client.consortium.private_keys import read_signing_key  # both need the extra "secure"
+    # Imported here, because both modules need the extra "secure".
+    from fedbucket.client.consortium.private_keys import read_signing_key
     from fedbucket.protocol.consortium.signatures import verifying_key
 
     membership = member.membership(settings.name)
@@ -184,10 +190,10 @@ def check_members(member: Member, settings: FederationSettings, members: Members
     if settings.study is None or members.sha256 != settings.study.members_sha256:
         problem = f"it names another member list than the one with the fingerprint {members.fingerprint}"
     elif (members.consortium, members.id) != (membership.name, membership.id):
-        problem = "its member list is of another consortium than the one that was joined"
+        problem = f"its member list belongs to another consortium, not to the one that {member.id} joined"
     elif non_members:
         problem = f"its roster has sites that are not on the member list: {', '.join(non_members)}"
     elif members.signing_keys.get(member.id) != verifying_key(read_signing_key(member.state, membership.name)):
-        problem = f"its member list has another signing key for {member.id} than the one on its card"
+        problem = f"its member list has another signing key for {member.id} than the key on this site's card"
     if problem is not None:
         raise ConsentRefused(f"{member.id} refuses {settings.name}: {problem}. Nothing was sent; ask the coordinator")

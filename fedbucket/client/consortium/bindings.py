@@ -1,11 +1,16 @@
 """Bind an approval to the table that was reviewed: its source, its ledger, its SQL query and its declarations.
 
-    approvals/S/table.N   the table that a person approved (1), or confirmed before the first release (2, …)
-    decisions/S/table.N   in private state: the table as the client first saw it, if the person's record is incomplete
-    decisions/S/table     in private state: the table of the first release, which no later record changes
+A study must not read a different table than the one that a person approved. Three kinds of record describe the table
+of a study S:
 
-The declarations are the `[file]` settings that affect values (see `declarations`). For the first and the last kind of
-record, they are stored in a separate object, `….file`, because earlier versions reject a record with a new field.
+    approvals/S/table.N   reviewed: the table that a person approved (N = 1), or confirmed after a change (N = 2, …)
+    decisions/S/table.N   seen: the table as the client first saw it, if the reviewed record N is missing or incomplete
+    decisions/S/table     released: the table of the first release, which is final
+
+The records under `decisions/` are in private state.
+
+The declarations are the `[file]` settings that affect values (see `declarations`). The declarations of a reviewed or
+released table are stored in a separate object, `….file`, because earlier versions reject a record with a new field.
 
 The rows themselves are not bound, so a site may add and erase rows during a study.
 """
@@ -31,7 +36,7 @@ from fedbucket.protocol.settings import ClientSettings, FederationName, Federati
 from fedbucket.protocol.settings.client import DEFAULT_TABLE
 from fedbucket.protocol.stores import exists
 
-_SHOWN_DIGITS = 16
+_SHOWN_DIGITS = 16  # of a query's digest, in messages
 _Record = TypeVar("_Record", bound=Document)
 
 
@@ -74,7 +79,15 @@ class TableApproval(Document):
 
 
 def observe_table(member: Member, settings: FederationSettings, *, with_query: bool = True) -> BoundTable:
-    """Return the table that a study would use now; raises ConsentRefused if there is none, StoreError or OSError."""
+    """Return the table that a study would use now.
+
+    Args:
+        with_query: whether to open the table, to find the digest of its SQL query.
+
+    Raises:
+        ConsentRefused: the client has no table for the study.
+        StoreError, OSError: the table could not be opened.
+    """
     client = select_table(member.client.settings, settings)
     return _observe(member, client, settings, with_query=with_query)
 
@@ -83,7 +96,8 @@ def record_table(member: Member, federation: str, table: BoundTable, approver: s
     """Store that a person has reviewed this table for a study."""
     record = TableApproval(federation=federation, table=table, approver=approver, decided_at=int(member.clock()))
     number = _newest_record_number(member, federation) + 1
-    while exists(member.approvals, str(keys.ApprovedDeclarations(federation, number))):  # left by an interrupted call
+    # Skip any number under which an interrupted call has stored only the declarations.
+    while exists(member.approvals, str(keys.ApprovedDeclarations(federation, number))):
         number += 1
     if table.declarations is not None:
         member.approvals.create(str(keys.ApprovedDeclarations(federation, number)), table.declarations.to_bytes())
@@ -133,6 +147,7 @@ def require_bound_table(member: Member, settings: FederationSettings, is_releasi
     current = observe_table(member, settings)
     changes = list_changes(bound, current, member.folder)
     if not changes and is_releasing:
+        # Another process may have stored a different final table first, so compare again.
         bound = _store_final_table(member, settings.name, bound)
         changes = list_changes(bound, current, member.folder)
     if changes:
@@ -176,7 +191,7 @@ def describe_query(table: BoundTable) -> str:
 
 
 def describe_remedy(federation: str, is_released: bool) -> str:
-    """Return what a member can do about a changed table."""
+    """Return the advice for a member whose table has changed."""
     if is_released:
         return f"Restore the table, or run `fedbucket withdraw client.toml --study {federation}`"
     return f"Restore the table, or review it with `fedbucket approve client.toml --study {federation} --confirm-table`"

@@ -18,7 +18,9 @@ from fedbucket.protocol.errors import ConsentRefused
 from fedbucket.protocol.privacy.promise import TotalEpsilon, can_cost_both_totals
 from fedbucket.protocol.settings import Budget, ClientSettings, FederationSettings, Guarantee
 
-_LONGEST_STEM = 40  # a longer data set name is hashed, so that with its unit's suffix it has at most 63 characters
+# The name of a ledger may have 63 characters. A data set name that is longer than this constant is replaced by its
+# hash, to leave room for a suffix such as "-example-replace-one".
+_LONGEST_STEM = 40
 
 
 @dataclass(frozen=True)
@@ -30,8 +32,9 @@ class Cost:
         committed: the ε of the charges and of the other studies' reservations.
         after: the ε of the charges, those reservations and all rounds of this study.
         affordable_rounds: how many of the study's rounds, from the first, the budget can pay for.
-        share: the share of the budget that this study takes; None if the ledger would hold steps of DP-SGD.
-        share_after: the share that all studies take together, including this one; None in the same case.
+        share: the fraction of the budget's μ² that this study takes. None if this study or another one in the ledger
+            uses DP-SGD or sampled rounds.
+        share_after: the fraction that all studies take together, including this one; None in the same case.
     """
 
     spent: float
@@ -43,15 +46,15 @@ class Cost:
 
 
 def is_same_unit(budget: Budget | None, guarantee: Guarantee | Budget) -> bool:
-    """Return whether a budget can pay for a guarantee: the ε of different units never add up."""
+    """Return whether a budget and a guarantee have the same unit and adjacency. Only then can their ε be compared."""
     return budget is not None and (budget.unit, budget.adjacency) == (guarantee.unit, guarantee.adjacency)
 
 
 def dataset_for(client: ClientSettings, guarantee: Guarantee | Budget) -> str:
     """Return the name of the ledger that pays for a guarantee.
 
-    A data set has one ledger per privacy unit and adjacency. The name depends only on these, so a later approval for
-    the same unit cannot start with a fresh budget.
+    A data set has one ledger per privacy unit and adjacency. The name does not depend on the study, so a later approval
+    for the same unit cannot start with a fresh budget.
     """
     if is_same_unit(client.budget, guarantee):
         return client.dataset
@@ -90,7 +93,7 @@ def paying_settings(client: ClientSettings, settings: FederationSettings, other:
     """Return the client's settings with the study's table selected, and with the ledger and budget to charge.
 
     Args:
-        other: the budget that an approver granted for another unit.
+        other: the separate budget that an approver granted, if the client's own budget is for another unit.
 
     Raises:
         ConsentRefused: the client offers no table under the study's label, or has no budget for the study's unit.
@@ -109,9 +112,13 @@ def paying_settings(client: ClientSettings, settings: FederationSettings, other:
 def plan_spending(client: str, settings: FederationSettings, chain: Chain | None = None) -> list[Spending]:
     """Return the privacy cost of each round of a study; empty without differential privacy.
 
-    Normally, only the larger of the training and evaluation totals counts. Under an outdated hold-out rule, a row can
-    be in both sets, so the evaluation rounds are planned as training rounds and all costs add up. The exception is a
-    study that an earlier version has already reserved or charged with separate totals in `chain`.
+    Normally, a row is either a training row or a held-out row, so only the larger of the training and evaluation
+    totals counts. Under an outdated hold-out rule, a row can be in both sets. The evaluation rounds are then planned
+    as training rounds, so that all costs add up.
+
+    Args:
+        chain: the ledger's entries. If an earlier version has already reserved or charged this study with separate
+            totals there, the totals stay separate.
     """
     spendings = []
     for round_ in range(settings.total_rounds):
@@ -131,7 +138,7 @@ def plan_spending(client: str, settings: FederationSettings, chain: Chain | None
 def compute_total_epsilon(client: str, settings: FederationSettings, delta: float) -> TotalEpsilon:
     """Return the ε of the charges that a private study adds to a ledger, at the δ of its budget."""
     spendings = plan_spending(client, settings)
-    # These charges are never stored, so any digest can stand in for the previous entry's.
+    # A charge names the digest of the previous ledger entry. These charges are never stored, so any digest will do.
     events = events_of(charge_for(spending, previous=settings.sha256) for spending in spendings)
     return TotalEpsilon(epsilon(events, delta), epsilon_without_masks(events, delta), delta)
 
@@ -157,6 +164,7 @@ def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: 
     after = epsilon_after(len(planned))
     affordable = len(planned)
     if after > budget.epsilon:
+        # A further round never lowers ε, so a binary search finds the most rounds that stay within the budget.
         affordable = bisect_right(range(1, len(planned)), budget.epsilon, key=epsilon_after)
     share_after = share_of_events(events_after(len(planned)), budget)
     share = None

@@ -1,7 +1,8 @@
 """Copies of a study's public objects in private state, under the same keys.
 
-Across clouds only the function's identity can read the parent bucket, so approvers read these copies. They also let a
-member delete keys and free budget when the parent cannot be reached.
+If the parent bucket is in another cloud, only the member's cloud function can read it. The people who approve studies
+therefore read these copies. The copies also let a member delete masking keys and free reserved budget when the parent
+cannot be reached.
 """
 
 import logging
@@ -21,7 +22,12 @@ log = logging.getLogger(__name__)
 
 
 def read_copied_proposal(member: Member, federation: str) -> FederationSettings:
-    """Return the settings that `copy_proposal` has copied; raises NotFound before that, and UpgradeNeeded."""
+    """Return the settings that `copy_proposal` has copied.
+
+    Raises:
+        NotFound: the proposal has not been copied yet.
+        UpgradeNeeded: this version cannot read the settings.
+    """
     member.state.stat(proposal_key(federation))  # raises NotFound until the copy is complete
     return _read_study_settings(member.state, federation)
 
@@ -39,10 +45,10 @@ def copy_proposal(member: Member, federation: str) -> FederationSettings:
 
     parent = member.open_parent(federation)
     try:  # validate the settings before they are copied
-        is_asked = _read_study_settings(parent, federation).entry(member.id) is not None
+        is_on_roster = _read_study_settings(parent, federation).entry(member.id) is not None
         advice = "run"
     except UpgradeNeeded as error:
-        is_asked = error.concerns(member.id)
+        is_on_roster = error.concerns(member.id)
         advice = "upgrade fedbucket, or decline it with"
 
     member_lists = list_member_lists(parent, member.membership(federation).name)
@@ -50,7 +56,7 @@ def copy_proposal(member: Member, federation: str) -> FederationSettings:
         _copy(parent, member.state, str(key))
     with suppress(NotFound):  # a study that fedbucket 0.2.0 proposed has no such object
         _copy(parent, member.state, str(keys.RequiredVersion(federation)))
-    if is_asked and not exists(parent, str(keys.Opening(federation))):
+    if is_on_roster and not exists(parent, str(keys.Opening(federation))):
         fields = {"event_type": "approval_waiting", "federation": federation}
         log.warning("%s: waiting for approval: %s `fedbucket approve`", federation, advice, extra={"fields": fields})
     _copy(parent, member.state, proposal_key(federation))  # last: it marks the copy as complete
@@ -65,10 +71,10 @@ def _read_study_settings(store: Store, federation: str) -> FederationSettings:
 
 
 def copy_status(member: Member, federation: str) -> None:
-    """Copy a study's opening, its stop request, and this client's departure and rejections, where they exist.
+    """Copy the records of a study's start and stop, and of this client's departure and rejections, where they exist.
 
-    The parent's record of a departure survives a restored backup of the client, and its copy survives a parent that
-    deletes the record.
+    A departure, which says that the client has left the study, is thus stored twice. The parent's record remains if
+    the client restores an old backup, and the client's copy remains if the parent deletes its record.
     """
     parent = member.open_parent(federation)
     rejections = [info.key for info in parent.list(keys.Rejection.prefix(federation=federation, client=member.id))]
@@ -91,7 +97,7 @@ def copy_ending(member: Member, finished: Finished, federation: str) -> None:
             raise DifferentContent(f"{key} in {parent.url} does not have the SHA-256 that finished.json names")
         with suppress(AlreadyExists):
             member.state.create(key, model)
-    _copy(parent, member.state, str(keys.Model(federation, 0)), ANY_SIZE)
+    _copy(parent, member.state, str(keys.Model(federation, 0)), limit=ANY_SIZE)
     _copy(parent, member.state, str(keys.Finished(federation)))
 
 

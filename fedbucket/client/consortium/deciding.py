@@ -17,13 +17,13 @@ from fedbucket.protocol.stores import exists
 def record_approval(
     member: Member, settings: FederationSettings, approval: Approval, table: BoundTable | None = None
 ) -> None:
-    """Reserve the study's cost if it is approved, and store the decision. The client's next sweep relays it.
+    """Store a decision, after reserving the cost of an approved study. The next sweep sends it to the parent.
 
     Args:
         table: the table that was reviewed; None for the table that the client's settings name now.
 
     Raises:
-        ConsentRefused: the study was decided on before, no longer waits, or does not match the approval.
+        ConsentRefused: a decision exists already, the study has started or ended, or it does not match the approval.
         BudgetExceeded, LedgerError: the cost cannot be reserved. No decision was stored.
     """
     check_approval(member, settings, approval)
@@ -66,8 +66,8 @@ def record_table_change(member: Member, settings: FederationSettings, table: Bou
 
 
 def record_refusal(member: Member, refusal: Approval) -> None:
-    """Store a refusal, for which the study's settings need not be readable; raises ConsentRefused after a decision."""
-    assert refusal.answer != "ready", "an approval reserves the study's cost"
+    """Store a refusal, even if the study's settings are unreadable; raises ConsentRefused if a decision exists."""
+    assert refusal.answer != "ready", "an approval must use record_approval, which reserves the study's cost"
     try:
         member.approvals.create(str(keys.Approval(refusal.federation)), refusal.to_bytes())
     except AlreadyExists:

@@ -1,6 +1,9 @@
-"""The settings in `[file]` that an approval fixes, because they decide which values a study reads.
+"""A table's declarations: the settings in `[file]` of client.toml that decide which values a study reads.
 
-A file's layout, such as its encoding or separator, is not fixed: a new export may change it without changing a value.
+An example is the decimal separator. An approval records the declarations, so that `bindings` can detect a change.
+
+A file's layout, such as its encoding or column separator, is not recorded: a new export may change the layout without
+changing a value.
 """
 
 import json
@@ -22,7 +25,7 @@ class Declarations(Document):
 
 def read_declarations(declared: FileFormat | None, table: Table | None) -> Declarations:
     """Return the declarations that apply to a study's columns."""
-    if declared is None or table is None or table.version == 1:
+    if declared is None or table is None or table.version == 1:  # these settings apply from version 2 on
         return Declarations(columns={})
     columns = {}
     for name in table.read_columns:
@@ -30,6 +33,7 @@ def read_declarations(declared: FileFormat | None, table: Table | None) -> Decla
         kind = getattr(table.columns.get(name), "kind", "")
         applicable = _SETTINGS_FOR_ALL_COLUMNS | _SETTINGS_BY_COLUMN_KIND.get(kind, set())
         settings = declared.model_dump(include=applicable, exclude_defaults=True)
+        # `accept` only overrides a check of the column, and changes no value.
         settings |= column_format.model_dump(exclude={"accept"}, exclude_defaults=True)
         if declared.missing or column_format.missing:
             settings["missing"] = sorted({*declared.missing, *column_format.missing})
@@ -39,7 +43,7 @@ def read_declarations(declared: FileFormat | None, table: Table | None) -> Decla
 
 
 def compare_declarations(bound: Declarations, current: Declarations) -> Iterator[str]:
-    """Yield each difference in words.
+    """Yield a message for each setting that has changed.
 
     Args:
         bound: the declarations that were recorded with the study's approval.

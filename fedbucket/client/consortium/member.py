@@ -17,9 +17,9 @@ class Member:
     """A client that has joined one or more consortiums.
 
     Attributes:
-        approvals: where people record their decisions. Functions can only read it.
-        masking_keys: where the keys of secure aggregation are kept until their study ends.
-        clock: seconds since 1970, for the expiry of approvals.
+        approvals: the store in which people record their decisions. The member's cloud functions can only read it.
+        masking_keys: the store that keeps the keys of secure aggregation until their study ends.
+        clock: returns the seconds since 1970, for the expiry of approvals.
         list_tasks: returns the path of each installed task module, by its SHA-256.
         has_torch: whether this installation can train PyTorch models.
         is_array_task: returns whether a path of `list_tasks` is a NumPy task, which needs no torch.

@@ -44,8 +44,12 @@ def send_offers(member: Member, consortium: str) -> None:
 
     An offer is held back until the running client's settings list its table. A retraction is sent at once.
     """
-    labels = member.membership(consortium).tables
-    offers = [offer for offer in list_own_offers(member, consortium) if offer.examples is None or offer.table in labels]
+    configured_tables = member.membership(consortium).tables
+    offers = [
+        offer
+        for offer in list_own_offers(member, consortium)
+        if offer.examples is None or offer.table in configured_tables
+    ]
     if not offers:
         return
     parent = member.open_parent(consortium)

@@ -1,4 +1,8 @@
-"""A member's private keys: one lasting signing key per consortium, and one masking key per study."""
+"""A member's private keys.
+
+One long-term signing key per consortium signs the member's decisions and offers. One masking key per study is used
+for secure aggregation, and is deleted when the study ends.
+"""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -39,7 +43,8 @@ def read_signing_key(state: Store, consortium: str) -> Ed25519PrivateKey:
 def create_masking_key(store: Store, federation: str, random_bytes: Callable[[int], bytes]) -> str:
     """Return the public half of a study's masking key, which is created unless it exists.
 
-    Call it only before the client's decision is stored. The key is random, not derived, so deleting it is final.
+    Call this only before the client's decision is stored, because that decision announces the public key. The key is
+    random, so it cannot be recovered once it is deleted.
     """
     secret = random_bytes(_KEY_BYTES).hex()
     with suppress(AlreadyExists):

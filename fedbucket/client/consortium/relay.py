@@ -1,7 +1,13 @@
 """A member's side of a study: it relays a person's decision, answers the rounds, and cleans up afterwards.
 
-    public/study.S ─copy─▶ private state ─ a person ─▶ approvals/S ─decide─▶ reservation, masking key,
-    decisions/S (private state) ─▶ updates/C/S/study.decision … public/S/opening ─▶ the rounds of `client.rounds`
+1. The member copies the parent's proposal into its private state.
+2. A person reviews the copy, and approves or declines the study.
+3. For an approved study, the member reserves the privacy cost and creates a masking key for secure aggregation.
+4. The member signs its decision ("ready", or a reason for declining), keeps it in private state, and uploads it.
+5. The parent publishes the *opening*, which lists the members that take part. `client.rounds` then answers the rounds.
+6. The member *closes* the finished study: it deletes the masking key, frees the reservation and copies the result.
+
+A member that withdraws, or whose approval expires, uploads a *departure*.
 
 Every step can be repeated, and can be interrupted anywhere.
 """
@@ -87,12 +93,13 @@ def sweep(
     """Advance every stand-alone federation and every study; raises an ExceptionGroup if some failed.
 
     Args:
+        observe: called for each federation with the client, its agreement, and whether a round was answered.
         on_ready: called whenever this sweep sends the decision "ready" for a study.
     """
     started_at = member.client.pace.clock()
     failures: list[Exception] = []
     with collect_failures(failures):
-        clean_up(member)  # first: it needs no parent, and training may use up the time
+        clean_up(member)  # first, because it works without the parent, and training may use up the time limit
     send_heartbeats(member)
 
     study_clients: list[Client] = []
@@ -104,7 +111,7 @@ def sweep(
                     client = _advance_study(member, federation, on_ready)
                     if client is not None:
                         study_clients.append(client)
-        # Access is denied until the member is admitted, which the listing above has reported.
+        # Access is denied until the member is admitted. `_list_studies_if_admitted` has already reported that.
         with collect_failures(failures), suppress(AccessDenied):
             send_offers(member, membership.name)
 
@@ -183,8 +190,8 @@ def prepare_study(
     opening = find(member.state, str(keys.Opening(federation)), Opening)
     approval = find_approval(member, federation)
     is_ready = opening is not None and member.id in opening.ready
-    # A client can be ready without an approval only if a restored backup has lost that approval. Continue in that case,
-    # so that a departure is still relayed.
+    # The opening can list a client that has no approval only if the client has restored a backup from before the
+    # approval. Continue in that case, so that a departure is still relayed.
     if approval is None and not is_ready:
         return None
 
@@ -215,13 +222,17 @@ def _read_or_copy_proposal(member: Member, federation: str) -> FederationSetting
     try:
         return read_copied_proposal(member, federation)
     except NotFound:
-        # Detect missing charges before an approver can see the study and judge the remaining budget.
+        # Check the ledger for lost charges first, so that no approver sees the study with an overstated budget.
         compare_ledger(member.client, member.membership(federation))
         return copy_proposal(member, federation)
 
 
 def _relay_refusal(member: Member, federation: str) -> bool:
-    """Relay a refusal or a withdrawal for an unreadable study, and return whether the member is out of the study."""
+    """Relay a refusal or a withdrawal for a study whose settings need a later version of fedbucket.
+
+    Returns:
+        Whether the member is out of the study, and so needs no upgrade.
+    """
     copy_status(member, federation)
     opening = find(member.state, str(keys.Opening(federation)), Opening)
     if opening is not None and member.id not in opening.ready:

@@ -21,7 +21,7 @@ BUILT_IN_TASK = "table"
 
 
 class Installed(Document):
-    """`installed/N.json`: what a deployment can run, for approvers who cannot see its package.
+    """`installed/N.json`: the tasks and libraries of a deployment, for approvers who cannot inspect it directly.
 
     Attributes:
         tasks: the path of each module, by its SHA-256.
@@ -38,8 +38,8 @@ class Installed(Document):
 def list_task_files(folder: Path) -> dict[str, str]:
     """Return the relative path of each task in `folder`/tasks, by its SHA-256.
 
-    A task's files may lie in tasks/ itself or in a subfolder. Only tasks from there may be run before a person has
-    approved them.
+    A task's files may lie in tasks/ itself or in a subfolder. Only these tasks may be run before a person has approved
+    their digest.
     """
     tasks = folder / "tasks"
     return _list_tasks(folder, [tasks, *sorted(tasks.glob("*/*.py")), *sorted(tasks.glob("*"))])
@@ -48,8 +48,8 @@ def list_task_files(folder: Path) -> dict[str, str]:
 def list_approvable_files(folder: Path) -> dict[str, str]:
     """Return the tasks of `list_task_files`, and also the tasks directly in `folder`.
 
-    A function's package keeps its tasks directly in that folder. Run such a task only if a person has approved its
-    digest.
+    The package of a cloud function keeps its tasks directly in `folder`. Run such a task only if a person has approved
+    its digest.
     """
     return _list_tasks(folder, sorted(folder.glob("*"))) | list_task_files(folder)
 
@@ -62,7 +62,7 @@ def _list_tasks(folder: Path, paths: Iterable[Path]) -> dict[str, str]:
             name = path.relative_to(folder).as_posix()
             tasks[files.sha256] = name
             if path.is_file():
-                tasks[sha256(files.code)] = name  # a study may name this file alone
+                tasks[sha256(files.code)] = name  # a study's digest may cover only this file, without its imports
     return tasks
 
 
@@ -100,7 +100,7 @@ def find_task(installed: Installed, settings: FederationSettings) -> str:
     if runs_encoder(settings) and not can_run_encoders:
         raise ConsentRefused(
             f"{settings.name} runs a pretrained encoder with PyTorch and transformers, which this site lacks: "
-            "install 'fedbucket[encoders]', or add them to a deployment with --encoders of `join` or `package`"
+            "install 'fedbucket[encoders]' or, for a deployment, pass --encoders to `join` or `package`"
         )
     if needs_torch and not installed.has_torch:
         raise ConsentRefused(

@@ -1,4 +1,8 @@
-"""Build the client that trains for an approved study. Everything that the parent relays is verified here."""
+"""Build the client that trains for an approved study.
+
+The parent starts a study by publishing its *opening*, which holds the members' signed decisions and public masking
+keys. The parent could forge that record, so this module verifies it against the member list that a person approved.
+"""
 
 import sys
 from dataclasses import replace
@@ -20,7 +24,8 @@ from fedbucket.protocol.consortium.signatures import is_valid_decision
 from fedbucket.protocol.errors import ConsentRefused
 from fedbucket.protocol.settings import Agreement, Budget, ClientSettings, FederationSettings
 
-_UNLIMITED = sys.float_info.max  # the pinned digest fixes ε, and the ledger enforces the budget
+# A study's agreement needs no limit on ε: the approved settings' digest fixes ε, and the ledger enforces the budget.
+_UNLIMITED = sys.float_info.max
 
 
 def study_settings(member: Member, settings: FederationSettings, task: str, other: Budget | None) -> ClientSettings:
@@ -84,7 +89,8 @@ def _count_approved_rounds(member: Member, settings: FederationSettings, approva
     with_quorum = count_rounds_with_quorum(settings, (decision.rounds for decision in opening.ready.values()))
     limits = [approval.rounds, with_quorum]
     if member.id in opening.ready:
-        # If a restored backup lost the approval, a person may have approved again, for more rounds than were signed.
+        # The signed decision is a limit too. After restoring a backup that lacks the first approval, a person may have
+        # approved again, for more rounds.
         limits.append(opening.ready[member.id].rounds)
     return min(limit for limit in limits if limit is not None)
 

@@ -1,4 +1,4 @@
-"""Compare a member's ledgers with its own decisions and uploads in the parent buckets.
+"""Detect lost charges, by comparing a member's ledgers with its own decisions and uploads in the parent buckets.
 
 Private state that was restored from a backup is internally consistent, but lacks the charges of all studies since the
 backup. Each such study gets an `Uncharged` record in private state, so that it is also visible to an approver who
@@ -53,7 +53,12 @@ class Uncharged(Document):
 
 @dataclass(frozen=True)
 class _LedgerSummary:
-    """A summary of all ledgers: the studies with a reservation or a charged round 0, and all charged rounds."""
+    """A summary of all ledgers.
+
+    Attributes:
+        studies: the studies that ever had a reservation, or whose round 0 is charged.
+        rounds: each charged (study, round).
+    """
 
     studies: set[str]
     rounds: set[tuple[str, int]]
@@ -115,7 +120,7 @@ def _record_if_uncharged(
     has_copy = exists(client.state, settings_key)
     settings = read_settings(client.state if has_copy else parent, study)
     if uploaded and settings.guarantee is None and settings.name == study:
-        # A restored backup may lack this record too.
+        # The study has no DP, so it has a note instead of charges. A restored backup may lack that note too.
         record_without_dp(client.state, _find_ledger(client, settings), settings)
 
     uncharged = _make_uncharged_record(client, parent, settings, study, uploaded)
@@ -143,7 +148,7 @@ def list_uncharged(client: Client) -> list[Uncharged]:
 
 
 def describe_uncharged(studies: list[Uncharged]) -> str | None:
-    """Return the problem and its remedy; None without such studies."""
+    """Return a message that names the studies with missing charges, and the remedy; None if `studies` is empty."""
     if not studies:
         return None
     names = ", ".join(study.federation for study in studies)
@@ -179,10 +184,10 @@ def _list_uploads(parent: Store, consortium: str, client: str) -> dict[str, tupl
 
 
 def _drop_known_studies(client: Client, uploads: dict[str, tuple[int, ...]]) -> dict[str, tuple[int, ...]]:
-    """Return the uploads without the studies that are free, or that the ledgers covered when they were last seen."""
+    """Return the uploads without the studies that cost no budget, or that the cached ledgers already cover."""
     try:
         recorded = _summarise_chains(list_chains(client.state, LedgerSnapshot(client.entries)))
-    except LedgerError:  # the ledger may have been repaired since
+    except LedgerError:  # the cached ledger is damaged, but the stored ledger may have been repaired since
         return uploads
     remaining = {}
     for study, uploaded in uploads.items():
@@ -253,7 +258,8 @@ def _names_a_charge(parent: Store, answer: keys.Answer) -> bool:
 
 def _read_own_decision(client: Client, parent: Store, study: str) -> Decision | None:
     """Return the client's decision in the parent bucket; None unless it has the client's own signature."""
-    from fedbucket.client.consortium.private_keys import read_signing_key  # both need the extra "secure"
+    # Imported here, because both modules need the extra "secure".
+    from fedbucket.client.consortium.private_keys import read_signing_key
     from fedbucket.protocol.consortium.signatures import is_signed, verifying_key
 
     try:

@@ -1,4 +1,14 @@
-"""Describe the disclosures that a ledger's ε does not cover, reusing the listings of the client's last step."""
+"""Describe the disclosures that a ledger's ε does not cover, for the log of a self-hosted client.
+
+There are three kinds of caveat:
+
+- a study whose outdated hold-out rule did not keep its training and evaluation sets disjoint (`holdout_rules`);
+- a study without differential privacy (`without_dp`);
+- a study with "open" metrics, which are shared without noise (`open_metrics`).
+
+The evidence is in private state: notes beside the ledger, the headers of releases, and the copy of each consortium
+study's settings. To save requests, this module reuses the listings that the client has already made.
+"""
 
 from fedbucket.client.ledger.chain import Chain
 from fedbucket.client.ledger.entries import CopiedSettings, Entries, LedgerSnapshot

@@ -1,8 +1,8 @@
 """The entries of a privacy ledger, which form a hash chain: the genesis, the charges and each charge's outcome.
 
-Every entry after the genesis holds the SHA-256 of its predecessor. A charge is written before its noise is drawn, and
-the digest of its release before anything leaves the client. The ledger therefore shows for each charge whether a
-release may have been uploaded, and which one, even if the release itself is lost.
+The genesis is the first entry, and every later entry holds the SHA-256 of its predecessor. A charge is written before
+its noise is drawn. The digest of its release is written before anything leaves the client. The ledger therefore shows
+for each charge whether a release may have been uploaded, and which one, even if the release itself is lost.
 """
 
 import json
@@ -28,8 +28,8 @@ class Genesis(Document):
     """Entry 0, which opens the ledger.
 
     Attributes:
-        nonce: a random value. Updates name the hash of an entry, and the nonce keeps that hash from revealing anything
-            about the ledger.
+        nonce: a random value. Each uploaded update includes the hash of its ledger entry. The nonce keeps that hash
+            from revealing anything about the ledger.
     """
 
     kind: Literal["genesis"] = "genesis"
@@ -40,7 +40,7 @@ class Genesis(Document):
 
 
 class GaussianCharge(Document):
-    """A release with noise multiplier z: `accounting.GaussianRelease`.
+    """The stored form of `accounting.GaussianRelease`: one use of the Gaussian mechanism.
 
     Attributes:
         shared_by: the number of clients that share the noise; omitted from the entry if it is 1.
@@ -56,7 +56,7 @@ class GaussianCharge(Document):
 
 
 class SampledCharge(Document):
-    """Steps of DP-SGD, or a sampled round: `accounting.SampledSteps`.
+    """The stored form of `accounting.SampledSteps`: steps of DP-SGD, or a round on a random sample of the data.
 
     Attributes:
         shared_by: the number of clients that share the noise. It is stored beside the chain (`shared_noise`), because
@@ -134,7 +134,10 @@ class PrunedReleases(Document):
 
 
 class UnmaskedCohort(Document):
-    """The only cohort of a round for which the client reveals its shares of the masks (secure aggregation)."""
+    """The set of updates (the cohort) whose sum the client has helped to unmask, in a round of secure aggregation.
+
+    A client does this for only one cohort per round, because two different sums could reveal a single update.
+    """
 
     kind: Literal["unmasked"] = "unmasked"
     previous: Sha256
@@ -217,7 +220,7 @@ class Chain:
     federations: dict[str, str] = field(default_factory=dict)
 
     def copy(self) -> "Chain":
-        """Return a chain to which entries can be added while others still read this one."""
+        """Return a copy that can be extended without affecting the readers of this chain."""
         return Chain(**{name: copy(value) for name, value in vars(self).items()})
 
     def charge_of(self, settings_sha256: str, round_: int) -> str | None:
@@ -287,7 +290,7 @@ class Chain:
             case ReservationEnd():
                 self.reservations.pop(entry.settings_sha256, None)
             case _:  # a release or a pruning that fails its condition above
-                raise InvalidDocument(f"{source}: expected the digest of a charge before it, and each released once")
+                raise InvalidDocument(f"{source}: refers to an unknown charge, or records a charge's second release")
         self.last = digest
         self.length += 1
 

@@ -1,4 +1,7 @@
-"""The cost of a round, as it is planned, as a ledger stores it, and as the accountant composes it."""
+"""Convert a round's privacy cost between its three forms.
+
+A `Spending` is the planned cost, a `Charge` is its entry in the ledger, and `PrivacyEvent`s are the accountant's input.
+"""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -75,8 +78,9 @@ def reservation_for(charges: Sequence[Charge]) -> Reservation:
 def events_of(charges: Iterable[Charge]) -> list[PrivacyEvent]:
     """Return the events that bound the cost of `charges`, in the accountant's terms.
 
-    Only the costlier of a federation's training and evaluation rounds count, as `totals` explains. All rounds of a
-    study that was approved with an outdated hold-out rule add up, because none of its charges is `held_out`.
+    A federation's training rounds and evaluation rounds read disjoint rows, so only the costlier of the two groups
+    counts (see `totals`). Under an outdated hold-out rule, the rows may overlap. A study that was approved with such a
+    rule has no `held_out` charges, so all its rounds add up.
     """
     charges = list(charges)
     costs: dict[str, FederationCost] = {}

@@ -37,7 +37,12 @@ class ReleaseHeader(NamedTuple):
 
 
 class CopiedSettings(NamedTuple):
-    """The facts in a study's settings that decide whether its charges cover everything that it has disclosed."""
+    """The facts in a study's settings that decide whether its charges cover everything that it has disclosed.
+
+    Attributes:
+        has_disjoint_sets: whether no row can be in both the training set and the evaluation set.
+        shares_open_metrics: whether the study shares metrics without noise.
+    """
 
     has_disjoint_sets: bool
     shares_open_metrics: bool
@@ -47,7 +52,7 @@ class Entries:
     """The entries of all ledgers in a private state.
 
     Attributes:
-        chains: by prefix, a ledger's entries when it was last read, and the chain parsed from them.
+        chains: for each ledger's prefix, the entries that were last read, and the `Chain` that was parsed from them.
         last_seen: the folders of all ledgers, by prefix, as this process last saw them; None before the first listing.
         rewrites: how often an object in `last_seen` was later found changed or missing.
         headers: the header of each release that was read, by its key and version.
@@ -98,7 +103,7 @@ class Entries:
         return list(self._by_digest.get(digest, ()))
 
     def note_seen(self, folders: dict[str, Folder]) -> None:
-        """Replace `last_seen`, and count a rewrite unless `folders` only adds to it."""
+        """Replace `last_seen`, and increase `rewrites` for each folder in which an object has changed or is gone."""
         with self._lock:
             for prefix, earlier_folder in (self.last_seen or {}).items():
                 if not is_extension(folders.get(prefix, {}), earlier_folder):
@@ -132,7 +137,7 @@ class Entries:
 
 
 class LedgerSnapshot:
-    """All ledgers as of one listing, plus the entries that this step has appended since.
+    """All ledgers as of one listing, plus the entries that were appended through this snapshot since.
 
     A new snapshot starts from the process's last listing, which may be stale and is good enough only for an early
     check. Call `refresh` before anything is charged or revealed.
@@ -172,7 +177,7 @@ class LedgerSnapshot:
             self.refresh()
 
     def append(self, key: str, content: bytes) -> None:
-        """Include an entry that this step has created."""
+        """Add an entry that the caller has just stored."""
         prefix = _folder_of(key)
         folder = self.folders[prefix] | {key: content}
         self._replace(self.folders | {prefix: folder})
@@ -194,5 +199,5 @@ class LedgerSnapshot:
 def _folder_of(key: str) -> str:
     name, slash, _ = key.removeprefix(keys.LEDGERS).partition("/")
     if not slash:
-        return f"{key} "  # a stray file gets a prefix that no other key has
+        return f"{key} "  # a file outside any ledger's folder; no key has a space, so this prefix matches no other key
     return f"{keys.LEDGERS}{name}/"

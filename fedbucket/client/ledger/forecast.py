@@ -24,6 +24,7 @@ def forecast(
     unpaid_rounds = [round_ for round_ in range(federation.total_rounds) if round_ not in paid_rounds]
     next_round = min(unpaid_rounds, default=0)
 
+    # Under an outdated hold-out rule, a consortium's study pays for both its training and its evaluation rounds.
     adds_both = federation.study is not None and can_cost_both_totals(federation)
     one_more = _events_after(client, federation, genesis, charges, [next_round], adds_both_totals=adds_both)
     all_rounds = _events_after(client, federation, genesis, charges, unpaid_rounds, adds_both_totals=adds_both)
@@ -52,6 +53,7 @@ def describe_shortfall(
     needed = epsilon_after(len(rounds))
     if needed <= budget.epsilon:
         return None
+    # A further round never lowers ε, so a binary search finds the most rounds that stay within the budget.
     affordable = bisect_right(range(1, len(rounds)), budget.epsilon, key=epsilon_after)
     return (
         f"the privacy budget of {client.id} covers only {affordable} of the {len(rounds)} remaining rounds: all of "
@@ -81,5 +83,6 @@ def _events_after(
         spending = spending_of(mechanism, round_)
         if adds_both_totals:
             spending = replace(spending, held_out=False)
-        planned.append(charge_for(spending, previous=genesis.nonce))  # never stored, so any digest serves
+        # `previous` is normally the last entry's digest. This charge is never stored, so any such value will do.
+        planned.append(charge_for(spending, previous=genesis.nonce))
     return events_of([*charges, *planned])

@@ -1,8 +1,9 @@
-"""Studies whose outdated hold-out rule can have cost more than the ledger has charged.
+"""Find studies that may have cost more privacy than the ledger has charged, because of an outdated hold-out rule.
 
-The ledger counts only the larger of a study's training and evaluation totals. That is valid only if the study's
-hold-out rule keeps the two sets of rows disjoint, which the ledger's entries do not show. A `DisjointSets` note beside
-the chain records it. Without a note, the copy of the study's settings is consulted.
+The ledger counts only the larger of a study's training and evaluation costs. That is valid only if no row is used for
+both, and some hold-out rules of earlier versions do not ensure this. The ledger's entries do not show a study's rule,
+so a study with a safe rule gets a `DisjointSets` note beside the ledger. For a study without a note, the rule is read
+from the copy of its settings in private state.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""The privacy ledger of one data set: durable, append-only, exact, and unusable after tampering.
+"""The privacy ledger of one data set: a durable, append-only hash chain that is refused if it was altered.
 
 Entry n + 1 is a create-only object that holds the SHA-256 of entry n. Two charges therefore cannot take the same
 position, and changing an entry breaks the chain. The spent ε is computed from the entries and never stored.
@@ -219,7 +219,7 @@ class Ledger:
         self._append(decide)
 
     def note_unmasked(self, settings_sha256: str, round_: int, cohort_sha256: str) -> None:
-        """Record the cohort of a round for which the client reveals its shares of the masks.
+        """Record the set of updates (the cohort) whose sum the client helps to unmask in a round.
 
         Raises:
             SecondCohort: the ledger records another cohort for this round.
@@ -234,7 +234,7 @@ class Ledger:
             if recorded != cohort_sha256:
                 raise SecondCohort(
                     f"the privacy ledger records that shares were revealed for the set of updates {recorded} of round "
-                    f"{round_}; with those for another set, {cohort_sha256}, the coordinator could read single updates"
+                    f"{round_}; with shares for another set, {cohort_sha256}, the coordinator could read single updates"
                 )
             return recorded
 
