@@ -20,7 +20,7 @@ app = func.FunctionApp()
 
 
 def steps() -> Steps[Any]:
-    """Return the handler of each kind of key. The import is lazy, so that an unrelated object does not pay for it."""
+    """Return the handler for each type of object key. The import is lazy, so unrelated objects are ignored quickly."""
     from fedbucket.client.rounds import STEPS
 
     return STEPS
@@ -37,7 +37,11 @@ def side() -> dispatch.Side:
 @app.queue_trigger(arg_name="message", queue_name="%FEDBUCKET_QUEUE%", connection="FEDBUCKET_QUEUE_CONNECTION")
 @app.queue_output(arg_name="again", queue_name="%FEDBUCKET_QUEUE%", connection="FEDBUCKET_QUEUE_CONNECTION")
 def on_object(message: func.QueueMessage, again: func.Out[str]) -> None:
-    """Handle a new object. If training pauses, enqueue the message again, which resets its delivery count."""
+    """Run the step that a new object triggers.
+
+    If training pauses before the function's time limit, enqueue a copy of the message, so that a new call resumes
+    training. The copy starts a new delivery count, so pauses do not use up the queue's retries.
+    """
     try:
         dispatch.on_object("az", lambda: from_event_grid(parse_json(message.get_body())), steps, side)
     except TrainingPaused:

@@ -14,7 +14,7 @@ from fedbucket.protocol.triggers import dispatch, logs
 from fedbucket.protocol.triggers.events import ObjectCreated, from_gcs, parse_json
 from fedbucket.protocol.triggers.steps import Steps
 
-# Paused training is redelivered this many times. After 100 deliveries, the event is dead-lettered and raises an alert.
+# Stop asking for redelivery after this many deliveries. At 100, Pub/Sub dead-letters the event, which raises an alert.
 _MAX_PAUSED_DELIVERIES = 50
 
 logs.log_as_json()
@@ -22,7 +22,7 @@ os.environ.setdefault("HF_HOME", str(Path(gettempdir()) / "huggingface"))  # the
 
 
 def steps() -> Steps[Any]:
-    """Return the handler of each kind of key. The import is lazy, so that an unrelated object does not pay for it."""
+    """Return the handler for each type of object key. The import is lazy, so unrelated objects are ignored quickly."""
     from fedbucket.client.rounds import STEPS
 
     return STEPS
@@ -40,8 +40,8 @@ def side() -> dispatch.Side:
 def on_object(request: Request) -> tuple[str, int]:
     """Run the step that a new object triggers.
 
-    If training pauses, ask Pub/Sub to redeliver the event. After `_MAX_PAUSED_DELIVERIES`, the timer resumes it
-    instead.
+    If training pauses before the function's time limit, ask Pub/Sub to redeliver the event, so that a new call resumes
+    training. After `_MAX_PAUSED_DELIVERIES` deliveries, leave the rest of the training to the timer.
     """
 
     def read_event() -> list[ObjectCreated]:

@@ -15,7 +15,7 @@ logs.log_as_json()
 
 
 def steps() -> Steps[Any]:
-    """Return the handler of each kind of key. The import is lazy, so that an unrelated object does not pay for it."""
+    """Return the handler for each type of object key. The import is lazy, so unrelated objects are ignored quickly."""
     from fedbucket.aggregator.rounds import STEPS
 
     return STEPS
