@@ -1,4 +1,8 @@
-"""Find the global model with the best shared metric, in a federation with early stopping."""
+"""Find the best global model of a federation with early stopping. `rounds` records it when the federation ends.
+
+Models are compared by `stop.metric`, which the clients report with their updates. Each round's summary holds the best
+value so far (`best`) and the number of evaluations since then that brought no improvement (`stale_rounds`).
+"""
 
 from fedbucket.aggregator.next_model import read_summary
 from fedbucket.protocol import keys
@@ -11,7 +15,7 @@ def find_best(store: Store, settings: FederationSettings, rounds: int) -> Best |
     """Return the best model of a federation that ended after `rounds` rounds.
 
     Return None without early stopping, or if the last evaluated model was the best. Clients evaluate model R in round
-    R, so the final model has no shared metric.
+    R, so the final model is never evaluated.
     """
     if not settings.stop.patience or rounds == 0:
         return None

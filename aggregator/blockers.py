@@ -1,4 +1,9 @@
-"""Find the parties that a running federation waits for: clients that have not answered, or the parent itself."""
+"""Find the parties that a running federation waits for: clients that have not answered, or the parent itself.
+
+The result is shown in status reports. A round first waits for updates. The parent then freezes the round's cohort, that
+is, it stores the list of updates to average. With secure aggregation, the round then also waits for the clients' secret
+shares, from which the parent removes the masks. All ages and delays are in seconds.
+"""
 
 from collections.abc import Iterable
 from dataclasses import replace
@@ -13,7 +18,12 @@ from fedbucket.protocol.stores import Store
 
 
 class _Holdup(NamedTuple):
-    """The values of `Status.blocking` and `Status.parent_due`."""
+    """The parties that a federation waits for. Both fields are copied into `Status`.
+
+    Attributes:
+        blocking: the clients whose answers are missing; None if there are none.
+        parent_due: for how long the parent could have taken its next step; None if it has no step to take.
+    """
 
     blocking: Blocking | None = None
     parent_due: float | None = None
@@ -34,6 +44,7 @@ def with_blockers(store: Store, settings: FederationSettings, status: Status) ->
 
 
 def _seconds_past_all_deadlines(settings: FederationSettings, status: Status) -> float | None:
+    """Return how long ago the last possible deadline of the approvals or the open round passed; None if it has not."""
     if status.waiting:
         longest_wait = status.deadline
     else:
@@ -44,7 +55,7 @@ def _seconds_past_all_deadlines(settings: FederationSettings, status: Status) ->
 
 
 def _find_holdup(store: Store, settings: FederationSettings, status: Status) -> _Holdup:
-    if status.waiting:
+    if status.waiting:  # for the clients' approvals
         return _holdup_before_start(store, settings, status)
     cohort_age = _read_age(store, keys.Cohort(settings.name, status.round))
     if cohort_age is None:
@@ -87,7 +98,7 @@ def _holdup_in_open_round(store: Store, settings: FederationSettings, status: St
     answers = [answer for answer in status.answers if answer.state not in {"waiting", "late"}]
     answer_ages = [answer.since or 0.0 for answer in answers]
     num_usable = sum(answer.state in {"uploaded", "accepted"} for answer in answers)
-    # Collect how long each step of the parent has been overdue. An upload without a receipt is such a step.
+    # Collect how long each pending step of the parent has been due, starting with the receipts for new uploads.
     delays = [answer.since or 0.0 for answer in answers if answer.state == "uploaded"]
 
     is_quorum_unreachable = num_usable + len(awaited) < status.quorum
@@ -108,7 +119,7 @@ def _holdup_in_open_round(store: Store, settings: FederationSettings, status: St
 
 
 def _holdup_after_cohort(store: Store, settings: FederationSettings, round_: int, cohort_age: float) -> _Holdup:
-    """Find who holds up a round whose cohort is frozen: the parent, or the clients that still owe their shares."""
+    """Find who holds up a round whose cohort is frozen: the parent, or clients that still owe their secret shares."""
     name = settings.name
     if settings.secure_aggregation is None:
         return _Holdup(parent_due=cohort_age)
@@ -130,7 +141,7 @@ def _holdup_after_cohort(store: Store, settings: FederationSettings, round_: int
             silent_clients.append(client)
         else:
             answer_ages.append(age)
-    if len(request_ages) < len(clients):
+    if len(request_ages) < len(clients):  # the parent has not sent all requests yet
         return _Holdup(parent_due=cohort_age)
 
     limit = unmask_deadline(store, settings)
@@ -138,7 +149,7 @@ def _holdup_after_cohort(store: Store, settings: FederationSettings, round_: int
     if silent_clients:
         blocking = Blocking("shares", silent_clients, max(request_ages, default=cohort_age), limit)
     if len(answer_ages) >= threshold(settings):
-        # These answers suffice unless one is invalid, so the silent clients are still named.
+        # There are enough answers. The silent clients are still listed, because an answer may turn out to be invalid.
         return _Holdup(blocking, parent_due=min(answer_ages))
     if cohort_age >= limit:
         return _Holdup(blocking, parent_due=cohort_age - limit)

@@ -1,8 +1,11 @@
 """Decide when a round closes and with which updates, as a pure function of the receipts and the round's age.
 
-A round closes when a quorum is accepted and either every asked client has answered or the deadline has passed. It is
-void when the accepted and the missing answers together can no longer reach the quorum, or when twice the deadline has
-passed without a quorum, so no round stays open for ever. In a consortium's study, that limit is `study.wait`.
+The decision is a `Cohort`: the updates to average, and what happened to the other clients. `rounds` stores it.
+
+A round closes when a quorum of updates is accepted and either every asked client has answered or the deadline has
+passed. The round is void if the accepted and the missing answers together can no longer reach the quorum. It is also
+void if there is no quorum after `settings.longest_wait`, so that no round stays open for ever. That limit is twice the
+deadline, or `study.wait` in a consortium's study.
 """
 
 from collections.abc import Mapping, Sequence
@@ -67,7 +70,7 @@ def discard(
 ) -> Cohort:
     """Return the void cohort that ends a stopped federation.
 
-    Set `abandoned` if the aggregator requested the stop because too few clients remained. `close` describes the other
+    Set `abandoned` if the parent stopped the federation because too few clients remained. `close` describes the other
     arguments.
     """
     cohort = close(settings, round_, asked, receipts, age=settings.longest_wait, frozen_by=frozen_by)

@@ -1,4 +1,8 @@
-"""Answer the doctor's probe with the permissions that the parent's functions have in each bucket."""
+"""Let `fedbucket doctor` test the permissions of the parent's deployed functions.
+
+The command writes a small object, the probe, which triggers a function. The function tries the actions listed here,
+each of which must be either allowed or denied, and stores the results.
+"""
 
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -29,7 +33,7 @@ def _permissions(parent: Parent) -> Iterator[Permission]:
     for federation in parent.store.folders():
         members = read_members(parent.store, federation)
         if members is not None:
-            tickets = keys.tickets(keys.study_name(federation, "probe"))
+            tickets = keys.tickets(keys.study_name(federation, "probe"))  # the ticket folder of a placeholder study
             for member in members.members:
                 if member.inbox:
                     yield from _inbox_permissions(parent.open_inbox(member.inbox), tickets)
@@ -40,6 +44,7 @@ def _permissions(parent: Parent) -> Iterator[Permission]:
 
 
 def _inbox_permissions(inbox: Store, tickets: str) -> Iterator[Permission]:
+    """Yield the expected permissions: the parent may only list and create objects under the prefix `tickets`."""
     yield Permission(inbox, "list", tickets)
     yield Permission(inbox, "create in", tickets)
     yield Permission(inbox, "delete from", tickets, granted=False)

@@ -7,6 +7,8 @@ the smallest set of clients that contains a party to every dispute, and revises 
 That rule alone could be abused. In a federation that can spare one client, a Byzantine client could get an honest
 client excluded and then stay silent, which voids every round. A client therefore becomes a suspect once its silence has
 voided a round in which its opponent was excluded, and suspects are excluded first.
+
+The disputes and suspects are carried from round to round in the `Outcome`, the stored result of a round's unmasking.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -22,7 +24,7 @@ def list_excluded_clients(outcome: Outcome | None, colluding: int) -> frozenset[
     """Return the clients whose updates and answers are ignored after a round with this outcome.
 
     Args:
-        colluding: f, the largest number of faulty clients.
+        colluding: the largest number of faulty clients that the federation tolerates.
     """
     if outcome is None:
         return frozenset()
@@ -44,7 +46,7 @@ def add_faults(
     If a client was excluded and its opponent in a dispute then stayed silent, the opponent replaces it as a suspect.
 
     Args:
-        colluding: f, the largest number of faulty clients.
+        colluding: the largest number of faulty clients that the federation tolerates.
         disputes: the new disputes, each as (dealer, complainant).
         faulty: clients whose shares do not reconstruct the secret that they committed to.
         silent: clients that were asked for an update or for shares, and gave no valid answer.
@@ -69,7 +71,7 @@ def add_faults(
             "disputes": tuple(sorted(earlier_disputes | set(disputes))),
             "suspects": tuple(sorted(suspects)),
             "faulty": tuple(sorted({*outcome.faulty, *faulty})),
-            "forgiven": has_new_fault,
+            "forgiven": has_new_fault,  # a forgiven void round does not count towards ending the federation
         }
     )
 

@@ -1,4 +1,8 @@
-"""Store a round's cohort or unmasking outcome exactly once. Several calls may compute one, and the first write wins."""
+"""Store a round's cohort (the updates to average) or the outcome of its unmasking exactly once.
+
+Concurrent calls of the parent's function may compute different records. The first write wins, which is called freezing
+the record, and every call continues with the stored record.
+"""
 
 from dataclasses import dataclass
 from typing import Generic, TypeVar

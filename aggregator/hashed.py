@@ -1,4 +1,8 @@
-"""Read objects by digest where a version does not fix the content: folders, unversioned S3 and copied buckets."""
+"""Read an object while checking that its content does not change.
+
+The parent normally pins an update by the store's version id. In a local folder or an unversioned S3 bucket, the content
+can change under the same id, and in a copied bucket all ids are new. `next_model` then relies on SHA-256 instead.
+"""
 
 import hashlib
 

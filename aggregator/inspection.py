@@ -1,4 +1,8 @@
-"""Read-only inspection of a federation: its status, and the verification of its history."""
+"""Read-only inspection of a federation: its status, and the verification of its history.
+
+These functions serve `fedbucket status` and `fedbucket verify`, and need read access to the parent's records. A round's
+cohort is the stored list of the updates that it averaged, and the cohort's members are those updates.
+"""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -77,7 +81,7 @@ class Status:
         round: the open round; once finished, the number of the final model.
         rounds: the planned number of rounds.
         age: seconds since the round opened.
-        deadline: the age from which a quorum is enough to close the round.
+        deadline: seconds after the round's opening from which a quorum is enough to close the round.
         finished: why the federation ended; None while it runs.
         answers: the state of each asked client, sorted by client; empty once finished.
         outcome: the federation's result; None while it runs.
@@ -88,7 +92,7 @@ class Status:
             `round` is then the last round that the member answered.
         waiting: whether a study waits for approvals. `quorum`, `age` and `deadline` then refer to the approvals.
         decisions: the decisions of a study's clients, as far as the caller can read them.
-        missing: the clients without which a study was abandoned.
+        missing: if a study was abandoned, the clients whose absence caused that.
         blocking: the clients that the federation waits for; None if there are none, or the caller cannot see them.
         parent_due: for how many seconds the parent could have taken its next step; None if it has no step to take.
         liveness: for an unfinished study, when its parties were last seen and with which version; None if `copied`.
@@ -184,10 +188,10 @@ def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str
     def summary_of(round_: int) -> Summary | None:
         return read_summary(store, settings.name, round_)
 
-    moved = any(_changed_model(summary_of(round_)) for round_ in reversed(range(rounds)))
+    has_model_changed = any(_changed_model(summary_of(round_)) for round_ in reversed(range(rounds)))
 
     never_averaged = set(settings.roster)
-    last_endings: dict[str, str] = {}  # how the last round that asked each client ended for it
+    last_endings: dict[str, str] = {}  # by client, why it was not averaged in the last round that asked it
     for round_ in reversed(range(rounds)):
         if not never_averaged:
             break
@@ -206,16 +210,16 @@ def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str
 
     kind = find_kind(settings)
     last_summary = summary_of(rounds - 1)
-    void_at_last = last_summary.void_rounds if last_summary else 0
-    if reason in DISCARDING:  # the discarded round is not a failure
-        void_at_last = max(0, void_at_last - 1)
+    trailing_void_rounds = last_summary.void_rounds if last_summary else 0
+    if reason in DISCARDING:  # stopping voided the open round, which does not count as a failed round
+        trailing_void_rounds = max(0, trailing_void_rounds - 1)
     return RunOutcome(
         rounds=rounds,
         reason=reason,
         clients=sorted(asked_clients),
         never_averaged=causes,
-        void_at_last=void_at_last,
-        moved=moved,
+        void_at_last=trailing_void_rounds,
+        moved=has_model_changed,
         fitted=kind.is_fitted(store, rounds),
         problem=kind.find_problem(store, rounds),
     )
@@ -300,7 +304,7 @@ def _count_pruned(store: Store, cohort: Cohort) -> int:
     num_pruned = 0
     for member in cohort.members:
         as_recorded = RemovedUpdate(key=member.key, size=member.size, sha256=member.sha256)
-        if as_recorded in removed_updates:  # regardless of what is at its key now
+        if as_recorded in removed_updates:  # counts as pruned even if another object has been stored at its key since
             num_pruned += 1
         else:
             open_member(store, member, by_digest=True)  # raises if the update is missing or changed

@@ -1,4 +1,10 @@
-"""Compute the next global model from a frozen cohort. It is written once, and every writer produces the same bytes."""
+"""Compute the next global model from a round's cohort, the stored list of the updates (its members) to average.
+
+`plan` opens the inputs and chooses how to combine them. `commit` writes the result to end the round, and `compute` only
+hashes it, for verification. The model is written once, and every writer produces the same bytes.
+
+The plan is a `NextModel` if the clients send trained weights, and a `SolvedModel` if they send sums over table rows.
+"""
 
 import hashlib
 import logging
@@ -41,7 +47,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class NextModel:
-    """The file of global model R+1, and that of the optimizer state if there is one, ready to be written.
+    """The plan for writing the next global model and, if the strategy has one, the server optimizer's state.
 
     Attributes:
         header: the model's header.
@@ -50,7 +56,7 @@ class NextModel:
         decision: the aggregation rule that computes the new weights.
         before: the previous round's summary; None for the first round.
         outcome: whether the masks of the cohort's sum could be removed; None without secure aggregation.
-        too_long: whether the norm of that sum exceeds what honest clients can produce, so that the model is kept.
+        too_long: whether the norm of that sum exceeds what honest clients can produce, which voids the round.
     """
 
     header: bytes
@@ -117,7 +123,7 @@ def commit(store: Store, settings: FederationSettings, cohort: Cohort, workers: 
             raise DifferentContent(
                 f"{key} in {store.url} already exists and differs from the result computed from its updates"
             ) from None
-    except SumNormExceeded as error:  # detected at the end of the single pass, whose output is discarded
+    except SumNormExceeded as error:  # raised only after all weights were streamed; the unfinished file is discarded
         log.warning("%s: round %d is void: %s", settings.name, cohort.round, error)
         commit(store, settings, cohort, workers, too_long=True)
     except VersionMismatch as error:
@@ -157,7 +163,7 @@ def compute(
 def _state_writer(
     store: Store, settings: FederationSettings, cohort: Cohort, planned: NextModel | SolvedModel
 ) -> Iterator[Out]:
-    """Yield the writer of the optimizer state. It discards its input if there is no state, or it already exists."""
+    """Yield a function that writes the optimizer state, or a no-op if there is no state or it is already stored."""
     key = str(keys.OptimizerState(settings.name, cohort.round))
     if planned.state_header is None or exists(store, key):
         yield discard
@@ -197,7 +203,7 @@ def plan(
         outcome = read_outcome(store, settings.name, cohort.round)
     has_unmasking_failed = outcome is not None and outcome.void
     if too_long or has_unmasking_failed:
-        members = []
+        members = []  # the round is void, so no update is used
     inputs = Inputs(settings, model, members, optimizer_state, workers, _masks(outcome))
 
     if settings.uses_sums:
@@ -250,14 +256,14 @@ def _metadata(
 ) -> dict[str, str]:
     """Return the metadata of the model that follows `model`."""
     metadata = {"federation": settings.name}
-    for name in (BASE, BUFFERS):
+    for name in (BASE, BUFFERS):  # these entries are the same in every model of a federation
         if model.layout.metadata.get(name):
             metadata[name] = model.layout.metadata[name]
     metadata["round"] = str(cohort.round + 1)
     if finished:
         metadata[FINAL] = finished
     if settings.round.sample is not None:
-        metadata[BEFORE] = digest(model)
+        metadata[BEFORE] = digest(model)  # the previous model's digest seeds the sampling of the next round's clients
     if settings.secure_aggregation:
         excluded_clients = list_excluded_clients(outcome, settings.secure_aggregation.colluding)
         if excluded_clients:
@@ -307,7 +313,7 @@ def read_outcome(store: Store, federation: str, round_: int) -> Outcome:
 
 
 def read_last_outcome(store: Store, settings: FederationSettings, round_: int) -> Outcome | None:
-    """Return the previous round's outcome; None for the first round, and without secure aggregation."""
+    """Return the previous round's unmasking outcome; None for the first round, and without secure aggregation."""
     if settings.secure_aggregation is None or round_ == 0:
         return None
     return read_outcome(store, settings.name, round_ - 1)
@@ -366,7 +372,7 @@ def open_member(
     try:
         with suppress(VersionMismatch):  # in a copied or restored bucket all versions are new
             update = open_weights(store, member.key, member.version, alike=alike)
-            if not update.forgeable and not by_digest:
+            if not update.forgeable and not by_digest:  # forgeable: the content can change under the same version
                 return update
         return _open_hashed(store, member, alike)
     except (NotFound, VersionMismatch, InvalidTensorFile) as error:

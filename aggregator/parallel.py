@@ -1,4 +1,4 @@
-"""Run one job per client, optionally in parallel."""
+"""Run one job per client, optionally in parallel. The parent uses this to write tickets to the clients' inboxes."""
 
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor

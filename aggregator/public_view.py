@@ -1,4 +1,8 @@
-"""A federation's status as a client can read it: from `public/` and its own `updates/`, without `rounds/`."""
+"""Read a federation's status with a client's permissions.
+
+In the parent bucket, a client can read `public/` and its own folder in `updates/`. It cannot read the receipts and
+summaries in `rounds/`, on which the full status of `inspection` is based.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -84,7 +88,8 @@ def public_outcome(
 ) -> RunOutcome:
     """Return the outcome of a finished federation. `never_averaged` covers only `clients`.
 
-    An update that was late, or left out by a robust strategy, is not seen here: only the parent records that.
+    An update that was late, or left out by a robust strategy, counts as averaged here, because only the parent's
+    records show otherwise.
     """
     causes = {client: _explain_never_averaged(store, settings, client, rounds, reason) for client in clients}
     never_averaged = {client: cause for client, cause in causes.items() if cause}
@@ -104,6 +109,7 @@ def _list_answers(store: Store, federation: str, client: str) -> dict[keys.Answe
 
 
 def _read_answer(store: Store, settings: FederationSettings, client: str, round_: int, overdue: float) -> AnswerStatus:
+    """Return a client's state in the open round. `overdue` is the seconds since the deadline, negative before it."""
     code = read_rejections(store, settings.name, client).get(round_ - 1)
     detail = f"its previous update was rejected: {code}" if code else None
     for key, info in _list_answers(store, settings.name, client).items():
@@ -121,7 +127,7 @@ def _explain_never_averaged(
     store: Store, settings: FederationSettings, client: str, rounds: int, reason: str
 ) -> str | None:
     """Return why none of the client's answers was averaged, or None if an answer may have been averaged."""
-    if reason in DISCARDING:
+    if reason in DISCARDING:  # the federation was stopped, so the answers to its last round were discarded
         rounds -= 1
     answers = [key for key in _list_answers(store, settings.name, client) if key.round < rounds]
     rejections = read_rejections(store, settings.name, client)
@@ -129,7 +135,7 @@ def _explain_never_averaged(
 
 
 def explain_unused_answers(answers: Sequence[keys.Answer | keys.Release], rejections: Mapping[int, str]) -> str | None:
-    """Return how a client's last answer ended, if all were withdrawals or were rejected; otherwise None.
+    """Return why a client's last answer was unused if every answer was a skip or was rejected; otherwise None.
 
     Args:
         rejections: the client's rejection codes, by round.

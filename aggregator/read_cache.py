@@ -11,7 +11,7 @@ _T = TypeVar("_T")
 
 
 class ReadCache:
-    """Results of reads, by bucket, key and version. The content of a version never changes.
+    """Caches the results of reads by bucket, key and version. The content of a version never changes.
 
     Eviction only costs another read: no result depends on the cache.
     """

@@ -2,6 +2,8 @@
 
 The header is compared with the global model's. One streaming pass over the data then computes the digest, checks that
 every value is finite in the global model's dtype, and measures the distance from the global model.
+
+`rounds.record` calls `validate_answer` for each answer, which is an update or a notice that the client skips the round.
 """
 
 import hashlib
@@ -36,8 +38,8 @@ from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import Piece, WeightFile, open_weights, stripes
 from fedbucket.protocol.weights.layout import Tensor
 
-_BLOCK_ELEMENTS = 2**18  # read at a time: at most 2 MiB
-_MAX_OUT_OF_ORDER = 1000  # tensors that may be out of order: alternating dtypes produce many
+_BLOCK_ELEMENTS = 2**18  # elements per read: at most 2 MiB
+_MAX_OUT_OF_ORDER = 1000  # how many tensors may be out of order; a model with alternating dtypes has many
 _HEADER_SLACK_BYTES = 2**16  # room for an update's own metadata
 _WIDEST_DTYPE_BYTES = 8
 _DETAIL_CHARACTERS = 300  # limits how much client-controlled text a receipt repeats
@@ -55,6 +57,7 @@ def validate_answer(
     """Return the receipt for the answer at `key`, in a round that starts from `model`.
 
     Args:
+        entry: the answering client's entry in the roster.
         left_out: the clients that are excluded after a secure aggregation dispute.
         workers: threads that read and measure the update; the receipt is the same for any number.
 
@@ -86,12 +89,12 @@ def _validate_update(
 
     An update holds masked integers, a table learner's sum, or trained weights, depending on the settings.
     """
-    planned = planned_round(settings, key.round)
-    masked = settings.secure_aggregation is not None
-    if masked:
-        expected = masked_tensors(settings, model, planned)
-    elif planned:
-        expected = {SUM: Tensor(SUM, "F64", (planned.size,), begin=0, end=0)}  # the byte offsets are not compared
+    sum_round = planned_round(settings, key.round)  # None if the clients send weights
+    is_masked = settings.secure_aggregation is not None
+    if is_masked:
+        expected = masked_tensors(settings, model, sum_round)
+    elif sum_round:
+        expected = {SUM: Tensor(SUM, "F64", (sum_round.size,), begin=0, end=0)}  # the byte offsets are not compared
     else:
         expected = {tensor.name: tensor for tensor in model.layout.floating}
 
@@ -99,17 +102,17 @@ def _validate_update(
     _check_tensors(update, expected)
     _check_order(update, model, expected)
     _check_origin(update.layout.metadata, key)
-    if masked:
+    if is_masked:
         _check_body(update.layout.metadata)
     _check_privacy(update.layout.metadata, settings)
     metrics = _shared_metrics(update.layout.metadata, settings)
 
-    if masked:
+    if is_masked:
         digest = _hash_masked(update)
         norm = None
-    elif planned:
-        norm_limit = largest_total(settings, planned, [entry.examples])
-        digest, norm = _scan_sum(update, planned, norm_limit)
+    elif sum_round:
+        norm_limit = largest_total(settings, sum_round, [entry.examples])
+        digest, norm = _scan_sum(update, sum_round, norm_limit)
     else:
         digest, norm = _scan_weights(update, model, workers)
         _check_norm(norm, settings.round.max_update_norm)
@@ -196,6 +199,7 @@ def _count_out_of_order(names: list[str], order: list[str]) -> int:
 
 
 def _check_origin(metadata: Mapping[str, str], key: keys.Answer) -> None:
+    """Reject an update whose metadata name another federation, round or client than its key does."""
     for field, expected, code in (
         ("federation", key.federation, RejectionCode.WRONG_FEDERATION),
         ("round", str(key.round), RejectionCode.WRONG_ROUND),
@@ -207,7 +211,7 @@ def _check_origin(metadata: Mapping[str, str], key: keys.Answer) -> None:
 
 
 def _check_body(metadata: Mapping[str, str]) -> None:
-    """Reject a masked update that lacks the body digest, which the unmasking requests need."""
+    """Reject a masked update that lacks the digest of its masked values and commitments, which unmasking needs."""
     body_sha256 = metadata.get(BODY, "")
     if not re.fullmatch("[0-9a-f]{64}", body_sha256, re.ASCII):
         raise UpdateRejected(RejectionCode.METADATA, f"metadata {BODY!r}: expected a SHA-256, got {body_sha256!r}")
@@ -277,7 +281,7 @@ def _scan_weights(update: WeightFile, model: WeightFile, workers: int) -> tuple[
 
 
 def _scan_sum(update: WeightFile, planned: SumRound, limit: float) -> tuple[str, float]:
-    """Return the SHA-256 and the L2 norm of a bounded sum. An honest client's norm is at most `limit`."""
+    """Return the SHA-256 and the L2 norm of a table study's sum. An honest client's norm is at most `limit`."""
     head = _read_head(update)
     ((dtype, data),) = update.read_raw([Piece(SUM, 0, planned.size)])
     with np.errstate(invalid="ignore", over="ignore"):
@@ -305,7 +309,7 @@ def _hash_masked(update: WeightFile) -> str:
 def _read_head(update: WeightFile) -> bytes:
     """Return the header's bytes for the digest, after checking that they match the header that was validated."""
     head = update.read_head()
-    if update.forgeable:
+    if update.forgeable:  # in this store, the content can change under the same version
         current_layout = layout.read_layout(lambda offset, count: head[offset : offset + count], update.layout.size)
         if current_layout != update.layout:
             raise VersionMismatch(f"{update.key}: was replaced while it was examined")
@@ -314,9 +318,9 @@ def _read_head(update: WeightFile) -> bytes:
 
 def _measure_stripe(update: WeightFile, model: WeightFile, pieces: list[Piece]) -> tuple[list[memoryview], float]:
     """Return the bytes of a stripe of the update, and its squared distance from the model; raises UpdateRejected."""
-    runs = list(update.read_raw(pieces))
+    chunks = list(update.read_raw(pieces))
     with np.errstate(invalid="ignore", over="ignore"):  # a signalling NaN is rejected below, without a warning
-        values = _concatenate([layout.decode(dtype, data) for dtype, data in runs])
+        values = _concatenate([layout.decode(dtype, data) for dtype, data in chunks])
         _check_finite(values, pieces, model)
         model_values = _concatenate(list(model.read(pieces)))
         squared_distance = 0.0
@@ -324,7 +328,7 @@ def _measure_stripe(update: WeightFile, model: WeightFile, pieces: list[Piece]) 
             block = values[begin : begin + BLOCK].astype(np.float64)
             block -= model_values[begin : begin + BLOCK]
             squared_distance += float(np.square(block, out=block).sum())
-    return [data for _, data in runs], squared_distance
+    return [data for _, data in chunks], squared_distance
 
 
 def _concatenate(arrays: list[NDArray[Any]]) -> NDArray[Any]:

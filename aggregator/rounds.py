@@ -6,6 +6,9 @@
     public/stop ─sweep─▶ a void cohort ─▶ the final model
     a timer ─sweep─▶ any step whose event was lost
 
+R is a round's number and C a client's id. A round's cohort is the list of the updates to average. Storing that list
+freezes it: every later call aggregates the same updates.
+
 Every step may run twice, concurrently or late, or crash halfway. Each object is created once, and a step that finds its
 object already there continues with the existing one.
 """
@@ -64,7 +67,7 @@ class Parent:
             they aggregate the same round.
         workers: threads for validating an update or computing the mean.
         tickets: how many inboxes are written concurrently.
-        cache: this instance's parsed receipts and digests. Every receipt and sweep needs all receipts of a round.
+        cache: this instance's parsed receipts and digests. It saves rereading all receipts of a round after each event.
         heartbeats: writes the heartbeats that show a consortium's members that the parent runs, and with which version.
         contents: a cache of the small objects that this instance has read or written.
         models: finds the newest model for a sweep.
@@ -114,7 +117,7 @@ def start(store: Store, settings: FederationSettings, model: bytes) -> None:
 
 
 def request_stop(store: Store, settings: FederationSettings) -> None:
-    """Request the end of a federation: clients start no new release, and the next round to freeze is discarded.
+    """Request the end of a federation: clients stop computing updates, and the next round to close is discarded.
 
     A cohort that is already frozen is still aggregated. Its clients have already spent their privacy budget, and secure
     aggregation forbids a second cohort for the same round.
@@ -190,7 +193,7 @@ def record(parent: Parent, key: keys.Answer) -> None:
         log.warning("%s: rejected, %s: %s", key, receipt.code, receipt.detail)
     with suppress(AlreadyExists):  # the first receipt wins
         version = parent.store.create(receipt_key, receipt.to_bytes())
-        parent.cache.find(parent.store.url, receipt_key, version, lambda: receipt)  # saves reading it back
+        parent.cache.find(parent.store.url, receipt_key, version, lambda: receipt)  # caches it, which saves a read
 
 
 def aggregate(parent: Parent, federation: str, round_: int, event_id: str) -> None:
@@ -210,7 +213,7 @@ def aggregate(parent: Parent, federation: str, round_: int, event_id: str) -> No
 
     cohort = frozen.record
     if settings.secure_aggregation is None:
-        must_aggregate = frozen.falls_to(event_id, parent.time_limit)
+        must_aggregate = frozen.falls_to(event_id, parent.time_limit)  # false while another call is responsible
     else:
         must_aggregate = _unmask(parent, settings, frozen, event_id)
     if must_aggregate:
@@ -238,7 +241,7 @@ def sweep(parent: Parent, event_id: str, only: Sequence[str] | None = None) -> N
         federations = list(only)
 
     failures: list[Exception] = []
-    for federation in federations:  # the list grows during the loop, by each consortium's studies
+    for federation in federations:  # each consortium's studies are appended to the list during the loop
         with collect_failures(failures):
             federations += _advance(parent, federation, event_id)
 
@@ -254,9 +257,9 @@ def sweep(parent: Parent, event_id: str, only: Sequence[str] | None = None) -> N
 
 
 def _is_committed(parent: Parent, federation: str, round_: int) -> bool:
-    """Return whether the next model exists.
+    """Return whether the round has ended, that is, whether the next model exists.
 
-    Unlike an existence check, the listing usually also puts the round's own model's metadata into the step's cache.
+    A listing is used because it usually includes this round's model too, whose metadata are then cached for the step.
     """
     return round_ + 1 in list_models_near(parent.store, federation, round_ + 1)
 
@@ -312,7 +315,7 @@ def _advance(parent: Parent, federation: str, event_id: str) -> list[str]:
     elif keys.consortium_of(federation) is None:
         _send_heartbeat(parent, federation)
         return list_studies(parent.store, federation)
-    elif exists(parent.store, str(keys.Settings(federation))):  # a client may upload under any study's name
+    elif exists(parent.store, str(keys.Settings(federation))):  # a client can upload to a study that does not exist
         open_study(parent.store, read_settings(parent.store, federation))
     return []
 
@@ -351,7 +354,7 @@ def _newest_if_unfinished(parent: Parent, federation: str) -> int | None:
 
 
 def _record_missing(parent: Parent, federation: str, client: str, round_: int) -> None:
-    """Write the receipt for a client's update or withdrawal, if it has uploaded one."""
+    """Write the receipt for a client's update or its notice of skipping the round, if it has uploaded either."""
     for withdrawn in (False, True):
         key = keys.Answer(federation, client, round_, withdrawn)
         if exists(parent.store, str(key)):
@@ -430,7 +433,7 @@ def _unmask(parent: Parent, settings: FederationSettings, frozen: Frozen[Cohort]
     if settings.study is not None and not cohort.stopped:
         if outcome is None:
             abandon_if_blocked(parent.store, settings, cohort.round)
-        elif outcome.record.void_because == "answers":
+        elif outcome.record.void_because == "answers":  # too few clients answered the unmasking request
             silent_clients = sorted(set(settings.roster) - set(outcome.record.answers))
             abandon_if_blocked(parent.store, settings, cohort.round, silent_clients)
     if outcome is not None:

@@ -1,8 +1,12 @@
-"""The secret shares that a cohort's members dealt, and the reconstruction of masks from the clients' answers.
+"""Check the secret shares of secure aggregation, and reconstruct the secrets of the masks that remain in a sum.
 
-Each member is the dealer of its own secrets. A share is checked against the commitment that its dealer published with
-the update, and so is the reconstructed secret. With the threshold t, any t valid answers therefore give the same masks
-and the same model.
+The members of a round's cohort are the clients whose updates are summed. Each member adds its own mask, and one pair
+mask per other client. Pair masks cancel between members, so the own masks and the pair masks with non-members remain.
+
+Each mask is generated from a secret. A member, in the role of dealer, splits its secrets into Shamir shares. Its update
+holds the shares, sealed (encrypted) for each client, and a commitment (a hash) to every share and secret. The shares
+that clients reveal are checked against these commitments, and so is each reconstructed secret. With the threshold t,
+any t valid answers therefore give the same masks and the same model.
 
 Clients are numbered from 1 in the order of the roster. A dealer's secret number k is its pair secret with client k, and
 client k holds the value of each secret's polynomial at point k.
@@ -18,13 +22,13 @@ from numpy.typing import NDArray
 
 from fedbucket.protocol.masking.binding import Binding
 from fedbucket.protocol.masking.cohorts import cohort_sha256, list_absent
-from fedbucket.protocol.masking.numbers import BODY, threshold
+from fedbucket.protocol.masking.numbers import BODY, SHARE_BYTES, threshold
 from fedbucket.protocol.masking.shamir import combine
 from fedbucket.protocol.records import Cohort, Dealt, Shares, UnmaskAnswer, UnmaskRequest
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.weights.file import Piece, WeightFile
 
-_OWN_SECRET = 0  # the number of the secret of a dealer's own mask
+_OWN_SECRET = 0  # secret number 0 generates the dealer's own mask
 _SECRET_POINT = 0  # the point at which a polynomial's value is the secret itself
 
 
@@ -35,7 +39,7 @@ class Unmasking:
     Attributes:
         files: the members' updates, in the cohort's order.
         model_sha256: the digest of the round's global model.
-        context: the digest from `protocol.public.masking_context`; None for the digest of the settings.
+        context: the digest that ties the masks to this federation (`masking_context`); None for the settings' digest.
     """
 
     settings: FederationSettings
@@ -112,7 +116,7 @@ class Unmasking:
 
     @cached_property
     def _cohort_sha256(self) -> str:
-        # The digest covers only each member's id and body digest, so the other fields can stay empty.
+        # The digest covers only each member's `client` and `body_sha256`, so the other fields can stay empty.
         members = [self._make_dealt(index, row=b"", commitments=b"") for index in range(len(self.files))]
         return cohort_sha256(self.model_sha256, members)
 
@@ -144,6 +148,7 @@ class Unmasking:
         )
 
     def _make_dealt(self, member_index: int, row: bytes, commitments: bytes) -> Dealt:
+        """Return one member's part of a request: the recipient's sealed shares (`row`), and their commitments."""
         body = self.files[member_index].layout.metadata[BODY]
         return Dealt(
             client=self.members[member_index], body_sha256=body, row=b64encode(row), commitments=b64encode(commitments)
@@ -166,7 +171,7 @@ class Unmasking:
 def _reconstruct(shares: Mapping[int, str]) -> str:
     """Return the secret that these shares, by point, interpolate to. Shares and secret are hexadecimal."""
     secret = combine({point: int(share, 16) for point, share in shares.items()})
-    return secret.to_bytes(32).hex()
+    return secret.to_bytes(SHARE_BYTES).hex()
 
 
 def _read_tensor(file: WeightFile, name: str) -> NDArray[Any]:

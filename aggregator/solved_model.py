@@ -1,9 +1,9 @@
-"""The next global model of a table learner: the cohort's sums are added up, and the learner takes one step.
+"""Compute a table study's next global model for `next_model`: add up the clients' sums, and take one learning step.
 
 The total is identical to the byte on every machine, and the model's metadata holds the total's digest. The step solves
 linear systems, whose last digits differ between LAPACK builds, so a recomputed model is compared within `TOLERANCE`.
-The round's summary does not depend on the step. If two aggregators race, one's summary therefore matches the other's
-model.
+The round's summary does not depend on the step. If two concurrent calls aggregate a round, the summary that one call
+stores therefore also fits the model that the other call stores.
 """
 
 import math
@@ -27,13 +27,13 @@ from fedbucket.protocol.sums import SUM, State, SumRound, Total
 from fedbucket.protocol.weights import layout
 from fedbucket.protocol.weights.file import Piece, WeightFile, read_all
 
-TOLERANCE = 1e-6  # relative to an element, or to the typical element of its tensor
+TOLERANCE = 1e-6  # relative to an element's magnitude plus the median nonzero magnitude in its tensor
 _ABSOLUTE_TOLERANCE = 1e-9  # for a tensor that is zero apart from rounding
 
 
 @dataclass(frozen=True)
 class SolvedModel:
-    """The file of global model R+1 and the round's summary, with the interface of `NextModel`."""
+    """The next global model's file and the round's summary, with the interface of `NextModel`."""
 
     data: bytes
     round_summary: Summary
@@ -41,7 +41,7 @@ class SolvedModel:
 
     @property
     def size(self) -> int:
-        """Bytes of the model's file."""
+        """The size of the model's file, in bytes."""
         return len(self.data)
 
     def write(self, out: Out, workers: int, state_out: Out = discard) -> None:
@@ -65,7 +65,7 @@ class SolvedModel:
 
 
 def add_sums(inputs: Inputs, round_: int) -> Total | None:
-    """Return the total of the cohort's sums; None for a void round.
+    """Return the total of the sums that the round accepted; None for a void round.
 
     Raises:
         SumNormExceeded: the norm of a masked total exceeds what honest clients can produce.
@@ -73,22 +73,22 @@ def add_sums(inputs: Inputs, round_: int) -> Total | None:
     if not inputs.members:
         return None
     settings = inputs.settings
-    planned = find_kind(inputs.settings).plan[round_]
+    sum_round = find_kind(inputs.settings).plan[round_]
     declared_rows = [member.record.num_examples for member in inputs.members]
-    noise_sd_per_client = client_noise_sd(settings, planned)
+    noise_sd_per_client = client_noise_sd(settings, sum_round)
 
     totals_by_client = {}
     if inputs.masks is None:
-        values = np.zeros(planned.size)
+        values = np.zeros(sum_round.size)
         for member in inputs.members:
-            client_sum = read_all(member.file, [Piece(SUM, 0, planned.size)])
+            client_sum = read_all(member.file, [Piece(SUM, 0, sum_round.size)])
             values += client_sum
             if settings.table is not None and settings.table.per_site:
                 totals_by_client[member.record.client] = Total(client_sum.astype(np.float64), noise_sd_per_client)
     else:
-        values = _unmask(inputs, planned)
-        norm = math.sqrt(float(np.square(values[planned.declared_part]).sum()))
-        limit = largest_total(settings, planned, declared_rows)
+        values = _unmask(inputs, sum_round)
+        norm = math.sqrt(float(np.square(values[sum_round.declared_part]).sum()))
+        limit = largest_total(settings, sum_round, declared_rows)
         if norm > limit:
             raise SumNormExceeded(f"the total has an L2 norm of {norm:.6g}, expected at most {limit:.6g}")
 
@@ -110,7 +110,7 @@ def solve(inputs: Inputs, total: Total | None, summary: Summary, metadata: Mappi
     new_metadata.update(metadata)
     if total:
         new_metadata[SUM_DIGEST] = sha256(total.values.astype("<f8").tobytes())
-    if inputs.settings.table is not None and inputs.settings.table.method > 1:
+    if inputs.settings.table is not None and inputs.settings.table.method > 1:  # method 1 does not record absences
         new_metadata[ABSENCES] = _add_absences(inputs, summary).to_bytes().decode()
     return SolvedModel(model_file(inputs.settings, state, new_metadata), summary)
 

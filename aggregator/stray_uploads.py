@@ -1,4 +1,8 @@
-"""Files in the clients' folders that no round reads, and the keys that were expected instead."""
+"""Find files that clients uploaded under a wrong key, and name the key that was expected.
+
+No round reads such a file, so its client would only appear to be silent. The parent logs these files, and
+`fedbucket status` lists them.
+"""
 
 import logging
 from collections import Counter, defaultdict
@@ -27,7 +31,7 @@ class StrayUploads:
     """The misnamed files of one client.
 
     Attributes:
-        client: None for files outside the folders of the roster.
+        client: None for files that are not in the folder of any client on the roster.
         count: the number of misnamed files.
         names: the keys of the first `MAX_NAMES` files, shortened.
         expected: the key of the client's update to the open round; None if no round is open.
@@ -61,7 +65,8 @@ def find_stray_uploads(store: Store, federation: str, names: Iterable[str] | Non
     if names is None:
         names = _list_uploads(store, federation, roster)
     uploads = list(names)
-    newest = newest_model(store, federation)  # after the listing, so that no update to a new round looks early
+    # Read this after the listing. Otherwise, an update to a round that opened in between would seem to be too early.
+    newest = newest_model(store, federation)
     consortium = keys.consortium_of(federation)
     other_studies = set()
     if consortium:
@@ -72,7 +77,7 @@ def find_stray_uploads(store: Store, federation: str, names: Iterable[str] | Non
         client_folder, _, path = name.removeprefix(keys.all_updates(federation)).partition("/")
         study_folder, _, _ = path.partition("/")
         if keys.study_name(consortium or "", study_folder) in other_studies:
-            continue
+            continue  # a consortium's studies share each client's folder, and this file belongs to another study
         if keys.is_unknown_upload(name) or _is_misdirected(keys.parse(name), federation, roster, newest):
             client = client_folder if client_folder in roster else None
             by_client[client].append(name)
@@ -120,13 +125,13 @@ class StrayLog:
 
     def _log(self, federation: str, strays: list[StrayUploads]) -> None:
         for stray in strays:
-            subject = (federation, stray.client, stray.expected)
+            subject = (federation, stray.client, stray.expected)  # the expected key identifies the round
             if stray in self._logged or self._line_counts[subject] >= MAX_NAMES:
                 continue
             self._logged.add(stray)
             self._line_counts[subject] += 1
             if self._line_counts[subject] == MAX_NAMES:
-                log.warning("%s. `fedbucket status` counts any further ones", stray)
+                log.warning("%s. `fedbucket status` counts any further such files", stray)
             else:
                 log.warning("%s", stray)
 
@@ -135,7 +140,7 @@ def _list_uploads(store: Store, federation: str, roster: list[str]) -> Iterator[
     """Yield the keys in the clients' folders, as far as the caller may list them."""
     view = store
     if isinstance(store, CloudStore | FileStore):
-        view = store.with_any_names()
+        view = store.with_any_names()  # also lists the files whose names are not valid keys
     try:
         # Finish the listing before yielding, so that the fallback below cannot yield a key twice.
         yield from [info.key for info in view.list(keys.all_updates(federation))]

@@ -2,6 +2,9 @@
 
     public/study.S ─ updates/C/study.decision ─open─▶ public/opening ─▶ models/0, which opens the first round
 
+The parent proposes study S, and each client C uploads its signed decision. The parent then stores the *opening*, which
+states whether the study starts and with which clients. A client *departs* when it withdraws or its approval expires.
+
 A study that does not start gets a model 0 that is marked as final, so it ends like any other federation.
 """
 
@@ -41,7 +44,13 @@ _UNUSABLE_DOCUMENT_ERRORS = (InvalidDocument, ObjectTooLarge, Refused)
 
 @dataclass(frozen=True)
 class Decisions:
-    """The clients' answers to a study so far. The fields have the same meaning as in `Opening`."""
+    """The clients' answers to a proposed study so far.
+
+    Attributes:
+        ready: the signed decisions of the clients that have approved, by client.
+        declined: the reason why each of the declining clients does not take part.
+        silent: the clients that have not answered.
+    """
 
     ready: dict[str, Decision] = field(default_factory=dict)
     declined: dict[str, Any] = field(default_factory=dict)
@@ -111,9 +120,9 @@ def decide_opening(
 ) -> Opening | None:
     """Return the opening, which states whether the study starts. Return None while the study must keep waiting.
 
-    A study with secure aggregation needs its whole roster, because every client's key enters the masks. Any other study
-    starts with a quorum, once all clients have answered or `study.wait` has passed (`is_late`). A study does not start
-    if the clients have approved too few rounds to produce a model.
+    A study with secure aggregation needs its whole roster, because the masks depend on every client's key. Any other
+    study starts with a quorum, once all clients have answered or `study.wait` has passed (`is_late`). A study does not
+    start if the clients have approved too few rounds to produce a model.
     """
     needed = settings.needed_to_start
     declined = decisions.declined
@@ -127,7 +136,7 @@ def decide_opening(
         outcome = "declined"
     elif _has_too_few_rounds(settings, round_limits):
         outcome = "declined"
-        # A client that approved only some rounds is recorded as having declined for its budget.
+        # A client that approved only some rounds is recorded as having declined, with the reason "budget".
         declined = declined | {client: "budget" for client, decision in decisions.ready.items() if decision.rounds}
     elif decisions.silent and not is_late:
         return None
@@ -212,7 +221,7 @@ def list_departed(store: Store, federation: str, round_: int, clients: Collectio
 
 
 def record_departures(store: Store, federation: str, round_: int, unanswered: Collection[str]) -> list[Receipt]:
-    """Record a withdrawal for each of these clients that has departed, so that the round does not wait for it."""
+    """Write and return a "withdrawn" receipt for each departed client in `unanswered`, so that the round can close."""
     departed = list_departed(store, federation, round_, unanswered)
     receipts = [Receipt(federation=federation, round=round_, client=client, outcome="withdrawn") for client in departed]
     for receipt in receipts:
@@ -225,7 +234,7 @@ def abandon_if_blocked(store: Store, settings: FederationSettings, round_: int, 
     """Request a stop if too few clients remain for a quorum, so that the others spend no budget on void rounds.
 
     Args:
-        overdue: clients for which the study has waited `study.wait` in vain.
+        overdue: clients that have not answered within `study.wait`.
     """
     clients = starting_clients(store, settings)
     departed = list_departed(store, settings.name, round_, clients)

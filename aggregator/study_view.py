@@ -1,6 +1,8 @@
 """The status of a consortium's study: its approvals and its rounds.
 
-The status is read from the parent bucket, or from the copies that a member's function keeps in private state.
+The status is read from the parent bucket, or from the copies that a member's cloud function keeps in private state.
+
+A study's *opening* is the record in which the parent states whether the study starts, and with which clients.
 """
 
 from collections.abc import Collection
@@ -22,13 +24,14 @@ from fedbucket.protocol.records import Finished, Stop
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import ObjectInfo, Store, exists
 
+# The notice that accompanies a status which was read from a member's copies.
 COPIED = "Limited view: these are the function's copies, as of its last sweep. They have no other site's rounds."
 
 
 def is_copy(store: Store, federation: str) -> bool:
     """Return whether `store` is a member's private state with copies of a study, instead of the parent bucket.
 
-    The copies include the proposal but never the initial model, which tells the two apart.
+    Both contain the study's proposal, but only the parent bucket contains the initial model.
     """
     return (
         keys.consortium_of(federation) is not None
@@ -51,7 +54,8 @@ def study_status(store: Store, settings: FederationSettings) -> Status:
     else:
         readable = settings.roster
 
-    has_model = newest_model(store, name) is not None  # read first, because the opening is written before model 0
+    # The opening is written before model 0. Reading in the opposite order never finds a model without its opening.
+    has_model = newest_model(store, name) is not None
     opening = find(store, str(keys.Opening(name)), Opening)
     if has_model and not copied:
         round_status = public_status(store, name) if limited else status(store, name)
@@ -104,7 +108,8 @@ def _read_standings(
 ) -> list[Standing]:
     """Return the clients' decisions on a study.
 
-    The opening publishes every decision. Until it exists, only the clients in `readable` are included.
+    The opening publishes every decision. Until it exists, the result covers only `readable`, the clients whose uploads
+    the caller may read.
     """
     if opening is None and not readable:
         return []
@@ -131,7 +136,10 @@ def _read_standings(
 
 
 def _copied_status(state: Store, settings: FederationSettings) -> Status:
-    """Return the status of a started study. While it runs, its round is the last that the member has answered."""
+    """Return a started study's status from a member's copies.
+
+    While the study runs, the reported round is the last round that the member has answered.
+    """
     name = settings.name
     finished = find(state, str(keys.Finished(name)), Finished)
     own_decision = find(state, str(keys.KeptDecision(name)), Decision)
@@ -180,7 +188,7 @@ def _copied_outcome(
 ) -> RunOutcome:
     """Return a finished study's result from a member's copies. Only that member can be listed as never averaged."""
     rounds = finished.round
-    if finished.reason in DISCARDING:
+    if finished.reason in DISCARDING:  # the study was stopped, so the answers to its last round were discarded
         rounds -= 1
     answers = [key for key in releases if key.round < rounds]
     has_all_answers = any(key.round == 0 for key in answers)  # otherwise earlier releases may have been pruned

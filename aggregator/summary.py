@@ -1,4 +1,8 @@
-"""Summarise a round, and decide whether the run ends with the model that it produced."""
+"""Summarise a round, and decide whether the run ends with the model that it produced.
+
+`next_model` stores the summary before the model. It is computed from the round's cohort, whose members are the accepted
+updates, and carries the counters for early stopping and for consecutive void rounds on to the next round.
+"""
 
 from math import fsum
 
@@ -73,7 +77,11 @@ def summarise(
 
 
 def _count_forgiven(previous_summary: Summary | None, outcome: Outcome | None) -> int:
-    """Return how many of the consecutive void rounds up to this one revealed a new fault."""
+    """Return how many of the consecutive void rounds up to this one do not count towards `VOID_ROUNDS`.
+
+    A void round is forgiven if it revealed a new secure aggregation fault, because the next round may succeed without
+    the faulty client.
+    """
     forgiven = 0
     if previous_summary is not None and previous_summary.void_rounds:
         forgiven = previous_summary.forgiven or 0
@@ -85,6 +93,7 @@ def _count_forgiven(previous_summary: Summary | None, outcome: Outcome | None) -
 def _find_ending(
     settings: FederationSettings, round_: int, relative_change: float | None, stale_rounds: int, void_rounds: int
 ) -> Ending | None:
+    """Return the reason why the run ends after this round; None if it continues."""
     stop = settings.stop
     if void_rounds >= VOID_ROUNDS:
         return "void"

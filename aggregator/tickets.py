@@ -1,4 +1,4 @@
-"""Tickets, which notify a client that a round has opened and how the previous one ended for it."""
+"""Create and send tickets, which tell a client that a round has opened and whether its last update was averaged."""
 
 from fedbucket.aggregator.read_cache import ReadCache
 from fedbucket.protocol import keys
@@ -23,7 +23,7 @@ def make_ticket(
 
 
 def send_ticket(inbox: Store, ticket: Ticket, cache: ReadCache, *, is_new: bool = False) -> None:
-    """Create a ticket, or check that the existing one is the same. Its content is read only once.
+    """Create a ticket, or check that the existing ticket is identical. `cache` avoids reading that ticket again.
 
     Args:
         is_new: whether the ticket probably does not exist yet. It is then created without a check first.

@@ -1,8 +1,12 @@
 """The parent's side of secure aggregation: request shares of a cohort's remaining masks, and decide the outcome.
 
-Each member of the cohort has dealt shares of its secrets to all clients, encrypted for each. The parent relays them,
-and gets back shares of the masks that did not cancel. The reconstructed secrets are stored in the outcome, so that the
-model is a function of the cohort and the outcome, whatever happens to the answers later.
+A round's cohort consists of the clients, its members, whose masked updates are summed. Each member, in the role of
+dealer, has split the secrets of its masks into Shamir shares, and encrypted one share of each secret for every client.
+The parent relays these shares in its requests. The clients answer with their shares for the masks that did not cancel.
+
+The round's *outcome* holds the reconstructed secrets, or the reason why the round is void. Like the cohort, it is
+frozen: it is stored once and never changes. The model depends only on the cohort and the outcome, so it can be
+recomputed even if the answers are later changed or deleted.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -62,7 +66,7 @@ def send_requests(
     """Publish each client's unmasking request, and send a ticket to those that have an inbox.
 
     Args:
-        cache: records the requests and tickets that exist, because every answer repeats this call.
+        cache: records which requests and tickets exist, so that a repeated call does not check them again.
         at_once: how many inboxes are written concurrently.
         is_first: whether this call has just frozen the cohort. Requests are then created without checking if they
             exist.
@@ -86,7 +90,8 @@ def send_requests(
 
     for_each(invite, inboxes, at_once)
     if failures:
-        raise ExceptionGroup(f"{settings.name}: round {cohort.round}: {len(failures)} sites were not asked", failures)
+        message = f"{settings.name}: round {cohort.round}: {len(failures)} sites were not asked for their secret shares"
+        raise ExceptionGroup(message, failures)
 
 
 def _publish_requests(store: Store, requests: Iterator[UnmaskRequest]) -> None:
@@ -139,7 +144,7 @@ def _decide(
 
     is_late = not frozen.is_younger_than(unmask_deadline(store, settings))
     if not is_late and not _has_enough_answers(store, settings, cohort, settings.roster, cache):
-        return None  # most calls end here, before they have read which clients are excluded
+        return None  # most calls end at this cheap check, which ignores exclusions and so needs no previous outcome
     previous_outcome = read_last_outcome(store, settings, cohort.round)
     asked = clients_to_ask(settings, previous_outcome)
     if not is_late and not _has_enough_answers(store, settings, cohort, asked, cache):
@@ -153,11 +158,11 @@ def _decide(
     num_pending = len(asked) - len(answers)
     if is_late or num_pending == 0:
         return outcome
-    lacking = unmasking.lacking([answer for answer, _ in accepted.values()])
-    most_lacking = max(lacking.values())
-    if most_lacking <= 0:
+    missing_shares = unmasking.lacking([answer for answer, _ in accepted.values()])  # by dealer
+    answers_still_needed = max(missing_shares.values())
+    if answers_still_needed <= 0:
         return outcome
-    if outcome.void_because == "shares" and most_lacking > num_pending:
+    if outcome.void_because == "shares" and answers_still_needed > num_pending:
         return outcome  # the pending answers cannot make up for the invalid shares
     return None
 
@@ -195,10 +200,10 @@ def compute_outcome(unmasking: Unmasking, before: Outcome | None, answers: Answe
     valid_answers = [answer for answer, _ in answers.values()]
     digests = {client: digest for client, (_, digest) in answers.items()}
     make_outcome = partial(_make_outcome, unmasking.cohort, before, event_id, digests)
-    lacking = unmasking.lacking(valid_answers)
+    missing_shares = unmasking.lacking(valid_answers)
     colluding = secure_aggregation(unmasking.settings).colluding
 
-    if max(lacking.values()) <= 0:
+    if max(missing_shares.values()) <= 0:  # every dealer's secrets can be reconstructed
         secrets = {}
         faulty = []
         for dealer in unmasking.members:
@@ -211,11 +216,11 @@ def compute_outcome(unmasking: Unmasking, before: Outcome | None, answers: Answe
             return add_faults(make_outcome(void_because="shares"), colluding, faulty=faulty)
         return make_outcome(void_because=None, secrets=secrets)
 
-    complainants = {}
-    for dealer in lacking:
+    complainants = {}  # by dealer, the clients that report an invalid share from it
+    for dealer in missing_shares:
         complainants[dealer] = [answer.client for answer in valid_answers if answer.shares[dealer] is None]
-    disputes = disputes_of(lacking, complainants)
-    if disputes:  # the other answers are not awaited, so nobody is blamed for silence
+    disputes = disputes_of(missing_shares, complainants)
+    if disputes:  # a dispute can end the round before all answers arrive, so nobody is blamed for silence
         return add_faults(make_outcome(void_because="shares"), colluding, disputes)
 
     silent = set(clients_to_ask(unmasking.settings, before)) - answers.keys()
@@ -258,8 +263,8 @@ def read_answers(
     an object counts as an invalid answer.
 
     Raises:
-        Refused: more than `colluding` answers exist and all are unreadable. That many clients are assumed not to be
-            faulty, so the cause must lie with the store or the parent's permissions.
+        Refused: more than `colluding` answers exist and all are unreadable. At most `colluding` clients are assumed to
+            be faulty, so the cause must lie with the store or the parent's permissions.
     """
     answers: dict[str, tuple[UnmaskAnswer, str] | None] = {}
     refusals: list[Refused] = []
@@ -288,7 +293,7 @@ def read_answers(
 def open_unmasking(
     store: Store, settings: FederationSettings, cohort: Cohort, cache: ReadCache, by_digest: bool = False
 ) -> Unmasking:
-    """Return the unmasking of a cohort with members; raises CohortUnreadable.
+    """Open the updates of a non-empty cohort for unmasking; raises CohortUnreadable.
 
     Args:
         cache: caches the model's digest.
@@ -301,7 +306,7 @@ def open_unmasking(
 
 def _answer_limit(settings: FederationSettings) -> int:
     """Return the largest size of an answer in bytes, which bounds the memory that a client can make the parent use."""
-    # With n clients, an answer has at most n shares for each of n members. The margin covers its other fields.
+    # With n clients, an answer has at most n shares for each of n members. Adding 2 leaves room for its other fields.
     return _SHARE_CHARACTERS * (len(settings.client) + 2) ** 2
 
 
@@ -311,7 +316,7 @@ def _has_enough_answers(
     """Return whether enough answers exist to reach the secret-sharing threshold, without validating them."""
 
     def download(key: str) -> None:
-        """Raise NotFound for a missing answer. An existing one stays in the step's cache for `read_answers`."""
+        """Read an answer, so that the store has it cached for `read_answers`. Raise NotFound if it is missing."""
         with suppress(Refused, ObjectTooLarge):
             store.read(key, limit=_answer_limit(settings))
 

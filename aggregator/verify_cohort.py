@@ -1,7 +1,8 @@
 """Verify that a round followed its settings: which updates were accepted, their weights, and the quorum.
 
-These decisions are recomputed from what the clients sent. The time at which the round closed is not verified. So a
-parent is not detected if it closes a round before its deadline, or records a client that answered in time as absent.
+The parent records these decisions in the round's receipts and its cohort, the list of the updates to average.
+`fedbucket verify` recomputes them from the clients' uploads. It cannot verify when a round closed, so it does not
+detect a parent that closes a round before its deadline, or that records a punctual client as absent.
 """
 
 from collections.abc import Iterator
@@ -100,26 +101,26 @@ def find_ending_discrepancy(store: Store, settings: FederationSettings) -> str |
 def _find_wrong_receipts(
     store: Store, settings: FederationSettings, cohort: Cohort, receipts: dict[str, Receipt]
 ) -> Iterator[str]:
-    """Validate the updates again, and yield a message for each receipt that differs from the result."""
+    """Validate the updates again, and yield a message for each stored receipt that differs from the new one."""
     model = open_model(store, settings.name, cohort.round)
-    record = read_pruned(store, settings.name, cohort.round)
-    removed = {update.key for update in record.removed} if record else set()
+    pruned_record = read_pruned(store, settings.name, cohort.round)
+    pruned_keys = {update.key for update in pruned_record.removed} if pruned_record else set()
     departed = []
     if settings.study:
-        withdrawals = [client for client, receipt in receipts.items() if receipt.outcome == "withdrawn"]
-        departed = list_departed(store, settings.name, cohort.round, withdrawals)
+        skipping_clients = [client for client, receipt in receipts.items() if receipt.outcome == "withdrawn"]
+        departed = list_departed(store, settings.name, cohort.round, skipping_clients)
 
     for client, receipt in receipts.items():
         if client in departed:
             continue  # the parent wrote this receipt itself, so there is no answer to validate
-        update = keys.Answer(settings.name, client, cohort.round)
-        withdrawal = keys.Answer(settings.name, client, cohort.round, withdrawn=True)
+        update_key = keys.Answer(settings.name, client, cohort.round)
+        skip_key = keys.Answer(settings.name, client, cohort.round, withdrawn=True)
         # Ignore any object that was put in the place of a pruned update.
-        answers = [key for key in (update, withdrawal) if str(key) not in removed and exists(store, str(key))]
-        is_withdrawal_missing = receipt.outcome == "withdrawn" and withdrawal not in answers
-        if not answers or is_withdrawal_missing:
+        answers = [key for key in (update_key, skip_key) if str(key) not in pruned_keys and exists(store, str(key))]
+        is_skip_missing = receipt.outcome == "withdrawn" and skip_key not in answers
+        if not answers or is_skip_missing:
             # A missing accepted update is reported when the mean is recomputed.
-            if receipt.update is None and str(update) not in removed:
+            if receipt.update is None and str(update_key) not in pruned_keys:
                 yield f"{client} has no answer in the bucket, but has a receipt with the outcome {receipt.outcome}"
             continue
 

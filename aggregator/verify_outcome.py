@@ -1,4 +1,8 @@
-"""Verify a secure aggregation round's outcome against its cohort and the clients' answers."""
+"""Verify the unmasking of a round with secure aggregation, for `fedbucket verify`.
+
+The round's cohort lists the updates that were summed. The clients' answers hold secret shares of the masks in that sum.
+The stored outcome holds the reconstructed secrets, or the reason why the round was void. This module recomputes it.
+"""
 
 from fedbucket.aggregator.next_model import read_last_outcome, read_outcome
 from fedbucket.aggregator.read_cache import ReadCache
@@ -52,7 +56,7 @@ def find_outcome_discrepancy(store: Store, settings: FederationSettings, cohort:
         return f"{key} differs from the outcome recomputed from the answers that it lists"
 
     timely_answers = {client: accepted[client] for client in accepted if _was_in_time(store, settings, client, outcome)}
-    if outcome.void_because == "answers":
+    if outcome.void_because == "answers":  # the parent claims that too few clients answered
         possible_outcome = compute_outcome(unmasking, previous_outcome, listed_answers | timely_answers, event_id="")
         if not possible_outcome.void:
             omitted = sorted(timely_answers.keys() - listed_answers.keys())
@@ -63,8 +67,8 @@ def find_outcome_discrepancy(store: Store, settings: FederationSettings, cohort:
 def _was_in_time(store: Store, settings: FederationSettings, client: str, outcome: Outcome) -> bool:
     """Return whether the parent must have seen a client's answer, by the store's clock.
 
-    An answer after the deadline may have arrived between the parent's reading of the answers and its writing of the
-    outcome.
+    An answer after the deadline does not count, even if it is older than the outcome: it may have arrived after the
+    parent read the answers and before it wrote the outcome.
     """
     name = outcome.federation
     round_ = outcome.round

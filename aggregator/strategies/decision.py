@@ -1,4 +1,8 @@
-"""The interface of an aggregation strategy, and the dispatch to the strategy that the settings name."""
+"""The interface of an aggregation strategy, and the dispatch to the strategy that the settings name.
+
+`next_model` calls `decide` with a round's cohort, the accepted updates. The strategy returns a plan, whose `Rule` later
+computes the new weights one stripe at a time.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -32,7 +36,7 @@ class Inputs:
         model: the round's global model.
         members: the cohort, sorted by client. It is empty for a void round, for which no strategy is called.
         before: the optimizer state so far; None if there is none yet, or the strategy keeps none.
-        workers: threads for strategies that read the updates in order to decide.
+        workers: the number of threads, for strategies that must read the updates to make their plan.
         masks: the masks that remain in the sum of the updates; None without secure aggregation.
     """
 
@@ -68,18 +72,18 @@ class StrategyModule(Protocol):
     """A module in this folder that is named after a strategy."""
 
     def decide(self, strategy: Any, inputs: Inputs, /) -> AggregationPlan:
-        """Return the decision for a round, given the strategy's settings. It must be a pure function."""
+        """Return the plan for a round, given the strategy's settings. It must be a pure function."""
 
 
 def decide(inputs: Inputs) -> AggregationPlan:
-    """Return the agreed strategy's decision for a round: a pure function of the cohort, the model and the state.
+    """Return the strategy's plan for a round: a pure function of the cohort, the model and the optimizer state.
 
     A void round has no members, and keeps its model.
     """
     if not inputs.members:
         return AggregationPlan(rule=None)
     strategy = inputs.settings.strategy
-    # Settings validation restricts the name to a closed list.
+    # Importing by name is safe, because the settings accept only the names of the built-in strategies.
     module_name = strategy.name.replace("-", "_")
     module = import_module(f"{__package__}.{module_name}")
     return cast(StrategyModule, module).decide(strategy, inputs)

@@ -1,4 +1,8 @@
-"""FedAdam: v ← β₂v + (1 − β₂)Δ² (Reddi et al. 2021; `make_adaptive_optimizer` has the other steps)."""
+"""FedAdam: Adam as a server optimizer (Reddi et al. 2021).
+
+With Δ the clients' mean minus the global model, the second moment is updated as v ← β₂v + (1 − β₂)Δ².
+`make_adaptive_optimizer` updates the first moment m and the weights.
+"""
 
 from fedbucket.aggregator.strategies.decision import AggregationPlan, Inputs
 from fedbucket.aggregator.strategies.mean import stepped_mean
@@ -9,7 +13,7 @@ from fedbucket.protocol.weights.file import WeightFile
 
 
 def decide(strategy: FedAdaptive, inputs: Inputs) -> AggregationPlan:
-    """Return an adaptive step along the mean."""
+    """Plan one Adam step from the global model towards the clients' weighted mean."""
     return stepped_mean(inputs, strategy.weights, optimizer(strategy, inputs.model, inputs.before))
 
 

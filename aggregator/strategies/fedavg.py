@@ -6,5 +6,5 @@ from fedbucket.protocol.settings import FedAvg
 
 
 def decide(strategy: FedAvg, inputs: Inputs) -> AggregationPlan:
-    """Return the mean with the strategy's weights."""
+    """Plan the mean of the clients' models, weighted as `strategy.weights` specifies."""
     return AggregationPlan(weighted_mean(inputs, strategy.weights))

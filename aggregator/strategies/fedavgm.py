@@ -2,6 +2,8 @@
 Federated Visual Classification" (2019).
 
     m ← βm + Δ        x ← x + η·m
+
+Here x is the global model, Δ is the clients' mean minus x, β is `momentum`, and η is `learning_rate`.
 """
 
 from fedbucket.aggregator.strategies.decision import AggregationPlan, Inputs
@@ -13,7 +15,7 @@ from fedbucket.protocol.weights.file import WeightFile
 
 
 def decide(strategy: FedAvgM, inputs: Inputs) -> AggregationPlan:
-    """Return a momentum step along the mean."""
+    """Plan one momentum step from the global model towards the clients' weighted mean."""
     return stepped_mean(inputs, strategy.weights, optimizer(strategy, inputs.model, inputs.before))
 
 
@@ -21,6 +23,7 @@ def optimizer(strategy: FedAvgM, model: WeightFile, before: WeightFile | None) -
     """Return a round's optimizer. `before` holds the momentum m so far, and is None for the first step."""
 
     def advance(moments: Moments, delta: Values) -> tuple[Moments, Values]:
+        """Return the new moments, shape (weights, 1), and the direction of the step. Both are the momentum m."""
         velocity = strategy.momentum * moments[:, 0] + delta
         return velocity[:, None], velocity
 

@@ -1,4 +1,8 @@
-"""FedYogi: v ← v − (1 − β₂)Δ²·sign(v − Δ²) (Reddi et al. 2021; `make_adaptive_optimizer` has the other steps)."""
+"""FedYogi: Yogi as a server optimizer (Reddi et al. 2021).
+
+With Δ the clients' mean minus the global model, the second moment is updated as v ← v − (1 − β₂)Δ²·sign(v − Δ²).
+`make_adaptive_optimizer` updates the first moment m and the weights.
+"""
 
 import numpy as np
 
@@ -11,7 +15,7 @@ from fedbucket.protocol.weights.file import WeightFile
 
 
 def decide(strategy: FedAdaptive, inputs: Inputs) -> AggregationPlan:
-    """Return an adaptive step along the mean."""
+    """Plan one Yogi step from the global model towards the clients' weighted mean."""
     return stepped_mean(inputs, strategy.weights, optimizer(strategy, inputs.model, inputs.before))
 
 

@@ -1,4 +1,4 @@
-"""The mean of masked updates: their integer sum, minus the masks that remain in it.
+"""Federated averaging with secure aggregation: add up the masked updates, and subtract the masks that did not cancel.
 
 The new weights are w = w_R + g·(Σ y_k − masks) / Σ n_k. Here w_R is the round's global model, g is the fixed-point
 step, y_k is client k's masked update, and n_k is that client's weight. The sum is taken modulo 2³² or 2⁶⁴ and read as a
@@ -21,7 +21,7 @@ _STRIPE_ELEMENTS = 2**19
 
 
 def unmasked_mean(inputs: Inputs) -> Rule:
-    """Return the weighted mean of a cohort with masked updates, as a rule."""
+    """Return the rule that computes the weighted mean of a round's masked updates, one stripe at a time."""
     offsets = {}  # the start of each tensor in the flat array of masked words
     num_elements = 0
     for tensor in in_order(inputs.model):
@@ -56,7 +56,7 @@ def _unmask_stripe(
         for words in file.read([Piece("masked", offset, count)], work.incoming):
             total += words
     for mask in inputs.masks or ():
-        add_mask(total, mask.kind, mask.secret, offset, -mask.sign)
+        add_mask(total, mask.kind, mask.secret, first=offset, sign=-mask.sign)  # subtracts the mask
 
     new_values = work.values[:count]
     np.multiply(total.view(fixed_point.signed), fixed_point.step / total_weight, out=new_values)
@@ -67,8 +67,8 @@ def _unmask_stripe(
         new_values[start : start + len(old_values)] += old_values
         start += len(old_values)
 
-    # Without DP, no norm bound reveals an update that corrupts the sum. Clip, because an infinite weight would make all
-    # further training impossible.
+    # Without DP, the sum's norm has no limit, so a corrupt update goes undetected and could overflow the model's dtype.
+    # Clip, because an infinite weight would make all further training impossible.
     dtype = inputs.model.layout.tensors[pieces[0].name].dtype  # all pieces of a stripe have one dtype
     largest = layout.LARGEST[dtype]
     return np.clip(new_values, -largest, largest, out=new_values)

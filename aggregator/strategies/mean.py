@@ -1,5 +1,8 @@
 """Federated averaging, streamed: w = Σ n_k w_k / Σ n_k (McMahan et al. 2017, algorithm 1).
 
+Here w_k is client k's model and n_k its weight. The strategies get the mean as a `Rule`, which computes one stripe at a
+time, so that no update has to be in memory as a whole.
+
 The result is reproducible bit for bit: it uses float64 accumulators, integer weights n_k, clients in sorted order and a
 single division at the end.
 """
@@ -23,12 +26,12 @@ _STRIPE_DIVISOR = 2  # an optimizer step holds more arrays than a mean, so its s
 
 
 def mean_of(members: Sequence[Weighted]) -> Rule:
-    """Return the weighted mean of `members`, sorted by client, as a rule."""
+    """Return the rule for the weighted mean of `members`, which must be sorted by client."""
     return Rule(partial(_average_stripe, members), STRIPE_ELEMENTS)
 
 
 def weighted_mean(inputs: Inputs, weights: str) -> Rule:
-    """Return the mean of the cohort as a rule, with these weights: examples, uniform or precision."""
+    """Return the rule for the mean of a round's updates. `weights` is "examples", "uniform" or "precision"."""
     if inputs.masks is not None:
         from fedbucket.aggregator.strategies.masked import unmasked_mean  # lazily: needs the extra "secure"
 
@@ -48,7 +51,7 @@ def weighted_mean(inputs: Inputs, weights: str) -> Rule:
 
 
 def stepped_mean(inputs: Inputs, weights: str, optimizer: Optimizer) -> AggregationPlan:
-    """Return a step of `optimizer` along the weighted mean of the cohort."""
+    """Plan one step of the server optimizer from the global model towards the weighted mean of a round's updates."""
     mean = weighted_mean(inputs, weights)
     rule = Rule(mean.combine, mean.elements // _STRIPE_DIVISOR, optimizer.step, mean.reach)
     return AggregationPlan(rule, optimizer=optimizer)

@@ -1,11 +1,13 @@
-"""Multi-Krum: the updates that have the nearest neighbours (Blanchard, El Mhamdi, Guerraoui, Stainer, "Machine Learning
-with Adversaries: Byzantine Tolerant Gradient Descent", NeurIPS 2017, sections 3 and 4).
+"""Multi-Krum: average only the updates that lie closest to the other updates.
 
-Of n updates, f may be Byzantine. Each is scored by the sum of its squared distances to its n − f − 2 nearest
-neighbours, and the m with the lowest scores are averaged. Every machine must choose the same m, but the matrix product
-that makes the scores fast sums in a machine-dependent order. The differences from the global model are therefore
-rounded to integers of at most 2¹⁸, and multiplied in blocks so short that every sum stays below 2⁵³. Float64
-represents these sums exactly, so the order does not matter.
+See Blanchard, El Mhamdi, Guerraoui, Stainer, "Machine Learning with Adversaries: Byzantine Tolerant Gradient Descent",
+NeurIPS 2017, sections 3 and 4. Of n updates, f may be Byzantine. Each is scored by the sum of its squared distances to
+its n − f − 2 nearest neighbours, and the updates with the lowest scores are averaged.
+
+Every machine must select the same updates. For speed, the scores come from a matrix product, whose order of summation
+depends on the machine. The differences from the global model are therefore rounded to integers of at most 2¹⁸, and
+multiplied in blocks so short that every sum stays below 2⁵³. Float64 represents these sums exactly, so the order does
+not matter.
 """
 
 from collections.abc import Sequence
@@ -28,8 +30,8 @@ _DIFFERENCE_BITS = 18  # magnitude bits of a rounded difference
 _LARGEST_DIFFERENCE = float(2**_DIFFERENCE_BITS)
 _MAX_DOT_LENGTH = 2**16  # elements per dot product: each term is at most 2³⁶, and their sum at most 2⁵²
 _BLOCK = 2**19  # values per matrix product, over all updates: 4 MiB of float64
-# The integer range covers about 2² times the cohort's median norm, which bounds the elements of a typical honest
-# update. Larger elements are clipped.
+# The integer range covers at least 2² times the updates' median norm. No element exceeds its update's norm, so a
+# typical honest update fits. Larger elements are clipped.
 _HEADROOM_BITS = 2
 _MAX_EXPONENT = 500  # bound on the scale's exponent, so that its products with any reasonable weight fit float64
 
@@ -39,9 +41,9 @@ ExactMatrix = NDArray[np.object_]  # Python integers, which do not overflow
 def decide(strategy: MultiKrum, inputs: Inputs) -> AggregationPlan:
     """Return the mean of the updates with the lowest scores; the others are left out."""
     members = inputs.members
-    select = strategy.select or len(members) - strategy.byzantine
+    num_selected = strategy.select or len(members) - strategy.byzantine
     norms = [member.record.unmasked_norm for member in members]
-    indices = select_nearest(inputs.model, inputs.files, norms, strategy.byzantine, select, inputs.workers)
+    indices = select_nearest(inputs.model, inputs.files, norms, strategy.byzantine, num_selected, inputs.workers)
     chosen = [members[index] for index in indices]
     left_out = tuple(member.record.client for member in members if member not in chosen)
     if strategy.weights == "examples":
@@ -67,7 +69,7 @@ def select_nearest(
     Args:
         model: the round's global model.
         norms: each member's recorded L2 distance from `model`. Their median sets the precision of the rounding.
-        byzantine: f; there must be at least 2f + 3 members.
+        byzantine: the number f of Byzantine updates to tolerate. There must be at least 2f + 3 members.
     """
     # Scale by a power of two, so that the median norm lies `_HEADROOM_BITS` below the largest rounded difference.
     _, median_exponent = frexp(median_low(norms))
@@ -122,6 +124,7 @@ def _compute_stripe_gram_matrix(
 
 
 def _round_differences(rows: NDArray[Any], model_values: Values, scale: float, scratch: Values) -> Values:
+    """Return (`rows` − `model_values`)·`scale`, clipped and rounded to integers, as a view of `scratch`."""
     differences: Values = scratch[:, : len(model_values)]
     differences[:] = rows
     with np.errstate(over="ignore"):  # an infinity is clipped like any other large value

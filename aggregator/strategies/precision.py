@@ -1,12 +1,16 @@
-"""Weights by precision: w_k ∝ 1/(τ²/n_k + s_k²), the inverse of the variance of an element of client k's release.
+"""Inverse-variance weights for averaging noisy updates, used if `strategy.weights` is "precision".
 
-Client k has n_k examples and releases the update u_k. s_k is the standard deviation of its noise, as the settings
-prescribe it and never as an update claims it: s_k = zΔ_k, where z is the noise multiplier for ε, δ and the number of
-rounds. The sensitivity Δ_k is proportional to 1/n_k for the unit "example", and is twice the clip norm for the unit
-"client". τ², the heterogeneity of the clients' data, is estimated from the releases by the method of moments. With d
-elements and K clients,
+Client k has n_k examples and releases u_k, its noisy difference from the global model. Its weight is proportional to
+1/(τ²/n_k + s_k²), the inverse of the variance of one element of u_k.
 
-    E Σ_k ‖u_k − ū‖² = d(1 − 1/K) Σ_k (τ²/n_k + s_k²),    ū the plain mean,
+s_k = zΔ_k is the standard deviation of the client's noise. It is computed from the settings, and never taken from an
+update's claim. z is the noise multiplier for ε, δ and the number of rounds. The sensitivity Δ_k is proportional to
+1/n_k for the unit "example", and is twice the clip norm for the unit "client".
+
+τ², the heterogeneity of the clients' data, is estimated by the method of moments. With d elements, K clients and their
+unweighted mean ū, the equation
+
+    E Σ_k ‖u_k − ū‖² = d(1 − 1/K) Σ_k (τ²/n_k + s_k²)
 
 is solved for τ², which is 0 if noise alone explains the observed spread. All of this is post-processing of noised
 releases.
@@ -29,7 +33,7 @@ _MAX_HETEROGENEITY = 1e300  # Byzantine float64 norms may sum to infinity, which
 
 
 def weights(settings: FederationSettings, members: Sequence[StoredUpdate], moved: float, elements: int) -> list[int]:
-    """Return the members' weights, integers from 1 to 2²⁰.
+    """Return the weight of each update in `members`, an integer from 1 to 2²⁰.
 
     Args:
         moved: ‖ū‖₂, the distance of the members' plain mean from the global model.
@@ -46,7 +50,7 @@ def weights(settings: FederationSettings, members: Sequence[StoredUpdate], moved
         total_variance = spread / (max(1, elements) * (1 - 1 / count))
     estimate = max(0.0, (total_variance - _sum(noise_variances)) / _sum(inverse_sizes))
     estimate = min(estimate, _MAX_HETEROGENEITY)
-    # Six digits hide the differences between machines' sums, and exceed the accuracy of the estimate.
+    # Round to six digits, so that machines whose sums differ slightly agree. The estimate is less accurate than that.
     heterogeneity = float(f"{estimate:.6g}")
 
     precisions = []

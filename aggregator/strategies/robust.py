@@ -3,6 +3,8 @@
 Yin, Chen, Ramchandran, Bartlett, "Byzantine-Robust Distributed Learning: Towards Optimal Statistical Rates" (ICML
 2018), definitions 1 and 2. All updates count equally, because a weight would give an attacker leverage. Each element's
 values are sorted, which is exact, and then combined in float64 in ascending order.
+
+A `Rule` computes the next model one stripe at a time, from the updates (`members`) that a round has accepted.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,12 +29,12 @@ def median_of(members: Sequence[WeightFile]) -> Rule:
 
 
 def trimmed_mean_of(members: Sequence[WeightFile], byzantine: int) -> Rule:
-    """Return the coordinate-wise mean without the `byzantine` least and the `byzantine` greatest values, as a rule."""
+    """Return the rule that averages each coordinate without its `byzantine` smallest and `byzantine` largest values."""
     return _sorted_rule(members, partial(_trimmed_mean, byzantine=byzantine))
 
 
 def stripe_elements(members: int) -> int:
-    """Return the elements per update in a stripe, chosen so that memory does not grow with the number of updates."""
+    """Return the stripe length for `members` updates, chosen so that memory does not grow with their number."""
     return max(1, MAX_GATHERED_VALUES // members)
 
 
@@ -60,6 +62,7 @@ def _sorted_rule(members: Sequence[WeightFile], reduce: Callable[[Matrix], Value
 def _sort_and_reduce(
     members: Sequence[WeightFile], reduce: Callable[[Matrix], Values], pieces: Sequence[Piece], work: Workspace
 ) -> Values:
+    """Sort each coordinate of a stripe across the updates, and `reduce` its sorted values to one value."""
     rows = gather(members, pieces)
     aggregate = work.values[: rows.shape[1]]
     width = (_BLOCK // len(members)) | 1  # made odd, because a power-of-two stride would cause cache conflicts
@@ -81,7 +84,7 @@ def _median(block: Matrix) -> Values:
 def _trimmed_mean(block: Matrix, byzantine: int) -> Values:
     middle_rows = block[byzantine : len(block) - byzantine].astype(np.float64)
     total = np.zeros(block.shape[1])
-    for row in middle_rows:  # not `sum(axis=0)`, whose order of addition, and so its rounding, depends on the width
+    for row in middle_rows:  # `sum(axis=0)` would add, and so round, in an order that depends on the block's width
         total += row
     total /= len(middle_rows)
     return total

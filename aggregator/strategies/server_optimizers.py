@@ -5,7 +5,8 @@ Reddi, Charles, Zaheer, Garrett, Rush, Konečný, Kumar, McMahan, "Adaptive Fede
 
     m ← β₁m + (1 − β₁)Δ        x ← x + η·m / (√v + τ)
 
-FedAdagrad, FedAdam and FedYogi differ in how v follows Δ², and each has its own module.
+Here x is the global model, m and v are the first and second moments, η is the learning rate, and τ plays the role of
+Adam's ε. FedAdagrad, FedAdam and FedYogi differ only in how they update v from Δ², and each has its own module.
 
 All arithmetic is element-wise in float64. The state is a weight file with the model's floating-point tensors under the
 same names, and an extra last dimension for the moments: m alone, or m and v. The state of a float64 tensor is stored in
@@ -55,7 +56,13 @@ class Optimizer:
         return layout.encode_header(shapes, metadata, list(shapes))
 
     def step(self, pieces: Sequence[Piece], old: Values, mean: Values) -> tuple[Values, bytes]:
-        """Return the new values of `pieces`, and the bytes of the state after the step."""
+        """Return a stripe's new weights, and the bytes of its optimizer state after the step.
+
+        Args:
+            pieces: the slices of tensors that make up the stripe.
+            old: the global model's weights in the stripe, flattened.
+            mean: the mean of the updates in the stripe, flattened.
+        """
         with np.errstate(over="ignore"):
             moments, direction = self.advance(self._read_moments(pieces), mean - old)
             new = old + self.learning_rate * direction

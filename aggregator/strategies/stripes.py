@@ -1,8 +1,8 @@
 """Write the next global model one stripe at a time, so that memory does not depend on the model's size.
 
 A strategy provides a `Rule`, which computes the values of a stripe. This module rounds them once to the global model's
-dtype, and writes them in the order of the header. The bytes depend neither on the stripes nor on the threads, because
-no rule lets one element depend on another.
+dtype, and writes them in the order of the header. The bytes depend neither on the size of the stripes nor on the number
+of threads, because every rule computes each element independently.
 
 A *stripe* is what one worker computes at a time. It consists of *pieces*, each a run of elements of one tensor, and is
 processed in *blocks* that fit a core's cache.
@@ -43,8 +43,8 @@ class Rule:
         elements: the largest number of elements in a stripe.
         step: (pieces, old, combined) → the new values, and the bytes of the optimizer state. If None, `combined` is
             used as it is.
-        reach: the largest allowed L2 distance of the aggregate from the old model. If it is finite, `combine` reports
-            each stripe's part in `Workspace.shift_square`.
+        reach: the largest allowed L2 distance of the aggregate from the old model. If it is finite, `combine` must
+            store each stripe's squared distance in `Workspace.shift_square`.
     """
 
     combine: Callable[[Sequence[Piece], "Workspace"], Values]
@@ -54,13 +54,13 @@ class Rule:
 
 
 class Workspace:
-    """Buffers that are reused across stripes, because first touching fresh memory costs more than the arithmetic.
+    """Buffers that are reused across stripes, because the page faults of new buffers cost more than the arithmetic.
 
     Attributes:
         values: space for a stripe in float64.
         incoming: space for a stripe as it is read, in any dtype.
         block, other_block: space for `BLOCK` elements in float64 each.
-        shift_square: the squared distance of the stripe's aggregate from its old values, if the rule has a reach.
+        shift_square: the squared distance of the stripe's aggregate from its old values, if `Rule.reach` is finite.
     """
 
     def __init__(self, elements: int) -> None:
@@ -147,13 +147,14 @@ def write_data(model: WeightFile, rule: Rule | None, out: Out, workers: int = 1,
         shift_square += stripe.shift_square
     if rule is not None and sqrt(shift_square) > rule.reach:
         raise SumNormExceeded(
-            f"the mean update has the norm {sqrt(shift_square):.3g}, but honest sites reach at most {rule.reach:.3g}"
+            f"the mean update has the norm {sqrt(shift_square):.3g}, "
+            f"but honest sites can produce at most {rule.reach:.3g}"
         )
     return Change(sqrt(moved_square), sqrt(old_square))
 
 
 def model_header(model: WeightFile, metadata: Mapping[str, str]) -> bytes:
-    """Return the header of a file with the tensors of `model` and other metadata."""
+    """Return the header of a file with the tensors of `model` and the given metadata."""
     return layout.encode_header(_shapes(model), metadata)
 
 
@@ -210,17 +211,17 @@ def _compute_stripe(
     work = workspaces.pop()  # never empty: the list has one workspace per worker
     try:
         new_values = rule.combine(pieces, work)
-        old_runs: Iterable[NDArray[Any]]
+        old_chunks: Iterable[NDArray[Any]]
         if rule.step is None:
-            old_runs = model.read(pieces, work.incoming)
+            old_chunks = model.read(pieces, work.incoming)
             state = b""
         else:
             old_values = read_all(model, pieces)
-            old_runs = [old_values]
+            old_chunks = [old_values]
             new_values, state = rule.step(pieces, old_values, new_values)
 
         data = layout.encode(dtype, new_values)
-        moved_square, old_square = _measure_change(old_runs, dtype, data, work)
+        moved_square, old_square = _measure_change(old_chunks, dtype, data, work)
         return _Stripe(data.data.cast("B"), state, moved_square, old_square, work.shift_square)
     finally:
         workspaces.append(work)
@@ -231,12 +232,12 @@ def _copy_stripe(model: WeightFile, pieces: list[Piece]) -> _Stripe:
 
 
 def _measure_change(
-    old_runs: Iterable[NDArray[Any]], dtype: str, data: NDArray[Any], work: Workspace
+    old_chunks: Iterable[NDArray[Any]], dtype: str, data: NDArray[Any], work: Workspace
 ) -> tuple[float, float]:
-    """Return ‖new − old‖² and ‖old‖², where `data` holds the new elements as they are written."""
+    """Return a stripe's ‖new − old‖² and ‖old‖². `data` holds the new elements, already encoded in `dtype`."""
     moved_square = old_square = 0.0
     start = 0
-    for values in old_runs:
+    for values in old_chunks:
         for begin in range(0, len(values), BLOCK):
             block = values[begin : begin + BLOCK]
             old_block = work.block[: len(block)]
@@ -244,8 +245,8 @@ def _measure_change(
             old_block[:] = block
             difference[:] = layout.decode(dtype, data[start : start + len(block)].data)
             difference -= old_block
-            moved_square += _sum_of_squares(difference, difference)
-            old_square += _sum_of_squares(old_block, old_block)
+            moved_square += _sum_of_squares(difference, scratch=difference)
+            old_square += _sum_of_squares(old_block, scratch=old_block)
             start += len(block)
     return moved_square, old_square
 
