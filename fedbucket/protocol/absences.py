@@ -6,7 +6,7 @@ from typing import Literal
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.sums import FIT, PAIRS, SumRound
 
-ABSENCES = "absences"  # metadata: `Absences` as JSON
+ABSENCES = "absences"  # the field of a model's metadata that holds `Absences` as JSON
 
 Purpose = Literal["fitting", "other"]
 
@@ -35,10 +35,11 @@ class Absences(Document):
 def purpose_of(plan: Sequence[SumRound], round_: int) -> Purpose:
     """Return "fitting" for a round that determines the study's result, and otherwise "other".
 
-    If the plan has no fitting rounds, its last round determines the result. Without a plan, every round does.
+    `plan` lists a table study's rounds. If none of them is a fitting round, the last round determines the result. If
+    the plan is empty, the clients send trained weights, and every round counts as fitting.
     """
     if any(planned.kind == FIT for planned in plan):
-        determines_result = plan[round_].kind in (FIT, PAIRS)
+        determines_result = plan[round_].kind in (FIT, PAIRS)  # PAIRS rounds fit interactions
     else:
         determines_result = round_ >= len(plan) - 1
     return "fitting" if determines_result else "other"

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 
 _MAX_PROBLEMS = 1000  # above this number of problems, an error gives only their count
 _MAX_QUOTED = 80  # characters of a value in a message
-# The most JSON values in one message. Secure aggregation with 1,000 clients needs about this many. The limit bounds
-# memory, because the validation error of each invalid value takes 1 KB.
+# The maximum number of JSON values in a `Message`. Secure aggregation with 1,000 clients needs about this many. The
+# limit bounds memory, because the validation error of each invalid value takes 1 KB.
 _MAX_VALUES = 300_000
 _EXPECTED: Mapping[str, str] = {
     "extra_forbidden": "no such field",
@@ -49,7 +49,7 @@ class Document(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True, allow_inf_nan=False)
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
-        """Give newer fields their defaults, in an estimator that a user has saved with an earlier version."""
+        """Restore a document from an estimator that a user has saved. Fields added since then get their defaults."""
         super().__setstate__(state)
         for name, field in type(self).model_fields.items():
             if name not in vars(self) and not field.is_required():
@@ -110,7 +110,7 @@ def describe_problems(error: ValidationError, content: Any) -> list[str]:
     """Return one line per problem in `content`: the field, what was expected and what was found."""
     lines = []
     for problem in error.errors(include_url=False):
-        # A cross-field check, whose lines name their fields.
+        # An error without a location comes from a check of several fields. Its message already names those fields.
         if not problem["loc"] and problem["type"] == "value_error":
             lines += str(problem["ctx"]["error"]).splitlines()
         else:
@@ -134,7 +134,7 @@ def _describe_problem(problem: Mapping[str, Any], content: Any) -> str:
         return f"{field}: is missing"
 
     field = _format_path(_fields(location, content))
-    tag = problem.get("ctx", {}).get("discriminator", "").strip("'")
+    tag = problem.get("ctx", {}).get("discriminator", "").strip("'")  # the field that selects a tagged union's variant
     if kind == "union_tag_not_found":
         return f"{field}.{tag}: is missing"
     if kind == "union_tag_invalid":
@@ -146,7 +146,7 @@ def _fields(location: Iterable[int | str], content: Any) -> Iterator[int | str]:
     """Yield the names and indices in the location of a pydantic error."""
     for part in location:
         if isinstance(content, Mapping) and part not in content and part in content.values():
-            continue  # a union's tag, not a field
+            continue  # pydantic also puts a tagged union's tag value into the location, although it is not a field
         yield part
         try:
             content = content[part]
@@ -161,7 +161,7 @@ def _format_path(fields: Iterable[int | str]) -> str:
             path += f"[{field}]"
         else:
             path += f".{field}"
-    return path.lstrip(".") or "the whole"
+    return path.lstrip(".") or "the whole document"
 
 
 def _expectation(problem: Mapping[str, Any]) -> str:

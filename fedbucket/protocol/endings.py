@@ -31,9 +31,10 @@ VOID_REASONS: Mapping[str, str] = {
 # Exit statuses.
 AS_INTENDED = 0
 FAILED = 1
-NOT_AVERAGED = 4
+NOT_AVERAGED = 4  # a site's updates did not enter the model
 PAUSED = 75  # EX_TEMPFAIL of sysexits.h: the same command resumes the run
 
+# Explanations of the causes in `RunOutcome.never_averaged`. Each is printed in parentheses after its cause.
 _CAUSES: Mapping[str, str] = {
     "rejected: non-finite": "NaN or infinity: use a smaller learning_rate, or look for NaN in the data",
     "withdrawn": "no round was both approved and within the privacy budget",
@@ -52,11 +53,11 @@ class RunOutcome:
         rounds: the number of rounds after which the run ended.
         reason: why the run ended, as an `Ending`.
         clients: all clients that any round asked.
-        never_averaged: for each client that no round averaged, how its last round ended.
+        never_averaged: for each client that no round averaged, the cause in its last round, such as "absent".
         void_at_last: the number of consecutive void rounds at the end.
         moved: whether any round changed the model.
         measurable: whether any metric of the last model is finite; True if it was not evaluated.
-        fitted: whether the last model has learned anything, as its kind defines that.
+        fitted: whether the last model has learned anything, by the criterion of its kind of model.
         problem: why a regression has no estimates although it was fitted, such as separation.
     """
 

@@ -14,8 +14,8 @@
     │   ├── LimitExceeded       a table is beyond a size limit
     │   │   └── ScratchError    the folder for a large table's blocks is full or unusable
     │   ├── BlockLost           a block of a large table is missing or damaged; the next attempt rebuilds it
-    │   ├── ClusterError        the site's Dask cluster is unreachable or unfit
-    │   ├── TooFewRows          a client has too few training rows to validate on a part of them
+    │   ├── ClusterError        the site's Dask cluster is unreachable or misconfigured
+    │   ├── TooFewRows          a client has too few training rows to split off a validation set
     │   ├── UnreadableInput     an image or text that cannot be embedded
     │   └── UnsupportedModel    a model for which the agreed privacy cannot be guaranteed
     ├── UnusableInput           an estimator cannot use its data or its parameters; also a ValueError
@@ -23,11 +23,11 @@
     ├── RoundClosed             a round closed while a client trained for it; nothing is charged or stored
     ├── RankLost                a process under torchrun has ended or does not reply; the round can resume
     ├── RunStopped              a local run needs a person to act; running it again resumes it
-    ├── CohortUnreadable        an object that a frozen cohort needs is missing or changed
+    ├── CohortUnreadable        an object that is needed to aggregate a closed round is missing or changed
     ├── SumNormExceeded         the norm of a masked sum exceeds what honest clients can produce
     ├── PrivacyError
     │   ├── BudgetExceeded      another release would exceed the client's privacy budget
-    │   ├── SecondCohort        a parent asks for the shares of a second cohort of a round
+    │   ├── SecondCohort        a parent asks to unmask a second, different set of updates in one round
     │   └── LedgerError         the privacy ledger is missing, broken or inconsistent
     └── StoreError
         ├── Refused             the store permanently refuses the request
@@ -140,7 +140,7 @@ class RequestError(SettingsError, TaskError):
     The CLI shows the field names as flags, and the console shows them as form labels.
 
     Attributes:
-        field: the field of the request, or of its scope, to change.
+        field: the field to change, in the study request or in its `Scope`.
         problem: what was expected and what was found, without the name of a flag.
         related: the fields that the remedy refers to.
     """
@@ -170,7 +170,7 @@ class BlockLost(TaskError):
 
 
 class ClusterError(TaskError):
-    """The site's Dask cluster is unreachable or unfit."""
+    """The site's Dask cluster is unreachable or misconfigured."""
 
 
 class UnreadableInput(TaskError):
@@ -181,7 +181,7 @@ class UnreadableInput(TaskError):
 
 
 class TooFewRows(TaskError):
-    """A client has too few training rows to validate on a part of them."""
+    """A client has too few training rows to split off a validation set."""
 
 
 class UnsupportedModel(TaskError):
@@ -210,7 +210,7 @@ class RunStopped(FedbucketError):
 
 
 class CohortUnreadable(FedbucketError):
-    """An object that a frozen cohort needs is missing or changed. The round never continues without it."""
+    """An object that is needed to aggregate a closed round is missing or changed. The round stalls without it."""
 
 
 class SumNormExceeded(FedbucketError):
@@ -226,7 +226,7 @@ class BudgetExceeded(PrivacyError):
 
 
 class SecondCohort(PrivacyError):
-    """A parent asks for the shares of a second cohort of a round. Two cohorts' shares can reveal single updates."""
+    """A parent asks to unmask a second, different set of updates in one round, which could reveal a single update."""
 
 
 class LedgerError(PrivacyError):

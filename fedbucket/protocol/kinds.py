@@ -1,4 +1,4 @@
-"""The interface through which the aggregator and the client use any kind of model, without naming one."""
+"""The interface through which the aggregator and the client use any kind of model, without importing its code."""
 
 from collections.abc import Sequence
 from pkgutil import resolve_name
@@ -18,7 +18,7 @@ class Kind(Protocol):
 
     @property
     def plan(self) -> Sequence[SumRound]:
-        """The rounds of bounded sums, in order; empty if clients upload trained weights."""
+        """The description of each round's sum over rows, in order; empty if clients upload trained weights."""
 
     @property
     def needs_torch(self) -> bool:
@@ -41,7 +41,7 @@ def find_kind(settings: FederationSettings) -> Kind:
 
 
 def planned_round(settings: FederationSettings, round_: int) -> SumRound | None:
-    """Return one round of the plan; None for a federation that averages trained weights."""
+    """Return the description of the sum that clients upload in a round; None if they upload trained weights."""
     if settings.uses_sums:
         return find_kind(settings).plan[round_]
     return None

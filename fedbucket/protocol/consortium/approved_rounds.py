@@ -1,4 +1,7 @@
-"""How far a study can run if some of its clients have approved only its first rounds. All parties compute this."""
+"""Compute how far a study can run if some clients have approved only its first rounds.
+
+The parent and the clients both use this module, so that they agree on whether the study can produce a model.
+"""
 
 from collections.abc import Iterable
 
@@ -21,13 +24,13 @@ def count_rounds_with_quorum(settings: FederationSettings, limits: Iterable[int 
 
 
 def count_rounds_for_model(settings: FederationSettings) -> int:
-    """Return the fewest rounds that give a model.
+    """Return the smallest number of rounds that produces a usable model.
 
-    A model that is fitted from sums needs all of its plan's rounds on training rows. A model that averages trained
-    weights is usable after the first round.
+    A model that is fitted from sums needs every round that uses training rows, but not the later evaluation on held-out
+    rows. A model that averages trained weights has an empty plan, and is usable after the first round.
     """
-    training = [number for number, planned in enumerate(find_kind(settings).plan) if not planned.held_out]
-    return max(training, default=0) + 1
+    training_rounds = [number for number, planned in enumerate(find_kind(settings).plan) if not planned.held_out]
+    return max(training_rounds, default=0) + 1
 
 
 def can_give_model(settings: FederationSettings, limits: Iterable[int | None]) -> bool:

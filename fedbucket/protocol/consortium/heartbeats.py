@@ -1,8 +1,8 @@
 """Heartbeats: the signs of life that a consortium's members and its parent leave in the parent bucket.
 
-A heartbeat holds a version and nothing else. All ages are measured by the store's clock. The sender's own clock only
-determines the day in the key. Thanks to that day, a reader finds a running party's newest heartbeat by listing at most
-two days.
+A heartbeat holds only the sender's version of fedbucket. All ages are measured by the store's clock. The sender's own
+clock only determines the day in the key. Because keys contain the day, a reader finds a running party's newest
+heartbeat by listing only today's and yesterday's keys.
 """
 
 import logging
@@ -26,14 +26,17 @@ from fedbucket.protocol.versions import Extensible, Version
 
 log = logging.getLogger(__name__)
 
-INTERVAL = 3600  # the fewest seconds between two heartbeats of a party
+INTERVAL = 3600  # the minimum time between two heartbeats of a party, in seconds
 DAY = 86400  # seconds without a heartbeat after which a party is silent
 _PAUSE_AFTER_OUTAGE = 300  # seconds
 _MAX_HEARTBEAT_SIZE = 4096  # bytes
 
 
 class Heartbeat(Extensible):
-    """`_heartbeats/DAY.N.unmask.json`: a party has started a sweep or a poll, with this version of fedbucket."""
+    """`_heartbeats/DAY.N.unmask.json`: a party has started a sweep or a poll, with this version of fedbucket.
+
+    It is unrelated to unmasking. `keys.heartbeat` explains the suffix.
+    """
 
     version: Version
 
@@ -75,7 +78,7 @@ class HeartbeatSender:
             newest_age = _send_if_due(store, keys.heartbeats(consortium, client), now)
             self._last_sent[consortium] = now - newest_age
         except (StoreError, OSError) as error:  # expected before a member's admission; the sweep reports the cause
-            # Skip heartbeats for a while: their retries take a minute, which would be missing from the sweep's time.
+            # Pause heartbeats during an outage, because retrying each one would use up a minute of the sweep's time.
             if isinstance(error, StoreUnavailable):
                 # Backdate the last heartbeat, so that the next one is due after `_PAUSE_AFTER_OUTAGE`.
                 self._last_sent[consortium] = now - INTERVAL + _PAUSE_AFTER_OUTAGE

@@ -1,7 +1,7 @@
 """The two files that people exchange to form a consortium: the parent's invitation and a member's card.
 
 If the sender deploys in a cloud, either file also carries its *Terraform card*. That is an output of the sender's
-Terraform root, with the cloud identities and buckets that the other party's Terraform needs to grant access.
+Terraform configuration, with the cloud identities and buckets that the other party's Terraform needs to grant access.
 """
 
 import codecs
@@ -29,7 +29,7 @@ class Invitation(Message):
     Attributes:
         id: the consortium's random id, as in its member lists.
         endpoint, region: the address of the parent bucket, if it is in an S3-compatible store.
-        table, privacy: drafts, against which a client checks its data and chooses the unit of its budget.
+        table, privacy: draft study settings, with which a client checks its data and chooses the unit of its budget.
         cloud: the parent's Terraform card.
         checksum: the SHA-256 of all other fields. It detects damage, not forgery.
     """

@@ -1,4 +1,7 @@
-"""Whether a study's parties are running, and whether their versions suffice."""
+"""Determine from their heartbeats whether a study's parties are running, and whether their fedbucket is new enough.
+
+`FIRST_VERSION` (0.2.0) sends no heartbeats, so a party without any heartbeat may be running that version.
+"""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -40,7 +43,7 @@ class Liveness:
 
 
 def read_liveness(store: Store, settings: FederationSettings, required_version: str | None = None) -> Liveness:
-    """Return the state of a study's parties.
+    """Return when each party of a study was last seen, and with which version.
 
     Args:
         store: the parent bucket.
@@ -57,14 +60,17 @@ def read_liveness(store: Store, settings: FederationSettings, required_version: 
     now = _read_clock(store, consortium)
     members = {}
     for client in settings.roster:
-        with suppress(AccessDenied, PermissionError):  # a member reads only its own
+        with suppress(AccessDenied, PermissionError):  # a member may not read other members' heartbeats
             members[client] = read_presence(store, consortium, client, now)
     parent = read_presence(store, consortium, client=None, now=now)
     return Liveness(required_version, parent, members)
 
 
 def list_unseen_left_out(store: Store, settings: FederationSettings) -> list[MemberEntry]:
-    """Return the members of a study's consortium that are not on its roster, and whose version is unknown."""
+    """Return the consortium's members that are not on the study's roster, and whose version is unknown.
+
+    They matter because version 0.2.0 can approve no study once its consortium has a study that it cannot read.
+    """
     consortium = keys.consortium_of(settings.name) or ""
     member_list = read_members(store, consortium)
     now = _read_clock(store, consortium)
@@ -84,5 +90,5 @@ def find_newer_study(store: Store, consortium: str) -> str | None:
 
 
 def _read_clock(store: Store, consortium: str) -> float:
-    """Return the time by the store's clock."""
+    """Return the store's current time, which comes with any object's metadata. Every consortium has a member list."""
     return next(store.list(keys.Members.prefix(consortium=consortium))).now

@@ -1,4 +1,7 @@
-"""A member's signed offer of a table to a consortium. Offers are stored apart, so the member list does not change."""
+"""A member's signed offer of a table to a consortium.
+
+Offers are stored separately from the member list, so that a new offer does not change that list.
+"""
 
 from collections.abc import Iterable
 from typing import Self
@@ -12,13 +15,13 @@ from fedbucket.protocol.settings.fields import ConsortiumName, Count, Identifier
 from fedbucket.protocol.stores import Store
 
 _MAX_OFFER_SIZE = 4096  # bytes; an offer has about 400
-_SMALLEST_SIZE = 100
+_SMALLEST_SIZE = 100  # the smallest row or person count that `round_up_size` returns
 
 
 class Offer(Message):
     """`updates/C/_offers/TABLE.N.unmask.json`: a member offers data to studies that name `table`.
 
-    The newest offer of a table applies.
+    The newest offer of a table applies. `keys.Offer` explains the suffix, which is unrelated to unmasking.
 
     Attributes:
         id: the consortium's random id.
@@ -63,7 +66,7 @@ class Offer(Message):
 
 
 def round_up_size(count: int) -> int:
-    """Return the first of 100, 200, 500, 1,000, 2,000 and so on that is at least `count`."""
+    """Round a row or person count up to 100, 200, 500, 1,000, 2,000 and so on. An offer declares this by default."""
     power = _SMALLEST_SIZE
     while 5 * power < count:
         power *= 10

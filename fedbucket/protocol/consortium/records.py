@@ -22,11 +22,11 @@ from fedbucket.protocol.settings.study import Organisation
 from fedbucket.protocol.stores import Store
 
 DeclineCode = Literal["declined", "data", "budget", "task", "privacy", "members"]
-"""Why a client does not take part. A person chooses the code, so it is not computed from any row."""
+"""Why a client does not take part. A person chooses the code; it is never computed from the client's data."""
 DepartureCode = Literal["withdrawn", "expired"]
 Signature = Annotated[str, Field(pattern="^[0-9a-f]{128}$")]
 
-DECISION_LIMIT = 4096  # bytes; a decision has about 500
+DECISION_LIMIT = 4096  # the largest decision or departure that is read, in bytes; a decision has about 500
 _FINGERPRINT_DIGITS = 32  # 128 bits: a parent who forges two lists needs 2^64 attempts for a collision
 
 
@@ -83,7 +83,7 @@ class Members(Message):
 
 
 class Proposal(Message):
-    """`CONSORTIUM/public/study.STUDY.json`: a study's settings and initial model are published."""
+    """`CONSORTIUM/public/study.STUDY.json`: announces a study, after its settings and initial model are published."""
 
     federation: FederationName
     settings_sha256: Sha256
@@ -93,6 +93,7 @@ class Decision(Message):
     """`updates/C/study.decision.json`: a client's signed answer to a proposal.
 
     Attributes:
+        answer: "ready" if the client has approved the study, and otherwise its reason for declining.
         masking_key: the client's public key for this study, if it is ready and the study uses secure aggregation.
         rounds: the client has approved only the first `rounds` rounds; omitted if it has approved all rounds.
     """
@@ -115,7 +116,7 @@ class Decision(Message):
 
 
 class Departure(Message):
-    """`updates/C/study.departure.json`: a client that was ready takes no further part."""
+    """`updates/C/study.departure.json`: a client's notice that it leaves a study that it had approved."""
 
     federation: FederationName
     client: Identifier
@@ -123,7 +124,7 @@ class Departure(Message):
 
 
 class Opening(Message):
-    """`public/opening.json`: the aggregator's decision to start a study, or to end it before its first round.
+    """`public/opening.json`: the parent's decision to start a study, or to end it before its first round.
 
     Attributes:
         ready: the decisions of the clients that take part; empty unless the study started.
@@ -145,7 +146,10 @@ class Opening(Message):
 
     @property
     def masking_context(self) -> str:
-        """The digest of all signed decisions. Clients that were shown different keys derive different masks."""
+        """The digest of all signed decisions, which hold the masking keys.
+
+        The masks depend on this digest, so they do not cancel if the parent shows different keys to different clients.
+        """
         return sha256(b"\n\n".join(decision.signed_text for _, decision in sorted(self.ready.items())))
 
 

@@ -12,7 +12,7 @@ _PREFIX = "ed25519:"
 
 
 def verifying_key(key: Ed25519PrivateKey) -> str:
-    """Return the public half of a signing key, as a member list has it."""
+    """Return the public half of a signing key, in the text format of a member list."""
     return _PREFIX + key.public_key().public_bytes_raw().hex()
 
 
@@ -29,7 +29,7 @@ def is_signed(public: str, text: bytes, signature: str) -> bool:
 def is_valid_decision(
     decision: Decision, client: str, settings: FederationSettings, signing_keys: Mapping[str, str]
 ) -> bool:
-    """Return whether `client` signed this decision for exactly these settings, with a masking key if one is due."""
+    """Return whether `client` signed this decision for exactly these settings, with a masking key if one is needed."""
     is_for_study = (decision.federation, decision.settings_sha256) == (settings.name, settings.sha256)
     if not is_for_study or decision.client != client:
         return False

@@ -32,7 +32,8 @@ capital letter, so that no key can be mistaken for another on any store.
                          ledger/admissions-2024.notes/readmission.without-dp.json
     anywhere             PREFIX/probe-.NAME.unmask.json
 
-The last are the probes of `fedbucket doctor`. `parse` does not recognise them, so they trigger no step.
+The last line is a probe, a test object of `fedbucket doctor`. `parse` does not recognise probes, so they trigger no
+step of a round.
 
 A study of a consortium is a federation with the name CONSORTIUM.STUDY. Its keys start with the consortium, and the
 study comes below the prefix on which permissions are granted, so that one grant covers all studies:

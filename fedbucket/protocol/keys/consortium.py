@@ -1,4 +1,10 @@
-"""The keys that only a consortium has: member lists, proposals, decisions, approvals and private keys."""
+"""The object keys that only a consortium has: member lists, proposals, decisions, approvals and private keys.
+
+An object is in the parent bucket, unless its class names one of a member's own stores. These are its private state, its
+approval store, in which people record their decisions, and its key store, which holds the keys for secure aggregation.
+
+A record of a *table* holds no rows. It identifies the data that an approval covers, by their source, ledger and query.
+"""
 
 from dataclasses import dataclass
 
@@ -16,7 +22,7 @@ class Members(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Proposal(BaseKey):
-    """A study is published and waits for approvals. Listing these objects finds all studies."""
+    """The announcement of a published study. Listing these objects finds all studies."""
 
     pattern = "{consortium}/public/study.{study}.json"
     consortium: str
@@ -63,7 +69,7 @@ class Decision(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Departure(BaseKey):
-    """A client that was ready takes no further part in a study."""
+    """A client's notice that it leaves a study that it had approved."""
 
     pattern = "{federation}/updates/{client}/study.departure.json"
     federation: str
@@ -96,7 +102,7 @@ class KeptDecision(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Closed(BaseKey):
-    """In private state: the study has ended, its masking key is deleted and its reservation is released."""
+    """In private state: marks that the study has ended, its masking key is deleted and its reserved budget is freed."""
 
     pattern = "{federation}/decisions/closed.json"
     federation: str
@@ -151,7 +157,7 @@ class Offer(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class KeptOffer(BaseKey):
-    """In a client's approval store: the bytes of an `Offer`, which the client relays."""
+    """In a client's approval store: the bytes of an `Offer`, which the client then uploads to the parent bucket."""
 
     pattern = "{consortium}/offers/{table}.{number:04d}.json"
     consortium: str
@@ -170,7 +176,10 @@ class TableApproval(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class SeenTable(BaseKey):
-    """In private state: the table as the client first saw it, if `TableApproval` `number` is incomplete or missing."""
+    """In private state: the table as the client first read it.
+
+    It is stored only if the `TableApproval` with the same `number` is incomplete or missing.
+    """
 
     pattern = "{federation}/decisions/table.{number:04d}.json"
     federation: str
@@ -179,7 +188,7 @@ class SeenTable(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class ReleasedTable(BaseKey):
-    """In private state: the table of a study's first release."""
+    """In private state: the table from which a study's first release was computed."""
 
     pattern = "{federation}/decisions/table.json"
     federation: str
@@ -187,7 +196,7 @@ class ReleasedTable(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class ApprovedDeclarations(BaseKey):
-    """Beside a `TableApproval`: the `[file]` declarations that were approved with the table."""
+    """Beside a `TableApproval`: the approved `[file]` settings, which determine how the table's values are read."""
 
     pattern = "{federation}/approvals/table.{number:04d}.file.json"
     federation: str
@@ -196,7 +205,7 @@ class ApprovedDeclarations(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class ReleasedDeclarations(BaseKey):
-    """Beside a `ReleasedTable`: the `[file]` declarations of a study's first release."""
+    """Beside a `ReleasedTable`: the `[file]` settings with which the table was read for a study's first release."""
 
     pattern = "{federation}/decisions/table.file.json"
     federation: str
@@ -234,5 +243,5 @@ def member_uploads(consortium: str, client: str) -> str:
 
 
 def kept_decisions(consortium: str) -> str:
-    """In private state: the prefix of every study's `KeptDecision`, `Closed`, `Uncharged` and table."""
+    """In private state: the prefix of every study's `KeptDecision`, `Closed`, `Uncharged` and table records."""
     return f"{consortium}/decisions/"

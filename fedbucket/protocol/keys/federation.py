@@ -1,4 +1,8 @@
-"""The keys of a federation's rounds, in the parent bucket and in the clients' inboxes."""
+"""The object keys of a federation's rounds, in the parent bucket and in the clients' inboxes.
+
+A round's cohort is the set of updates that it aggregates. It is frozen, that is, stored for good, when the round
+closes. With secure aggregation, the clients then reveal secret shares, with which the parent unmasks the cohort's sum.
+"""
 
 from dataclasses import dataclass
 
@@ -24,7 +28,7 @@ class Model(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Finished(BaseKey):
-    """The run has ended, and why."""
+    """The record that the run has ended, with the reason."""
 
     pattern = "{federation}/public/finished.json"
     federation: str
@@ -32,7 +36,7 @@ class Finished(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Stop(BaseKey):
-    """The parent's request to end the run early. Clients check for it before every charge."""
+    """The parent's request to end the run early. Clients check for it each time before they spend privacy budget."""
 
     pattern = "{federation}/public/stop.json"
     federation: str
@@ -48,7 +52,7 @@ class Best(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Rejection(BaseKey):
-    """The code with which a client's update was rejected, where a client without an inbox can read it."""
+    """The reason code of a rejected update. It is public, so that a client without an inbox can read it too."""
 
     pattern = "{federation}/public/rejections/{client}/{round:06d}.json"
     federation: str
@@ -67,7 +71,10 @@ class Ticket(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Answer(BaseKey):
-    """A client's answer to a round: its update, or its withdrawal from the round."""
+    """A client's answer to a round: its update or, if `withdrawn` is true, a notice that it skips the round.
+
+    In the key, `withdrawn` becomes the file's suffix: "safetensors" or "withdrawn.json".
+    """
 
     pattern = "{federation}/updates/{client}/{round:06d}.{withdrawn}"
     federation: str
@@ -87,9 +94,9 @@ class UnmaskTicket(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class UnmaskRequest(BaseKey):
-    """What one client needs to answer for a frozen cohort: the cohort, and the shares that were sealed for it.
+    """The parent's request for a client's shares. It lists the cohort, and holds the shares encrypted for that client.
 
-    It can be public, because the shares are encrypted, and every client can read that prefix already.
+    It is under `public/`, which every client can already read. That is safe, because the shares are encrypted.
     """
 
     pattern = "{federation}/public/requests/{client}/{round:06d}.json"
@@ -110,7 +117,7 @@ class UnmaskAnswer(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Outcome(BaseKey):
-    """The answers that remove the masks from a cohort's sum, or why they cannot be removed."""
+    """The result of unmasking a cohort's sum: the secrets of its masks, or why they could not be reconstructed."""
 
     pattern = "{federation}/rounds/{round:06d}/outcome.json"
     federation: str
@@ -147,7 +154,7 @@ class Summary(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Pruned(BaseKey):
-    """The updates of a closed round that pruning has deleted."""
+    """The list of a closed round's updates that pruning has deleted."""
 
     pattern = "{federation}/rounds/{round:06d}/pruned.json"
     federation: str
@@ -205,7 +212,7 @@ def updates(federation: str, client: str) -> str:
 
 
 def all_updates(federation: str) -> str:
-    """The prefix of all answers of all clients; for a study, to all studies of its consortium."""
+    """The prefix of all clients' answers. For a study, it also covers the other studies of its consortium."""
     return Answer.prefix(federation=federation)
 
 

@@ -1,4 +1,4 @@
-"""The keys of heartbeats. `parse` does not recognise them, so they trigger no step."""
+"""The object keys of heartbeats. `keys.parse` does not recognise them, so a heartbeat triggers no step of a round."""
 
 import re
 
@@ -24,7 +24,7 @@ def heartbeats_of_day(prefix: str, day: int) -> str:
 def heartbeat(prefix: str, day: int, number: int) -> str:
     """Return the key of a day's `number`-th heartbeat, from 0.
 
-    It has the suffix of an answer, so that the IAM conditions of existing deployments let a member create it.
+    The key ends in ".unmask.json" only because the IAM conditions of existing deployments allow that suffix.
     """
     return f"{heartbeats_of_day(prefix, day)}{number:04d}.unmask.json"
 

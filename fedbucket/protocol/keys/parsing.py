@@ -47,7 +47,7 @@ def _field_expression(name: str, format_spec: str | None) -> str:
     if format_spec:  # a number: "06d" has six digits
         digits = int(format_spec.removesuffix("d"))
         return f"[0-9]{{{digits}}}"
-    if name == "withdrawn":
+    if name == "withdrawn":  # this Boolean field is written as the file's suffix
         return _ANSWER_SUFFIX
     return _FIELD_PATTERNS[name]
 
@@ -57,11 +57,12 @@ def _parse_fields(match: re.Match[str]) -> dict[str, Any]:
     for name, text in fields.items():
         if name == "withdrawn":
             fields[name] = text == ANSWER_SUFFIXES[True]
-        elif name not in _FIELD_PATTERNS:
+        elif name not in _FIELD_PATTERNS:  # every field without a text pattern is a number
             fields[name] = int(text)
     return fields
 
 
+# A key with a federation has two layouts: one for a stand-alone federation, and one for a consortium's study.
 _KINDS: tuple[type[Key], ...] = get_args(Key)
 _STUDY_KINDS = [kind for kind in _KINDS if "{federation}" in kind.pattern]
 _GRAMMAR = [(_compile_pattern(kind.pattern), kind) for kind in _KINDS]

@@ -13,7 +13,7 @@ FEDERATION_OR_STUDY = rf"{FEDERATION}(?:\.{IDENTIFIER})?"
 ACCOUNT = rf"{IDENTIFIER}(?:(?:\.{IDENTIFIER})?\.masks)?"
 MAX_ROUND = 999_999
 MAX_NUMBER = 9999  # the highest number of an attempt or a checkpoint
-ANSWER_SUFFIXES = {False: "safetensors", True: "withdrawn.json"}  # by whether the answer is a withdrawal
+ANSWER_SUFFIXES = {False: "safetensors", True: "withdrawn.json"}  # by whether the client skips the round
 
 
 def study_name(consortium: str, study: str) -> str:
@@ -29,15 +29,18 @@ def consortium_of(federation: str) -> str | None:
 
 @cache
 def study_pattern(pattern: str) -> str:
-    """Return the pattern that a federation's key has in a consortium."""
-    if pattern == "{federation}/agreed.json":
+    """Convert the key pattern of a stand-alone federation into the pattern for a consortium's study.
+
+    For example, "{federation}/public/stop.json" becomes "{consortium}/public/{study}/stop.json".
+    """
+    if pattern == "{federation}/agreed.json":  # has no folder after which the study could be inserted
         return "{consortium}/agreed/{study}.json"
     # Insert the study after the folder on which permissions are granted, such as "public" or "updates/{client}".
     return re.sub(r"^\{federation\}/(updates/\{client\}|\w+)/", r"{consortium}/\1/{study}/", pattern)
 
 
 def _resolve(pattern: str, fields: dict[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Return the pattern and the fields that format a key, of a stand-alone federation or of a study."""
+    """Return the pattern and fields with which to format a key. They change only for a consortium's study."""
     consortium, dot, study = fields.get("federation", "").partition(".")
     if dot:
         return study_pattern(pattern), fields | {"consortium": consortium, "study": study}

@@ -9,7 +9,7 @@ LEDGERS = "ledger/"
 
 @dataclass(frozen=True, order=True)
 class Agreed(BaseKey):
-    """The digest of the settings to which the client has bound this federation name."""
+    """The digest of the settings that the client has accepted. It refuses other settings under the same name."""
 
     pattern = "{federation}/agreed.json"
     federation: str
@@ -27,7 +27,7 @@ class Release(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class Unmasked(BaseKey):
-    """The only cohort of a round for which the client has revealed its shares."""
+    """The set of updates whose sum the client has helped to unmask. It does so for only one set per round."""
 
     pattern = "{federation}/unmasked/{round:06d}.json"
     federation: str
@@ -113,7 +113,10 @@ class DisjointSets(BaseKey):
 
 @dataclass(frozen=True, order=True)
 class SharedNoise(BaseKey):
-    """A note beside a ledger: how many clients share the noise of the sampled rounds with these settings."""
+    """A note beside a ledger: how many clients share the noise in the study with these settings.
+
+    Only a study whose rounds sample rows has this note.
+    """
 
     pattern = "ledger/{dataset}.notes/{settings_sha256}.shared-noise.json"
     dataset: str
@@ -157,7 +160,7 @@ def releases(federation: str) -> str:
 
 
 def unmasked(federation: str) -> str:
-    """The prefix of the records of the cohorts for which shares were revealed."""
+    """The prefix of a federation's `Unmasked` records."""
     return Unmasked.prefix(federation=federation)
 
 
@@ -167,5 +170,5 @@ def ledger(dataset: str) -> str:
 
 
 def masks_account(federation: str) -> str:
-    """Return the name of the ledger of a masked federation without DP. No data set can have this name."""
+    """Return the ledger name for a federation with secure aggregation but no DP. No data set can have this name."""
     return f"{federation}.masks"

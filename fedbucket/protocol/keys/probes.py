@@ -1,4 +1,4 @@
-"""The keys of the probes with which `fedbucket doctor` tests a deployment."""
+"""The keys of probes, the small objects with which `fedbucket doctor` tests a deployment's triggers and permissions."""
 
 import re
 
@@ -29,8 +29,9 @@ def probe(prefix: str, name: str) -> str:
 def parse_probe_name(key: str) -> str | None:
     """Return the name of a probe that asks a function for its self-check; None for any other object.
 
-    Such a probe is placed where objects trigger functions. No client can put one into the parent bucket. A parent can
-    put one into an inbox, so `probing.ProbeResponder.answer` requires a copy in the party's own bucket.
+    Such a probe is placed under a prefix where new objects trigger a function. In the parent bucket, no client can
+    write there. The parent, however, can write to a client's inbox. To keep the parent from starting a client's
+    self-check, `probing.ProbeResponder.answer` also requires a copy of the probe in the party's own bucket.
     """
     match = _PROBE_REQUEST.fullmatch(key)
     return match["name"] if match else None

@@ -1,4 +1,4 @@
-"""Recognise a file in a client's folder whose name means nothing to the protocol."""
+"""Recognise a misnamed file in a client's upload folder, so that `aggregator.stray_uploads` can report it."""
 
 import re
 

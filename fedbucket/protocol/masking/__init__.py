@@ -4,8 +4,9 @@ Client i uploads y_i = x_i + PRG(b_i) + Σ_{i<j} PRG(k_ij) − Σ_{i>j} PRG(k_ij
 is its update, PRG is a pseudorandom generator, b_i is the secret of its *own mask*, and k_ij is the secret of its *pair
 mask* with client j.
 
-In the sum over a cohort, the pair masks between members cancel. The members' own masks remain, and so do their pair
-masks with absent clients. These are reconstructed from secret shares, which the clients reveal for only one cohort per
-round (Bonawitz et al., "Practical Secure Aggregation for Privacy-Preserving Machine Learning", CCS 2017). A client is
-called the *dealer* of the shares of its own secrets. docs/specification/format.md specifies the bytes.
+A round's *cohort* consists of the clients whose updates are summed. In that sum, the pair masks between the cohort's
+members cancel. The members' own masks remain, and so do their pair masks with absent clients. The remaining masks are
+reconstructed from secret shares, which the clients reveal for only one cohort per round (Bonawitz et al., "Practical
+Secure Aggregation for Privacy-Preserving Machine Learning", CCS 2017). A client is called the *dealer* of the shares of
+its own secrets. docs/specification/format.md specifies the byte formats.
 """

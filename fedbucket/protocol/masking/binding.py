@@ -1,8 +1,11 @@
 """Domain separation: every secret and hash of secure aggregation is bound to one round and one purpose.
 
-Keys are derived from a pair's shared secret, which each of the two computes from its own private key and the other's
-public key (X25519, RFC 7748). HKDF (RFC 5869) binds them to one federation (its settings digest), one round and one
-global model. Each field in a list is prefixed with its length, so that no two lists have the same encoding.
+Keys are derived from the shared secret of two clients, which each computes from its own private key and the other's
+public key (X25519, RFC 7748). HKDF (RFC 5869) binds the keys to one federation (its settings digest), one round and one
+global model. Each hashed field is prefixed with its length, so that no two lists of fields have the same encoding.
+
+A *dealer* is a client that splits the secrets of its masks into shares. It seals (encrypts with HPKE) each recipient's
+shares, and publishes a hash of each share as a commitment.
 """
 
 import hashlib
@@ -16,9 +19,11 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from fedbucket.protocol.masking.numbers import SECRET_BYTES
 
 _PROTOCOL = b"fedbucket/1 secagg"
-# A faster form of `_encode_fields` for a commitment. It packs the length of the first field (4), that field (the
-# secret's number and the place, two bytes each), and the length of the value that follows.
+# A faster form of `_encode_fields` for a commitment. It packs the length of the first field, that field (the arguments
+# `secret` and `place` of `Binding.commitment`, two bytes each), and the length of the value that follows.
 _COMMITMENT_HEADER = struct.Struct(">4H")
+_SECRET_AND_PLACE_BYTES = 4
+_SEAL_KEY_BYTES = 32
 
 
 @dataclass(frozen=True)
@@ -36,12 +41,12 @@ class Binding:
     model_sha256: str
 
     def pair_secret(self, shared: bytes, one: str, other: str) -> int:
-        """Return k_ij, the secret of the pair mask of two clients, from their X25519 secret `shared`."""
+        """Return the secret of the mask between the clients `one` and `other`, from their X25519 secret `shared`."""
         names = sorted([one.encode(), other.encode()])
         return int.from_bytes(self._derive(shared, SECRET_BYTES, b"mask", *names))
 
     def seal_info(self, shared: bytes, dealer: str, recipient: str, body_sha256: str) -> bytes:
-        """Return the 32-byte HPKE info to which a sealed row of shares is bound.
+        """Return HPKE's 32-byte `info` parameter for the shares that `dealer` seals for `recipient`.
 
         It depends on a key that only the two clients know, which authenticates the sender.
 
@@ -49,7 +54,7 @@ class Binding:
             body_sha256: the digest of the masked update and of the commitments to its shares.
         """
         names = dealer.encode(), recipient.encode()
-        key = self._derive(shared, 32, b"seal", *names)
+        key = self._derive(shared, _SEAL_KEY_BYTES, b"seal", *names)
         info = _encode_fields(key, *self._fields, *names, bytes.fromhex(body_sha256))
         return hashlib.sha256(info).digest()
 
@@ -62,7 +67,7 @@ class Binding:
             value: the share or the secret, as 32 bytes.
         """
         digest = _commitment_prefix(self, dealer).copy()
-        digest.update(_COMMITMENT_HEADER.pack(4, secret, place, len(value)) + value)
+        digest.update(_COMMITMENT_HEADER.pack(_SECRET_AND_PLACE_BYTES, secret, place, len(value)) + value)
         return digest.digest()
 
     @property

@@ -1,4 +1,7 @@
-"""Identify the cohort that a client answers for, and the absent clients whose pair masks remain."""
+"""Identify a round's cohort, the clients whose masked updates are summed, and list the clients that are absent from it.
+
+The parent and the clients must agree on both, because the masks between members and absent clients do not cancel.
+"""
 
 import hashlib
 from collections.abc import Iterable, Sequence

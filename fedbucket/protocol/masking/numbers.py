@@ -1,11 +1,14 @@
-"""The encoding of a masked update: integer multiples of a public step, modulo 2³² or 2⁶⁴.
+"""The fixed-point format, the noise and the norm limits of masked updates, which all parties derive from the settings.
+
+Masks need integers, so an update is encoded as integer multiples of a public step g, modulo 2³² or 2⁶⁴.
 
 A client's *difference* u_k is its local model minus the global model, and n_k is its weight in the average. It encodes
 x_k = n_k·u_k, so that the parent only has to add. Each encoded integer is a *word*.
 
-With DP, the step g is the power of two in (σ/128, σ/64], where σ is the sd of one client's share of the noise. The sum
-of the clients' rounded noises is then negligibly far from a rounded Gaussian: see docs/specification/privacy-proofs.md.
-A client that adds all of its noise, as under DP-SGD, clips and rounds afterwards, which is post-processing.
+With DP, the clients may share the noise, each adding a part with standard deviation (sd) σ. The step g is then the
+power of two in (σ/128, σ/64]. It is so fine that the sum of the clients' rounded noises differs negligibly from a
+rounded Gaussian: see docs/specification/privacy-proofs.md. Otherwise, as under DP-SGD, each client adds the full noise
+itself. It clips and rounds afterwards, which is post-processing.
 """
 
 import math
@@ -26,7 +29,8 @@ from fedbucket.protocol.weights.layout import Tensor
 SECRET_BYTES = 31  # the length of a mask's secret; any 31 bytes are below `shamir.PRIME`
 SHARE_BYTES = 32
 HASH_BYTES = 32
-# A masked update's metadata field: the SHA-256 of its words and commitments, to which its shares are bound.
+# A masked update's metadata field with the SHA-256 of its words and commitments. Its secret shares can be decrypted
+# only together with this digest.
 BODY = "body"
 SEAL_BYTES = 48  # HPKE's overhead: an encapsulated key and a tag
 
@@ -34,10 +38,10 @@ _LOG2_STEPS_PER_SD = 6  # σ spans at least 2⁶ = 64 steps; the privacy proof n
 _MAX_DEVIATIONS = 12.0  # in standard deviations: a bound on every draw of the noise
 _MAX_SUM_BITS = 62  # excluding the sign
 _FALSE_ALARM_BITS = 40  # an honest sum is mistaken for a corrupt sum with probability 2⁻⁴⁰
-# A client enlarges its noise slightly to allow for rounding. This bounds that factor as long as z√d ≤ 5·10⁶, for the
-# noise multiplier z and d elements.
+# A client multiplies its noise by a factor slightly above 1, to allow for rounding. The factor stays below this limit
+# as long as z√d ≤ 5·10⁶, for the noise multiplier z and d elements.
 _MAX_NOISE_PADDING = 1.01
-_NOISELESS_EXPONENT = -32  # without DP: finer than float32 for any sum, and sums up to 2³¹ fit 64 bits
+_NOISELESS_EXPONENT = -32  # without DP, the step is 2⁻³², and sums up to 2³¹ fit into 64 bits
 # If each client adds all of its noise, the largest honest sum takes this many of a word's 64 bits. A corrupt sum looks
 # like a random word, and so is far larger.
 _FULL_NOISE_BITS = 44
@@ -50,7 +54,7 @@ class FixedPoint:
 
     Attributes:
         dtype: the type of a word, by its safetensors name.
-        exponent: the step is 2^exponent, in units of the weights times examples.
+        exponent: the step is 2^exponent, on the scale of x_k = n_k·u_k.
     """
 
     dtype: Literal["U32", "U64"]
@@ -86,8 +90,8 @@ def fixed_point_of(settings: FederationSettings) -> FixedPoint:
 
     sd = share_sd(settings)
     coarsest = _coarsest_exponent(sd)
-    lattice = secure_aggregation(settings).lattice
-    exponent = coarsest if lattice is None else lattice
+    configured_exponent = secure_aggregation(settings).lattice
+    exponent = coarsest if configured_exponent is None else configured_exponent
 
     weights = [weight_of(settings, entry.examples) for entry in settings.client]
     signal_bound = sum(weights) * settings.guarantee.update_bound(settings.train)
@@ -116,9 +120,9 @@ def _coarsest_exponent(sd: float) -> int:
 
 
 def sum_fixed_point(settings: FederationSettings, planned: SumRound) -> FixedPoint:
-    """Return the fixed-point format of one round's masked sums. The step follows that round's share of the budget.
+    """Return the fixed-point format of a table study's masked sums in one round. The step scales with its noise.
 
-    Words have 64 bits, so that rows beyond those declared cannot make a total wrap around.
+    Words have 64 bits, so that a total does not overflow if the clients have more rows than they declared.
     """
     if settings.guarantee is None:
         declared_rows = sum(entry.examples for entry in settings.client)
@@ -142,12 +146,12 @@ def largest_total(settings: FederationSettings, planned: SumRound, num_examples:
     """
     if settings.guarantee is None:
         return math.inf
-    members = len(num_examples)
+    num_clients = len(num_examples)
     sd = client_noise_sd(settings, planned)
     signal = longest_sum(sum(num_examples))
-    noise = _bound_noise_norm(sd, members, planned.size)
+    noise = _bound_noise_norm(sd, num_clients, planned.size)
     largest_step = math.ldexp(sd, -_LOG2_STEPS_PER_SD)
-    rounding = members * largest_step * math.sqrt(planned.size)
+    rounding = num_clients * largest_step * math.sqrt(planned.size)
     return _MAX_NOISE_PADDING * (signal + noise + rounding)
 
 
@@ -156,29 +160,29 @@ def largest_sum(settings: FederationSettings, num_examples: Sequence[int], eleme
 
     The norm of Σ n_k·u_k is at most Σ n_k·B, where B bounds a client's difference. The noise of m clients is N(0, mσ²)
     in each of d elements, and its norm exceeds σ√m(√d + √(2 ln 1/p)) with a probability below p (Boucheron, Lugosi,
-    Massart, "Concentration Inequalities", 2013, theorem 5.6). Rounding moves each element of a client by less than a
-    step g.
+    Massart, "Concentration Inequalities", 2013, theorem 5.6). Rounding changes each element of each x_k by less than
+    the step g.
 
     Args:
-        num_examples: the declared examples of each member of the cohort.
+        num_examples: the declared examples of each client in the sum.
         elements: d, the number of weights.
     """
     if settings.guarantee is None:
         return math.inf
-    members = len(num_examples)
-    rounding = members * fixed_point_of(settings).step * math.sqrt(elements)
+    num_clients = len(num_examples)
+    rounding = num_clients * fixed_point_of(settings).step * math.sqrt(elements)
     if not settings.shares_noise:
         return _MAX_NOISE_PADDING * (_bound_sum(settings, num_examples, elements) + rounding)
     total_weight = sum(weight_of(settings, examples) for examples in num_examples)
     signal = total_weight * settings.guarantee.update_bound(settings.train)
-    noise = _bound_noise_norm(share_sd(settings), members, elements)
+    noise = _bound_noise_norm(share_sd(settings), num_clients, elements)
     return _MAX_NOISE_PADDING * (signal + noise + rounding)
 
 
-def _bound_noise_norm(sd: float, members: int, elements: int) -> float:
-    """Return σ√m(√d + √(2 ln 1/p)) for p = 2⁻⁴⁰."""
-    margin = math.sqrt(2 * _FALSE_ALARM_BITS * math.log(2))
-    return sd * math.sqrt(members) * (math.sqrt(elements) + margin)
+def _bound_noise_norm(sd: float, num_clients: int, elements: int) -> float:
+    """Return the L2 norm that the clients' summed noise exceeds with probability at most 2⁻⁴⁰; see `largest_sum`."""
+    margin = math.sqrt(2 * _FALSE_ALARM_BITS * math.log(2))  # √(2 ln 1/p)
+    return sd * math.sqrt(num_clients) * (math.sqrt(elements) + margin)
 
 
 def masked_bound(settings: FederationSettings, num_examples: int, elements: int) -> float:
@@ -200,7 +204,8 @@ def _bound_sum(settings: FederationSettings, num_examples: Sequence[int], elemen
 def share_sd(settings: FederationSettings) -> float:
     """Return σ = zΔ/√h, the sd of the noise that each client adds to its x_k.
 
-    The noise of any h clients together has the full sd zΔ. See `count_honest_clients` for h.
+    Here z is the noise multiplier, Δ the sensitivity, and h the result of `count_honest_clients`. The noise of any h
+    clients together has the full sd zΔ.
     """
     # Δ is the same for every x_k. With unit "example", the weight n_k cancels the factor 1/n_k in the sensitivity of
     # u_k. With unit "client", neither the weight nor the sensitivity depends on n_k.
@@ -244,8 +249,8 @@ def masked_tensors(
     else:
         word_dtype = fixed_point_of(settings).dtype
         num_words = sum(tensor.count for tensor in model.layout.floating)
-    # A dealer has clients + 1 secrets, numbered as in `Binding.commitment`. It commits to each secret and to every
-    # client's share of it, and seals one row of shares for each client.
+    # The uploading client has clients + 1 secrets, numbered as in `Binding.commitment`. "commit" holds a hash of each
+    # secret and of every client's share of it. "sealed" holds one row of encrypted shares for each client.
     expected = {
         "masked": (word_dtype, (num_words,)),
         "commit": ("U8", (clients + 1, clients + 1, HASH_BYTES)),
