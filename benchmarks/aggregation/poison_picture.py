@@ -9,7 +9,7 @@ from fedbucket.reports.figures.svg import tag, text
 
 WITHIN = 0.03  # the accuracy that a robust rule may lose against the run without an attack
 _HEIGHT = 520
-_TITLE = "One of ten clients lies: what becomes of the model"
+_TITLE = "Accuracy when one of ten sites poisons its update"
 _LEFT = 192
 _BAR_WIDTH = 236
 _ROW_HEIGHT = 28
@@ -36,7 +36,7 @@ def draw(measurements: dict[str, Any]) -> str:
 
 def _subtitle(conditions: dict[str, Any]) -> list[Markup]:
     lines = [
-        "Accuracy on test digits. Dashed: the mean when nobody lies.",
+        "Accuracy on test digits. Dashed: the mean without an attack.",
         f"Means over {conditions['seeds']} seeds; lines on the bars: from the lowest to the highest. "
         f"Brown (orange on a dark page): over {format_share(WITHIN)} below the dashed line.",
     ]
@@ -72,16 +72,16 @@ def _line(begin: float, end: float, y: float, class_: str) -> Markup:
 
 def _panel_title(attack: str) -> str:
     return {
-        "nobody lies": "Nobody lies",
-        "scaled by 100": "It scales its difference by 100",
-        "sign turned": "It turns the sign of its difference",
-        "a constant": "It sends weights that are all 1",
+        "nobody lies": "No attack",
+        "scaled by 100": "Update scaled by 100",
+        "sign turned": "Update with its sign flipped",
+        "a constant": "All weights set to 1",
     }[attack]
 
 
 def _notes(conditions: dict[str, Any]) -> list[Markup]:
     lines = [
-        f"{conditions['clients']} clients, digits dealt out evenly, {conditions['rounds']} rounds, no privacy noise. "
+        f"{conditions['clients']} sites, digits dealt out evenly, {conditions['rounds']} rounds, no privacy noise. "
         f"max_update_norm = {conditions['max_update_norm']:g} rejects an update before the cohort is frozen.",
         f"Made by: python -m benchmarks.poison --seeds {conditions['seeds']}",
     ]

@@ -11,7 +11,7 @@ _HEIGHT = 520
 _LOWEST_ACCURACY = 0.4  # the bottom of the y axis, which is about the accuracy after one round
 _TITLE = "The same DP-SGD, here and with Opacus: a small CNN on digits"
 _CSS_CLASSES = ("first", "second", "third")
-_CURVE_NOTES = ("noise in each client", "noise in each client", "noise once, by one trusted party")
+_CURVE_NOTES = ("noise at each site", "noise at each site", "noise once, by one trusted party")
 
 
 def draw(measurements: dict[str, Any]) -> str:
@@ -56,12 +56,12 @@ def _labels(plot: Plot, rows: list[dict[str, Any]]) -> list[Markup]:
 
 def _notes(conditions: dict[str, Any]) -> list[Markup]:
     lines = [
-        f"{conditions['clients']} clients, {conditions['training_examples']:,} examples, "
+        f"{conditions['clients']} sites, {conditions['training_examples']:,} examples, "
         f"{conditions['weights']:,} weights. Same split, initial weights, and in each step of all three: "
         f"q = {conditions['sampling_probability']:g}, z = {conditions['noise_multiplier']:.4g}, clip "
         f"{conditions['clip_norm']:g};",
-        f"{conditions['steps_in_a_round']} steps a round. Of {conditions['clients']} clients' noise, the average has "
-        f"√{conditions['clients']} times as much as noise that is added once.",
+        f"{conditions['steps_in_a_round']} steps per round. Each site adds noise, so the total is "
+        f"√{conditions['clients']} times that of pooled training.",
         f"Made by: python -m benchmarks.cnn_opacus --seeds {conditions['seeds']}",
     ]
     return [text(line, class_="small dim", x=28, y=_HEIGHT - 62 + 20 * number) for number, line in enumerate(lines)]

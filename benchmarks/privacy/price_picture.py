@@ -15,7 +15,7 @@ _WEAK_EPSILON = 10  # fedbucket warns of a larger ε
 # For each unit: its CSS class, its label, and its adjacency in words.
 _UNITS = {
     "example": ("first", "one example", "added or removed"),
-    "client": ("second", "one client", "its data replaced"),
+    "client": ("second", "one site", "its data replaced"),
 }
 # For each example: the bottom of its y axis, and the position (ε, accuracy) of each curve's label.
 _PANEL_LAYOUTS = {
@@ -25,7 +25,7 @@ _PANEL_LAYOUTS = {
     "images, from scratch": (0.0, {"example": (2.6, 0.7)}),
     "texts, an adapter": (0.4, {"example": (2.6, 0.62)}),
 }
-_BASELINE_LABELS = {"pooled": "all data pooled", "no noise": "together, no noise", "alone": "a client alone"}
+_BASELINE_LABELS = {"pooled": "all data pooled", "no noise": "together, no noise", "alone": "a site alone"}
 _Row = dict[str, Any]
 
 
@@ -64,11 +64,11 @@ def _panel(
     lowest, label_positions = _PANEL_LAYOUTS[name]
     x_range = (log2(budgets[0]) - 0.5, log2(budgets[-1]) + 0.5)
     plot = Plot(left, top + 38, width=285, height=300, across=x_range, up=(lowest, 1.0))
-    head = f"{name[0].upper()}{name[1:]}: {sizes['clients']} clients, {sizes['training_examples']:,} examples"
+    head = f"{name[0].upper()}{name[1:]}: {sizes['clients']} sites, {sizes['training_examples']:,} examples"
     parts = [text(head, class_="head", x=left, y=top)]
     parts += [text(f"{sizes['weights']:,} weights, {sizes['rounds']} rounds", class_="small dim", x=left, y=top + 20)]
     if budgets[-1] > _WEAK_EPSILON:
-        parts += plot.band(log2(_WEAK_EPSILON), "a weak promise")
+        parts += plot.band(log2(_WEAK_EPSILON), "weak privacy")
     tenths_per_line = 1 if lowest else 2
     parts += plot.levels([tenths / 10 for tenths in range(round(10 * lowest), 11, tenths_per_line)])
     parts += plot.marks([(log2(budget), f"{budget:g}".removeprefix("0")) for budget in budgets])

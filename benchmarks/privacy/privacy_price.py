@@ -149,7 +149,7 @@ def draw(measurements: dict[str, Any]) -> str:
     notes = [
         "One example: the example's own settings; Ornstein-Uhlenbeck noise on one full-batch step a round, for the CNN "
         "DP-SGD.",
-        "One client: Ornstein-Uhlenbeck noise on several local epochs, differences clipped to "
+        "One site: Ornstein-Uhlenbeck noise on several local epochs, differences clipped to "
         f"{measurements['conditions']['client_clip_norm']:g}. Alone and pooled: to convergence, no noise.",
         f"Made by: python -m benchmarks.privacy_price --seeds {len(measurements['conditions']['seeds'])}",
     ]
