@@ -75,7 +75,7 @@ def test_bill_matches_a_calculation_by_hand(run: Path, prices: Path) -> None:
 def test_bill_states_its_date_and_omissions(run: Path, prices: Path) -> None:
     output = command_output("cost", run, "--prices", prices)
     assert output.startswith("US dollars, by prices of today")
-    assert "a round, parent: 0.1228" in output
+    assert "a round, coordinator: 0.1228" in output
     assert "egress to azure: 1 GB" in output
     assert "not counted: storage" in output
 

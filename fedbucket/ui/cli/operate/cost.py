@@ -23,6 +23,8 @@ from fedbucket.reports.runs.lookup import read_recorded_run
 from fedbucket.ui.cli.naming import RUN, STUDY, NamingCommand, Renamed
 from fedbucket.ui.cli.terminal import FILE, plain_errors
 
+_PAYERS = {"parent": "coordinator", "clients": "all sites", "client": "each site"}
+
 
 @click.command(name="cost", cls=NamingCommand)
 @RUN
@@ -98,7 +100,7 @@ def _format_bill(costs: Sequence[Item], date: str, left_out: Sequence[str]) -> I
     yield f"US dollars, by prices of {date}"
     for (period, payer), group in groups.items():
         total = sum(cost.dollars for cost in group)
-        yield f"{period}, {payer}: {total:.4f}"
+        yield f"{period}, {_PAYERS[payer]}: {total:.4f}"
         for cost in group:
             yield f"  {cost.dollars:>9.4f}  {cost.what}: {cost.count}"
     yield f"not counted: {'; '.join(left_out)}"
