@@ -44,8 +44,11 @@ def open_store(url: str, identities: "Sequence[Identity]" = ()) -> PrunableStore
 
     `protocol.stores.urls` lists the schemes. A cloud URL may end with a prefix, which is then prepended to every key. A
     memory URL gives the same bucket each time it is opened in this process. Each SDK finds its own credentials and
-    endpoint, as its module describes. An identity is used instead if its `bucket` is the URL, or a prefix of it up to a
-    slash. The longest match wins.
+    endpoint, as its module describes.
+
+    Args:
+        identities: identities in other clouds or tenants. One of them replaces the SDK's own credentials if its
+            `bucket` is the URL, or a prefix of the URL up to a slash. The longest match wins.
     """
     expected = urls.describe_url_examples(_example_with_prefix)
     url_parts = urls.split(url)
@@ -65,7 +68,7 @@ def open_store(url: str, identities: "Sequence[Identity]" = ()) -> PrunableStore
 
 
 def _example_with_prefix(scheme: urls.Scheme) -> str:
-    if scheme.extra:  # a cloud bucket
+    if scheme.extra:  # only cloud buckets need an optional install extra
         return f"{scheme.example}[/prefix]"
     return scheme.example
 

@@ -3,7 +3,10 @@
 Credentials come from an identity in the settings, or else from azure-identity's DefaultAzureCredential. For the account
 that AZURE_STORAGE_CONNECTION_STRING names, that string is used instead (Azurite, sovereign clouds, access by key). A
 string without a key or a signature, such as `AccountName=a;BlobEndpoint=https://a.blob.core.chinacloudapi.cn`, sets
-only the endpoint. A version is an ETag.
+only the endpoint.
+
+An object's version is its ETag. Its metadata field "mark" holds the *write token*, a random value by which a writer
+recognises its own object after a lost response. `CloudStore` has the retries and the logic that all clouds share.
 """
 
 import base64
@@ -52,12 +55,14 @@ PUT_BLOB_LIMIT = 5000 * 2**20  # bytes: the most that Azure accepts in one Put B
 _CREATE_ONLY: dict[str, Any] = {"match_condition": MatchConditions.IfMissing}
 _CLOCK_TOLERANCE = 15 * 60  # seconds by which Azure lets a request's date differ from its own
 _SCOPE = "https://storage.azure.com/.default"
-_QUEUE_URL = re.compile(r"https?://(?:[\d.:]+/)?(\w+)[^/]*/([\w-]+)")  # an emulator has the account in the path
+# Captures the account and the queue. An emulator's URL has the account in the path, after its IP address and port.
+_QUEUE_URL = re.compile(r"https?://(?:[\d.:]+/)?(\w+)[^/]*/([\w-]+)")
 _TIMEOUTS: dict[str, Any] = {"connection_timeout": CONNECT, "read_timeout": READ}
 _CLIENT_OPTIONS: dict[str, Any] = {
     **_TIMEOUTS,
     "retry_total": 0,
-    "max_single_put_size": PUT_BLOB_LIMIT,  # always one Put Blob, never the SDK's blocks with index-based names
+    # Always one Put Blob request. The SDK's own block upload names blocks by index, so two writers' blocks could mix.
+    "max_single_put_size": PUT_BLOB_LIMIT,
 }
 
 
@@ -89,9 +94,9 @@ def clear_queue(url: str) -> None:
 class AzureStore(CloudStore):
     """A container of Azure Blob Storage."""
 
-    taken = frozenset({412, "BlobAlreadyExists", "UnauthorizedBlobOverwrite"})
+    taken = frozenset({412, "BlobAlreadyExists", "UnauthorizedBlobOverwrite"})  # how a failed precondition is reported
     faults = (AzureError, HTTPError, OSError)
-    single = 64 * 2**20  # a larger stream is spooled to a temporary file
+    single = 64 * 2**20  # bytes; a larger stream is spooled to a temporary file
 
     def __init__(self, account: str, container: str, prefix: str = "", identity: _Identity | None = None) -> None:
         super().__init__(f"az://{account}/{container}", prefix)
@@ -119,11 +124,11 @@ class AzureStore(CloudStore):
             status = 401
         # An authentication error with neither a response nor an error code means that no credentials were found. The
         # errors of our own cross-cloud identities have a code.
-        login = None
+        login_command = None
         if code == ClientAuthenticationError.__name__ and not response:
-            login = "az login"
+            login_command = "az login"
         code_text = str(getattr(code, "value", code))  # the SDK's own codes are members of an enum
-        return Fault(status, code_text, login)
+        return Fault(status, code_text, login_command)
 
     def _put(self, name: str, data: bytes, write_token: str) -> str:
         blob = self._container.get_blob_client(name)
@@ -134,7 +139,8 @@ class AzureStore(CloudStore):
         except ResourceExistsError:
             if blob.exists():
                 raise
-        # A crashed writer's uncommitted blocks can block a Put Blob of that name for a week, but not a block upload.
+        # The conflict came from a crashed writer's uncommitted blocks. They can make Put Blob fail for a week, but a
+        # block upload still works.
         blocks = _Blocks(blob, write_token)
         blocks.send(data)
         return blocks.finish()
@@ -305,7 +311,8 @@ def _new_block_id() -> str:
 def _report_denial_as_existing(blob: Any, otherwise: str | None = None) -> Iterator[None]:
     """In this context, report a 403 on an existing blob as "already exists".
 
-    Azure may check permissions before the precondition, and then denies an add-only caller the replacement.
+    Azure may check permissions before the precondition. A caller that may only add blobs then gets a 403 for an
+    existing blob, because it lacks the permission to replace that blob.
 
     Args:
         otherwise: the error code to report for a 403 on a blob that does not exist; None keeps Azure's own.
@@ -322,7 +329,7 @@ def _report_denial_as_existing(blob: Any, otherwise: str | None = None) -> Itera
 
 
 class _Clock:
-    """A response hook that keeps the last response's headers, for the store's clock."""
+    """A response hook that reads the store's current time from the Date header of the last response."""
 
     headers: Mapping[str, str]
 
@@ -358,9 +365,9 @@ def _credential(identity: _Identity | None) -> TokenCredential | None:
 
 def _connect(account: str, credential: TokenCredential | None) -> BlobServiceClient:
     """Return the SDK's client for an account, from the connection string if that names the same account."""
-    text = os.environ.get("AZURE_STORAGE_CONNECTION_STRING", "")  # noqa: TID251 - read as the SDKs do
+    connection_string = os.environ.get("AZURE_STORAGE_CONNECTION_STRING", "")  # noqa: TID251 - read as the SDKs do
     settings = {}
-    for part in text.split(";"):
+    for part in connection_string.split(";"):
         name, _, value = part.partition("=")
         settings[name] = value
 
@@ -373,7 +380,7 @@ def _connect(account: str, credential: TokenCredential | None) -> BlobServiceCli
     if not credential and not has_secret:
         credential = _default_credential()
     return BlobServiceClient.from_connection_string(
-        text, credential, session=stream_uploads(Session()), **_CLIENT_OPTIONS
+        connection_string, credential, session=stream_uploads(Session()), **_CLIENT_OPTIONS
     )
 
 

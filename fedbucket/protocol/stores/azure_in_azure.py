@@ -1,7 +1,7 @@
 """Keyless access to another Azure tenant for a managed identity, through a multi-tenant application.
 
-The function's platform issues a token (AZURE_CLIENT_ID selects the identity), and the bucket's tenant exchanges it for
-an access token of the application.
+Azure issues a token to the cloud function's managed identity (AZURE_CLIENT_ID selects the identity), and the bucket's
+tenant exchanges it for an access token of the application.
 """
 
 import os
@@ -17,7 +17,7 @@ from fedbucket.protocol.stores.retries import CONNECT, READ
 
 @cache
 def credential(tenant: str, client: str) -> FederatedCredential:
-    """Return the credential, which all buckets of this process share."""
+    """Return the credential of the application whose id is `client`, in `tenant`. This process's buckets share it."""
     identity_id = os.environ.get("AZURE_CLIENT_ID")  # noqa: TID251 - read as Azure's default chain does
     identity = ManagedIdentityCredential(client_id=identity_id, connection_timeout=CONNECT, read_timeout=READ)
 

@@ -1,7 +1,7 @@
 """Keyless access to Google Cloud for an Azure managed identity, through a workload identity pool.
 
-The function's platform issues a token (AZURE_CLIENT_ID selects the identity, if there are several), and Google's
-security token service exchanges it for an access token.
+Azure issues a token to the cloud function's managed identity (AZURE_CLIENT_ID selects the identity, if there are
+several), and Google's security token service exchanges it for an access token.
 """
 
 import os
@@ -22,11 +22,11 @@ _JWT = "urn:ietf:params:oauth:token-type:jwt"
 
 
 class AzureInGoogleCredential(Credentials):
-    """Caches both tokens until shortly before they expire. Concurrent threads request them only once."""
+    """Caches Azure's and Google's tokens until shortly before they expire. Concurrent threads request them once."""
 
     def __init__(self, provider: str, resource: str) -> None:
         supplier = _ManagedIdentity(f"{resource}/.default")
-        # Set the scopes now. Otherwise each client copies the credential, and requests its own token.
+        # Set the scopes now. Otherwise each `storage.Client` copies the credential, and requests its own token.
         super().__init__(  # type: ignore[no-untyped-call]
             provider, _JWT, subject_token_supplier=supplier, scopes=storage.Client.SCOPE
         )
@@ -48,7 +48,8 @@ class _ManagedIdentity(SubjectTokenSupplier):
     def get_subject_token(self, context: Any, request: Any) -> str:
         with suppress(AzureError, ValueError):
             return str(self._azure.get_token(self._scope).token)
-        raise RefreshError("Error code no_azure_token")  # not running in Azure, or the function lacks this identity
+        # Not running in Azure, or the function lacks this identity. `GcsStore._fault` parses the code from this text.
+        raise RefreshError("Error code no_azure_token")
 
 
 @cache

@@ -1,7 +1,9 @@
-"""A view of a store that saves one step of a round from repeating requests.
+"""A caching view of a store, which avoids repeated requests for the same object.
 
-Objects are created once, so an object that a step has seen keeps its content for the rest of that step. Content from an
-earlier step is used only after the store has reported the same version again, and only if that version is unforgeable.
+A *step* is one unit of a party's work on a round, such as handling one event. Objects are created once, so an object
+that a step has seen keeps its content for the rest of that step. Content from an earlier step is used only after the
+store has reported the same version again. That version must not be *forgeable*, which means that the content could
+change while the version stays the same.
 
 Absence, listings and the store's clock are never cached: `stat`, `list` and `folders` always ask the store. Private
 keys and checkpoints are never kept.
@@ -17,8 +19,8 @@ from fedbucket.protocol.errors import NotFound
 from fedbucket.protocol.stores.protocol import READ_LIMIT, ObjectInfo, Readable, Store, Writer
 
 SMALL_OBJECT = 2**20  # bytes that take about as long to download as one more request
-_HEAD_BYTES = 2**14  # bytes cached from a larger object: enough for the header of about 150 tensors
-_CAPACITY_BYTES = 16 * 2**20  # bytes: a small share of the memory of the smallest function
+_HEAD_BYTES = 2**14  # bytes cached from the start of a larger object: enough for the header of about 150 tensors
+_CAPACITY_BYTES = 16 * 2**20  # a small share of the memory of the smallest cloud function
 _ENTRY_OVERHEAD = 512  # bytes for an entry's key and bookkeeping
 
 
@@ -140,7 +142,10 @@ class StepView:
             buffer[:] = memoryview(head)[offset:end]
 
     def _find_head(self, key: str, version: str | None, end: int) -> bytes | None:
-        """Return all of a small object, or the start of a large one; None if the store must serve bytes up to `end`."""
+        """Return all of a small object, or the start of a large one, from the cache or by one download.
+
+        None means that the caller must read from the store, for example because the cached part stops before `end`.
+        """
         info = self._confirmed.get(key)
         if info is None or info.version != version or _is_secret(key):
             return None
@@ -155,7 +160,7 @@ class StepView:
         else:
             address = (self.url, key, version, "head")
         head = self._cache.get(address)
-        # Download at most once per step. If a cohort's updates exceed the cache, each ranged read would otherwise
+        # Download at most once per step. If a round's updates exceed the cache, each ranged read would otherwise
         # download the evicted object again.
         if head is None and key not in self._downloaded:
             self._downloaded.add(key)
@@ -174,7 +179,7 @@ class StepView:
 
 
 def _is_secret(key: str) -> bool:
-    """Return whether an object is a private key or derives from rows without noise.
+    """Return whether an object is a private key, or a checkpoint, which derives from the client's data without noise.
 
     Such an object is never cached, so that no copy survives its deletion.
     """

@@ -1,4 +1,6 @@
-"""The store contract for all clouds, built on a few primitives that each backend implements with its SDK.
+"""The `Store` interface for all clouds, built on a few primitives that each backend implements with its SDK.
+
+A *key* is an object's path below the store's URL, and must satisfy `is_key`. A *name* is its full path in the bucket.
 
 The SDKs' own retries are disabled. Only this module retries, so that it knows when a response was lost.
 """
@@ -95,7 +97,7 @@ class CloudStore(ABC):
         self._real_folders: set[str] = set()
 
     def with_any_names(self) -> Self:
-        """Return a view that also lists and reads objects whose names are not keys, such as a client's data."""
+        """Return a view that also lists and reads objects whose paths fail `is_key`, such as a client's data files."""
         view = copy(self)
         view._takes_any_name = True
         return view
@@ -140,7 +142,7 @@ class CloudStore(ABC):
         raise StoreError(f"{self.url}: this store cannot replace an object: write a local file, and upload it")
 
     def upload_data(self, key: str, path: Path) -> None:
-        """Upload a member's own data file, which replaces an earlier object in one step or not at all.
+        """Upload a site's own data file. It atomically replaces any earlier object at `key`.
 
         This is not part of `Store`: the objects of the protocol are never replaced.
         """
@@ -149,7 +151,7 @@ class CloudStore(ABC):
             with path.open("rb") as file:
                 self._overwrite(self._name(key), file, path.stat().st_size)
 
-        self._retry(key, attempt, AccessDenied)
+        self._retry(key, attempt, precondition_error=AccessDenied)
 
     def protection(self, key: str) -> Protection:
         """Return the bucket's protection against loss; raises AccessDenied if the caller may only read objects.
@@ -160,7 +162,9 @@ class CloudStore(ABC):
         return self._retry("", partial(self._protection, self._name(key)))
 
     def find_missing_trigger(self, key: str) -> str | None:
-        """Return why a new object at `key` would trigger nothing; "" if it would, None if the store cannot tell.
+        """Return why a new object at `key` would trigger no cloud function.
+
+        The result is "" if a trigger exists, and None if the store cannot tell.
 
         Raises:
             AccessDenied: the caller may only read objects.
@@ -187,7 +191,8 @@ class CloudStore(ABC):
             content = self._retry(key, partial(self._fetch_whole, key, version, limit))
             if content is not None:
                 return content
-        # An empty object has no range, and S3 may deny a read of a missing key. The metadata tell these cases apart.
+        # A ranged read fails for an empty object, and S3 may report a missing key as denied. The object's metadata
+        # show the real cause.
         info = self._stat_version(key, version)
         self._check_size(key, info.size, limit)
         data = bytearray(info.size)
@@ -219,7 +224,7 @@ class CloudStore(ABC):
         """Yield a writer that uploads each part as it fills. An error aborts the upload."""
         name = self._name(key)
         write_token = uuid.uuid4().hex
-        upload = self._retry(key, lambda: self._upload(name, size, write_token), AlreadyExists)
+        upload = self._retry(key, lambda: self._upload(name, size, write_token), precondition_error=AlreadyExists)
 
         def send(part: bytes) -> None:
             self._create_once(key, write_token, lambda: upload.send(part))
@@ -289,7 +294,7 @@ class CloudStore(ABC):
     def _stat_version(self, key: str, version: str | None) -> ObjectInfo:
         """Return an object's metadata; raises VersionMismatch if it no longer has `version`."""
         info = self.stat(key)
-        # An S3 listing gives only the part of the version before the colon.
+        # A version from an S3 listing is only the part before the colon of the full version, so that part matches too.
         if version is not None and not f"{info.version}:".startswith(f"{version}:"):
             raise VersionMismatch(f"{key} in {self.url}: expected version {version}, found {info.version}")
         return info
@@ -307,7 +312,7 @@ class CloudStore(ABC):
         """Return an object in one request; None if the response does not state its size."""
         byte_range = "bytes=0-" if limit >= ANY_SIZE else f"bytes=0-{limit}"
         with self._range(self._name(key), byte_range, version) as response:
-            _, _, size = response.content_range.partition("/")
+            _, _, size = response.content_range.partition("/")  # the header has the form "bytes 0-99/SIZE"
             if not size.isdecimal() or int(size) == 0:
                 return None
             self._check_size(key, int(size), limit)
@@ -349,7 +354,8 @@ class CloudStore(ABC):
     def _create_once(self, key: str, write_token: str, call: Callable[[], _T]) -> _T | None:
         """Run the call that creates the object, with retries. Return None if an earlier attempt already created it.
 
-        A key that is taken on a retry may be ours, if the response to the first attempt was lost.
+        If a retry finds that the key exists, the first attempt may have succeeded and only its response been lost. The
+        object then carries our `write_token`.
         """
         tries = 0
 
@@ -359,7 +365,7 @@ class CloudStore(ABC):
             return call()
 
         try:
-            return self._retry(key, attempt, AlreadyExists)
+            return self._retry(key, attempt, precondition_error=AlreadyExists)
         except AlreadyExists:
             if tries > 1 and self._read_entry(key).mark == write_token:
                 return None

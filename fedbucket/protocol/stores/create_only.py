@@ -19,8 +19,8 @@ def require_create_only(store: Store, prefix: str, name: str) -> None:
     """Raise StoreError if the bucket overwrites objects. Folders and memory are create-only by construction.
 
     Args:
-        prefix: a prefix under which the caller may create objects, with its slash, or "".
-        name: a random identifier for the probe object, which stays only if the caller may not delete it.
+        prefix: a prefix under which the caller may create objects, ending in a slash; "" for the top level.
+        name: a random identifier for the test object. The object is deleted afterwards, if the caller may delete it.
     """
     if not isinstance(store, CloudStore):
         return

@@ -1,4 +1,7 @@
-"""Exchange a function's own token for an access token of Microsoft Entra ID, through a federated credential."""
+"""Exchange a cloud function's own token for an access token of Microsoft Entra ID, through a federated credential.
+
+`google_in_azure` and `azure_in_azure` use this to reach Azure storage without a stored key.
+"""
 
 import re
 from collections.abc import Callable
@@ -34,7 +37,7 @@ class FederatedCredential(ClientAssertionCredential):
 
 
 def _reduce_to_code(error: ClientAuthenticationError) -> AzureError:
-    """Return an error that holds only the code from the text of `error`. Without a code, it is a transient error."""
+    """Return an error that keeps only the error code in the text of `error`, or a retryable error if there is none."""
     code = re.search(rf"AADSTS\d+|{NO_GOOGLE_TOKEN}|{NO_AZURE_TOKEN}", str(error))
     if code is None:
         return ServiceResponseError("an unexpected response: Entra ID may be unavailable")

@@ -3,8 +3,9 @@
 An object is written to a temporary file, synced, and given its name by link(2), which fails if the name is taken. That
 gives the same atomic create-only semantics as cloud stores. Temporary files are in `.tmp/`, which no key can name.
 
-A version consists of a file's inode, ctime, mtime and size: a writer can reset the mtime, but not the ctime. It is
-still `forgeable`, because a write through a memory mapping may leave no trace.
+An object's version consists of its file's inode, ctime, mtime and size: a writer can reset the mtime, but not the
+ctime. The version is still marked `forgeable`, because a write through a memory mapping may change the content without
+changing any of these.
 """
 
 import errno
@@ -26,7 +27,8 @@ from fedbucket.protocol.stores.protocol import READ_LIMIT, ObjectInfo, Writer, c
 
 TEMPORARY = ".tmp"
 _DISK_FULL_ERRORS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
-# Seconds after which a file with two links is accepted as it is: its creator crashed, or a backup shares it.
+# Seconds to wait for a new file to lose its temporary name (`_read_settled_status`). If it still has two hard links
+# after that, its creator has crashed or a backup links to it.
 _LINK_TIMEOUT = 0.1
 _POLL_INTERVAL = 0.001  # seconds between polls
 
@@ -44,8 +46,8 @@ class FileStore:
     """A folder as a bucket.
 
     Args:
-        root: the folder, which the first create makes.
-        clock: the store's clock, in seconds since 1970. It stamps new files and gives `now`.
+        root: the folder. It is created when the first object is written.
+        clock: the store's clock, in seconds since 1970. It gives the mtime of new files, and `ObjectInfo.now`.
     """
 
     _lists_any_name = False
@@ -57,7 +59,7 @@ class FileStore:
         self._clock = clock
 
     def create(self, key: str, data: bytes) -> str:
-        if self._path(key).exists():  # only a shortcut; the link below decides
+        if self._path(key).exists():  # only a shortcut; the atomic check is `os.link` in `_name`
             raise AlreadyExists(f"{key} in {self.url}")
         with self.writer(key, len(data)) as out:
             out.write(data)
@@ -105,7 +107,7 @@ class FileStore:
             temporary.unlink(missing_ok=True)
 
     def with_any_names(self) -> Self:
-        """Return a view that also lists files whose names are not keys."""
+        """Return a view that also lists files whose paths fail `is_key`."""
         view = copy(self)
         view._lists_any_name = True
         return view
@@ -132,7 +134,7 @@ class FileStore:
         """Remove the temporary files of `key` that a killed writer has left: they may hold a private key."""
         for temporary in list((self.root / TEMPORARY).glob("*")):
             with suppress(FileNotFoundError, NotADirectoryError):
-                # Earlier versions used no prefix. Their leftovers are found as hard links to the object.
+                # Earlier versions of fedbucket used no prefix. Their leftovers are found as hard links to the object.
                 if temporary.name.startswith(_temporary_prefix(key)) or temporary.samefile(self._path(key)):
                     temporary.unlink()
                     self._sync_names(temporary.parent)

@@ -1,7 +1,11 @@
 """`gs://bucket[/prefix]`: Google Cloud Storage, through google-cloud-storage.
 
 Credentials come from an identity in the settings, or else from Application Default Credentials. STORAGE_EMULATOR_HOST
-selects an emulator, which needs none, and GOOGLE_CLOUD_UNIVERSE_DOMAIN a sovereign cloud. A version is a generation.
+selects an emulator, which needs no credentials, and GOOGLE_CLOUD_UNIVERSE_DOMAIN selects a sovereign cloud.
+
+An object's version is its generation number. Its metadata field "mark" holds the *write token*, a random value by which
+a writer recognises its own object after a lost response. `CloudStore` has the retries and the logic that all clouds
+share.
 """
 
 import os
@@ -44,7 +48,7 @@ def open_url(url: str, bucket: str, prefix: str, identity: AzureInGoogle | None)
 class GcsStore(CloudStore):
     """A bucket of Google Cloud Storage."""
 
-    taken = frozenset({412})
+    taken = frozenset({412})  # how a failed precondition is reported
     faults = (GoogleAPIError, GoogleAuthError, DataCorruption, InvalidResponse, HTTPError, OSError)
 
     def __init__(self, bucket: str, prefix: str = "", identity: AzureInGoogle | None = None) -> None:
@@ -71,10 +75,10 @@ class GcsStore(CloudStore):
             status = HTTPStatus.PRECONDITION_FAILED
 
         code = token_error[1] if token_error else _error_code(error, response)
-        login = None
+        login_command = None
         if type(error) is DefaultCredentialsError:  # its subclasses mean that credentials were refused
-            login = "gcloud auth application-default login"
-        return Fault(int(status), code, login)
+            login_command = "gcloud auth application-default login"
+        return Fault(int(status), code, login_command)
 
     def _put(self, name: str, data: bytes, write_token: str) -> str:
         blob = self._bucket.blob(name)
@@ -191,7 +195,7 @@ def _error_code(error: Exception, response: Any) -> str:
     if isinstance(error, RefreshError) and re.search(r"invalid_grant.*\biat\b", str(error)):
         return WRONG_CLOCK  # "iat" is the time at which this machine signed its request for a token
     if isinstance(error, RefreshError) and _first_argument(error).startswith(("invalid_grant", "Reauthentication")):
-        return "ExpiredLogin"  # a user's login
+        return "ExpiredLogin"  # a person's gcloud login has expired
     if response is not None and response.status_code == HTTPStatus.FORBIDDEN:
         for code in REMEDIES:
             if f'"{code}"'.encode() in response.content:
@@ -226,7 +230,9 @@ class _ResumableUpload:
             self._stored = None  # stays unknown if the request fails
             self._stored = self._request(f"bytes {begin}-{end - 1}/{self._size}", part[begin - self._sent :])
             if self._stored <= begin:  # a partial write is normal, but without progress this would loop for ever
-                raise StoreUnavailable(f"an upload of {self._size} bytes: the store kept {self._stored} of {end}")
+                raise StoreUnavailable(
+                    f"an upload of {self._size} bytes made no progress: the store kept {self._stored} of {end} bytes"
+                )
         self._sent = end
 
     def finish(self) -> None:
@@ -262,7 +268,8 @@ def connect(identity: AzureInGoogle | None = None) -> Any:
     options = {"api_endpoint": endpoint} if endpoint else None
     # No call needs a project.
     client = storage.Client(project=None, credentials=_credential(identity), client_options=options)
-    # Otherwise a thread fetches the bucket's metadata for tracing, which needs a permission that no function has.
+    # Disable this cache. Otherwise an SDK thread fetches the bucket's metadata for tracing, which needs a permission
+    # that fedbucket's cloud functions lack.
     client._bucket_metadata_cache = None
     return client
 
