@@ -1,7 +1,7 @@
 """The settings: those that all parties agree on, and each organisation's private ones.
 
 `federation.toml` is read once, when a federation is started. It becomes `federation.json` in the parent bucket, with
-every default written out, which is immutable and identified by its SHA-256. `client.toml` never leaves its
+every default written out. The JSON file is immutable and identified by its SHA-256. `client.toml` never leaves its
 organisation.
 """
 

@@ -180,16 +180,18 @@ class ClientSettings(Document):
     def _check_tables(self) -> Self:
         """Refuse a table named "default", two budgets for one ledger, and a membership that names an unknown table."""
         if DEFAULT_TABLE in self.tables:
-            raise ValueError(f"tables.{DEFAULT_TABLE}: that name stands for `data`: choose another")
+            raise ValueError(f"tables.{DEFAULT_TABLE}: that name is reserved for the table in `data`: choose another")
         tables = self.list_tables()
         for name, table in self.tables.items():
             if table.budget not in (None, tables[name].budget):
                 raise ValueError(
-                    f"tables.{name}.budget: its ledger {tables[name].dataset!r} is shared, and has one budget: leave "
-                    "it out, or set `dataset` if its persons are in no other table"
+                    f"tables.{name}.budget: its ledger {tables[name].dataset!r} is shared with another table, which "
+                    "determines the budget. Remove this budget or, if the table's persons are in no other table, set "
+                    "`dataset` to give it a separate ledger"
                 )
         for membership in self.consortium:
-            unknown = {membership.default_table or DEFAULT_TABLE, *membership.tables.values()} - tables.keys()
+            referenced_tables = {membership.default_table or DEFAULT_TABLE, *membership.tables.values()}
+            unknown = referenced_tables - tables.keys()
             if unknown:
                 raise ValueError(
                     f"consortium {membership.name}: names the table {min(unknown)!r}, which is not in [tables]"
@@ -229,7 +231,8 @@ class ClientSettings(Document):
         if name == self._table_name:
             return self
         tables = self.list_tables()
-        selected = self.model_copy(update=dict(tables[name]) | {"tables": tables})
+        top_level_fields = dict(tables[name])
+        selected = self.model_copy(update=top_level_fields | {"tables": tables})
         selected._table_name = name
         return selected
 

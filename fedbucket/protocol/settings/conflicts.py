@@ -1,4 +1,8 @@
-"""Find the settings of a federation that contradict each other. Each message starts with the name of a setting."""
+"""Find the settings of a federation that contradict each other. `FederationSettings` runs this during validation.
+
+Each message starts with the name of a setting. A *sum model* is a table model that is fitted from sums over the
+clients' rows. For all other models, the clients upload trained weights.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,10 @@ def list_conflicts(settings: FederationSettings) -> Iterator[str]:
             yield from external_conflicts
             return
     elif settings.train.tied:
-        yield 'train.tied: applies only with trainer = "external", since a task\'s model shows its ties: remove it'
+        yield (
+            'train.tied: applies only with trainer = "external", since a task\'s tied weights are detected from its '
+            "model: remove it"
+        )
 
     person_conflict = _person_conflict(settings)
     if person_conflict:
@@ -89,13 +96,13 @@ def _training_conflicts(settings: FederationSettings) -> Iterator[str]:
         yield f"train.warmup_rounds: expected fewer than the {settings.rounds} rounds, got {train.warmup_rounds}"
     if settings.stop.patience is not None and settings.metrics.share == "none":
         yield (
-            'stop.patience: expected none, or metrics.share other than "none", because early stopping needs a '
-            "shared metric"
+            'stop.patience: early stopping needs a shared metric, but metrics.share is "none": share a metric, or '
+            "remove stop.patience"
         )
 
 
 def _study_conflicts(settings: FederationSettings) -> Iterator[str]:
-    """Yield the conflicts between the settings and being a consortium's study, or a stand-alone federation."""
+    """Yield the conflicts with the rules for a consortium's study or, without `[study]`, a stand-alone federation."""
     if settings.study is None:
         if consortium_of(settings.name):
             yield f"name: expected no dot, which only the study of a consortium has, got {settings.name!r}"
@@ -111,7 +118,7 @@ def _study_conflicts(settings: FederationSettings) -> Iterator[str]:
 
 
 def _person_conflict(settings: FederationSettings) -> str | None:
-    """Return why the privacy unit "person" is impossible here; None if it is possible, or the unit is another."""
+    """Return why the privacy unit "person" is impossible here; None if it is possible or not requested."""
     if settings.guarantee is None or settings.guarantee.unit != "person":
         return None
     if not settings.uses_sums:
@@ -153,9 +160,9 @@ def _model_conflicts(settings: FederationSettings, table: Table) -> Iterator[str
     """Yield the conflicts with the rules of the table's own model."""
     if table.entry.section is not None and table.model not in table.sections:
         return  # the table's own validation reports the missing section
-    fixed = table.entry.fixed_rounds(table)
-    if fixed is not None and settings.rounds != fixed:
-        yield f'rounds: expected {fixed}, as this "{table.model}" study fits nothing, got {settings.rounds}'
+    required_rounds = table.entry.fixed_rounds(table)
+    if required_rounds is not None and settings.rounds != required_rounds:
+        yield f'rounds: expected {required_rounds}, as this "{table.model}" study fits nothing, got {settings.rounds}'
     yield from table.entry.find_study_conflicts(settings, table)
 
 
@@ -228,7 +235,10 @@ def _key_conflicts(settings: FederationSettings) -> Iterator[str]:
     keys = {entry.id: entry.key for entry in settings.client}
     missing = sorted(client for client, key in keys.items() if key is None)
     if missing and settings.study is None:
-        yield f"client.key: is missing for {', '.join(missing)}: each runs `fedbucket keygen` and sends the line"
+        yield (
+            f"client.key: is missing for {', '.join(missing)}: each site must run `fedbucket keygen` and send the "
+            "public key that it prints"
+        )
     key_counts = Counter(keys.values())
     duplicates = [client for client, key in keys.items() if key and key_counts[key] > 1]
     if duplicates:

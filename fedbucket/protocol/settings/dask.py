@@ -1,4 +1,4 @@
-"""`[dask]` in client.toml: the site's own workers for a large table."""
+"""`[dask]` in client.toml: the site's own Dask workers, which process a large table in blocks of rows."""
 
 from ipaddress import ip_address
 from typing import Self
@@ -61,7 +61,7 @@ def _check_scheduler(scheduler: str) -> None:
 
 
 def is_protected(address: str) -> bool:
-    """Return whether traffic to a Dask address is encrypted or stays on this machine. No name is looked up."""
+    """Return whether traffic to a Dask address is encrypted or stays on this machine. Host names are not resolved."""
     parts = urlsplit(address)
     if parts.scheme == "tls" or parts.hostname == "localhost":
         return True

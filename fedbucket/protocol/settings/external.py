@@ -1,4 +1,4 @@
-"""The rules of `trainer = "external"`, where each client answers the rounds from its own script."""
+"""The rules of `trainer = "external"`, where each client trains and submits its updates from its own script."""
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -7,7 +7,7 @@ if TYPE_CHECKING:
     from fedbucket.protocol.settings.federation import FederationSettings
 
 EXTERNAL = "external"
-"""The value of `trainer`, and of `task` in an agreement on such a federation."""
+"""The value of `trainer` in federation.toml, and of `task` in a client's agreement to such a federation."""
 INITIAL_WEIGHTS = "initial.safetensors"
 """The file beside federation.toml from which such a federation starts."""
 
@@ -23,7 +23,7 @@ def list_external_conflicts(settings: "FederationSettings") -> Iterator[str]:
     if settings.protects_examples and settings.privacy.mechanism != "dp-sgd" and settings.train.local_epochs > 1:
         yield f'train.local_epochs: {trainer} with unit "example" takes one step per round: expected 1'
     if settings.table is not None:
-        yield f"table: {trainer} reads no table: remove one of the two"
+        yield f"table: {trainer} reads no table: remove either [table] or `trainer`"
     if settings.study is not None and settings.study.task_sha256 is not None:
         yield f"study.task_sha256: {trainer} runs no task: leave out --task"
     if settings.metrics.share == "noised":

@@ -30,8 +30,8 @@ from fedbucket.protocol.settings.tables.pairs import count_pair_rounds
 from fedbucket.protocol.settings.tables.table import Table
 from fedbucket.protocol.settings.train import TrainSettings
 
-MAX_ROUNDS = 10_000  # far more than any real run; keeps round numbers within the key grammar
-DEFAULT_LEARNING_RATE = 1.0  # train.learning_rate of sum models and scripts, which need not set it
+MAX_ROUNDS = 10_000  # far more than any real run; keeps round numbers within the six digits of an object key
+DEFAULT_LEARNING_RATE = 1.0  # for the studies that may omit train.learning_rate; see `with_default_learning_rate`
 # The share of the declared examples by which a table may grow or shrink before the first round.
 _TOLERATED_SIZE_CHANGE = 0.1
 
@@ -200,7 +200,7 @@ class FederationSettings(Message):
 
     @property
     def asked(self) -> int:
-        """How many clients a round asks."""
+        """How many clients are asked for an update in each round."""
         return self.round.sample or len(self.client)
 
     def entry(self, client: str) -> ClientEntry | None:
@@ -212,7 +212,7 @@ class FederationSettings(Message):
         return self._entries[client]
 
     def is_within_offer(self, client: str, examples: int) -> bool:
-        """Return whether the study uses an offered table, and `examples` is at most the client's offered size.
+        """Return whether the study uses a table from `fedbucket offer`, and `examples` is at most the offered size.
 
         Offered sizes are rounded up coarsely on purpose, so a much smaller table is not a mistake.
         """
@@ -265,9 +265,10 @@ class FederationSettings(Message):
 
 
 def with_default_learning_rate(content: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the content of a federation.toml, with a default learning rate for sum models and scripts.
+    """Return the content of a federation.toml, with a default `train.learning_rate` where that setting is optional.
 
-    Sum models and scripts that submit finished weights ignore the rate. A script's private steps use it.
+    It is optional for table models that are fitted from sums, which ignore it, and for external training scripts. A
+    script uses the rate only for differentially private steps, and not if it submits finished weights.
     """
     table = content.get("table")
     train = content.get("train", {})

@@ -64,10 +64,12 @@ _NAME_EXPECTATION = "1 to 63 lower-case letters, digits and inner hyphens, and n
 ConsortiumName = Annotated[str, _require_pattern(FEDERATION, _NAME_EXPECTATION)]
 FederationName = Annotated[str, _require_pattern(FEDERATION_OR_STUDY, _NAME_EXPECTATION)]
 VerifyingKey = Annotated[str, _require_pattern("ed25519:[0-9a-f]{64}", "ed25519: and 64 hexadecimal digits")]
-AccountName = Annotated[str, _require_pattern(ACCOUNT, "the name of a data set, or a study's followed by .masks")]
+# The name of a privacy ledger.
+AccountName = Annotated[str, _require_pattern(ACCOUNT, "the name of a data set, or a study's name followed by .masks")]
 Sha256 = Annotated[str, _require_pattern("[0-9a-f]{64}", "a SHA-256: 64 hexadecimal digits")]
 _SCHEME_EXAMPLES = urls.describe_url_examples(lambda scheme: f"{scheme.name}://…")
 StoreUrl = Annotated[str, _require_pattern(urls.any_bucket(), f"a bucket: {_SCHEME_EXAMPLES}")]
+# A bucket whose new objects trigger a cloud function.
 WatchedUrl = Annotated[
     str,
     _require_pattern(
@@ -92,7 +94,8 @@ Positive = Annotated[float, Field(gt=0)]
 Share = Annotated[float, Field(gt=0, lt=1)]
 Count = Annotated[int, Field(ge=1)]
 
-# The limits on the magnitudes of a schema's numbers. Their products and quotients with a few others stay finite.
+# The limits on the magnitude of the numbers in a table's schema. Multiplying or dividing a few such numbers cannot
+# overflow a float64.
 LARGEST = 1e30
 SMALLEST = 1e-30
 Number = Annotated[float, Field(ge=-LARGEST, le=LARGEST)]

@@ -1,4 +1,7 @@
-"""The `[file]` section of client.toml: how one site's table is written. It applies to `[table] version = 2`."""
+"""The `[file]` section of client.toml: the format of one site's data file. It applies to `[table] version = 2`.
+
+An *agreed* name, unit or level (a category's value) is the one in the study's schema, which all sites share.
+"""
 
 import codecs
 import io

@@ -33,7 +33,8 @@ def add_hints(problem: str, kind: type[BaseModel], text: str | None) -> str:
     """Return the message `problem`, which starts with a setting's path and a colon, with hints added.
 
     Args:
-        text: the TOML file; None for settings that do not come from a file.
+        kind: the settings class whose validation failed.
+        text: the content of the TOML file; None for settings that do not come from a file.
     """
     setting, _, _ = problem.partition(":")
     path = _parse_path(setting)
@@ -85,10 +86,11 @@ def _parse_path(setting: str) -> Path:
 def _suggest_name(schema: Mapping[str, Any], path: Path) -> str | None:
     """Return a hint for an unknown name: where it belongs, or the most similar name in the same section."""
     name = str(path[-1])
-    valid_names = set(_list_valid_names(schema, path[:-1]))
+    section_path = path[:-1]
+    valid_names = set(_list_valid_names(schema, section_path))
     if name in valid_names:  # from another variant of the section: [privacy] has different settings per mechanism
         return f'"{name}" belongs to a different choice in [{path[0]}]'
-    if path[:-1] and name in _list_valid_names(schema, ()):
+    if section_path and name in _list_valid_names(schema, path=()):
         return f'"{name}" belongs at the top of the file, above the first section'
     similar_names = get_close_matches(name, valid_names, n=1)
     if similar_names:
@@ -100,7 +102,7 @@ def _suggest_name(schema: Mapping[str, Any], path: Path) -> str | None:
 
 
 def _list_valid_names(schema: Mapping[str, Any], path: Sequence[str | int]) -> list[str]:
-    """Return the names that a section may have, over all its variants."""
+    """Return the setting names that any variant of the section at `path` allows. The empty path is the top level."""
     variants = list(_list_variants(schema, schema))
     for part in path:
         children = [_child_schema(variant, part) for variant in variants]
@@ -116,7 +118,7 @@ def _list_valid_names(schema: Mapping[str, Any], path: Sequence[str | int]) -> l
 
 
 def _child_schema(node: Mapping[str, Any], part: str | int) -> Any:
-    """Return the schema of an item of a list, or of a name in a table; None if there is none."""
+    """Return the JSON Schema of a list's item (`part` is an index) or of a section's setting; None if there is none."""
     if isinstance(part, int):
         return node.get("items")
     return node.get("properties", {}).get(part) or node.get("additionalProperties")

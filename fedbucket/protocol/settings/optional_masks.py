@@ -1,7 +1,8 @@
 """Optional secure aggregation: `fedbucket new` proposes it, and a conflicting `--set` turns it off with a warning.
 
-The keys `optional` and `fallback_quorum` exist only in a federation.toml. They are never published, and change no
-digest.
+`fedbucket new` marks its proposal with two keys in `[secure_aggregation]`: `optional = true`, and `fallback_quorum`,
+the quorum to use if secure aggregation is turned off. These markers exist only in a federation.toml. They are never
+published, and change no digest.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -33,7 +34,7 @@ def without_markers(content: Mapping[str, Any], source: str) -> Mapping[str, Any
 def are_masks_optional(content: Mapping[str, Any], changed: Collection[str]) -> bool:
     """Return whether secure aggregation may be turned off to resolve a conflict.
 
-    It may not if the user has set any of its settings, in the file or among the `changed` paths.
+    It stays on if the user has chosen any of its settings, in the file or among the `changed` paths of `--set`.
     """
     section = content.get(SECTION)
     if not isinstance(section, dict) or any(path.startswith(SECTION) for path in changed):
@@ -51,7 +52,7 @@ def find_fallback_quorum(content: Mapping[str, Any]) -> int | None:
     if section.get(_OPTIONAL) is not True or _FALLBACK not in section:
         return None
     quorum = round_.get("quorum")
-    if quorum == len(clients):  # as `new` wrote it; a quorum that the user has edited is kept
+    if quorum == len(clients):  # the value that `fedbucket new` wrote; a quorum that the user has edited is kept
         quorum = section[_FALLBACK]
     return quorum if isinstance(quorum, int) else None
 
@@ -70,7 +71,7 @@ def without_masks(content: Mapping[str, Any]) -> dict[str, Any]:
 def _without_key(entry: Any) -> Any:
     if isinstance(entry, dict):
         return entry | {"key": None}
-    return entry  # validation reports it
+    return entry  # a malformed entry, which validation reports later
 
 
 def warn_of_dropped_masks(reasons: Sequence[str], is_private: bool) -> Notice:

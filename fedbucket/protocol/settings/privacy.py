@@ -1,7 +1,10 @@
 """The `[privacy]` section: the differential privacy mechanism and its guarantee.
 
 A mechanism has one class here, listed in `Privacy`, and one module in `fedbucket/client/privacy/mechanisms`. The
-rounds of the parent and the client use only the `Guarantee` interface.
+code that runs the rounds, at the parent and at a client, uses only the `Guarantee` interface.
+
+A *difference* is a client's trained weights minus the global weights, and a *release* is the noised update that the
+client sends. *Masking* means secure aggregation. μ is the privacy cost in Gaussian differential privacy (GDP).
 """
 
 from abc import ABC, abstractmethod
@@ -96,7 +99,7 @@ class Guarantee(Document, ABC):
         return None
 
     def epsilon_after(self, share: float) -> float | None:
-        """Return the ε of a client that has released in this share of all rounds, at the same δ; None if unknown."""
+        """Return the ε that a client has spent after this fraction of all rounds, at the same δ; None if unknown."""
         return None
 
     @abstractmethod
@@ -109,7 +112,7 @@ class Guarantee(Document, ABC):
         Args:
             weights: how the strategy weights clients; None for a strategy without weights.
         """
-        return f"{self.mechanism} does not bound a site's update, which masks need"
+        return f"{self.mechanism} does not bound a site's update, and secure aggregation needs such a bound"
 
     def masked_bound(self, train: TrainSettings, rounds: int, num_examples: int, dimension: int) -> float:
         """Return the L2 norm to which a client clips its noised difference, so that it fits the range of the masks.
@@ -207,7 +210,7 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
             return self.epsilon
         try:
             return gaussian_epsilon(gaussian_mu(self.epsilon, self.delta), delta)
-        except ValueError:  # no noise can be calibrated for this ε either
+        except ValueError:  # ε or δ is outside the supported range
             return None
 
     def epsilon_together(self, units: int) -> float | None:
@@ -252,7 +255,8 @@ class OrnsteinUhlenbeckPrivacy(Guarantee):
     def update_bound(self, train: TrainSettings) -> float:
         if self.unit == "client":
             return self.clip_norm
-        if self.sampling_probability is not None:  # the sum is divided by q·n, and a sample may hold all n examples
+        if self.sampling_probability is not None:
+            # The sum of gradients is divided by the expected sample size, but a sample may hold all examples.
             return train.learning_rate * self.clip_norm / self.sampling_probability
         if train.local_epochs == 1:
             return train.learning_rate * self.clip_norm
@@ -293,8 +297,8 @@ class DpSgdPrivacy(Guarantee):
         if train.batch_size is None and train.gradient_clip is None:
             return None
         return (
-            "train: under dp-sgd privacy.sampling_probability sets the batch and privacy.clip_norm clips: "
-            "leave out batch_size and gradient_clip"
+            "train: under dp-sgd, privacy.sampling_probability sets the batch size and privacy.clip_norm clips the "
+            "gradients: leave out batch_size and gradient_clip"
         )
 
     def masking_conflict(self, train: TrainSettings, weights: str | None) -> str | None:
@@ -308,15 +312,16 @@ class DpSgdPrivacy(Guarantee):
         """
         steps = count_steps(train.local_epochs, self.sampling_probability)
         root_dimension = sqrt(dimension)
-        decay = train.weight_decay * _LARGE_WEIGHT * root_dimension
+        max_decay = train.weight_decay * _LARGE_WEIGHT * root_dimension
         if train.optimizer == "sgd":
             multiplier = release_multiplier(gaussian_mu(self.epsilon, self.delta), steps * rounds)
-            noised_sum = self.clip_norm * (num_examples + multiplier * (root_dimension + _NOISE_DEVIATIONS))
-            gradient = noised_sum / (self.sampling_probability * num_examples)
-            step = (gradient + decay) / (1 - train.momentum)
+            max_noise = multiplier * (root_dimension + _NOISE_DEVIATIONS)  # in multiples of `clip_norm`
+            max_noised_sum = self.clip_norm * (num_examples + max_noise)
+            max_gradient = max_noised_sum / (self.sampling_probability * num_examples)
+            max_step = (max_gradient + max_decay) / (1 - train.momentum)
         else:
-            step = _LONGEST_ADAM_STEP * root_dimension + decay
-        bound = steps * train.learning_rate * step
+            max_step = _LONGEST_ADAM_STEP * root_dimension + max_decay
+        bound = steps * train.learning_rate * max_step
         return float(f"{bound:.9g}")  # nine digits are the same on every machine
 
     def sensitivity(self, train: TrainSettings, num_examples: int) -> float:

@@ -75,6 +75,7 @@ def read_changed_federation(path: Path, changes: Mapping[str, Any]) -> tuple[Fed
 
 
 def _validate_changed(content: dict[str, Any], changes: Mapping[str, Any], source: str) -> FederationSettings:
+    """Apply `changes` to a copy of `content`, and validate the result. The noise of sampled rounds is recomputed."""
     content = deepcopy(content)
     drop_calibration(content)
     for name, value in changes.items():
@@ -93,13 +94,17 @@ def apply_change(content: dict[str, Any], name: str, value: Any, source: str) ->
     while rest is not None:
         content = content.setdefault(key, {})
         if not isinstance(content, dict):
-            raise SettingsError(source, [f"{name}: expected a setting such as train.learning_rate; {key} has none"])
+            problem = f"{name}: expected a setting such as train.learning_rate; {key} is not a section"
+            raise SettingsError(source, [problem])
         key, rest = _split_path(rest, content)
     content[key] = value
 
 
 def _split_path(path: str, section: Mapping[str, Any]) -> tuple[str, str | None]:
-    """Return a path's first key, and the rest if there is one. A key that exists, such as a column, may hold dots."""
+    """Split a dotted path into its first key and the rest, which is None at the end of the path.
+
+    A key such as a column name may itself contain dots, so the longest matching key of `section` is preferred.
+    """
     existing = [key for key in section if path == key or path.startswith(f"{key}.")]
     first_name, _, _ = path.partition(".")
     key = max(existing, key=len, default=first_name)
@@ -142,14 +147,17 @@ def validate(kind: type[_Settings], content: Mapping[str, Any], source: str, tex
 
 
 def _with_calibration(content: Mapping[str, Any], source: str, text: str | None) -> Mapping[str, Any]:
-    """Return the content of a federation.toml, with the noise of sampled rounds filled in if it is left out."""
+    """Return the content of a federation.toml, with the noise multiplier of sampled rounds computed if it is missing.
+
+    In a sampled round, each client takes one step on a random sample of its examples (`settings.sampling`).
+    """
     privacy = content.get("privacy")
     if not isinstance(privacy, dict) or privacy.get("mechanism") != "ornstein-uhlenbeck":
         return content
-    share = privacy.get("sampling_probability")
-    if share is None or "noise_multiplier" in privacy:
+    sampling_probability = privacy.get("sampling_probability")
+    if sampling_probability is None or "noise_multiplier" in privacy:
         return content
-    if share == 1:  # all examples, which the settings express by leaving it out
+    if sampling_probability == 1:  # no sampling, which the settings express as None
         return {**content, "privacy": privacy | {"sampling_probability": None}}
 
     # The calibration needs valid settings, so validate them with placeholders first.
@@ -159,7 +167,7 @@ def _with_calibration(content: Mapping[str, Any], source: str, text: str | None)
         problem = "privacy.sampling_probability: computing its noise needs dp-accounting: install the extra `tables`"
         raise SettingsError(source, [problem])
     try:
-        return {**content, "privacy": privacy | calibrate_rounds(draft, share)}
+        return {**content, "privacy": privacy | calibrate_rounds(draft, sampling_probability)}
     except ValueError as error:
         raise SettingsError(source, [f"privacy.{error}"]) from error
 
@@ -167,7 +175,7 @@ def _with_calibration(content: Mapping[str, Any], source: str, text: str | None)
 def _check_calibration(settings: FederationSettings, source: str) -> None:
     """Raise SettingsError if the stated noise of sampled rounds does not match the other settings.
 
-    Without dp-accounting, nothing is checked here. Each client still checks the stated ε before any charge.
+    Without dp-accounting, nothing is checked here. Each client still checks the stated ε before it spends any budget.
     """
     if not settings.samples_rounds or find_spec("dp_accounting") is None:
         return
@@ -182,7 +190,7 @@ def _validate_document(kind: type[_Settings], content: Mapping[str, Any], source
         # Go through JSON, so that TOML and JSON settings get the same strict type checks.
         as_json = json.dumps(content, default=_to_json_value)
     except (ValueError, RecursionError) as error:
-        raise SettingsError(source, [f"a number too long, or tables nested too deep: {error}"]) from error
+        raise SettingsError(source, [f"a number is too long, or sections are nested too deep: {error}"]) from error
     try:
         return kind.model_validate_json(as_json)
     except ValidationError as error:

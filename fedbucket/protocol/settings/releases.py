@@ -21,7 +21,7 @@ from fedbucket.protocol.settings.tables.table import Table
 Schema = Mapping[str, Any]
 
 
-def _masks_dp_sgd(settings: FederationSettings) -> bool:
+def _uses_dp_sgd_with_secure_aggregation(settings: FederationSettings) -> bool:
     return settings.privacy.mechanism == "dp-sgd" and settings.secure_aggregation is not None
 
 
@@ -34,10 +34,10 @@ def _shares_metrics_of_scripts(settings: FederationSettings) -> bool:
 
 
 RELAXED_RULES: Mapping[str, Sequence[Callable[[FederationSettings], bool]]] = {
-    "0.2.0": [_masks_dp_sgd],
+    "0.2.0": [_uses_dp_sgd_with_secure_aggregation],
     "0.4.0": [_protects_examples_of_scripts, _shares_metrics_of_scripts],
 }
-"""By release, the predicates that detect settings which satisfy that release's schema but fail its validators."""
+"""For each release, predicates that detect settings which the release refuses although they satisfy its schema."""
 
 _TYPES: Mapping[str, tuple[type, ...]] = {
     "null": (type(None),),
@@ -87,7 +87,8 @@ def required_version(settings: FederationSettings, carried: Sequence[Table] = ()
     """Return the oldest version that every party of a study needs.
 
     Args:
-        carried: the schemas of model files that the study's initial model holds, which members read as well.
+        carried: the `[table]` sections of the models that are embedded in the study's initial model, as in a validation
+            study. Members must be able to parse these too.
 
     Example:
         `required_version(settings)` is "0.2.0", and "0.3.0" once `table.noun` is set.

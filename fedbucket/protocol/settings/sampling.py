@@ -1,7 +1,8 @@
-"""The settings of sampled rounds, in which the one step of a round takes a secret Poisson sample of the examples.
+"""The settings of sampled rounds: in each, a client takes one gradient step on a secret Poisson sample of its examples.
 
-Their ε has no closed form, and the parent has no accountant. So the settings state the noise multiplier and the ε if
-secure aggregation fails. The author of the settings computes both, and each client checks them before any charge.
+The ε of such rounds has no closed form, and the parent's cloud functions do not run a numerical privacy accountant. So
+the settings state the noise multiplier and the ε if secure aggregation fails. The author of the settings computes both,
+and each client checks them before it spends any budget.
 """
 
 import math
@@ -25,7 +26,7 @@ _MARGIN = 1 + 1e-6  # a factor applied before rounding up, because the accountan
 # A stated figure that exceeds the computed figure by more than this factor was computed for other settings.
 _STALE_FACTOR = 1.05
 
-_calibrate_sampled = lru_cache(calibrate_sampled)  # a proposal tries several quorums with the same noise
+_calibrate_sampled = lru_cache(calibrate_sampled)  # proposing a study repeats this call for each quorum that it tries
 
 
 def find_sampled_privacy(settings: "FederationSettings") -> OrnsteinUhlenbeckPrivacy | None:
@@ -67,7 +68,7 @@ def compute_sampled_epsilon(settings: "FederationSettings", delta: float, *, mas
     if masks_fail:
         return _compute_unmasked_epsilon(settings, privacy.round_share, privacy.noise_multiplier, delta)
     steps = ((privacy.round_share, privacy.noise_multiplier, settings.rounds),)
-    return pld_epsilon(0.0, steps, delta)
+    return pld_epsilon(0.0, steps, delta)  # μ = 0: there are no unsampled releases
 
 
 def calibrate_rounds(settings: "FederationSettings", share: float) -> dict[str, float]:
@@ -81,8 +82,8 @@ def calibrate_rounds(settings: "FederationSettings", share: float) -> dict[str, 
     multiplier = _round_up(_calibrate_sampled(guarantee.epsilon, guarantee.delta, share, settings.rounds))
     calibrated = {"noise_multiplier": multiplier}
     if settings.shares_noise:
-        unmasked = _compute_unmasked_epsilon(settings, share, multiplier, guarantee.delta)
-        calibrated["epsilon_if_masks_fail"] = _round_up(unmasked)
+        unmasked_epsilon = _compute_unmasked_epsilon(settings, share, multiplier, guarantee.delta)
+        calibrated["epsilon_if_masks_fail"] = _round_up(unmasked_epsilon)
     return calibrated
 
 
@@ -98,11 +99,11 @@ def list_false_claims(settings: "FederationSettings") -> Iterator[str]:
             f"but privacy.epsilon is {privacy.epsilon:g}"
         )
     if settings.shares_noise and privacy.epsilon_if_masks_fail is not None:
-        unmasked = compute_sampled_epsilon(settings, privacy.delta, masks_fail=True)
-        if not unmasked <= privacy.epsilon_if_masks_fail:
+        unmasked_epsilon = compute_sampled_epsilon(settings, privacy.delta, masks_fail=True)
+        if not unmasked_epsilon <= privacy.epsilon_if_masks_fail:
             yield (
                 f"privacy.epsilon_if_masks_fail: is {privacy.epsilon_if_masks_fail:g}, but one site's share of the "
-                f"noise gives ε = {unmasked:.4g} ({privacy.in_words})"
+                f"noise gives ε = {unmasked_epsilon:.4g} ({privacy.in_words})"
             )
 
 
@@ -112,7 +113,8 @@ def list_stale_figures(settings: "FederationSettings") -> Iterator[str]:
     if privacy is None:
         return
     needed = {}
-    if _STALE_FACTOR * compute_sampled_epsilon(settings, privacy.delta) < privacy.epsilon:
+    has_excess_noise = _STALE_FACTOR * compute_sampled_epsilon(settings, privacy.delta) < privacy.epsilon
+    if has_excess_noise:
         needed = calibrate_rounds(settings, privacy.round_share)
     elif settings.shares_noise:
         needed["epsilon_if_masks_fail"] = compute_sampled_epsilon(settings, privacy.delta, masks_fail=True)
@@ -130,15 +132,17 @@ def drop_calibration(content: dict[str, Any]) -> None:
             privacy.pop(name, None)
 
 
-def _compute_unmasked_epsilon(settings: "FederationSettings", share: float, multiplier: float, delta: float) -> float:
-    """Return the ε of all rounds under one client's part of the noise. `share` is the sampling probability."""
-    masks = settings.secure_aggregation
-    assert masks is not None, "only masked rounds share their noise"
+def _compute_unmasked_epsilon(
+    settings: "FederationSettings", sampling_probability: float, multiplier: float, delta: float
+) -> float:
+    """Return the ε of all rounds if secure aggregation fails, so that only a client's own share of the noise counts."""
+    secure = settings.secure_aggregation
+    assert secure is not None, "only masked rounds share their noise"
     clients = len(settings.client)
     quorum = settings.round.quorum
-    shared_by = min_honest_clients(clients, quorum, masks.colluding, masks.best_threshold(clients, quorum))
-    steps = ((share, multiplier / math.sqrt(shared_by), settings.rounds),)
-    return pld_epsilon(0.0, steps, delta, choose_coarse_interval(0.0, steps))
+    num_honest = min_honest_clients(clients, quorum, secure.colluding, secure.best_threshold(clients, quorum))
+    steps = ((sampling_probability, multiplier / math.sqrt(num_honest), settings.rounds),)
+    return pld_epsilon(0.0, steps, delta, choose_coarse_interval(0.0, steps))  # μ = 0: there are no unsampled releases
 
 
 def _round_up(value: float) -> float:

@@ -1,4 +1,9 @@
-"""The `[secure_aggregation]` section, with which the parent learns only the sum of a round's updates."""
+"""The `[secure_aggregation]` section, with which the parent learns only the sum of a round's updates.
+
+Clients hide their updates under random masks. The parent then announces the *cohort*, the clients whose updates it
+sums, and each client *answers* with secret shares that remove the masks from that sum. At most one cohort per round
+may be unmasked, because the difference between two sums could reveal a single update.
+"""
 
 from collections.abc import Iterator
 from typing import Annotated
@@ -8,7 +13,7 @@ from pydantic import Field
 from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings.fields import Count, Seconds
 
-_MIN_HONEST_CLIENTS = 2  # with only one honest client in a sum, nothing would be shared
+_MIN_HONEST_CLIENTS = 2  # a sum with only one honest client would not hide that client's update
 
 
 class SecureAggregation(Document):
@@ -32,11 +37,13 @@ class SecureAggregation(Document):
         if self.threshold is not None:
             return self.threshold
         f = self.colluding
-        lower = min(quorum, clients - 2 * f)
-        allows_one_cohort = 2 * lower > clients + f
-        adds_no_noise = min_honest_clients(clients, quorum, f, lower) == min_honest_clients(clients, quorum, f, quorum)
-        if allows_one_cohort and adds_no_noise:
-            return lower
+        lowered = min(quorum, clients - 2 * f)
+        allows_only_one_cohort = 2 * lowered > clients + f
+        honest_if_lowered = min_honest_clients(clients, quorum, f, threshold=lowered)
+        honest_at_quorum = min_honest_clients(clients, quorum, f, threshold=quorum)
+        adds_no_noise = honest_if_lowered == honest_at_quorum  # with fewer honest clients, each must add more noise
+        if allows_only_one_cohort and adds_no_noise:
+            return lowered
         return quorum
 
     def contradictions(self, clients: int, quorum: int) -> Iterator[str]:
@@ -48,9 +55,9 @@ class SecureAggregation(Document):
             yield f"secure_aggregation.threshold: expected at most {quorum}, the quorum, got {t}"
         elif 2 * t <= clients + f:
             yield (
-                f"secure_aggregation.threshold: {clients} sites of which {f} may collude need more than "
-                f"{(clients + f) // 2}, or two cohorts of one round could be unmasked, got {t}: raise round.quorum, or "
-                "lower secure_aggregation.colluding"
+                f"secure_aggregation.threshold: expected more than {(clients + f) // 2} for {clients} sites of which "
+                f"{f} may collude, got {t}. Otherwise two cohorts of one round could be unmasked, which can reveal a "
+                "site's update: raise round.quorum, or lower secure_aggregation.colluding"
             )
         elif num_honest < _MIN_HONEST_CLIENTS:
             yield (

@@ -114,11 +114,12 @@ class MultiKrum(StrategySettings):
     def contradictions(self, quorum: int) -> Iterator[str]:
         if quorum < 2 * self.byzantine + 3:
             yield (
-                f"strategy.byzantine: multi-krum needs 2f + 3 updates, and the quorum is {quorum}, f {self.byzantine}"
+                "strategy.byzantine: multi-krum needs 2f + 3 updates to tolerate f Byzantine sites, but f is "
+                f"{self.byzantine} and the quorum is only {quorum}"
             )
         elif self.select is not None and self.select > quorum - self.byzantine:
             most = quorum - self.byzantine
-            yield f"strategy.select: expected at most {most}, the quorum minus f, got {self.select}"
+            yield f"strategy.select: expected at most {most}, the quorum minus strategy.byzantine, got {self.select}"
 
 
 Strategy = Annotated[

@@ -118,7 +118,7 @@ def test_the_built_in_task_needs_the_section(tmp_path: Path) -> None:
     ("change", "message"),
     [
         ({"target": "worse"}, "table.target: expected one of [table.columns], got 'worse'"),
-        ({"task": "regression"}, 'a regression takes a column of kind "numeric", \'bad\' is of "category"'),
+        ({"task": "regression"}, 'a regression takes a column of kind "numeric", but \'bad\' is "category"'),
         (
             {"model": "linear"},
             "table.model: expected one of additive, logistic, mlp, trees, encoder, glm, survival for a classification",

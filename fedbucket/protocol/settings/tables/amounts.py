@@ -1,4 +1,8 @@
-"""The rules and rounds of the settings for a target that is an amount, such as a cost or a count."""
+"""Check the settings, and count the extra rounds, of an additive model with `table.link = "log"`.
+
+The log link is for a target that is an *amount*: a non-negative number, such as a cost or a count. An *exposure*, such
+as the time at risk, is a column to which the expected amount is proportional.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from fedbucket.protocol.settings.tables.model_entry import ModelEntry
 if TYPE_CHECKING:
     from fedbucket.protocol.settings.tables.table import Table
 
-# One round counts the amounts by order of magnitude, and two rounds set the overall level of the predictions.
+# One round counts the amounts by order of magnitude, and two rounds set the overall scale of the predictions.
 _LOG_LINK_ROUNDS = 3
 
 
@@ -48,12 +52,12 @@ def find_amount_conflicts(table: Table) -> Iterator[str]:
             yield f'table.link: "log" needs a numeric target, and {table.target!r} has classes'
         elif table.method == 1:
             yield 'table.link: "log" needs method = 2'
-    name = table.exposure_column
-    if name is None:
+    exposure = table.exposure_column
+    if exposure is None:
         return
     if table.link != "log":
         yield "table.exposure_column: needs the log link"
-    elif not isinstance(table.features.get(name), Numeric):
-        yield f"table.exposure_column: expected a numeric column beside the target, got {name!r}"
-    elif not admits_only_positive(table.include.get(name)):
-        yield f"table.include.{name}: an exposure must be positive: add the criterion `above = 0`"
+    elif not isinstance(table.features.get(exposure), Numeric):
+        yield f"table.exposure_column: expected a numeric column other than the target, got {exposure!r}"
+    elif not admits_only_positive(table.include.get(exposure)):
+        yield f"table.include.{exposure}: an exposure must be positive: add the criterion `above = 0`"

@@ -1,4 +1,7 @@
-"""The sections `[table.include]` and `[table.baseline]`: which rows a study uses, and how it describes them."""
+"""The sections `[table.include]` and `[table.baseline]`: inclusion criteria, and the table of baseline characteristics.
+
+A *level* is one of the values of a categorical column.
+"""
 
 import operator
 from collections.abc import Iterator, Mapping
@@ -11,7 +14,7 @@ from fedbucket.protocol.documents import Document
 from fedbucket.protocol.settings.fields import Text, absent_unless_used
 
 COMPARISONS = {"at_least": operator.ge, "above": operator.gt, "at_most": operator.le, "below": operator.lt}
-MAX_GROUPS = 20
+MAX_GROUPS = 20  # the maximum number of levels of a column by which results are grouped
 _SIGNS = {"at_least": "≥", "above": ">", "at_most": "≤", "below": "<"}
 
 
@@ -56,7 +59,7 @@ class Criterion(Document):
             yield f"expected levels of the column ({', '.join(map(repr, levels))}), got {unknown[0]!r}"
 
     def _bound_conflicts(self, kind: str) -> Iterator[str]:
-        """Yield why the bounds of a number or a date have the wrong type, repeat a side, or admit no value."""
+        """Yield a message if the bounds have the wrong type, include two lower or upper bounds, or admit no value."""
         bound_type = date if kind == "date" else float
         if self.one_of is not None or not all(isinstance(bound, bound_type) for bound in self.bounds.values()):
             values = 'dates such as "2026-12-31"' if kind == "date" else "numbers"
@@ -66,7 +69,7 @@ class Criterion(Document):
         elif len(self.bounds) == 2:
             low, high = map(bound_value, self.bounds.values())
             num_strict_bounds = len({"above", "below"} & self.bounds.keys())
-            if kind == "date":  # dates are whole days, so each strict bound excludes one
+            if kind == "date":  # dates are whole days, so each strict bound excludes one day
                 is_empty = high - low < num_strict_bounds
             elif num_strict_bounds > 0:
                 is_empty = low >= high
@@ -77,7 +80,7 @@ class Criterion(Document):
 
 
 def bound_value(bound: float | date) -> float:
-    """Return a bound as parsed cells hold it: a date becomes its ordinal day."""
+    """Return a bound as a number that can be compared with parsed cells. A date becomes its ordinal day."""
     if isinstance(bound, date):
         return float(bound.toordinal())
     return bound
@@ -89,7 +92,7 @@ def describe_criteria(criteria: Mapping[str, Criterion]) -> str:
 
 
 def _drop_empty(criteria: dict[str, Criterion]) -> dict[str, Criterion]:
-    """Leave out criteria without a condition, so that `--set table.include.age={}` removes one."""
+    """Leave out criteria without a condition, so that `--set table.include.age={}` removes the criterion on age."""
     return {name: criterion for name, criterion in criteria.items() if criterion.bounds or criterion.one_of is not None}
 
 

@@ -13,9 +13,9 @@ from fedbucket.protocol.settings.tables.model_entry import ModelEntry
 if TYPE_CHECKING:
     from fedbucket.protocol.settings.tables.table import Table
 
-MAX_WIDTH = 4096
-PREPARATION_ROUNDS = 2  # centring and whitening
-CALIBRATION_ROUNDS = 3
+MAX_WIDTH = 4096  # the maximum length of an embedding
+PREPARATION_ROUNDS = 2  # the rounds that centre and whiten the embeddings
+CALIBRATION_ROUNDS = 3  # the rounds that calibrate the classifier's probabilities
 CONFIG = "config.json"
 WEIGHTS = "model.safetensors"
 TOKENIZER = "tokenizer.json"

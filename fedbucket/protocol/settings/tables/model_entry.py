@@ -1,4 +1,7 @@
-"""The description of one value of `table.model`: its section, its rules and its number of rounds."""
+"""`ModelEntry` describes one value of `table.model`: its section, its validation rules and its number of rounds.
+
+`settings.tables.models.MODELS` has one entry per model.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ if TYPE_CHECKING:
     from fedbucket.protocol.settings.federation import FederationSettings
     from fedbucket.protocol.settings.tables.table import Table
 
-RANGE_ROUNDS = 3  # histograms that zoom in on the numeric columns
+RANGE_ROUNDS = 3  # the first rounds, which locate each numeric column's values with successively finer histograms
 EVALUATION_ROUNDS = 2
 MODEL_EPSILON = 4.0  # the default ε of a study that fits a model
 
@@ -26,11 +29,12 @@ class ModelEntry:
         tasks: the values of `table.task` that the model supports.
         uses_sums: whether clients upload bounded sums over their rows instead of trained weights.
         learns_ranges: whether the first rounds learn the distributions of numbers and dates.
-        other_rounds: the number of further rounds, on top of these range rounds and the setting `rounds`.
+        other_rounds: the number of further rounds, on top of the `RANGE_ROUNDS` and the setting `rounds`.
         has_privacy: whether the model can be fitted under differential privacy.
         is_report: whether the study publishes figures on all included rows, instead of a model.
         section: the class of the model's required section `[table.NAME]`; None if it has no section.
-        section_kept_by: the other models that may keep this section, so as to describe the rows that this model uses.
+        section_kept_by: the other values of `table.model` with which this section is allowed. For example, a
+            statistics study may keep `[table.glm]`, to describe the rows that the regression would use.
         is_descriptive: whether the study only describes the rows, so that inclusion criteria may leave a single class.
         uses_all_rows: whether a table with this model's section holds out no rows.
         groups_persons: whether the sums group rows by person, instead of only weighting each person's rows.
@@ -53,7 +57,7 @@ class ModelEntry:
     default_epsilon: float = MODEL_EPSILON
 
     def fixed_rounds(self, table: Table) -> int | None:
-        """Return the only value that the setting `rounds` may have; None if it is a choice."""
+        """Return the only value that the setting `rounds` may have; None if the user may choose it."""
         return 1 if self.is_report else None
 
     def count_range_rounds(self, table: Table) -> int:

@@ -1,4 +1,7 @@
-"""The values of `table.model`, each with its section, rules and rounds. Their code is named in `learners.kinds`."""
+"""The registry of the values of `table.model`, each with its section, validation rules and number of rounds.
+
+`learners.kinds` maps the same names to the code that fits each model.
+"""
 
 from typing import TYPE_CHECKING, Literal
 
@@ -24,8 +27,8 @@ _MARGINAL_ROUNDS = 1  # the round in which the additive model counts each input'
 
 MODELS: dict[str, ModelEntry] = {
     "additive": AdditiveEntry(learns_ranges=True, other_rounds=_MARGINAL_ROUNDS + EVALUATION_ROUNDS),
-    "logistic": ModelEntry(("classification",), uses_sums=False),
-    "linear": ModelEntry(("regression",), uses_sums=False),
+    "logistic": ModelEntry(tasks=("classification",), uses_sums=False),
+    "linear": ModelEntry(tasks=("regression",), uses_sums=False),
     "mlp": ModelEntry(uses_sums=False),
     "statistics": StatisticsEntry(
         learns_ranges=True, is_report=True, is_descriptive=True, default_epsilon=STATISTICS_EPSILON
@@ -38,13 +41,13 @@ MODELS: dict[str, ModelEntry] = {
     ),
     "trees": ModelEntry(other_rounds=BINNING_ROUNDS + EVALUATION_ROUNDS, has_privacy=False),
     "encoder": EncoderEntry(
-        ("classification",),
+        tasks=("classification",),
         other_rounds=PREPARATION_ROUNDS + CALIBRATION_ROUNDS + EVALUATION_ROUNDS,
         section=Encoder,
         section_kept_by=("statistics",),
     ),
     "glm": GlmEntry(section=Glm, uses_all_rows=True, groups_persons=True),
-    "survival": SurvivalEntry(("classification",), section=Survival, uses_all_rows=True, groups_persons=True),
+    "survival": SurvivalEntry(tasks=("classification",), section=Survival, uses_all_rows=True, groups_persons=True),
 }
 SUM_MODELS = tuple(name for name, entry in MODELS.items() if entry.uses_sums)
 REPORTS = tuple(name for name, entry in MODELS.items() if entry.is_report)

@@ -17,10 +17,12 @@ if TYPE_CHECKING:
     from fedbucket.protocol.settings.federation import FederationSettings
     from fedbucket.protocol.settings.tables.table import Table
 
-SCREENING_ROUNDS = 2
+SCREENING_ROUNDS = 2  # the rounds that select which pairs of inputs get an interaction term
 MAX_INPUTS = 100  # screening all pairs of this many inputs takes an update of up to 10 MB
-MANY_ROWS = 10_000  # with this many rows, pairs get twice the rounds, as too few steps limit the fit more than noise
-# `pairs = "auto"` needs at least this many declared rows, and this many per standard deviation of the noise.
+# From this many rows on, interactions get twice the rounds, because the number of steps then limits the fit more than
+# the noise does.
+MANY_ROWS = 10_000
+# The minimum number of declared rows for `pairs = "auto"`: in total, and per standard deviation of the noise.
 _MIN_ROWS = 2_500
 _MIN_ROWS_PER_NOISE = {"classification": 150.0, "regression": 50.0}
 
@@ -39,7 +41,7 @@ def count_pair_rounds(settings: FederationSettings) -> int:
         return 0
     rows = sum(entry.examples for entry in settings.client)
     num_pairs = math.comb(len(table.features), 2)
-    noise_sd = _estimate_noise(settings) * math.sqrt(num_pairs)
+    noise_sd = _estimate_noise(settings) * math.sqrt(num_pairs)  # if the budget is divided equally among the pairs
     rows_needed = max(_MIN_ROWS, _MIN_ROWS_PER_NOISE[table.task] * noise_sd)
     if table.pairs == "auto" and rows < rows_needed:
         return 0
@@ -55,7 +57,7 @@ def find_pair_conflicts(table: Table) -> Iterator[str]:
 
 
 def _estimate_noise(settings: FederationSettings) -> float:
-    """Return the standard deviation of the noise in a total over all clients that spends the whole budget."""
+    """Return the standard deviation of the noise in one sum over all clients, if that sum spent the whole budget."""
     guarantee = settings.guarantee
     masks = settings.secure_aggregation
     if guarantee is None:
@@ -67,6 +69,7 @@ def _estimate_noise(settings: FederationSettings) -> float:
     else:
         shared_by = 1
     sensitivity = 2 if guarantee.adjacency == "replace-one" else 1
-    mu = float(f"{gaussian_mu(guarantee.epsilon, guarantee.delta):.9g}")  # the same on every machine
-    # Each asked client adds noise with the sd Δ/(μ√shared_by). Their total is then scaled by clients/asked.
+    mu = float(f"{gaussian_mu(guarantee.epsilon, guarantee.delta):.9g}")  # nine digits are the same on every machine
+    # Each client in a round adds noise with the standard deviation sensitivity/(μ·√shared_by). If a round asks only a
+    # sample of the clients, their total is scaled up by clients/asked.
     return sensitivity / mu * clients / math.sqrt(settings.asked * max(shared_by, 1))

@@ -1,4 +1,8 @@
-"""The sections `[table.glm]` and `[table.survival]`: models whose result is a table of coefficients."""
+"""The sections `[table.glm]` and `[table.survival]`: models whose result is a table of coefficients.
+
+A *private* fit uses differential privacy, and an *exact* fit adds no noise. *Site effects* are one intercept per
+client. A *draft* is a federation.toml whose study has not started yet.
+"""
 
 from collections.abc import Collection, Iterator, Mapping
 from typing import Annotated, Any, Final, Literal
@@ -12,10 +16,10 @@ Family = Literal["gaussian", "binomial", "poisson"]
 Ridge = Annotated[float, Field(ge=0, le=LARGEST)]
 Interactions = tuple[tuple[Text, Text], ...]
 
-MIN_PRIVATE_ROUNDS = 6  # the first half of the rounds approach the solution, and the second half are averaged
-PRIVATE_ROUNDS = 25  # the number of rounds at which the intervals' coverage was measured, for versions 2 and 3
+MIN_PRIVATE_ROUNDS = 6  # the first half of the rounds approach the solution; the later rounds' estimates are averaged
+PRIVATE_ROUNDS = 25  # the coverage of the confidence intervals was measured with this many rounds (versions 2 and 3)
 NEWEST_VERSION = 3  # the newest `Regression.version` of a private fit
-WITHHOLDING_VERSION = 4  # the version from which an exact fit withholds aliased terms
+WITHHOLDING_VERSION = 4  # from this version on, an exact fit gives no estimate for collinear terms, instead of failing
 MAX_STEPS = 50  # the largest number of time points in a survival model's grid
 AUTO: Final = "auto"
 
@@ -105,7 +109,7 @@ def source_column(name: str, columns: Collection[str]) -> str:
 
 
 def order_sites(examples: Mapping[str, int]) -> tuple[str, ...]:
-    """Return `site_effects` for clients with these declared examples. The largest is the reference."""
+    """Return the client ids in the order of `site_effects`: the client with the most `examples` first, as reference."""
     reference = max(sorted(examples), key=lambda client: examples[client])
     return (reference, *sorted(examples.keys() - {reference}))
 

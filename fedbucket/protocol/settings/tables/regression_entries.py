@@ -1,4 +1,8 @@
-"""The rules and the rounds of `table.model = "glm"` and `"survival"`."""
+"""Check the settings, and count the rounds, of `table.model = "glm"` and `"survival"`.
+
+These classes are the two models' entries in `settings.tables.models.MODELS`. A *private* fit uses differential privacy,
+and an *exact* fit adds no noise.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ if TYPE_CHECKING:
     from fedbucket.protocol.settings.tables.table import Table
 
 MOMENT_ROUNDS = 2  # an exact fit first computes the means, and then the variances
-_TOTALS_ROUNDS = 1  # a private fit has one extra round for totals
+_TOTALS_ROUNDS = 1  # a private fit has one extra round for totals, such as the number of rows
 _CURVE_ROUNDS = 1  # a survival model counts the events for its curves in one round
 
 
@@ -79,7 +83,7 @@ class SurvivalEntry(RegressionEntry):
             yield "table.survival.inputs: is missing: for survival curves alone, set inputs = []"
         yield from _find_term_conflicts(table, survival, "survival")
         if survival.site_effects and not _list_inputs(table, survival):
-            yield "table.survival.site_effects: needs an input: curves are not adjusted"
+            yield "table.survival.site_effects: needs an input, because survival curves are not adjusted for site"
         if not isinstance(table.columns.get(survival.time), Numeric):
             yield f"table.survival.time: expected a numeric column, got {survival.time!r}"
         if len(table.classes) != 2 or survival.event not in table.classes:
@@ -111,7 +115,7 @@ def _find_term_conflicts(table: Table, section: Regression, model: str) -> Itera
         yield from _find_per_site_conflicts(section, inputs, model)
     for name in sorted(inputs):
         source = source_column(name, table.columns)
-        is_exposure = source == name and name == table.exposure  # its logarithm may be an input
+        is_exposure = source == name and name == table.exposure  # the exposure cannot be an input, but its log can
         if source not in table.features or is_exposure:
             yield f"table.{model}.inputs: expected names of [table.columns] other than the outcome's, got {name!r}"
         elif source != name and not isinstance(table.columns[source], Numeric):
@@ -146,7 +150,7 @@ def _find_family_conflicts(table: Table, glm: Glm) -> Iterator[str]:
     if glm.exposure is not None and glm.family != "poisson":
         yield 'table.glm.exposure: needs family = "poisson"'
     elif glm.exposure is not None and not isinstance(table.features.get(glm.exposure), Numeric):
-        yield f"table.glm.exposure: expected a numeric column beside the target, got {glm.exposure!r}"
+        yield f"table.glm.exposure: expected a numeric column other than the target, got {glm.exposure!r}"
 
 
 def _find_privacy_conflicts(settings: FederationSettings, table: Table) -> Iterator[str]:
@@ -156,7 +160,10 @@ def _find_privacy_conflicts(settings: FederationSettings, table: Table) -> Itera
     if settings.rounds < MIN_PRIVATE_ROUNDS and not table.has_only_curves:
         yield f"rounds: a private regression needs at least {MIN_PRIVATE_ROUNDS}, got {settings.rounds}"
     if table.person is not None and not settings.protects_persons:
-        yield 'privacy.unit: expected "person" with table.person, or the intervals would take its rows as independent'
+        yield (
+            'privacy.unit: expected "person" with table.person. Otherwise the confidence intervals would treat a '
+            "person's rows as independent"
+        )
     target = table.columns.get(table.target)
     if not isinstance(target, Numeric):
         return

@@ -1,4 +1,4 @@
-"""The rounds of `table.model = "statistics"`."""
+"""Count the rounds of `table.model = "statistics"`, a study that publishes descriptive statistics of each column."""
 
 from __future__ import annotations
 
@@ -14,11 +14,15 @@ QUANTILE_ROUNDS = 4  # the rounds in which exact statistics search for the quant
 
 
 class StatisticsEntry(ModelEntry):
-    """Noised statistics first learn the ranges that are not agreed. Exact ones search for the quantiles instead."""
+    """The entry of a statistics study in `MODELS`.
+
+    With differential privacy, the first rounds estimate the ranges that the schema does not state. Without it, they
+    search for the quantiles instead, unless `table.method` is 1.
+    """
 
     def count_range_rounds(self, table: Table) -> int:
-        numbers = [column for column in table.columns.values() if not isinstance(column, Category)]
-        if any(column.range is None for column in numbers):
+        numeric_columns = [column for column in table.columns.values() if not isinstance(column, Category)]
+        if any(column.range is None for column in numeric_columns):
             return RANGE_ROUNDS
         return 0
 

@@ -1,6 +1,7 @@
 """The `[table]` section: the agreed schema of all clients' tables, for the built-in table models.
 
 A row's encoding depends only on this section (`fedbucket/tables/rows/encoding.py`), so that no row affects another.
+A *level* is one of the values of a categorical column, and an *exact* fit is one without differential privacy.
 """
 
 import math
@@ -39,7 +40,8 @@ __all__ = [
 ]
 
 MAX_SITE_EFFECTS = 200  # in the additive model, where each site adds a row and a column to the curvature matrix
-MIN_PATTERNS = 200  # with fewer combinations of inputs, holding out a fifth of the combinations is not a fair sample
+# A pattern is a combination of input values. With fewer patterns, holding out a fifth of them is not a fair sample.
+MIN_PATTERNS = 200
 
 
 class Table(ModelSections):
@@ -139,17 +141,17 @@ class Table(ModelSections):
 
     @property
     def has_log_link(self) -> bool:
-        """Whether it is an additive model of the logarithm of the target's mean."""
+        """Whether the model is additive with the log link: its terms add up to the log of the mean target."""
         return self.model == "additive" and self.link == "log"
 
     @property
     def has_solver_choice(self) -> bool:
-        """Whether a private fit of its model reads `solver`."""
+        """Whether the setting `solver` affects a private fit of this model."""
         return self.model == "additive" and len(self.classes) > 2
 
     @property
     def has_only_curves(self) -> bool:
-        """Whether it is a survival model without inputs, whose one round counts events."""
+        """Whether the study estimates only survival curves: it has no inputs, and counts events in a single round."""
         return self.is_regression and self.survival is not None and self.survival.inputs == ()
 
     @property
@@ -176,7 +178,7 @@ class Table(ModelSections):
 
     @property
     def has_few_patterns(self) -> bool:
-        """Whether the inputs are categories with so few combinations that each is a large part of the rows."""
+        """Whether all inputs are categorical, with fewer than `MIN_PATTERNS` combinations of levels."""
         columns = self.features.values()
         if self.encoder or not all(isinstance(column, Category) for column in columns):
             return False
@@ -190,7 +192,7 @@ class Table(ModelSections):
 
     @property
     def regression(self) -> Glm | Survival:
-        """The section of a model with `is_regression`."""
+        """The section `[table.glm]` or `[table.survival]`. One of the two must be present."""
         section = self.glm or self.survival
         assert section is not None, "the settings require the model's section"
         return section
@@ -229,7 +231,7 @@ class Table(ModelSections):
 
     @property
     def risk_column(self) -> str | None:
-        """The column of predicted risks, which lie from 0 to 1."""
+        """The column of predicted risks, from 0 to 1, that a validation study evaluates; None if there is none."""
         if self.validation and self.classes:
             return self.validation.column
         return None
@@ -257,7 +259,7 @@ class Table(ModelSections):
 
     @property
     def reverses_outputs(self) -> bool:
-        """Whether `event_first` applies."""
+        """Whether predictions list the two classes in the reverse order of their levels (`event_first`)."""
         return self.event_first and len(self.classes) == 2
 
     @property
@@ -307,7 +309,10 @@ class Table(ModelSections):
         return [index for index, level in enumerate(column.levels) if admitted is None or level in admitted]
 
     def possible_levels(self, name: str) -> list[int]:
-        """Return the `included_levels`, and the index that stands for unlisted values if a used row can have one."""
+        """Return the indices of the levels that an included row can have in the categorical column `name`.
+
+        These are the `included_levels`, and one extra index for all unlisted values, unless such rows are left out.
+        """
         indices = self.included_levels(name)
         if name != self.outcome and name not in self.include:
             unlisted_index = len(getattr(self.columns[name], "levels", ()))

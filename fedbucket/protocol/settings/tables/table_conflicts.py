@@ -1,4 +1,7 @@
-"""The settings within `[table]` that contradict each other."""
+"""Find the settings within `[table]` that contradict each other, for `Table.contradictions`.
+
+A *level* is one of the values of a categorical column.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +70,7 @@ def _numeric_conflicts(table: Table, setting: str, column: Numeric) -> Iterator[
 def _range_conflicts(table: Table, setting: str, column: Numeric | Date) -> Iterator[str]:
     if column.range is None:
         if not table.uses_sums:
-            yield f'{setting}.range: is missing: "{table.model}" does not learn it'
+            yield f'{setting}.range: is missing: the model "{table.model}" does not learn ranges from the data'
     elif not _is_increasing(*column.range):
         yield f"{setting}.range: expected the minimum first, then a larger maximum"
     elif isinstance(column, Numeric):
@@ -98,7 +101,7 @@ def _task_conflicts(table: Table) -> Iterator[str]:
     kind = table.columns[table.target].kind
     expected = "category" if table.task == "classification" else "numeric"
     if kind != expected:
-        yield f'table.target: a {table.task} takes a column of kind "{expected}", {table.target!r} is of "{kind}"'
+        yield f'table.target: a {table.task} takes a column of kind "{expected}", but {table.target!r} is "{kind}"'
     elif table.classes and len(table.classes) < 2:
         yield f"table.columns.{table.target}.levels: expected two classes or more, got only {table.classes[0]!r}"
     if table.task not in table.entry.tasks:
@@ -131,9 +134,9 @@ def _baseline_conflicts(table: Table) -> Iterator[str]:
         choices = ", ".join(categories) or "there is none"
         yield f"table.baseline.by: expected a category ({choices}), got {name!r}"
         return
-    groups = len(table.included_levels(name))
-    if groups > MAX_GROUPS:
-        yield f"table.baseline.by: expected at most {MAX_GROUPS} levels, and {name!r} has {groups}"
+    num_groups = len(table.included_levels(name))
+    if num_groups > MAX_GROUPS:
+        yield f"table.baseline.by: expected at most {MAX_GROUPS} levels, and {name!r} has {num_groups}"
 
 
 def _method_conflicts(table: Table) -> Iterator[str]:

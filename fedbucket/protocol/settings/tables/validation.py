@@ -1,4 +1,8 @@
-"""The section `[table.validation]`: which predictions a validation study compares with the outcome, and how."""
+"""The section `[table.validation]`: which predictions a validation study compares with the outcome, and how.
+
+A validation study fits nothing. Its predictions come from a model file that is *pinned* by its digest, from a column of
+the table, or from the formula of a published risk score.
+"""
 
 from collections.abc import Iterator, Mapping
 from itertools import pairwise
@@ -21,7 +25,7 @@ _LOCATING_ROUNDS = 1
 Number = Annotated[float, Field(ge=-1e12, le=1e12)]
 Risk = Annotated[float, Field(gt=0, lt=1)]
 Steps = Annotated[tuple[tuple[Number, Number], ...], Field(min_length=1, max_length=200)]
-"""Pairs of a lower bound and the value that holds from there on."""
+"""A step function, as (lower bound, value) pairs. Each value holds from its bound up to the next bound."""
 
 
 class PinnedModel(Document):
@@ -128,7 +132,8 @@ class Validation(Document):
     def _column_conflicts(self, columns: Mapping[str, Any], target: str) -> Iterator[str]:
         for name, kind in self.kinds.items():
             if name == target or getattr(columns.get(name), "kind", None) != kind:
-                yield f'{self._setting_of(name)}: expected a column of kind "{kind}" beside the target, got {name!r}'
+                setting = self._setting_of(name)
+                yield f'{setting}: expected a column of kind "{kind}" other than the target, got {name!r}'
         if self.model:
             unknown = [name for name in self.model.required if name not in columns]
             if unknown:
@@ -152,7 +157,7 @@ class Validation(Document):
             yield f"event: expected one of {', '.join(map(repr, classes))}, got {self.event!r}"
 
     def _setting_of(self, column: str) -> str:
-        """Return the name of the setting that names a column."""
+        """Return which setting refers to `column`: "column", "time", "by" or "score"."""
         for name in ("column", "time", "by"):
             if getattr(self, name) == column:
                 return name

@@ -25,7 +25,7 @@ def test_set_overrides_the_file_in_a_separate_run(clinic: Path, run_cli: RunCli)
     [
         ("train.learning_rat=1", 'did you mean "learning_rate"?', 1),
         ("train.optimizer=adm", "train.optimizer", 1),
-        ("rounds.first=1", "expected a setting such as train.learning_rate; rounds has none", 1),
+        ("rounds.first=1", "expected a setting such as train.learning_rate; rounds is not a section", 1),
         ("rounds", "expected SETTING=VALUE", 2),
     ],
 )
