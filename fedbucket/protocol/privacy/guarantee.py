@@ -1,13 +1,13 @@
 """The text of a privacy guarantee, and the Gaussian noise that meets it, computed with `math` alone.
 
-A Gaussian release with noise multiplier z (sd = zΔ per coordinate, Δ the L2 sensitivity) is μ-GDP with μ = 1/z, and a
-sequence of them, chosen adaptively or not, is exactly √(Σ 1/z²)-GDP (Dong, Roth, Su, "Gaussian Differential Privacy",
-2019, corollary 3.3). Its privacy curve is
+GDP is Gaussian differential privacy. A Gaussian release with noise multiplier z (sd = zΔ per coordinate, Δ the L2
+sensitivity) is μ-GDP with μ = 1/z. A sequence of such releases, chosen adaptively or not, is exactly √(Σ 1/z²)-GDP
+(Dong, Roth, Su, "Gaussian Differential Privacy", 2019, corollary 3.3). The privacy curve of μ-GDP is
 
     δ(ε) = Φ(μ/2 − ε/μ) − e^ε Φ(−μ/2 − ε/μ)        (ibid. corollary 2.13; Balle and Wang, ICML 2018, theorem 8)
 
-Both sides need these numbers: a client for its noise, and the parent for weighting noised updates. They need no
-library, so the parent's functions and commands load none.
+A client needs these numbers for its noise, and the parent for weighting noised updates. With this closed form, the
+parent's cloud functions and commands need not load an accounting library.
 """
 
 import math
@@ -16,7 +16,7 @@ from functools import lru_cache
 
 from fedbucket.protocol.privacy.checks import count, inside_unit_interval, non_negative, require_positive
 
-# The supported range of ε; outside it, rounding could exceed the target, and neither extreme is useful.
+# The supported range of ε. Outside it, rounding errors could take ε above its target, and neither extreme is useful.
 _MIN_EPSILON = 1e-3
 _MAX_EPSILON = 1e12
 _LOG_ZERO = -800.0  # e^−800 is below every positive float64
@@ -30,10 +30,10 @@ def format_guarantee(unit: str, adjacency: str, delta: float) -> str:
 
 
 def if_masks_fail(epsilon: float | None, words: str) -> str:
-    """Return the clause that follows a printed ε if clients share their noise: the ε under one client's share.
+    """Return the clause "; if secure aggregation fails, ε = …", which follows a printed ε if clients share their noise.
 
     Args:
-        epsilon: None if no noise is shared, which gives an empty clause.
+        epsilon: the ε under one client's share of the noise. None means that no noise is shared, and gives "".
         words: the unit, adjacency and δ of `epsilon`, as `format_guarantee` returns them.
     """
     if epsilon is None:
@@ -46,7 +46,7 @@ def gaussian_delta(mu: float, epsilon: float) -> float:
     return math.exp(_log_delta(require_positive("mu", mu), non_negative("epsilon", epsilon)))
 
 
-@lru_cache(maxsize=4096)  # every charge repeats the same few calls, each of about fifty steps
+@lru_cache(maxsize=4096)  # every charge to a ledger repeats the same few calls, each of about fifty bisection steps
 def gaussian_epsilon(mu: float, delta: float) -> float:
     """Return the smallest ε ≥ 0 at which μ-GDP is (ε, δ)-DP; raises ValueError unless μ > 0 is finite and 0 < δ < 1."""
     log_delta = math.log(inside_unit_interval("delta", delta))
@@ -66,7 +66,7 @@ def gaussian_mu(epsilon: float, delta: float) -> float:
     if not _MIN_EPSILON <= require_positive("epsilon", epsilon) <= _MAX_EPSILON:
         raise ValueError(f"epsilon: expected a number from {_MIN_EPSILON:g} to {_MAX_EPSILON:g}, got {epsilon!r}")
     log_delta = math.log(inside_unit_interval("delta", delta))
-    tail = math.sqrt(-2 * log_delta)
+    tail = math.sqrt(-2 * log_delta)  # Φ(−tail) ≤ δ
     lower = 2 * epsilon / (tail + math.sqrt(tail * tail + 2 * epsilon))  # solves ε = μ²/2 + μ·tail for μ
     upper = 2 * lower
     while _log_delta(upper, epsilon) < log_delta:
@@ -78,8 +78,8 @@ def release_multiplier(mu: float, rounds: int, metric_multiplier: float | None =
     """Return the z at which `rounds` Gaussian releases together are μ-GDP.
 
     Args:
-        metric_multiplier: the z of a metric that each round also releases; None if no metric is noised. It takes its
-            part of μ², which is exact because the μ² of Gaussian releases add up.
+        metric_multiplier: the z of a metric that each round also releases; None if no metric is noised. The metrics'
+            cost is subtracted from μ², which is exact because the μ² of Gaussian releases add up.
 
     Raises:
         ValueError: the metrics alone would use all of μ, or a number is out of range.
@@ -111,7 +111,8 @@ def _log_normal_cdf(value: float) -> float:
         return math.log1p(-math.erfc(value / math.sqrt(2)) / 2)
     if value > _FAR_TAIL:
         return math.log(math.erfc(-value / math.sqrt(2)) / 2)
-    square = value * value  # Abramowitz and Stegun, 26.2.12
+    # The asymptotic series of Abramowitz and Stegun, 26.2.12.
+    square = value * value
     series = (((105 / square - 15) / square + 3) / square - 1) / square
     return -square / 2 - math.log(-value) - math.log(2 * math.pi) / 2 + math.log1p(series)
 

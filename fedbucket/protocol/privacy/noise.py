@@ -1,4 +1,7 @@
-"""The noise level that the settings prescribe. Precision weights and the step of masked updates derive from it."""
+"""Compute the standard deviation of the DP noise from a study's public settings.
+
+The parent uses it to weight updates by their precision, and secure aggregation to choose its quantisation step.
+"""
 
 from fedbucket.protocol.privacy.guarantee import gaussian_mu, release_multiplier
 from fedbucket.protocol.settings import FederationSettings
@@ -6,9 +9,11 @@ from fedbucket.protocol.settings.sampling import find_sampled_privacy
 
 
 def noise_sd(settings: FederationSettings, num_examples: int) -> float:
-    """Return zΔ to nine digits: the sd of the noise on a release of a client with `num_examples` declared examples.
+    """Return the standard deviation of the noise on one update of a client with `num_examples` declared examples.
 
-    The allowance for rounding to the lattice is omitted: it is less than 1e-6 of Δ for up to 1e6 elements.
+    The result is the noise multiplier times the sensitivity Δ, to nine significant digits. A client enlarges Δ slightly
+    to allow for rounding (`client.privacy.lattice`). That allowance is omitted here: it is less than 1e-6 of Δ for up
+    to 1e6 elements.
     """
     guarantee = settings.guarantee
     assert guarantee is not None, "only a federation with a guarantee has noise"

@@ -1,6 +1,7 @@
 """The ε that a federation guarantees, as every party prints it.
 
-If clients share their noise, a second, larger ε states what remains if secure aggregation fails.
+With secure aggregation, each client may add only a share of the noise. A second, larger ε then states the guarantee
+that remains if secure aggregation fails. μ is the privacy cost in Gaussian differential privacy (GDP).
 """
 
 import math
@@ -43,7 +44,7 @@ def epsilon_if_masks_fail(settings: FederationSettings) -> float | None:
         return sampled.epsilon_if_masks_fail
 
     mu = gaussian_mu(guarantee.epsilon, guarantee.delta)
-    if settings.uses_sums:  # the shares of all rounds add up to μ²
+    if settings.uses_sums:  # all rounds together cost μ², however the budget is divided between them
         return gaussian_epsilon(math.sqrt(count_honest_clients(settings)) * mu, guarantee.delta)
 
     metric_multiplier = settings.metrics.noise_multiplier
@@ -57,10 +58,11 @@ def epsilon_if_masks_fail(settings: FederationSettings) -> float | None:
 def can_cost_both_totals(settings: FederationSettings) -> bool:
     """Return whether one row of a private study can be in both the training sums and the evaluation sums.
 
-    Such a row costs the training total plus the evaluation total, instead of only the larger of the two. This is
-    possible only under the hold-out rules that predate "secret", for a row that is added, or gets its outcome, during
-    the study. It happens if the fitting rounds count left-out rows at full weight (`table.method` 2), or if a row's set
-    depends on how many identical rows there are.
+    Such a row bears the privacy cost of training plus the cost of evaluation, instead of only the larger of the two.
+    This is possible only under the rules that predate `table.holdout = "secret"`, for a row that is added, or gets its
+    outcome, during the study. It happens in two cases:
+    - the fitting rounds count left-out rows at full weight (`table.method` 2);
+    - the number of identical rows decides whether a row is held out.
     """
     table = settings.table
     if settings.guarantee is None or table is None:
@@ -75,19 +77,19 @@ def can_cost_both_totals(settings: FederationSettings) -> bool:
 
 
 def epsilon_of_both_totals(guarantee: Guarantee) -> float:
-    """Return the ε of a unit that is in both the training and the evaluation sums. Each total is μ-GDP."""
+    """Return the ε of a unit that is used for both training and evaluation. Each is μ-GDP, so both are √2·μ-GDP."""
     return gaussian_epsilon(math.sqrt(2) * gaussian_mu(guarantee.epsilon, guarantee.delta), guarantee.delta)
 
 
 def state_total_epsilon(settings: FederationSettings) -> TotalEpsilon | None:
     """Return a study's privacy cost at its own δ; None without DP.
 
-    Under an outdated hold-out rule, the training and evaluation totals are both counted (`can_cost_both_totals`).
+    Under an outdated hold-out rule, the costs of training and evaluation are both counted (`can_cost_both_totals`).
     """
     guarantee = settings.guarantee
     if guarantee is None:
         return None
     if can_cost_both_totals(settings):
         guarantee = guarantee.model_copy(update={"epsilon": epsilon_of_both_totals(guarantee)})
-    unmasked = epsilon_if_masks_fail(settings.model_copy(update={"privacy": guarantee}))
-    return TotalEpsilon(guarantee.epsilon, unmasked, guarantee.delta)
+    fallback_epsilon = epsilon_if_masks_fail(settings.model_copy(update={"privacy": guarantee}))
+    return TotalEpsilon(guarantee.epsilon, fallback_epsilon, guarantee.delta)

@@ -1,8 +1,12 @@
 """The privacy loss of Poisson-sampled Gaussian steps, and the noise that meets a given ε.
 
-Such steps have no closed form, so dp-accounting composes their privacy loss distributions (PLDs) numerically, with
-pessimistic rounding. It is always called with add-or-remove adjacency: z already includes the sensitivity, which its
-replace-one mode would double again. The parent's functions never run the accountant.
+DP-SGD takes such steps. z is the noise multiplier, q the sampling probability, and μ a privacy cost in Gaussian
+differential privacy.
+
+Their ε has no closed form, so dp-accounting composes their privacy loss distributions (PLDs) numerically. It rounds
+each loss pessimistically to a grid, whose spacing is called the *interval*. The library is always called with
+add-or-remove adjacency: z already includes the sensitivity, which the library's replace-one mode would double again.
+The parent's cloud functions never run this accountant.
 """
 
 import math
@@ -19,7 +23,8 @@ if TYPE_CHECKING:
 
 SAFETY_FACTOR = 1 + 1e-9  # safety factor on the noise, so that rounding never takes ε above the target
 _INTERVALS = (1e-3, 3e-4, 1e-4)  # discretisations of the privacy loss; the last is dp-accounting's default
-# An interval of this share of a step's loss adds 0.01 % to ε. The excess grows with the square of the interval.
+# An interval of this fraction of the standard deviation of a step's loss overstates ε by 0.01 %. The excess grows with
+# the square of the interval.
 _SHARE_OF_LOSS = 0.028
 _TOLERANCE = 1.001  # relative precision of a sampled step's z; about 0.2 % of ε
 # Bound on the probability that a step samples more examples than it has slots (`client.privacy.secret_slots`).
@@ -28,7 +33,7 @@ _SMALLEST_MULTIPLIER = 0.2  # the size of a PLD grows as 1/z²
 _LARGEST_MULTIPLIER = 1e6
 _COARSE_STRIDE = 1.05  # the first factor by which the coarse search moves z
 _MAX_EXPONENT = 700.0  # exp overflows slightly above this
-_COARSE_INTERVAL = 1e-2  # for the weak noise of a single client, whose losses are large
+_COARSE_INTERVAL = 1e-2  # for one client's share of the noise, under which privacy losses are large
 _INTERVAL_PER_PRECISION = 4e-4  # times 1/z²: keeps a step's PLD to a few thousand points, however small z is
 
 
@@ -47,7 +52,7 @@ def calibrate_sampled(epsilon: float, delta: float, sampling_probability: float,
     The function bisects with the ledger's accountant: first at a coarse discretisation, and then at the ledger's own
     discretisation, so that the ledger later computes the same ε. It starts at the central-limit approximation, μ =
     √steps·`_step_loss_sd` (Bu, Dong, Long, Su, "Deep Learning with Gaussian Differential Privacy", 2020). It never
-    returns less than 0.2.
+    returns less than `_SMALLEST_MULTIPLIER`.
 
     Raises:
         ValueError: a number is out of range, or ε is too small for the accountant to certify over so many steps.
@@ -72,7 +77,10 @@ def calibrate_sampled(epsilon: float, delta: float, sampling_probability: float,
 
 
 def _find_smallest_multiplier(is_enough: Callable[[float], bool], guess: float, stride: float) -> float:
-    """Return the smallest z that `is_enough`, within `_TOLERANCE`; or a limit of z, if the search reaches it."""
+    """Return the smallest z that `is_enough`, within `_TOLERANCE`, clamped to the supported range of z.
+
+    The search starts at `guess`, and `stride` is the factor of its first move.
+    """
     if is_enough(guess):
         lower, upper = _bracket_downwards(is_enough, guess, stride)
     else:
@@ -120,7 +128,7 @@ def choose_coarse_interval(mu: float, sampled: tuple[tuple[float, float, int], .
 
     Args:
         mu: μ of the Gaussian releases that are composed with the steps; 0 for none.
-        sampled: the sampling probability, the noise multiplier and the number of each kind of step.
+        sampled: (sampling probability, noise multiplier, number of steps) for each kind of step.
     """
     accurate_interval = min(_accurate_interval(mu, sampled), _COARSE_INTERVAL)
     smallest_multiplier = min(multiplier for _, multiplier, _ in sampled)
@@ -130,10 +138,10 @@ def choose_coarse_interval(mu: float, sampled: tuple[tuple[float, float, int], .
 
 def _accurate_interval(mu: float, sampled: tuple[tuple[float, float, int], ...]) -> float:
     """Return an interval that is small beside the privacy loss of every step, and of the Gaussian releases."""
-    losses = [_step_loss_sd(rate, multiplier) for rate, multiplier, _ in sampled]
+    loss_sds = [_step_loss_sd(rate, multiplier) for rate, multiplier, _ in sampled]
     if mu:
-        losses.append(mu)
-    return _SHARE_OF_LOSS * min(losses)
+        loss_sds.append(mu)
+    return _SHARE_OF_LOSS * min(loss_sds)
 
 
 def _choose_interval(mu: float, sampled: tuple[tuple[float, float, int], ...]) -> float:
@@ -192,7 +200,7 @@ def share_accountant_cache(path: Path | None) -> None:
 
 
 def _compose_epsilon(mu: float, sampled: tuple[tuple[float, float, int], ...], delta: float, interval: float) -> float:
-    """Return the ε of dp-accounting's PLDAccountant, but build each step's distribution only once for all rounds."""
+    """Compute ε as dp-accounting's PLDAccountant does, but build each step's distribution only once for all rounds."""
     remaining_delta = delta - OVERFLOW * sum(steps for _, _, steps in sampled)
     if remaining_delta <= 0:
         return math.inf
@@ -200,7 +208,7 @@ def _compose_epsilon(mu: float, sampled: tuple[tuple[float, float, int], ...], d
 
     total = privacy_loss_distribution.identity(value_discretization_interval=interval)
     if mu:
-        total = total.compose(_loss_distribution(1 / mu, 1.0, interval))
+        total = total.compose(_loss_distribution(1 / mu, 1.0, interval))  # μ-GDP is one step with z = 1/μ and q = 1
     for rate, multiplier, steps in sampled:
         total = total.compose(_loss_distribution(multiplier, rate, interval).self_compose(steps))
     return float(total.get_epsilon_for_delta(remaining_delta))

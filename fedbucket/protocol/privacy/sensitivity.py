@@ -1,8 +1,11 @@
-"""L2 sensitivities Δ, in units of the weights: how much one unit of data can change a release.
+"""L2 sensitivities Δ: how far one protected unit of data (an example or a client) can move a released update.
 
-Noise is measured in multiples of Δ (z = sd/Δ), so each Δ is stated with its conditions. Both sides compute Δ from
-public settings: a client for its noise, and the parent for weighting releases. The allowance for rounding to the
-lattice is added by `client.privacy.lattice.padded_sensitivity`.
+The noise is a multiple of Δ, so the guarantee holds only under the conditions that each function states. Both sides
+compute Δ from public settings: a client for its noise, and the parent for weighting releases. An allowance for rounding
+the update is added later, by `client.privacy.lattice.padded_sensitivity`.
+
+In the formulas, η is the learning rate, C the clipping norm, n the declared number of examples and ℓ_i the loss of
+example i.
 """
 
 from typing import Literal
@@ -10,7 +13,8 @@ from typing import Literal
 from fedbucket.protocol.privacy.checks import count, one_of, require_positive
 
 # Softmax regression on rows ‖x‖ ≤ 1 with a bias, which is one more input of 1: ‖(x, 1)‖² ≤ 2. A row's gradient is
-# (p − y)(x, 1)ᵀ with ‖p − y‖ ≤ √2, its Hessian at most ½‖(x, 1)‖².
+# (p − y)(x, 1)ᵀ, where the predicted probabilities p and the one-hot label y satisfy ‖p − y‖ ≤ √2. The norm of its
+# Hessian is at most ½‖(x, 1)‖².
 SOFTMAX_LIPSCHITZ = 2.0
 SOFTMAX_SMOOTHNESS = 1.0
 ROUNDING_ALLOWANCE = 2.0**-10  # relative allowance for floating-point error in the sensitivity of several steps

@@ -17,7 +17,8 @@ SCRATCH_LEDGERS = (
     "This was charged to scratch ledgers in its own folder, not to the sites' real budgets. The real privacy "
     "loss still adds up over all runs whose results you share."
 )
-# The subjects are stored in model 0 and are JSON keys, so their wording is fixed.
+# The (subject, explanation) of everything that ε never covers. The subjects are stored in the initial model and are
+# JSON keys, so their wording is fixed.
 ALWAYS_OUTSIDE = (
     ("Timing", "when each site answers; faster polling shows it more precisely"),
     ("Drop-outs and withdrawals", "whether a site takes part in a round"),
@@ -101,11 +102,11 @@ def _list_table_exceptions(table: Table, guarantee: Guarantee, states_both_total
     Args:
         states_both_totals: whether the statement already gives the ε of a row that is both trained on and held out.
     """
-    names = table.learned
-    if names:
-        columns = ", ".join(names[:_MAX_NAMES])
-        if len(names) > _MAX_NAMES:
-            columns += f" and {len(names) - _MAX_NAMES} more"
+    learned_columns = table.learned
+    if learned_columns:
+        columns = ", ".join(learned_columns[:_MAX_NAMES])
+        if len(learned_columns) > _MAX_NAMES:
+            columns += f" and {len(learned_columns) - _MAX_NAMES} more"
         yield (
             "Ranges and levels taken from data (table.learned)",
             f"those of {columns} reveal rows, and one row can change how all others are encoded",
@@ -125,7 +126,7 @@ def _list_table_exceptions(table: Table, guarantee: Guarantee, states_both_total
 
 
 def _describe_moved_rows(table: Table, guarantee: Guarantee) -> tuple[str, str]:
-    """Return the condition under which one row can reach both the training and the held-out set."""
+    """Return (subject, explanation) for the changes to the data that can move a row between training and evaluation."""
     epsilon = epsilon_of_both_totals(guarantee)
     cost = f"a row can then be both trained on and held out, which costs up to ε = {epsilon:.4g}"
     if table.divides_identical_rows:
