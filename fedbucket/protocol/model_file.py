@@ -14,7 +14,8 @@ TABLE = "table"  # metadata: the agreed schema, as JSON
 PRIVACY = "privacy"  # metadata: the privacy statement
 PERSONALIZED = "personalized"  # metadata: the client to whose rows the model was adapted, without noise
 
-# The stored phrase is part of the format: a repeated `start` must produce model 0 to the byte, in any version.
+# The privacy statement is stored with one phrase and shown with another. The stored phrase cannot change, because a
+# repeated `fedbucket start` must reproduce the initial model byte for byte, in any version.
 _STORED_PHRASE = "if masks fail"
 _SHOWN_PHRASE = "if secure aggregation fails"
 
@@ -28,8 +29,9 @@ class TableModelFile:
         state: the tensors.
         privacy: the privacy statement.
         is_personalized: whether the model was adapted to one client's rows. Such a model has no evaluation.
-        has_moved: whether any round changed the weights, for a model that does not record that itself.
-        personalized_for: the client that adapted it.
+        has_moved: whether training has changed the initial weights. The file does not record this, so the caller that
+            knows the run sets it.
+        personalized_for: the client that adapted the model; None for a global model.
     """
 
     table: Table

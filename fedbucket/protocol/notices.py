@@ -1,7 +1,7 @@
 """Warnings and notes about a study, as typed values that every output can show.
 
 Every output shows every notice in full, whatever its limit on length. `FOLDED_ON_SHEET` and `FOLDED_IN_RESULTS` list
-the exceptions. A notice about a member's own data or budget is shown to that member, and never sent.
+the exceptions. A notice about a site's own data or budget is shown to that site, and never sent.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -36,7 +36,7 @@ WarningCode = Literal[
     "event-times",
     "weak-delta",
     "open-emulator",
-    # One member's decision.
+    # One site's decision to approve a study.
     "new-members",
     "table-missing",
     "table-changed",
@@ -143,15 +143,15 @@ FOLDED_ON_SHEET: Mapping[str, str] = dict.fromkeys(
         "biased-exclusion",
         "task-remark",
     ],
-    "the detail quotes the member's rows without noise, and the sheet goes to people who may not see these",
+    "the detail quotes the member's rows without noise, and the sheet's readers may not be allowed to see them",
 )
-"""The codes of notices whose detail the approval sheet omits, each with the reason."""
+"""The codes of notices whose detail is omitted from the approval sheet (the printable review), each with the reason."""
 
 FOLDED_IN_RESULTS: Mapping[str, str] = {
-    "no-privacy": "every result states that as its privacy, and an output states privacy once",
+    "no-privacy": "the privacy line of every result already says that differential privacy is off",
     "custom-code": "it asks a member to review code before approving, and says nothing about the result",
-    "weak-fallback": "it asks for a decision before the study, and the privacy line of every result has that ε",
-    "noised-site-effects": "ε covers that disclosure of every default model, and the methods name the intercepts",
+    "weak-fallback": "it asks for a decision before the study, and every result has the ε if secure aggregation fails",
+    "noised-site-effects": "every default model has site intercepts, ε covers them, and the methods text names them",
 }
 """The codes of notices that appear in a member's review but not in the results, each with the reason."""
 
@@ -200,7 +200,7 @@ class Notice:
 
     @property
     def line(self) -> str:
-        """The text after its label, for a terminal or a log."""
+        """The label followed by the text, for a terminal or a log."""
         return f"{self.label}: {self}"
 
     @property
@@ -209,7 +209,7 @@ class Notice:
         return [f"    {line}" for line in self.snippet]
 
     def reworded(self, reword: Callable[[str], str]) -> "Notice":
-        """Return the notice with `reword` applied to its texts, such as for an interface without flags."""
+        """Return the notice with `reword` applied to its texts, for example to replace CLI flags in a notebook."""
         return replace(self, sentence=reword(self.sentence), detail=reword(self.detail), remedy=reword(self.remedy))
 
     def to_json(self) -> dict[str, Any]:

@@ -1,8 +1,8 @@
 """Doctor probes: ask a deployed function, through buckets alone, for its identity, permissions and triggers.
 
-`fedbucket doctor` creates one probe where a new object triggers the function, and one where the timer polls. The
-triggered function tests its permissions on probe objects of its own, and writes down the results. The steps of a round
-ignore probes.
+A *probe* is a small test object. `fedbucket doctor` creates one under a prefix whose new objects trigger the cloud
+function, and another under a prefix that the function polls on a timer. The function then tests its permissions on
+probes of its own, and writes a `ProbeAnswer` to its party's bucket. The code that runs rounds ignores probes.
 """
 
 import logging
@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 Trigger = Literal["event", "timer"]
 _HOUR = 3600.0
-# Seconds for all permission tests. The timer's function must also sweep in the same call.
+# Seconds for all permission tests. A call by the timer needs the rest of its time to sweep for undone work.
 _TIME_LIMIT = 60.0
 _FIX_NETWORK = "check the network path to this bucket, and rerun: its permissions could not be tested"
 _FIX_BUCKETS = (
@@ -148,11 +148,11 @@ class ProbeResponder:
                 by_bucket.setdefault(permission.store.url, []).append(permission)
         yield from findings
 
-        # The order of the other buckets varies with the probe, so that a rerun reaches those that were skipped.
-        other_urls = sorted(
-            by_bucket.keys() - {self.home.url}, key=lambda url: sha256(f"{name} {url}".encode()).digest()
-        )
-        urls = [self.home.url, *other_urls]
+        # The order of the other buckets varies with the probe's name, so that a rerun reaches the buckets that the time
+        # limit cut off.
+        other_urls = by_bucket.keys() - {self.home.url}
+        shuffled_urls = sorted(other_urls, key=lambda url: sha256(f"{name} {url}".encode()).digest())
+        urls = [self.home.url, *shuffled_urls]
         deadline = self.clock() + _TIME_LIMIT
         for num_checked, url in enumerate(urls):
             if num_checked > 0 and self.clock() > deadline:
@@ -177,8 +177,10 @@ class ProbeResponder:
         try:
             if exists(self.home, keys.probe("", name)):
                 with suppress(AlreadyExists):
-                    self.home.create(keys.probe("", f"{name}-{trigger}-begun"), b"")
-                    findings = tuple(self.examine(f"{name}-{trigger}-right"))
+                    marker_key = keys.probe("", f"{name}-{trigger}-begun")
+                    self.home.create(marker_key, b"")
+                    permission_probe_name = f"{name}-{trigger}-right"
+                    findings = tuple(self.examine(permission_probe_name))
                     answer = ProbeAnswer(
                         package=self.package,
                         time=self.clock(),
@@ -215,7 +217,7 @@ def _check_bucket(permissions: Sequence[Permission], name: str) -> list[Finding]
 
 
 def _check_create_only(permissions: Sequence[Permission], name: str) -> Iterator[Finding]:
-    """Yield whether a cloud bucket refuses to overwrite, tried where the party may create objects."""
+    """Test that a cloud bucket refuses to overwrite an object, under a prefix where the party may create objects."""
     may_create = [permission for permission in permissions if permission.act == "create in" and permission.granted]
     if not may_create:
         return

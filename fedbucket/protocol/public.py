@@ -21,7 +21,7 @@ FINAL = "final"  # model metadata: the reason why the run ends with this model
 BASE = "base"  # model metadata: the SHA-256 of the task's frozen weights, which are never uploaded
 BUFFERS = "buffers"  # model metadata: a JSON list of the tensors that a server optimizer only averages
 BEFORE = "before"  # model metadata, if rounds sample their clients: the SHA-256 of the previous model
-DISPUTED = "disputed"  # model metadata, with secure aggregation: the ids of the clients that its round excludes
+DISPUTED = "disputed"  # model metadata: the clients that this model's round excludes after a dispute about masks
 
 
 def read_settings(store: Store, federation: str) -> FederationSettings:
@@ -52,7 +52,7 @@ def list_federations(store: Store) -> list[str]:
 
 
 def starting_clients(store: Store, settings: FederationSettings) -> list[str]:
-    """Return the clients with which the run started, sorted: the roster, without those that did not approve a study."""
+    """Return the clients with which the run started, sorted. In a consortium, only clients that approved it count."""
     if settings.study is None or settings.secure_aggregation is not None:
         # A study with secure aggregation starts only if its whole roster has approved it.
         return settings.roster
@@ -89,7 +89,7 @@ def participants(store: Store, settings: FederationSettings, round_: int) -> lis
         return clients
     model = open_model(store, settings.name, round_)
     if round_ == 0:
-        digest = settings.sha256  # model 0 must not choose its own clients
+        digest = settings.sha256  # model 0 must not be able to choose the sample through its metadata
     else:
         digest = model.layout.metadata.get(BEFORE, "")
     eligible = tuple(client for client in clients if client not in read_disputed_clients(model))
@@ -111,7 +111,8 @@ def read_disputed_clients(model: WeightFile) -> list[str]:
 def make_buffer_metadata(settings: FederationSettings, names: Iterable[str]) -> dict[str, str]:
     """Return the metadata for model 0 that lists the buffers `names`, which the server optimizer only averages.
 
-    The result is empty if there are no buffers or no server optimizer.
+    Buffers are tensors that are not trained by gradients, such as batch normalisation's running statistics. The result
+    is empty if there are no buffers or no server optimizer.
     """
     buffers = sorted(names)
     if buffers and settings.strategy.keeps_state:
@@ -156,7 +157,7 @@ def masking_context(store: Store, settings: FederationSettings) -> str:
 
 
 def read_rejections(store: Store, federation: str, client: str, skip: Container[int] = ()) -> dict[int, RejectionCode]:
-    """Return, by closed round, the code with which the client's update was rejected, except rounds in `skip`."""
+    """Map each closed round that rejected the client's update to the rejection code. Rounds in `skip` are not read."""
     prefix = keys.Rejection.prefix(federation=federation, client=client)
     codes = {}
     for key in list_keys(store, prefix, keys.Rejection):

@@ -32,7 +32,7 @@ def find_newest_model_from(store: Store, federation: str, round_: int) -> int | 
     if newest % 10 != 9:  # not the last of the ten rounds, so the listing would have included a newer model
         return newest
     numbers = list_models_near(store, federation, newest + 1)
-    if newest + 10 in numbers:  # far ahead: one full listing is cheaper than many short ones
+    if newest + 10 in numbers:  # the next ten models exist too: one full listing is cheaper than many short ones
         return newest_model(store, federation)
     return max(numbers, default=newest)
 

@@ -1,4 +1,12 @@
-"""The JSON records that the parties exchange: tickets, receipts, cohorts, summaries, prunings and the end of a run."""
+"""The JSON records that the parties exchange: tickets, receipts, cohorts, summaries, prunings and the end of a run.
+
+A record's docstring starts with its key in the bucket, where R is the round and C the client. A *cohort* is the set of
+updates that a round averages, and its *members* are their senders. It is *frozen* once its record is written.
+
+In secure aggregation, each client (the *dealer*) splits the secret seeds of its masks into Shamir shares, and encrypts
+one *row* of shares for each client. A *dispute* arises if the recipient (the *complainant*) reports that its row is
+invalid. The two are then each other's *opponent*.
+"""
 
 from enum import StrEnum
 from typing import Annotated, Literal
@@ -12,11 +20,11 @@ from fedbucket.protocol.settings import Count, FederationName, Identifier, Sha25
 from fedbucket.protocol.settings.fields import MetricName, absent_unless_used
 
 RoundNumber = Annotated[int, Field(ge=0, le=MAX_ROUND)]
-# A closed pattern, because a client logs this value, and free text could forge log lines.
+# Only fixed phrases are allowed, because a client logs this value, and free text could forge log lines.
 LastOutcome = Annotated[str, Field(pattern=r"^(averaged|left out|absent|withdrawn|void|rejected: [a-z-]{1,40})$")]
 Metrics = dict[str, float]
 NoSum = Literal["quorum", "answers", "shares", "stopped"]  # why a round with secure aggregation has no sum
-VoidBecause = Literal[NoSum, "norm"]
+VoidBecause = Literal[NoSum, "norm"]  # "norm": the sum is larger than honest clients can produce
 LARGEST_METRIC = 1e100  # in magnitude, so that weighted sums of metrics stay finite for any numbers of examples
 MAX_METRICS = 32  # per update; with the name length, this bounds the size of receipts and cohorts
 MAX_METRIC_NAME = 100  # characters

@@ -1,7 +1,10 @@
 """Shamir's secret sharing: any t of n shares reconstruct the secret, and fewer reveal nothing (CACM 1979).
 
-Numbers are elements of the field of integers modulo p = 2²⁵⁵ − 19. The share for place x is a polynomial's value at x.
-The secret is its value at 0, and its other coefficients are uniformly random.
+In secure aggregation, each client splits the seeds of its masks, and the parent combines shares to remove the masks.
+
+Numbers are elements of the field of integers modulo p = 2²⁵⁵ − 19. A *place* is the number of a share's holder, counted
+from 1. The share for place x is a polynomial's value at x. The secret is the polynomial's value at 0, and its other
+coefficients are uniformly random.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -25,7 +28,7 @@ def split(secret: int, threshold: int, places: int, random_bytes: RandomBytes) -
     return [_evaluate_polynomial(coefficients, place) for place in range(1, places + 1)]
 
 
-@lru_cache(maxsize=64)  # all secrets of a cohort are combined from the shares of the same few sets of clients
+@lru_cache(maxsize=64)  # all secrets of a round are combined from the shares of the same few sets of clients
 def weights_at_zero(places: tuple[int, ...]) -> tuple[int, ...]:
     """Return the Lagrange weights λ_x: f(0) = Σ λ_x·f(x) for every polynomial f of degree below len(places)."""
     weights = []
@@ -40,7 +43,7 @@ def weights_at_zero(places: tuple[int, ...]) -> tuple[int, ...]:
 
 
 def combine(shares: Mapping[int, int]) -> int:
-    """Return the secret, from its shares by place."""
+    """Reconstruct the secret from `shares`, which maps each place to its share."""
     weights = weights_at_zero(tuple(shares))
     return sum(weight * share for weight, share in zip(weights, shares.values(), strict=True)) % PRIME
 

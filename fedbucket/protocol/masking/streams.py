@@ -1,7 +1,7 @@
-"""Masks: the keystream of AES-256 in counter mode, read as integers from any offset.
+"""The masks of secure aggregation: the keystream of AES-256 in counter mode, read as integers from any offset.
 
-A stream is one sequence of little-endian words that covers a whole update. A worker can start it at the offset of its
-own slice of the update, so memory depends only on that slice's size.
+A mask is one sequence of little-endian unsigned integers (*words*) that covers a whole update. A worker can start the
+keystream at the offset of its own slice of the update, so memory depends only on that slice's size.
 """
 
 import hashlib
@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.ciphers.algorithms import AES256
 from cryptography.hazmat.primitives.ciphers.modes import CTR
 from numpy.typing import NDArray
 
-# Domain separation of the two kinds of mask.
+# Prefixes that give the two kinds of mask unrelated keys: a client's own mask, and the mask of a pair of clients.
 OWN = b"fedbucket/1 mask b"
 PAIR = b"fedbucket/1 mask k"
 
