@@ -1,7 +1,8 @@
 """Compute a round's release and store it in private state, or find the one that is already stored.
 
-A release is the file that the client uploads for a round: its update, or a withdrawal. The guarantee depends on the
-order of the steps: check the ledger, train, charge the round, add the noise, store the release, and record its digest.
+A release is the file that the client uploads for a round: its update, or a *withdrawal*, which says that it skips the
+round. The guarantee depends on the order of the steps: check the ledger, train, charge the round, add the noise, store
+the release, and record its digest.
 """
 
 import logging
@@ -87,12 +88,13 @@ def compute_release(
 
     Args:
         model_sha256: the digest that the global model must have; None if no ticket names it.
-        begun: the start of this invocation, on the clock of the client's pace.
+        begun: the time at which this invocation started, measured by the clock in `client.pace`.
         table: the digest of a study's table, as it was checked before this call.
     """
     account = _open_account(client, settings, round_)
+    # An external study is trained by a process that brings its own weights, and any other study by one that does not.
     is_trainer = settings.is_external == client.has_external_weights
-    began_earlier = False
+    began_earlier = False  # whether an older version of fedbucket has already sent an update for this federation
     if settings.sends_exact_sums and client.settings.min_rows is not None:
         began_earlier = has_begun_earlier(client.state, client.settings.dataset, settings.name)
     training = _Training(client, agreement, settings, round_, parent, account, table)
@@ -223,7 +225,7 @@ def store_withdrawal(client: Client, federation: str, round_: int) -> tuple[keys
 
 def _require_same_table(settings: FederationSettings, trained_sha256: str, current_sha256: str) -> None:
     if trained_sha256 != current_sha256:
-        raise TableChanged(f"another table was confirmed for {settings.name} during training, which starts again")
+        raise TableChanged(f"another table was confirmed for {settings.name} during training; training restarts")
 
 
 def _check_first_charge(client: Client, settings: FederationSettings, round_: int, account: RoundAccount) -> bool:
@@ -234,7 +236,7 @@ def _check_first_charge(client: Client, settings: FederationSettings, round_: in
     if settings.sha256 in chain.costs:
         return False
     committed = list(chain.charges.values())
-    if settings.sha256 not in chain.reservations:  # it cannot use the budget that other studies have reserved
+    if settings.sha256 not in chain.reservations:  # without its own reservation, it can use only unreserved budget
         committed += chain.reserved_charges()
     shortfall = describe_shortfall(client.settings, settings, chain.genesis, committed, round_)
     if shortfall:

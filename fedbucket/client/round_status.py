@@ -42,7 +42,7 @@ def is_beyond_approval(client: Client, round_: int) -> bool:
 
 
 def is_asked_to_unmask(client: Client, parent: Store, federation: str, round_: int) -> bool:
-    """Return whether the parent has requested the client's shares for the round's cohort."""
+    """Return whether the parent has requested the client's secret shares, which unmask the round's sum."""
     return exists(parent, str(keys.UnmaskRequest(federation, client.settings.id, round_)))
 
 
@@ -51,7 +51,7 @@ def has_answered(client: Client, parent: Store, federation: str, round_: int, *,
 
     Args:
         is_likely: whether the answer probably exists. This only selects the cheaper request: a metadata request finds
-            an existing update, while a single listing rules out both an update and a withdrawal.
+            an existing update, while a single listing rules out both an update and a record of skipping the round.
     """
     answers = [str(keys.Answer(federation, client.settings.id, round_, withdrawn)) for withdrawn in (False, True)]
     if is_likely:

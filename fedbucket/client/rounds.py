@@ -4,9 +4,9 @@
     inbox/R.unmask ─unmask─▶ unmasked/R (private state) ─▶ updates/<client>/R.unmask, with secure aggregation
     a timer ─sweep─▶ the same, for the newest model
 
-For each round, a client only ever uploads one release, however often these functions run and wherever they crash. The
-charge is durable before the noised result is stored. The result is stored and read back, and its digest is durable in
-the ledger, before it is uploaded.
+R is the round's number. For each round, a client only ever uploads one release, however often these functions run and
+wherever they crash. The charge is durable before the noised result is stored. The result is stored and read back, and
+its digest is durable in the ledger, before it is uploaded.
 """
 
 import logging
@@ -60,7 +60,7 @@ def train(
 
     Args:
         model_sha256: the digest of the global model, as the ticket gives it.
-        begun: the start of this invocation, on the clock of the client's pace; None for now.
+        begun: the time at which this invocation started, by `client.pace.clock`. None means the current time.
 
     Returns:
         The key of the upload; None if there was nothing to answer, or the round closed during training.
@@ -108,7 +108,9 @@ def train(
 
 
 def unmask(client: Client, federation: str, round_: int) -> keys.UnmaskAnswer | None:
-    """Reveal the client's shares for the frozen cohort of a round, if the parent has requested them.
+    """Reveal the secret shares that unmask the sum of a round's cohort, if the parent has requested them.
+
+    The cohort is the final list of the updates that the round sums.
 
     Returns:
         The key of the upload; None if there was nothing to answer.
@@ -171,7 +173,7 @@ def sweep_federation(
     Most sweeps find a finished run or an answered round, so the cheapest requests come first.
 
     Args:
-        begun: the start of this invocation, on the clock of the client's pace; None for now.
+        begun: the time at which this invocation started, by `client.pace.clock`. None means the current time.
         logs_waiting: whether to log that training is skipped because an earlier attempt is too recent.
     """
     parent = client.open_parent(agreement)
@@ -197,7 +199,7 @@ def sweep_federation(
 
 
 def _must_withdraw(client: Client, parent: Store, settings: FederationSettings, round_: int) -> bool:
-    """Return whether the round was not approved, or the parent would ignore the client's update."""
+    """Return whether the client must skip the round: it was not approved, or the parent would ignore the update."""
     if is_beyond_approval(client, round_):
         return True
     return settings.secure_aggregation is not None and is_excluded(client, parent, settings.name, round_)

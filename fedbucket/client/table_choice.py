@@ -53,8 +53,8 @@ def describe_other_person(client: ClientSettings, settings: FederationSettings) 
 def list_same_persons(client: ClientSettings) -> frozenset[str]:
     """Return the normalised names of the person columns of all tables that share the selected table's ledger.
 
-    A column that `[file]` renames is included under both names. The set is empty if the selected table declares no
-    person column.
+    A column that the `[file]` section of client.toml renames is included under both names. The set is empty if the
+    selected table declares no person column.
     """
     if client.person is None:
         return frozenset()

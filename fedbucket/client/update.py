@@ -31,8 +31,8 @@ class Learned:
             with noise.
         tied: for tied weights, maps each alias of a tensor to the tensor's name in `difference`.
         weights: the local weights, instead of `difference`, if neither DP nor secure aggregation needs a difference.
-        unshown: the device type that computed a release with unit "example", if the guarantee has not been verified on
-            it (`client.device.find_unverified_device`).
+        unshown: the type of the training device, if the example-level privacy guarantee has not been verified on that
+            type (`client.device.find_unverified_device`); otherwise None.
         is_sum: whether `difference` is a bounded sum (`protocol.sums`), which is uploaded as it is.
     """
 

@@ -14,7 +14,7 @@ from fedbucket.protocol.stores import Store, exists
 def list_open_metrics(state: Store, chain: Chain) -> list[str]:
     """Return the names of the charged federations that shared metrics without noise.
 
-    This is read from the copy of a federation's settings or, if there is no copy, from its newest release.
+    Each federation is judged by the copy of its settings in `state` or, if there is no copy, by its newest release.
     """
     federations = {charge.federation for charge in chain.charges.values()}
     with_copy = {name for name in federations if exists(state, str(keys.Settings(name)))}

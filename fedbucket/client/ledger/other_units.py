@@ -23,14 +23,15 @@ def describe_other_unit_spending(state: Store, budget: Budget) -> list[str]:
         chain = Ledger(state, dataset).chain()
         genesis = chain.genesis
         is_other_unit = genesis.unit != budget.unit and "person" in (genesis.unit, budget.unit)
-        if not is_other_unit or dataset.endswith(".masks"):  # a ledger of masks records only cohorts
+        is_masking_ledger = dataset.endswith(".masks")  # only for secure aggregation, and never charged
+        if not is_other_unit or is_masking_ledger:
             continue
 
         spent = epsilon(events_of(chain.charges.values()), budget.delta)
         terms = format_guarantee(genesis.unit, genesis.adjacency, budget.delta)
         line = f"{dataset}: spent ε = {spent:.4g} ({terms})"
-        true_bound = find_true_bound(state, chain, budget.delta)
-        if true_bound:
-            line += f"; {true_bound}"
+        holdout_caveat = find_true_bound(state, chain, budget.delta)
+        if holdout_caveat:
+            line += f"; {holdout_caveat}"
         lines.append(line)
     return lines

@@ -46,7 +46,7 @@ def check_releases(state: Store, entries: Entries | None = None) -> None:
 
 
 def snapshot_checked_ledgers(state: Store, entries: Entries) -> LedgerSnapshot:
-    """Return a fresh snapshot of all ledgers, after the check of `check_releases`."""
+    """Run the check that `check_releases` describes, and return a fresh snapshot of all ledgers."""
     witnesses = list_release_witnesses(state, entries)
     snapshot = LedgerSnapshot(entries)
     snapshot.refresh()  # after the releases, so that a concurrent release's charge is always seen
@@ -55,7 +55,7 @@ def snapshot_checked_ledgers(state: Store, entries: Entries) -> LedgerSnapshot:
 
 
 def list_release_witnesses(state: Store, entries: Entries) -> list[Witness]:
-    """Return the newest release of each federation and study, if it names a charge."""
+    """Return a witness for the newest release of each federation and study, if that release names a charge."""
     headers = list_newest_headers(state, entries)
     return [Witness(state.url, header.key, header.entry) for header in headers if header.entry is not None]
 
@@ -112,7 +112,7 @@ def check_uploads(entries: Entries, parent: Store, federation: str, client: str)
 
 
 def list_upload_witnesses(parent: Store, federation: str, client: str, last_closed: int | None = None) -> list[Witness]:
-    """Return the client's newest upload that names a charge, or an empty list.
+    """Return a witness for the client's newest upload that names a charge, or an empty list if there is none.
 
     Args:
         last_closed: the newest round that can have an upload. Much earlier rounds are then listed only if necessary.
@@ -131,7 +131,7 @@ def list_upload_witnesses(parent: Store, federation: str, client: str, last_clos
 
 
 def record_release(ledger: Ledger, release: keys.Release, data: bytes) -> None:
-    """Record a stored release's digest in the ledger, unless it is there. Only then may the release be uploaded.
+    """Record a stored release's digest in the ledger, at most once. The release must not be uploaded before this call.
 
     Args:
         data: the release, as read back from private state.
@@ -164,17 +164,17 @@ def refuse_second_release(ledger: Ledger, release: keys.Release, settings_sha256
     """
     chain = ledger.chain()
     where = f"{release} in {ledger.state.url}"
-    charge = chain.charge_of(settings_sha256, release.round)
-    if charge is None:
+    charge_sha256 = chain.charge_of(settings_sha256, release.round)
+    if charge_sha256 is None:
         return
-    if charge in chain.pruned:
+    if charge_sha256 in chain.pruned:
         raise LedgerError(f"{where} was pruned, since its round had closed; the coordinator asks for that round again")
-    may_be_uploaded = charge in chain.released or chain.charges[charge].model_sha256 is None
+    may_be_uploaded = charge_sha256 in chain.released or chain.charges[charge_sha256].model_sha256 is None
     # Look for the release after reading the ledger: a release is stored before its digest is recorded.
     if may_be_uploaded and not exists(ledger.state, str(release)):
         raise LedgerError(
-            f"{where} is lost, but the privacy ledger has charged it ({charge}); restore it: recomputing it would be "
-            "a second release that the ledger does not cover"
+            f"{where} is lost, but the privacy ledger has charged it ({charge_sha256}); restore it: recomputing it "
+            "would be a second release that the ledger does not cover"
         )
 
 

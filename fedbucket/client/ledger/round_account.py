@@ -32,7 +32,12 @@ from fedbucket.protocol.stores import Store
 class RoundAccount:
     """The ledger operations of one client in one round.
 
+    A *witness* is an earlier release or upload that names its ledger entry. If the entry is missing, the ledger was
+    truncated or rolled back, and the round is refused.
+
     Attributes:
+        state: the client's private state.
+        entries: the read cache of `state`, if there is one.
         check_consortiums: raises LedgerError if a parent bucket shows a study whose charges the ledgers lack.
     """
 
@@ -89,7 +94,7 @@ class RoundAccount:
         record_release(self._ledger, release, data)
 
     def spent(self) -> dict[str, float]:
-        """Return δ, and the ε at that δ of this round and of the federation so far, for the update's metadata."""
+        """Return the update's metadata on spending: δ, this round's ε, and the federation's ε so far."""
         delta = self.mechanism.privacy.delta
         cost = self.chain().costs.get(self.settings.sha256, NO_COST)
         return {

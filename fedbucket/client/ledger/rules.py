@@ -71,7 +71,7 @@ def refuse_other_release(earlier: Charge, spending: Spending, events: Sequence[C
 
 
 def _same_events(earlier: Sequence[Charged], events: Sequence[Charged]) -> bool:
-    """Return whether the events are equal up to the last digits of z, which can differ between machines.
+    """Return whether the events are equal, ignoring the noise multipliers' last digits, which vary between machines.
 
     The safety margin of the noise calibration (`accounting.SAFETY_FACTOR`) is larger than this tolerance.
     """
@@ -120,8 +120,8 @@ def _can_pay(budget: Budget, chain: Chain, new_charges: Sequence[Charge]) -> boo
 def _describe_excess(budget: Budget, charges: list[Charge]) -> str:
     events = events_of(charges)
     spent = epsilon(events, budget.delta)
-    unmasked = if_masks_fail(epsilon_without_masks(events, budget.delta), budget.in_words)
+    masks_caveat = if_masks_fail(epsilon_without_masks(events, budget.delta), budget.in_words)
     return (
         f"round {charges[-1].round} of {charges[-1].federation} would take the privacy ledger to ε = {spent:.4g}, "
-        f"but the budget is {budget.epsilon:g} ({budget.in_words}){unmasked}"
+        f"but the budget is {budget.epsilon:g} ({budget.in_words}){masks_caveat}"
     )

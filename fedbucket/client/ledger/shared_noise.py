@@ -1,6 +1,7 @@
-"""Record how many clients share the noise of a study's sampled rounds, in a note beside the ledger's chain.
+"""Record how many clients share the noise of a study's sampled rounds, which each use a Poisson sample of the rows.
 
-The spent ε does not depend on that number, but the ε if secure aggregation fails does.
+The number is stored in a *note*, a file outside the ledger's hash chain. The spent ε does not depend on the number, but
+the ε if secure aggregation fails does.
 """
 
 from itertools import islice
@@ -42,7 +43,7 @@ def apply_shared_noise(chain: Chain, dataset: str, entries: Entries, earlier: Ch
     """Set `shared_by` in the chain's new sampled charges and reservations, from their notes.
 
     Args:
-        earlier: the start of the same chain, whose entries already have `shared_by`.
+        earlier: the same chain before the new entries were added. Its entries already have `shared_by`.
 
     Raises:
         InvalidDocument: the note of a charge is lost or damaged, so the ε if secure aggregation fails would be too low.

@@ -1,7 +1,8 @@
 """Privacy costs as shares of a budget. Shares add up, and ε values do not.
 
-Gaussian releases compose by adding μ² (Dong, Roth and Su, 2019, corollary 3.3). So a cost's μ² over the budget's μ² is
-its share, and the budget is spent when the shares reach 1. Steps of DP-SGD have no μ, and so no share.
+Gaussian releases compose by adding μ², where μ is the parameter of Gaussian DP (Dong, Roth and Su, 2019, corollary
+3.3). A cost's share is therefore its μ² divided by the budget's μ², and the budget is spent when the shares reach 1.
+Steps of DP-SGD have no μ, and so no share.
 """
 
 from collections.abc import Sequence
@@ -10,7 +11,7 @@ from fedbucket.client.privacy.accounting import GaussianRelease, PrivacyEvent, c
 from fedbucket.protocol.privacy.guarantee import gaussian_mu
 from fedbucket.protocol.settings import Budget
 
-_DECIMALS = 7  # noise is calibrated with a margin of 1e-9, which must not show as a remainder
+_DECIMALS = 7  # rounding hides the noise calibration's margin of 1e-9, which would otherwise show as unspent budget
 
 
 def share_of_events(events: Sequence[PrivacyEvent], budget: Budget) -> float | None:

@@ -1,7 +1,8 @@
 """The running totals of a ledger's charges, so that checking a new charge does not go through all earlier ones.
 
 A federation's settings fix which rows it holds out. A row is therefore read either by its training rounds or by its
-evaluation rounds, and only the costlier of the two totals counts (parallel composition). Federations add up.
+evaluation rounds, and only the costlier of the two totals counts (parallel composition). The costs of different
+federations are composed sequentially.
 """
 
 from collections import Counter
@@ -44,7 +45,7 @@ class FederationCost:
         return replace(self, training=self.training.plus(events))
 
     def with_both_totals(self) -> "FederationCost":
-        """Return the cost with both totals added up, as it is if a row can be in both training and evaluation."""
+        """Return the cost with both totals added up. It applies if a row can be in both training and evaluation."""
         events = self.training.events + self.evaluation.events
         mu_squared = self.training.mu_squared + self.evaluation.mu_squared
         return FederationCost(training=_Total(events, mu_squared))

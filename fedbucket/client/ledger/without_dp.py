@@ -1,7 +1,7 @@
 """Record the federations that have used a data set without differential privacy. No ε covers them.
 
-Their records lie beside the ledger's chain and not in it, because earlier versions refuse an unknown kind of entry, and
-because a client without a budget has no chain.
+The records are *notes*: files outside the ledger's hash chain. They cannot be entries of the chain, because earlier
+versions refuse an unknown kind of entry, and because a client without a budget has no chain.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -20,7 +20,7 @@ class WithoutDp(Document):
     """`ledger/DATASET.notes/NAME.without-dp.json`, which is stored before the first update.
 
     Attributes:
-        began_earlier: whether a version that kept no such records had already answered a round.
+        began_earlier: whether the client had already sent an update with an older fedbucket, which kept no such record.
     """
 
     federation: FederationName

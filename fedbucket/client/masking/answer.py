@@ -1,7 +1,12 @@
-"""A client's unmasking answer for a frozen cohort: its shares of the masks that remain in the sum, and no others.
+"""Compute a client's unmasking answer: the secret shares with which the parent removes the masks from a round's sum.
 
-These are each member's own mask, and the pair masks between a member and an absent client. The answer never covers the
-own mask of an absent client, whose update may still arrive, nor the mask of a pair within the cohort.
+The *cohort* is the final list of clients, its *members*, whose updates are summed. Each member has added an *own mask*
+to its update, and one *pair mask* for every other client. As a *dealer*, it has also sent each client an encrypted
+*row* of Shamir shares, one share for each mask's secret.
+
+The answer reveals shares only for the masks that remain in the sum: each member's own mask, and the pair masks between
+a member and an absent client. It never covers the own mask of an absent client, whose update may still arrive, nor the
+mask of a pair within the cohort.
 """
 
 from collections.abc import Sequence
@@ -29,14 +34,15 @@ def check_cohort(party: Party, request: UnmaskRequest, own_body: str | None) -> 
     """Raise ConsentRefused for a cohort that the client must not answer for.
 
     Args:
-        own_body: the body digest of the client's own upload for the round; None if it uploaded nothing.
+        own_body: the digest of the masked update and commitments that the client uploaded in this round; None if it
+            uploaded nothing.
     """
     settings = party.settings
     members = [member.client for member in request.members]
     bodies = {member.client: member.body_sha256 for member in request.members}
     problem = None
     if members != sorted(set(members)) or not set(members) <= set(settings.roster):
-        problem = "its members are not sites of the roster, each once and in order"
+        problem = "it must list only sites of the roster, each once and in order"
     elif len(members) < settings.round.quorum:
         problem = f"it has {len(members)} members, and the quorum is {settings.round.quorum}"
     elif party.client in bodies and bodies[party.client] != own_body:
@@ -49,7 +55,7 @@ def check_cohort(party: Party, request: UnmaskRequest, own_body: str | None) -> 
 
 
 def _reveal_shares(party: Party, dealt: Dealt, absent_clients: Sequence[str]) -> Shares | None:
-    """Return the shares to reveal of one member's secrets; None if the member dealt invalid shares."""
+    """Return the shares of one member's secrets that the answer reveals; None if the member dealt invalid shares."""
     roster = party.settings.roster
     num_secrets = len(roster) + 1  # secret 0 is the dealer's own, and secret k belongs to its pair with client k
     row = party.open(dealt.client, dealt.row, dealt.body_sha256)

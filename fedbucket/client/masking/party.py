@@ -35,16 +35,19 @@ class Party:
     study_keys: Mapping[str, str] | None = None
 
     def pair_secret(self, other: str) -> int:
-        """Return k_ij, the secret of the mask that the client has in common with `other`."""
+        """Return the secret of the mask that the client has in common with `other`."""
         return self.binding.pair_secret(self._shared_secrets[other], self.client, other)
 
     def seal(self, recipient: str, row: bytes, body_sha256: str) -> bytes:
-        """Encrypt `row`, the recipient's shares of this client's secrets, and authenticate this client as sender."""
+        """Encrypt `row`, the recipient's shares of this client's secrets, and authenticate this client as sender.
+
+        `body_sha256` is the digest of the masked update and its commitments. It ties the row to one upload.
+        """
         info = self.binding.seal_info(self._shared_secrets[recipient], self.client, recipient, body_sha256)
         return _SEAL.encrypt(row, public_key(self._public_keys[recipient]), info=info)
 
     def open(self, dealer: str, sealed: bytes, body_sha256: str) -> bytes | None:
-        """Decrypt the row that `dealer` sealed for this client in that upload; None if it is not authentic."""
+        """Decrypt the shares that the client `dealer` encrypted with `seal`; None if they are not authentic."""
         info = self.binding.seal_info(self._shared_secrets[dealer], dealer, self.client, body_sha256)
         try:
             return _SEAL.decrypt(sealed, self.key, info=info)

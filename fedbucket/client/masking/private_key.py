@@ -33,15 +33,15 @@ def read_key(agreement: Agreement, folder: Path, environment: Mapping[str, str])
     """Return the key that an agreement names.
 
     Args:
-        folder: the base of a relative path in the agreement.
+        folder: the folder against which a relative key path is resolved.
         environment: the environment variables, in which a cloud's secret manager provides secrets.
 
     Raises:
-        SettingsError: the agreement names no key, or no valid key is found there.
+        SettingsError: the agreement names no key, or the named file or variable holds no valid key.
     """
     location = agreement.key
     if location is None:
-        problem = "is missing: the private key that `fedbucket keygen` wrote, as a path or env:NAME"
+        problem = "is missing: name the private key that `fedbucket keygen` wrote, as a path or env:NAME"
         raise SettingsError(f"agreement on {agreement.federation}", [f"key: {problem}"])
     if location.startswith(_ENVIRONMENT_PREFIX):
         text = environment.get(location.removeprefix(_ENVIRONMENT_PREFIX), "")

@@ -1,4 +1,9 @@
-"""The client's two steps of secure aggregation: the masked upload, and one answer for the frozen cohort."""
+"""The client's two steps of secure aggregation: it uploads a masked update, and then helps to unmask the sum.
+
+Between the steps, the parent fixes the *cohort*: the list of updates that it sums. The client answers with secret
+shares that remove the masks from that sum. It answers for only one cohort per round, because the shares for two cohorts
+could expose a single update.
+"""
 
 from contextlib import suppress
 from functools import partial
@@ -23,7 +28,7 @@ from fedbucket.protocol.weights.file import open_weights
 
 
 class Unmasked(Document):
-    """In private state: the only cohort of a round for which the client reveals shares."""
+    """A record in private state that names the only cohort of a round for which the client reveals shares."""
 
     federation: str
     round: int
@@ -43,7 +48,7 @@ def answer(
     """Return the client's unmasking answer as JSON, after durably recording the one cohort that it is for.
 
     Raises:
-        ConsentRefused: the client must not answer for such a cohort.
+        ConsentRefused: the cohort is invalid, for example smaller than the quorum (`check_cohort`).
         SecondCohort: the client has already answered for a different cohort of this round.
         LedgerError: private state was lost or rolled back, so it is unknown what was already revealed.
     """
@@ -65,7 +70,7 @@ def answer(
     if recorded != decision:
         raise SecondCohort(
             f"{client.settings.id} already revealed its shares for another set of updates in round {request.round} of "
-            f"{settings.name}; with those for a second one, the coordinator could read single updates"
+            f"{settings.name}; with shares for a second set, the coordinator could read single updates"
         )
     return unmask_answer.to_bytes()
 

@@ -1,4 +1,9 @@
-"""Build a masked update: integers ("words") that look uniformly random, and the secret shares that unmask a sum."""
+"""Build a masked update: integers ("words") that look uniformly random, and the secret shares that unmask a sum.
+
+The client adds its *own mask*, and one *pair mask* for every other client. Each mask is generated from a secret, which
+is split into Shamir shares. Every client's *row* of shares, one per secret, is *sealed*: encrypted for that client.
+*Commitments* are hashes with which the shares and secrets can be verified later.
+"""
 
 import hashlib
 from collections.abc import Mapping, Sequence
@@ -78,10 +83,10 @@ def masked_file(
 def _encode_update(party: Party, difference: Mapping[str, NDArray[np.float64]], model: bytes) -> Words:
     """Return the update as one flat array of fixed-point words, without masks."""
     settings = party.settings
-    planned = planned_round(settings, party.binding.round)
-    if planned:
+    sum_round = planned_round(settings, party.binding.round)
+    if sum_round:
         return _to_fixed_point(
-            settings, sum_fixed_point(settings, planned), difference, scale=1, counts={SUM: planned.size}
+            settings, sum_fixed_point(settings, sum_round), difference, scale=1, counts={SUM: sum_round.size}
         )
 
     if settings.guarantee:
@@ -129,8 +134,8 @@ def deal_shares(
     """Return each client's row of shares, and the commitments to all shares and secrets.
 
     Args:
-        secrets: the seed b of the own mask, then the pair secret with each client on the roster (0 for the client
-            itself).
+        secrets: the secret of the client's own mask, then the pair secret with each client on the roster (0 for the
+            client itself).
     """
     num_clients = len(party.settings.client)
     own_number = party.settings.roster.index(party.client) + 1

@@ -2,6 +2,9 @@
 
 Gaussian releases compose in closed form (`protocol.privacy.guarantee`). Poisson-sampled steps are composed numerically
 with privacy loss distributions, or PLDs (`protocol.privacy.sampled_loss`).
+
+z is the noise multiplier: the noise's standard deviation (sd) divided by the sensitivity. μ is the parameter of
+Gaussian DP, which is 1/z for one release.
 """
 
 import math
@@ -18,12 +21,13 @@ from fedbucket.protocol.privacy.sampled_loss import calibrate_sampled as calibra
 from fedbucket.protocol.privacy.sampled_loss import choose_coarse_interval, pld_epsilon
 from fedbucket.protocol.privacy.sampled_loss import share_accountant_cache as share_accountant_cache
 
-_LARGEST_MU = 10.0  # the largest μ in a PLD, whose size grows as μ²; it means ε near 90, which protects nobody
+# The largest μ that is composed in a PLD, because the PLD's size grows as μ². At this μ, ε is already about 90.
+_LARGEST_MU = 10.0
 
 
 @dataclass(frozen=True)
 class GaussianRelease:
-    """One release of a sum of sensitivity Δ with Gaussian noise of sd zΔ per coordinate, as in the OU mechanism.
+    """One release of a sum with sensitivity Δ and Gaussian noise of sd zΔ per coordinate, as in `client.privacy.ou`.
 
     Attributes:
         noise_multiplier: z > 0.
@@ -48,7 +52,8 @@ class SampledSteps:
     """Steps of DP-SGD, or sampled rounds: each samples every example with probability q, and adds noise of sd zC.
 
     A step has a fixed number of slots for examples (`secret_slots`). If the sample is larger, the step releases only
-    noise. This has a probability of at most `OVERFLOW`, which each step adds to δ, and never happens at q = 1.
+    noise. Such an overflow has a probability of at most `OVERFLOW`, and each step adds that probability to δ. There is
+    no overflow at q = 1.
 
     C is the clip norm. Neighbouring data sets differ by one added or removed example; this analysis does not hold for a
     replaced one.
@@ -91,8 +96,8 @@ def epsilon(events: Sequence[PrivacyEvent], delta: float) -> float:
 
     The result is exact if every event is Gaussian. Otherwise dp-accounting's PLD accountant computes it, at a
     discretisation that rounds up slightly. Equal events are grouped, so their order does not matter. If the Gaussian
-    events alone reach an ε of about 90, which protects nobody, the result is an upper bound: the sum of both kinds' ε
-    at δ/2.
+    events alone reach an ε of about 90, which protects nobody, the result is an upper bound: the ε of the Gaussian
+    events plus the ε of the sampled steps, each at δ/2.
 
     Raises:
         ValueError: δ is not inside (0, 1).
@@ -103,7 +108,7 @@ def epsilon(events: Sequence[PrivacyEvent], delta: float) -> float:
 def epsilon_of_repeated(
     repeated: Iterable[tuple[PrivacyEvent, int]], delta: float, *, is_coarse: bool = False
 ) -> float:
-    """Return the ε at `delta` of events that are given with the number of times that each occurs. See `epsilon`.
+    """Compute `epsilon` from pairs of an event and its number of occurrences.
 
     Args:
         is_coarse: whether a coarser discretisation is enough, which is faster and rounds up further.
@@ -138,7 +143,7 @@ def epsilon_without_masks(events: Sequence[PrivacyEvent], delta: float) -> float
 
 
 def epsilon_of_repeated_without_masks(repeated: Sequence[tuple[PrivacyEvent, int]], delta: float) -> float | None:
-    """Return `epsilon_without_masks` of events that are given with the number of times that each occurs."""
+    """Compute `epsilon_without_masks` from pairs of an event and its number of occurrences."""
     shared_events = [event for event, _ in repeated if event.shared_by > 1]
     if not shared_events:
         return None

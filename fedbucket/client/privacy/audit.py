@@ -2,8 +2,8 @@
 
 The mechanism runs on two neighbouring data sets, with and without a canary. Each run gives a score that is higher if
 the canary is more likely present, and a threshold turns the score into a guess. The guarantee limits how well the two
-cases can be distinguished, so the attack's success gives a lower bound on the guarantee (Nasr et al., "Tight Auditing
-of Differentially Private Machine Learning", USENIX Security 2023):
+cases can be distinguished, so the attack's success gives a lower bound on the privacy loss (Nasr et al., "Tight
+Auditing of Differentially Private Machine Learning", USENIX Security 2023):
 
     μ ≥ Φ⁻¹(TPR) − Φ⁻¹(FPR)        with Clopper-Pearson bounds in place of the rates
 
@@ -137,7 +137,7 @@ def _best_threshold(scores_in: NDArray[np.float64], scores_out: NDArray[np.float
 
 
 def _lower_bound(successes: NDArray[np.int64] | np.int64, trials: int, tail: float) -> NDArray[np.float64]:
-    # Clopper and Pearson (1934): the rate below which so many successes have probability `tail`.
+    # Clopper and Pearson (1934): the success rate at which `successes` or more occur with the probability `tail`.
     bound = beta.ppf(tail, np.maximum(successes, 1), trials - successes + 1)
     return np.where(successes > 0, bound, 0.0)
 

@@ -5,13 +5,16 @@ Bits for Differential Privacy", CCS 2012). Here both the value and the noise are
 
     g = the power of two just at or below (s/a)·2⁻³⁰,    q = trunc(u/g),    n = rint((s/a)ξ/g),    released g·(q + n)
 
-u/g is exact, since g is a power of two. Since q + rint(x) = rint(q + x) for integer q, g·(q + n) is a post-processing
-of gq + (s/a)ξ: the Gaussian mechanism itself, with its exact curve, on gq in place of u. Truncation is towards zero, so
-‖gq‖₂ ≤ ‖u‖₂ and a bound on the norm still holds; the distance of two neighbours grows by less than `rounding_slack`.
+Here u is the value, s/a is the noise's standard deviation (in the notation of `client.privacy.ou`), and ξ is standard
+normal. ξ is drawn finely enough to reach every lattice point within 11 sd (`client.privacy.noise`).
 
-Here u is the value, s/a is the noise's standard deviation (`client.privacy.ou`), and ξ is standard normal. ξ is drawn
-finely enough to reach every lattice point within 11 sd (`client.privacy.noise`). Everything that happens to the
-released difference afterwards (scaling, adding the global model, rounding to float32) is post-processing.
+u/g is exact, since g is a power of two. Since q + rint(x) = rint(q + x) for integer q, g·(q + n) is a post-processing
+of gq + (s/a)ξ. That is the Gaussian mechanism applied to gq in place of u, so its exact (ε, δ) guarantee holds.
+Truncation is towards zero, so ‖gq‖₂ ≤ ‖u‖₂ and a bound on the norm still holds. The distance between the values of two
+neighbouring data sets grows by less than `rounding_slack`.
+
+Everything that happens to the released difference afterwards (scaling, adding the global model, rounding to float32) is
+post-processing.
 """
 
 import math
@@ -46,7 +49,7 @@ def release(difference: NDArray[np.float64], noise_sd: float, normals: NoiseSour
 
     Raises:
         ValueError: the shape or dtype is wrong, or a value is not finite or does not fit int64 as a multiple of the
-            step. That takes a value of at least 2³¹ times `noise_sd`, where the noise gives no useful guarantee.
+            step. Only a value of at least 2³¹ times `noise_sd` can overflow, and so little noise would not protect it.
     """
     if difference.ndim != 1 or difference.dtype != np.float64:
         raise ValueError(f"difference: expected shape (d,) in float64, got {difference.shape} in {difference.dtype}")
@@ -93,7 +96,7 @@ def check_fits_lattice(bound: float, noise_sd: float) -> None:
 
 
 def rounding_slack(dimension: int, noise_sd: float) -> float:
-    """Return 2g√d, which bounds what rounding adds to the L2 distance of two neighbours' differences.
+    """Return 2g√d, the most that rounding adds to the L2 distance between the differences of neighbouring data sets.
 
     Rounding moves each coordinate by less than g, and so each of the two differences by less than g√d.
     """
@@ -125,5 +128,5 @@ def _truncate_to_steps(block: NDArray[np.float64], step: float) -> NDArray[np.in
     with np.errstate(over="ignore"):  # an overflow gives infinity, which is rejected below
         steps = np.trunc(block * (1 / step))
     if not np.abs(steps).max() < _MAX_STEPS:  # also true for NaN
-        raise ValueError(f"difference: expected finite values below {_MAX_STEPS * step:g}, got one that is not")
+        raise ValueError(f"difference: expected finite values below {_MAX_STEPS * step:g}, got a larger one or NaN")
     return steps.astype(np.int64)

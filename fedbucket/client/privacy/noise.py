@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 # Draws in this tail, beyond 3.1 standard deviations, get extra random bits. Without these bits, the gaps between
-# possible values would reach the lattice step at 5.4 standard deviations.
+# possible values would reach the step to which noise is rounded (`client.privacy.lattice`) at 5.4 standard deviations.
 _TAIL_PROBABILITY = 2.0**-10
 LARGEST_NORMAL = 12.0  # an upper bound on the magnitude of `system_normals`
 _SPARE_BITS = 11  # the bits of a 64-bit word that a float64, with its 53 bits, cannot hold
@@ -28,9 +28,10 @@ class NoiseSource(Protocol):
 def system_normals(count: int, /) -> NDArray[np.float64]:
     """Return standard normals from the operating system's randomness, shape (count,).
 
-    Uses inverse transform sampling on each half: for v = (j + ½)·2⁻⁵³ on (−½, ½), the result is |Φ⁻¹(½ − |v|)| with the
-    sign of v. In the far tails, steps of 2⁻⁵³ in ½ − |v| would leave gaps wider than the lattice step, so 53 more bits
-    fill them. Both tails have the same resolution, and no value is infinite: magnitudes end at −Φ⁻¹(2⁻¹⁰⁷) = 11.9.
+    Uses inverse transform sampling on each half of the distribution. A random integer j gives v = (j + ½)·2⁻⁵³ on
+    (−½, ½), and the result is |Φ⁻¹(½ − |v|)| with the sign of v. In the far tails, steps of 2⁻⁵³ in ½ − |v| would leave
+    gaps wider than the lattice step, so 53 more bits fill them. Both tails have the same resolution, and no value is
+    infinite: magnitudes end at −Φ⁻¹(2⁻¹⁰⁷) = 11.9.
     """
     from scipy.special import ndtri  # imported lazily: calibrating noise must work without SciPy
 

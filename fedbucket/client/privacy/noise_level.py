@@ -31,9 +31,11 @@ class NoiseLevel:
     """The size of a round's noise and of its signal.
 
     Attributes:
-        noise: the expected L2 norm of the noise in the average: √d·√(Σ n_k² s_k²)/Σ n_k, for d weights and K clients
-            with the weights n_k and noise sds s_k. It is about √(K/N) times as large if a round samples N clients.
-        signal: the largest possible L2 norm of one client's update; in sampled rounds, at the expected sample size.
+        noise: the expected L2 norm of the noise in the average: √d·√(Σ n_k² s_k²)/Σ n_k, for d parameters. Client k has
+            the averaging weight n_k and the noise sd s_k. The norm is about √(K/N) times as large if a round samples N
+            of the K clients.
+        signal: the largest possible L2 norm of one client's update. If rounds sample the rows, it assumes a sample of
+            the expected size.
     """
 
     noise: float
@@ -60,7 +62,7 @@ def estimate_noise_level(settings: FederationSettings, dimension: int) -> NoiseL
         total_weight += weight
         signal = bound  # the same for every client
 
-    sampling_factor = len(settings.client) / settings.asked  # K/N
+    sampling_factor = len(settings.client) / settings.asked  # K/N: all clients, divided by the clients per round
     noise = math.sqrt(sampling_factor * dimension * weighted_variance) / total_weight
     return NoiseLevel(noise, signal * settings.guarantee.round_share)
 
@@ -76,9 +78,9 @@ def describe_noise(settings: FederationSettings, dimension: int) -> str | None:
 
 def describe_noise_size(settings: FederationSettings, dimension: int) -> str | None:
     """Return a sentence that compares a round's noise with a client's update; None if the noise is unknown."""
-    steps = find_step_noise(settings)
-    if steps is not None:
-        return steps.describe(dimension)
+    step_noise = find_step_noise(settings)
+    if step_noise is not None:
+        return step_noise.describe(dimension)
     level = estimate_noise_level(settings, dimension)
     if level is None:
         return None
@@ -106,9 +108,9 @@ def list_noise_warnings(settings: FederationSettings, dimension: int) -> list[No
     if settings.privacy.mechanism == "dp-sgd" and find_spec("dp_accounting") is None:
         # Showing a study's status must work without this library. Proposing and training require it, and do warn.
         return []
-    steps = find_step_noise(settings)
-    if steps is not None:
-        return steps.list_notices(dimension)
+    step_noise = find_step_noise(settings)
+    if step_noise is not None:
+        return step_noise.list_notices(dimension)
     level = estimate_noise_level(settings, dimension)
     if level is None:
         return []
@@ -155,8 +157,8 @@ def _describe_excess_noise(settings: FederationSettings, dimension: int) -> Noti
         weaker_settings = settings.model_copy(update={"privacy": weaker_guarantee})
         level = estimate_noise_level(weaker_settings, dimension)
         if level is not None and _can_learn(weaker_settings, level):
-            fallback = if_masks_fail(epsilon_if_masks_fail(weaker_settings), guarantee.in_words)
-            remedy = f"Learning may be possible from about ε = {epsilon:g} ({guarantee.in_words}){fallback}."
+            masks_caveat = if_masks_fail(epsilon_if_masks_fail(weaker_settings), guarantee.in_words)
+            remedy = f"Learning may be possible from about ε = {epsilon:g} ({guarantee.in_words}){masks_caveat}."
             return Notice("excess-noise", "Nothing will be learned.", remedy=remedy)
     return Notice("excess-noise", "Nothing will be learned.")
 
@@ -168,7 +170,7 @@ def refuse_unreachable_tolerance(settings: FederationSettings, model: Mapping[st
     norm of the noise divided by this bound.
 
     Args:
-        model: global model 0.
+        model: the initial global model, w₀.
     """
     tolerance = settings.stop.tolerance
     guarantee = settings.guarantee

@@ -93,18 +93,22 @@ def release_scale(
 ) -> float:
     """Return the factor that scales the debiased difference u + (s/a)ξ before it is added to the global model.
 
-    "exact" is 1: unbiased. "none" is a: the process's own a·u + s·ξ. "optimal" is a* = 1/(1 + k) with
-    k = d(s/a)² / (K R²) = d z²Δ² / (K R²). Averaged over K clients of equal weight, the noise has d(s/a)²/K as its
-    expected squared norm, and c = ‖ū‖²/(‖ū‖² + d(s/a)²/K) minimises E‖c(ū + noise) − ū‖² (linear shrinkage, as in
-    James and Stein 1961); with R in place of the secret ‖ū‖ it is the best linear factor for the worst ‖ū‖ ≤ R. A
-    factor made of public numbers is post-processing: whichever is chosen, z is the same.
+    - "exact" gives 1, so the release is unbiased.
+    - "none" gives a, so the release is the process's own a·u + s·ξ.
+    - "optimal" gives a* = 1/(1 + k), with k = d(s/a)² / (K R²) = d z²Δ² / (K R²).
+
+    The optimal factor is a linear shrinkage, as in James and Stein (1961). Let ū be the mean difference of K clients of
+    equal weight. Its noise has the expected squared norm d(s/a)²/K, so c = ‖ū‖²/(‖ū‖² + d(s/a)²/K) minimises
+    E‖c(ū + noise) − ū‖². Since ‖ū‖ is secret, its bound R replaces it. That gives the best factor for the worst case.
+
+    Each factor depends only on public numbers, so applying it is post-processing and leaves z unchanged.
 
     Args:
         debias: which of the three factors to return.
         mechanism: the process that made the release.
         dimension: d, the number of released parameters.
-        clients: K, the number of averaged clients. It must be public: the number that a round asks, or the quorum, and
-            not the size of this round's cohort.
+        clients: K, the number of averaged clients. It must be public: the number of clients asked to train in a round,
+            or the quorum, and not the number that actually answered.
         update_bound: R, the public bound on ‖u‖₂ in units of the weights: the clip norm C at client level, ηC for one
             full-batch step at learning rate η with examples clipped to C.
 

@@ -69,8 +69,8 @@ def random_slots(rows: int, slots: int, uniforms: NoiseSource) -> Slots:
 def draw_round_slots(rows: int, declared_examples: int, share: float, uniforms: NoiseSource) -> Slots:
     """Return the slots of a one-step round. They hold all rows or, if `share` is below 1, a fresh Poisson sample.
 
-    The number of slots and of draws depends only on the declared examples. The slots hold the rows' own numbers, so a
-    checkpoint of the slots also fixes the sample.
+    `share` is the sampling probability. The numbers of slots and of random draws do not depend on `rows`. The slots
+    hold indices into all rows, not into the sample, so a checkpoint of the slots also records the sample.
     """
     capacity = count_slots(declared_examples, share)
     if share == 1:
@@ -84,7 +84,7 @@ def draw_round_slots(rows: int, declared_examples: int, share: float, uniforms: 
 
 
 def rounding_margin(slots: int, dimension: int) -> float:
-    """Return the relative margin below C to which gradients are clipped, so that the bound survives rounding.
+    """Return the fraction by which gradients are clipped below the clip norm C, so that the bound survives rounding.
 
     A float64 sum of S vectors of norm at most C has an error below (S + 8)·2⁻⁵³·SC in any order of summation, and so
     has the sum of a neighbouring data set (Higham, "Accuracy and Stability of Numerical Algorithms", 2002, section

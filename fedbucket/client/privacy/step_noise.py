@@ -65,7 +65,7 @@ class StepNoise:
         )
 
     def list_notices(self, dimension: int | None) -> list[Notice]:
-        """Return why the noise will probably spoil the model."""
+        """Return a warning for each reason why the noise will probably spoil a model with `dimension` weights."""
         notices = []
         sentence = "The noise will probably swamp the signal."
         ratio = self.signal_to_noise(dimension) if dimension else math.inf
@@ -73,7 +73,7 @@ class StepNoise:
             detail = f"Over all steps it is at least {1 / ratio:.2g} times as large."
             remedy = "Train fewer weights (a head or an adapter on a frozen model), or use more examples or a larger ε."
             notices.append(Notice("excess-noise", sentence, detail, remedy))
-        elif ratio * _USUAL_GRADIENT / self.clip_norm < _MIN_SIGNAL_TO_NOISE:
+        elif ratio * _USUAL_GRADIENT / self.clip_norm < _MIN_SIGNAL_TO_NOISE:  # the ratio for gradients of usual norm
             detail = f"It grows with the clip norm, and few gradients are as long as {self.clip_norm:g}."
             remedy = "Lower the clip norm to about the median gradient norm, or to 1."
             notices.append(Notice("excess-noise", sentence, detail, remedy))
@@ -98,7 +98,7 @@ def find_step_noise(settings: FederationSettings) -> StepNoise | None:
 
     event = mechanism.event
     train = settings.train
-    examples = sum(entry.examples for entry in settings.client) * settings.asked / len(settings.client)
+    examples_per_round = sum(entry.examples for entry in settings.client) * settings.asked / len(settings.client)
     rates = [train.for_round(round_, settings.rounds).learning_rate for round_ in range(settings.rounds)]
     typical_rate = math.hypot(*rates) / math.sqrt(len(rates))  # the root mean square
     step_size = None
@@ -109,6 +109,6 @@ def find_step_noise(settings: FederationSettings) -> StepNoise | None:
         clip_norm=mechanism.privacy.clip_norm,
         steps=event.steps * settings.rounds,
         clients=settings.asked,
-        batch=event.sampling_probability * examples,
+        batch=event.sampling_probability * examples_per_round,
         step_size=step_size,
     )

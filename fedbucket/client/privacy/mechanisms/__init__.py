@@ -26,7 +26,8 @@ def mechanism_of(settings: FederationSettings, client: str, round_: int = 0) -> 
     """Return the DP mechanism of `client` for one round of the federation; None without DP.
 
     Args:
-        round_: matters only for table models with a plan. All other federations use the same mechanism in every round.
+        round_: matters only if sites upload sums, because each such round has its own share of the budget. All other
+            federations use the same mechanism in every round.
 
     Raises:
         PrivacyError: no mechanism satisfies the settings. The message names the offending number.
@@ -45,7 +46,7 @@ def mechanism_of(settings: FederationSettings, client: str, round_: int = 0) -> 
         else:
             make_mechanism = MECHANISMS[type(guarantee)]
             mechanism = make_mechanism(settings, guarantee, client)
-        mechanism.check(dimension=1)
+        mechanism.check(dimension=1)  # the model's size is unknown here; `refuse_impossible_release` checks it later
     except ValueError as error:
         raise unsatisfiable_settings(settings, error) from error
     return mechanism

@@ -27,7 +27,11 @@ def make_sum_mechanism(
 
 @dataclass(frozen=True)
 class SumMechanism(Mechanism):
-    """A round whose release is a sum plus noise. The process starts at the sum, and its contraction is undone."""
+    """A round whose release is a sum plus unbiased Gaussian noise.
+
+    The Ornstein-Uhlenbeck process starts at the sum and shrinks it by a known factor, the contraction. The release
+    undoes this shrinkage (`client.privacy.ou`).
+    """
 
     privacy: OrnsteinUhlenbeckPrivacy
     event: GaussianRelease
@@ -57,7 +61,7 @@ class SumMechanism(Mechanism):
     def release_share(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         """Return the sum with this client's share of the noise, ready to be masked, and its privacy statement.
 
-        Unlike a difference of weights, a sum is not multiplied by n_k, because the parent needs the plain total.
+        Unlike a model difference, a sum is not multiplied by the client's weight: the parent needs the plain total.
         """
         noised, statement = self.release(difference, normals)
         sharing_fields = {"noises": self.event.shared_by, "epsilon_if_masks_fail": epsilon_if_masks_fail(self.settings)}

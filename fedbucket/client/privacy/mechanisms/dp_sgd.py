@@ -1,4 +1,4 @@
-"""Noise in every step of local training (`learners.neural.privacy.private_steps.dp_sgd`)."""
+"""Calibrate and account for DP-SGD. Training adds the noise (`learners.neural.privacy.private_steps.dp_sgd`)."""
 
 import logging
 import math
@@ -39,11 +39,14 @@ class DpSgdMechanism(Mechanism):
     event: SampledSteps
 
     def check(self, dimension: int, largest: float = math.inf) -> None:
-        """Raise ValueError if the steps are impossible. `largest` is ignored: the final weights have no known bound."""
+        """Raise ValueError if a step's sum of gradients may be too large for the noise's lattice.
+
+        `largest` is ignored, because the final weights have no known bound.
+        """
         multiplier = self.event.noise_multiplier
-        rows = max(entry.examples for entry in self.settings.client)
+        max_examples = max(entry.examples for entry in self.settings.client)
         noise_sd = multiplier * padded_sensitivity(self.sensitivity, multiplier, dimension)
-        check_fits_lattice(rows * self.sensitivity, noise_sd)
+        check_fits_lattice(max_examples * self.sensitivity, noise_sd)
 
     def release(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         """Return the difference unchanged, because training already added noise, and its privacy statement."""
@@ -51,7 +54,7 @@ class DpSgdMechanism(Mechanism):
         return difference, self.statement | steps
 
     def release_share(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
-        """Return the weighted difference n_k·u, clipped to the range that the masked sum can hold.
+        """Return the difference times the client's weight, clipped to the range that the masked sum can hold.
 
         Training has already added all of the noise, so this clipping is post-processing and costs no privacy.
         """

@@ -29,8 +29,8 @@ class Mechanism(ABC):
         settings: the federation's settings.
         privacy: the guarantee in the settings.
         client: the client's id.
-        sensitivity: Δ of the quantity that is noised, before the allowance for rounding.
-        event: the noise in the accountant's terms, including its multiplier z.
+        sensitivity: the L2 sensitivity of the quantity that is noised, before `lattice.padded_sensitivity` enlarges it.
+        event: the description of the noise that the privacy accountant uses, including the noise multiplier.
     """
 
     settings: FederationSettings
@@ -60,7 +60,7 @@ class Mechanism(ABC):
     def release_share(self, difference: Difference, normals: NoiseSource) -> tuple[Difference, dict[str, Any]]:
         """Return the difference to mask under secure aggregation, and its privacy statement.
 
-        The difference u is multiplied by the client's weight n_k, and gets only this client's share of the noise.
+        The difference is multiplied by the client's averaging weight, and gets only this client's share of the noise.
 
         Raises:
             PrivacyError: the mechanism cannot be masked.
@@ -88,7 +88,7 @@ class Mechanism(ABC):
         Raises:
             PrivacyError: the settings do not share a noised accuracy.
         """
-        raise PrivacyError(f"the settings of {self.settings.name} share no accuracy with noise")
+        raise PrivacyError(f"the settings of {self.settings.name} do not allow sharing a noised accuracy")
 
     def noise_sd(self, dimension: int) -> float | None:
         """Return the sd of the noise on each of `dimension` weights that are uploaded; None if it is not known."""

@@ -27,7 +27,8 @@ def make_ornstein_uhlenbeck(
     """Return the mechanism of `client`; raises ValueError if none exists for these settings."""
     shared_by = count_honest_clients(settings) if settings.secure_aggregation else 1
     event: PrivacyEvent
-    # Sampled rounds state their multiplier in the settings, and `client.consent` checks that it gives the stated ε.
+    # If rounds sample the rows, the settings state the multiplier, and `client.consent` checks that it gives the
+    # stated ε. `round_share` is the sampling probability.
     if privacy.noise_multiplier is not None:
         event = SampledSteps(privacy.round_share, privacy.noise_multiplier, steps=1, shared_by=shared_by)
     else:
@@ -54,7 +55,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
         largest_release = self._debias_factor(process, dimension) * largest_noised_value
         if not largest_release < largest:  # also true for NaN
             raise ValueError(
-                f"noise: expected less than {largest:g}, the largest weight, got up to {largest_release:g}"
+                f"noise: expected less than {largest:g}, the limit of the weights' dtype, got up to {largest_release:g}"
             )
 
         metric_multiplier = self.settings.metrics.noise_multiplier
@@ -134,7 +135,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
     @property
     def canary_norm(self) -> float | None:
         if self.privacy.sampling_probability is not None:
-            return None  # a canary that is added to the release would bypass the sample
+            return None  # the audit adds its canary after sampling, so the canary would be present in every round
         if self.privacy.unit == "client":
             return self.privacy.clip_norm
         if self.privacy.adjacency == "replace-one":
