@@ -1,7 +1,10 @@
 """The features of the additive model, which the parent builds from the noised row count at each node.
 
-A numeric column gets centred cosines of its rank, cos(πj·rank)/j, so that rough curves need large weights. A category
-gets centred indicators. Each column's features are a matrix with one row per node.
+A *term* is one column of the model. Its *nodes* are a numeric column's knots or a category's levels, plus a last node
+for missing or unlisted values. `mass` holds the estimated number of rows at each node.
+
+A numeric column gets centred cosines of its rank, cos(πj·rank)/j for j = 1, 2, …, so that rough curves need large
+weights. A category gets centred indicators. Each column's features are a matrix with one row per node.
 """
 
 from dataclasses import dataclass
@@ -25,7 +28,7 @@ class Block:
 
     Attributes:
         features: the term's slice of all features. Feature 0 is the constant 1.
-        stored: the slice of the flat tensor of all matrices that holds the term's matrix.
+        stored: where the term's matrix lies in `basis`, the flat tensor that holds the matrices of all terms.
         fixed: a preset matrix, for a term such as the site that is not a column. None for a column, whose matrix is
             built from the marginal counts.
     """

@@ -20,18 +20,27 @@ _COMFORTABLE_FEATURES = 800  # wide tables get fewer cosines, to stay near this 
 # Shares of the whole budget. They grow with the noise per row, within limits.
 _PREPARATION_LIMITS = (0.06, 0.5)  # for the range rounds and the marginal counts
 _PREPARATION_PER_NOISE = 13
-_MAGNITUDES_LIMITS = (0.02, 0.12)  # for counting amounts under the log link
+_MAGNITUDES_LIMITS = (0.02, 0.12)  # for the histogram of the target's orders of magnitude, under the log link
 _MAGNITUDES_PER_NOISE = 100
 
 # Shares of the budget for fitting.
-_PAIRS_SHARE = 0.7
+_PAIRS_SHARE = 0.7  # for pairwise interactions
 _REDUCED_PAIRS_SHARE = 0.5  # for two classes on few rows
-_LEVEL_SHARE = 0.2  # for the rounds that correct the overall level of predictions under the log link
+_LEVEL_SHARE = 0.2  # for the rounds that correct the mean prediction under the log link
 
 
 @dataclass(frozen=True)
 class BudgetShares:
-    """The share of the training rows' privacy budget (μ²) for each kind of round. The shares add up to 1."""
+    """The share of the training rows' privacy budget (μ²) for each kind of round. The shares add up to 1.
+
+    Attributes:
+        ranges: for finding the range of each numeric column.
+        marginals: for each column's histogram.
+        fit: for fitting each column's curve.
+        pairs: for choosing and fitting pairwise interactions.
+        magnitudes: under the log link, for finding the target's order of magnitude.
+        level: under the log link, for correcting the mean prediction.
+    """
 
     ranges: float
     marginals: float
@@ -59,7 +68,10 @@ def divide_budget(study: StudyParameters) -> BudgetShares:
 
 
 def _divide_without_pairs(study: StudyParameters) -> BudgetShares:
-    """Divide the budget of a plain model. With much noise per row, finding the ranges needs a large share."""
+    """Divide the budget of a model without interactions or the log link.
+
+    With much noise per row, finding the ranges needs a large share.
+    """
     columns = study.table.columns.values()
     numeric_columns = sum(not isinstance(column, Category) for column in columns)
     least, most = _PREPARATION_LIMITS
@@ -80,7 +92,7 @@ def count_features(table: Table, waves: int = _MIN_WAVES) -> int:
         if isinstance(column, Category):
             features += len(column.levels)
         else:
-            features += waves + 1
+            features += waves + 1  # the extra feature indicates a missing value
     return features
 
 
@@ -91,8 +103,8 @@ def refuse_too_wide(table: Table) -> None:
         raise SettingsError(
             "table",
             [
-                f'columns: model = "additive" takes at most {MAX_FEATURES:,} features (3 per number, 1 per level), got '
-                f"{features:,}: move columns to `ignore`, merge levels, or choose another model"
+                f'columns: model = "additive" takes at most {MAX_FEATURES:,} features (3 per numeric column, 1 per '
+                f"level), got {features:,}: move columns to `ignore`, merge levels, or choose another model"
             ],
         )
 

@@ -1,4 +1,8 @@
-"""The effect of each column and each pair of an additive model, in the column's own unit."""
+"""Tabulate an additive model's effects for display: a curve per column, and a heat map per pairwise interaction.
+
+The model stores a column's effect at its *nodes*: the knots of a numeric column or the levels of a category, plus a
+last node for missing or unlisted values. `mass` is the estimated number of training rows at each node.
+"""
 
 from collections.abc import Collection
 
@@ -10,8 +14,8 @@ from fedbucket.learners.prediction.column_effects import Effect, PairEffect
 from fedbucket.protocol.settings import Category
 from fedbucket.tables.rows.encoding import Floats
 
-_HEAT_MAP_QUANTILES = 10  # the most points of a numeric column in a pair's heat map
-_HEAT_MAP_LEVELS = 16  # the most levels of a category in that heat map
+_HEAT_MAP_QUANTILES = 10  # the maximum number of points on a numeric axis of a heat map
+_HEAT_MAP_LEVELS = 16  # the maximum number of levels on a categorical axis
 _TAIL_SHARE = 0.01  # the share of the rows that is left out at each end of a curve
 _DOUBTFUL_ROWS = 400  # this many estimated rows at either end of a column may be only noise
 _MAX_DOUBTFUL_SHARE = 0.25  # the rows between the quartiles are never treated as noise
@@ -22,7 +26,7 @@ def list_effects(model: AdditiveModel, closed: Collection[str] = ()) -> list[Eff
     """Return the effect of every input column at the values that can occur, the most important first.
 
     Args:
-        closed: the categorical columns without unlisted values. No effect is reported for such values.
+        closed: the categorical columns that hold only the schema's levels. They get no effect for unlisted values.
     """
     effects = [_compute_effect(model, term, term.name in closed) for term in model.terms if not term.is_offset]
     return sorted(effects, key=lambda effect: -effect.importance)
@@ -84,7 +88,7 @@ def _compute_effect(model: AdditiveModel, term: Term, is_closed: bool) -> Effect
     else:
         points = _central_knots(model, term)
         at = tuple(points.tolist())
-        has_others = not isinstance(term.column.missing, float)
+        has_others = not isinstance(term.column.missing, float)  # a float is the number that replaces missing values
         values = term.locate(model.knots, {term.name: points}).interpolate(effects)
     return Effect(
         column=term.name,

@@ -1,8 +1,9 @@
 """The parent's step without noise: penalised Newton with step halving, and penalties estimated from the data.
 
-Each column has one penalty for its *trend* (the first cosine and any indicators) and one for its *bends* (the higher
-cosines). The penalties follow the fixed point of the marginal likelihood (MacKay, "Bayesian Interpolation", 1992),
-which smooths away detail that the data do not support.
+A column's features are cosines of rising frequency, and indicators (`basis`). Each column has two *groups* of weights,
+with one penalty each: its *trend* (the first cosine and any indicators) and its *bends* (the higher cosines). The
+penalties follow the fixed-point updates for the marginal likelihood (MacKay, "Bayesian Interpolation", 1992). This
+smooths away detail that the data do not support.
 """
 
 from functools import cached_property
@@ -17,13 +18,14 @@ from fedbucket.learners.sums.learner import State, Total
 from fedbucket.protocol.settings import Category
 from fedbucket.tables.rows.encoding import Floats
 
-_POOLED_DEGREES = 1.0  # degrees of freedom that each group of weights borrows from the other groups of its kind
+# A group's variance is shrunk towards the variance of all trends, or of all bends, with this many degrees of freedom.
+_POOLED_DEGREES = 1.0
 _PENALTY_LIMITS = (1e-3, 1e5)
 _JITTER = 1e-6  # added to every penalty, so that the curvature is invertible even where there is no penalty
 _MIN_RESIDUAL_VARIANCE = 1e-6
 _PRIOR_VARIANCE = 0.1  # the assumed variance of a weight before any data, relative to the residual variance
 _LOSS_TOLERANCE = 1e-3  # a step that raises the penalised loss by a larger share is halved
-_PENALTY_UPDATES = 3  # per round, on the quadratic model of the loss
+_PENALTY_UPDATES = 3  # iterations per round, each on the same quadratic approximation of the loss
 # The matrices omit the curvature between classes, so the true curvature can be up to twice as large. They are
 # multiplied by this factor to compensate.
 _MULTICLASS_CURVATURE_FACTOR = 1.5
@@ -95,7 +97,7 @@ class ExactNewton(Newton):
         return max(variance, _MIN_RESIDUAL_VARIANCE)
 
     def _estimate_penalties(self, weights: Floats, freedom: Floats, residual_variance: float) -> Floats:
-        """Apply MacKay's update: a group's penalty is the residual variance over the variance of its weights."""
+        """Apply MacKay's update: a group's penalty is the residual variance divided by the variance of its weights."""
         groups = self._groups
         squares = np.bincount(groups, (weights[1:] ** 2).sum(axis=1))
         degrees = np.bincount(groups, freedom[1:])

@@ -1,4 +1,4 @@
-"""A client's sum in a fitting round: the gradient, one scalar statistic and, in some rounds, the curvature.
+"""A client's sum in a fitting round: the gradient, one scalar statistic and, in some rounds, the curvature (Hessian).
 
 With differential privacy, a row is bounded by a weight that does not depend on its class. Its features are scaled to
 length 1, and its residual is divided by the largest residual that any class could give. The gradient then still
@@ -31,9 +31,9 @@ _LARGEST_WEIGHT = 1e6
 _LARGEST_TARGET = 1e6  # in standard deviations of the target or, under the log link, in multiples of its mean
 _SMALLEST_SCALE = 1e-100
 _LARGEST_LOG_RATIO = 9.0  # limits log(predicted amount / mean amount) while the model is fitted
-LARGEST_LOG_LOSS = 5.0  # caps a row's loss in the statistic of several classes
-_DENSE_ELEMENTS = 2**21  # the most elements of the feature matrix that are built at a time
-_DENSE_ROWS = 2048  # the most rows at a time, so that a block's features stay in the CPU cache
+LARGEST_LOG_LOSS = 5.0  # caps a row's log loss in the statistic of a private multiclass fit
+_DENSE_ELEMENTS = 2**21  # the maximum number of elements in one batch of the feature matrix
+_DENSE_ROWS = 2048  # the maximum number of rows in a batch, so that one column's features stay in the CPU cache
 
 
 @dataclass(frozen=True)
@@ -84,12 +84,17 @@ class FitLayout:
 
     @property
     def _triangle(self) -> tuple[np.ndarray, np.ndarray, Floats]:
+        """The upper triangle's row and column indices, and each element's scale: √2 if it stands for two elements."""
         rows, columns = np.triu_indices(self.features)
         return rows, columns, np.where(rows == columns, 1.0, math.sqrt(2))
 
 
 class NodeDesign:
-    """The features of some rows, kept as positions between nodes instead of a dense matrix."""
+    """The design matrix X of some rows, without storing it as a dense matrix.
+
+    Each column's `Block` gives its features at a few *nodes*: the knots of a numeric column, or a category's levels. A
+    row's features are interpolated between two nodes, so only its position between those nodes is stored.
+    """
 
     def __init__(self, blocks: list[Block], state: State, rows: Columns) -> None:
         fit = AdditiveState(state)
@@ -100,7 +105,7 @@ class NodeDesign:
 
     @property
     def positions(self) -> list[Position]:
-        """Where the rows lie in each block's term."""
+        """For each block, the rows' positions between the nodes of its column."""
         return [position for _, _, position in self._parts]
 
     def scores(self, weights: Floats) -> Floats:
@@ -166,12 +171,12 @@ class NodeDesign:
 
 @dataclass(frozen=True)
 class _Derivatives:
-    """The loss of each row and its derivatives by the scores.
+    """The loss of each row, and its derivatives with respect to the scores.
 
     Attributes:
         loss: shape (n,).
         residuals, curvatures: the first and second derivatives, shape (n, outputs).
-        bound: shape (n,): no target value could give this row's residuals a larger norm.
+        bound: shape (n,): an upper bound on the norm of each row's residuals, whatever the row's target is.
     """
 
     loss: Floats
@@ -243,12 +248,12 @@ def fit_sum(
 
 
 def centre_offsets(table: Table, rows: Columns, state: State) -> Floats:
-    """Return the logarithm of each row's exposure over the mean exposure, shape (n, 1)."""
+    """Return log(exposure / mean exposure) for each row, shape (n, 1)."""
     return read_offsets(table, rows) - AmountState(state).log_exposure
 
 
 def scale_amounts(scores: Floats, amounts: Floats, state: State) -> tuple[Floats, Floats]:
-    """Return the limited scores of the log link, and the amounts in units of their mean, from 0 to 10⁶."""
+    """Return the clipped scores of the log link, and the targets (`amounts`) in units of their mean, from 0 to 10⁶."""
     mean = max(Amounts.from_state(state).mean, _SMALLEST_SCALE)
     limited_scores = np.clip(scores, -_LARGEST_LOG_RATIO, _LARGEST_LOG_RATIO)
     relative_amounts = np.clip(amounts, 0.0, _LARGEST_TARGET * mean) / mean
@@ -274,7 +279,7 @@ def _softmax_derivatives(scores: Floats, classes: np.ndarray) -> _Derivatives:
     probabilities = class_probabilities(scores)
     one_hot = classes[:, None] == np.arange(probabilities.shape[1])
     loss = -np.log(probabilities[one_hot])
-    if scores.shape[1] == 1:
+    if scores.shape[1] == 1:  # two classes have a single score: the log-odds of class 1
         bound = probabilities.max(axis=1)
         probabilities = probabilities[:, 1:]
         one_hot = one_hot[:, 1:]

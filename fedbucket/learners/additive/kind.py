@@ -1,4 +1,4 @@
-"""The additive model as a kind of model."""
+"""`AdditiveKind`, through which the rest of fedbucket fits, loads, personalizes and describes additive models."""
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -61,7 +61,7 @@ class AdditiveKind(SumKind):
         if site is not None:
             model = model.at_site(site)
         federated = model.predictor
-        assert isinstance(federated, AdditiveModel), "only the study's own model asks for this"
+        assert isinstance(federated, AdditiveModel), "only a study's additive model is personalized here"
         return personalize_on_table(federated, own_rows, person, federated.site or site)
 
     @classmethod

@@ -1,8 +1,14 @@
 """The additive learner: its plan, and the dispatch of each round to the module that computes it.
 
-ranges × 3 → marginals → fit × rounds → with interactions: screening × 2 → pairs → evaluation × 2
+The rounds come in this order:
 
-The log link adds a round of magnitudes before the marginals, and two level rounds before the evaluation.
+1. ranges (3 rounds): find where each numeric column's values lie.
+2. magnitudes (log link only): find the order of magnitude of the target, which is an *amount* such as a cost.
+3. marginals: count each column's histogram.
+4. fit (`study.rounds` rounds): fit one curve per column by Newton steps.
+5. screening (2 rounds) and pairs, both with interactions only: choose pairs of columns, and fit them.
+6. level (2 rounds, log link only): correct the mean prediction.
+7. evaluation (2 rounds): score the model on held-out rows.
 """
 
 from copy import copy
@@ -68,7 +74,7 @@ class AdditiveLearner(SumLearner):
         terms = terms_of(study.table)
         numeric = {term.name: term.column for term in terms if not isinstance(term.column, Category)}
         self._budget = divide_budget(study)
-        # A table without numbers has no range rounds. Its share is 0, which `RangeFinder` would divide by.
+        # A table without numeric columns has no range rounds. Their share is then 0, so pass 1 to avoid dividing by 0.
         self._ranges = RangeFinder(study, numeric, self._budget.ranges or 1.0)
         self._marginals = Marginals(terms, study.rows)
         self._blocks = blocks_of(study.table, choose_waves(study))
@@ -219,8 +225,8 @@ class AdditiveLearner(SumLearner):
         layout, _ = self._newton.layout(index)
         state = {**state, **self._newton.record_loss(layout, state, total)}
         if self._sites:
-            new_answers = np.where(self._sites.find_absent(total), 0, 1)
-            state = {**state, "fit.site_rounds": AdditiveState(state).site_rounds + new_answers}
+            has_answered = np.where(self._sites.find_absent(total), 0, 1)
+            state = {**state, "fit.site_rounds": AdditiveState(state).site_rounds + has_answered}
             total = self._sites.hold_absent(layout, state, total)
         updates = self._newton.step(layout, state, total)
         return {**state, **updates, "model.fitted_rounds": state["model.fitted_rounds"] + 1}
@@ -229,7 +235,7 @@ class AdditiveLearner(SumLearner):
         if marginals:
             noise_sd = marginals.extrapolated.noise_sd
         else:
-            noise_sd = self.study.rows / 30  # without the marginal counts, the expected ones are treated as noisy
+            noise_sd = self.study.rows / 30  # nothing was counted, so treat the prior histograms as noisy counts
         start = dict(self._newton.start(state, noise_sd / self._marginals.weights))
         if self._amounts:
             start |= self._amounts.start({**state, **start})
@@ -246,19 +252,19 @@ class AdditiveLearner(SumLearner):
         for block in self._blocks:
             effects[block.term.nodes] = block.matrix(fit.basis) @ average[block.features]
 
-        # The pair rounds also correct the curves, each site's level and, in the last element, the intercept.
+        # The pair rounds also correct the curves and the intercepts: one per site, followed by the common intercept.
         published: dict[str, Floats] = {}
-        level_corrections = np.zeros(self._site_count + 1)
+        intercept_corrections = np.zeros(self._site_count + 1)
         if self._pairs:
-            pair_weights, curve_corrections, level_corrections = self._pairs.read_fitted(state)
+            pair_weights, curve_corrections, intercept_corrections = self._pairs.read_fitted(state)
             published["model.pair_weights"] = scale * pair_weights
             for block, weights in zip(self._blocks, curve_corrections, strict=True):
                 effects[block.term.nodes, 0] += fit.pair_basis[block.term.nodes] @ weights
 
-        intercept = fit.target_centre + scale * (average[0] + level_corrections[-1])
+        intercept = fit.target_centre + scale * (average[0] + intercept_corrections[-1])
         if self._sites:
-            mean_level, site_tensors = self._sites.publish(state, level_corrections[:-1, None])
-            intercept = intercept + mean_level
+            mean_site_effect, site_tensors = self._sites.publish(state, intercept_corrections[:-1, None])
+            intercept = intercept + mean_site_effect
             published |= site_tensors
         return published | {"model.effects": scale * effects, "model.intercept": intercept}
 

@@ -1,6 +1,7 @@
 """Estimate each column's histogram, in one round after the columns' ranges are estimated and before the fit.
 
 Rows are counted at *nodes*: a numeric column's knots or a category's levels, plus one for missing or unlisted values.
+The estimated counts are called `mass`.
 """
 
 import numpy as np
@@ -15,14 +16,15 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 _TAIL_SHARE = 0.001  # the share of the rows that is left out at each end of a learned range
-_SIGNIFICANT_SDS = 3.0  # a tail is also left out if its rows are within this many standard deviations of noise
-_RANGE_MARGIN = 0.3  # the share of the remaining span that is added at each end
+_SIGNIFICANT_SDS = 3.0  # a tail is also left out if its row count is below this many standard deviations of noise
+_RANGE_MARGIN = 0.3  # after the tails are left out, each end is extended by this share of the range's width
 
 
 class Marginals:
-    """The counts of all terms, the target last.
+    """The round that counts the histograms of all columns.
 
     Args:
+        terms: the model's columns, with the target last.
         rows: the number of rows that all clients have declared.
     """
 
@@ -75,13 +77,14 @@ class Marginals:
             expected = mass[term.nodes].copy()
             # The last node holds missing or unlisted values.
             if getattr(term.column, "missing", None) == "column":
-                expected[-1] = self._rows / 20  # the schema expects some: assume 5 % of the rows
+                expected[-1] = self._rows / 20  # the schema expects missing values: assume 5 % of the rows
             else:
                 expected[-1] = noise_sd / 20  # assume far fewer rows than the noise could reveal
             mass[term.nodes] = denoise_counts(counts, expected, noise_sd)
             if isinstance(term.column, Category):
                 continue
 
+            # Keep only the counts of the occupied knots and of one neighbour at each end.
             first, last = occupied_span(counts[:KNOTS], noise_sd)
             knot_mass = mass[term.nodes][:KNOTS]  # a view, so the next two lines change `mass`
             knot_mass[: max(first - 1, 0)] = 0.0

@@ -1,4 +1,4 @@
-"""Select the evaluation of an additive study by its `table.method`."""
+"""Select the evaluation of an additive study by `table.method`. Method 1 is superseded, but older studies use it."""
 
 import math
 
@@ -24,7 +24,7 @@ def choose_learner(study: StudyParameters) -> AdditiveLearner:
 
 
 def read_figures(table: Table, state: State) -> Evaluation:
-    """Return the figures in the sums of completed evaluation rounds."""
+    """Compute the metrics from the sums of the completed evaluation rounds."""
     if table.method == 1:
         return read_first_evaluation(table, state)
     if table.has_log_link:
@@ -36,8 +36,8 @@ def read_figures(table: Table, state: State) -> Evaluation:
 
 def estimate_study_noise(table: Table, state: State) -> float:
     """Estimate `StudyParameters.noise_sd` from the noise that the evaluation has recorded; 0 before the evaluation."""
-    # Undo the factors by which that noise is larger: the round's share of the budget, the division of a row's norm
-    # among several parts of the sum, and the weight of those parts under the log link.
+    # The recorded noise is larger than the study's for three reasons, which are undone here. The round has only a share
+    # of the budget, a row's norm is divided among several parts of the sum, and the log link scales those parts down.
     if table.method == 1 and not table.classes:
         parts = MOMENTS
     else:

@@ -1,4 +1,8 @@
-"""A fitted additive model: the sum of an intercept, one curve per column, some interactions and the site's effect."""
+"""A fitted additive model: the sum of an intercept, one curve per column, some interactions and the site's effect.
+
+A *term* is one column of the model. Its curve is stored as values at its *nodes*: the knots of a numeric column or the
+levels of a category, plus a last node for missing or unlisted values.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -61,12 +65,12 @@ class Pair(NamedTuple):
 
     @property
     def table(self) -> Floats:
-        """The effect at each node of the first column and of the second: the product of its two factors."""
+        """The interaction's effects, shape (nodes of the first column, nodes of the second column)."""
         return self.left @ self.right.T
 
 
 def read_pairs(state: State, inputs: int) -> np.ndarray:
-    """Return the two inputs of each pair as valid indices, shape (pairs, 2)."""
+    """Return the column indices of each pair, shape (pairs, 2), clipped to be valid for `inputs` input columns."""
     return np.clip(AdditiveState(state).pair_columns, 0, inputs - 1).astype(np.int64)
 
 
@@ -193,7 +197,7 @@ class AdditiveModel:
         return np.minimum(total, self.ceiling)
 
     def score_pair(self, pair: Pair, rows: Parsed) -> Floats:
-        """Return what an interaction adds to the scores of parsed rows, shape (n,)."""
+        """Return an interaction's contribution to the scores of parsed rows, shape (n,)."""
         return interpolate_table(pair.first.locate(self.knots, rows), pair.second.locate(self.knots, rows), pair.table)
 
     def outputs(self, rows: Parsed) -> Floats:

@@ -17,11 +17,11 @@ from fedbucket.tables.rows.encoding import Floats
 _LOSSES = "fit.losses"
 _LOSS_SHARE = 0.02  # the share of the fit's budget for measuring the loss
 _MOMENTUM = 0.65
-_LONGEST_STEP = 4.0  # L2 norm of one class's step
+_LONGEST_STEP = 4.0  # the limit on the L2 norm of one class's step, before momentum
 # A step was too long or too short if the slope after it exceeds this share of the slope before it, plus a noise margin.
 _REMAINING_SLOPE_SHARE = 0.5
 _SLOPE_MARGIN_SDS = 2.0  # that margin, in standard deviations of noise
-_RATE_CUT = 0.3  # one round multiplies a rate by at least this factor
+_RATE_CUT = 0.3  # after a step that was too long, a rate keeps at least this share of its value
 _RATE_GROWTH = 1.3  # multiplies a rate after a step that was too short
 _MIN_RATE = 1e-6
 _MIN_DESCENT = 1e-12  # keeps the divisor of the secant rule above 0
@@ -49,9 +49,9 @@ class MulticlassNewton(NoisyNewton):
         if total.coverage < 1:  # losses over different sets of sites cannot be compared
             return {}
         _, statistic, _ = layout.unpack(total.values)
-        unit = LARGEST_LOG_LOSS / AdditiveState(state).rows
-        newest = unit * np.array([statistic, total.noise_sd / layout.statistic_weight])
-        return {_LOSSES: np.vstack([state[_LOSSES][1:], newest])}
+        to_mean_loss = LARGEST_LOG_LOSS / AdditiveState(state).rows
+        loss_and_sd = to_mean_loss * np.array([statistic, total.noise_sd / layout.statistic_weight])
+        return {_LOSSES: np.vstack([state[_LOSSES][1:], loss_and_sd])}
 
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
         """Correct the last step by the line search, and then take a limited Newton step with momentum."""
@@ -73,7 +73,7 @@ class MulticlassNewton(NoisyNewton):
         step, remaining_loss = self._solve(fit, gradient, noise_sd, threshold=1.0, rates=rates)
         velocity = step * _LONGEST_STEP / np.maximum(np.linalg.norm(step, axis=0), _LONGEST_STEP)
         if fit.fitted_rounds >= PLAIN_STEPS:
-            velocity += np.where(kept_share == 1, _MOMENTUM * fit.velocity, 0.0)
+            velocity += np.where(kept_share == 1, _MOMENTUM * fit.velocity, 0.0)  # no momentum after an overshoot
         return {
             **state,
             **self._apply_step(fit, weights, velocity, remaining_loss),

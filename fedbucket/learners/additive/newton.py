@@ -1,4 +1,8 @@
-"""The base class of the solvers: their interface, and the starting point that the marginal counts give."""
+"""The base class of the additive model's solvers: their interface, and their common starting point.
+
+The fit starts from the *marginal counts*, which are each column's histogram. Rows are counted at *nodes*: the knots of
+a numeric column or the levels of a category, plus a last node for missing or unlisted values.
+"""
 
 import math
 from abc import ABC, abstractmethod
@@ -18,7 +22,7 @@ CONVERGED = 0.005
 
 _ZERO_FEATURE = 1e-9  # a feature is inactive if its magnitude is at most this at every node
 _PSEUDO_COUNT = 0.5  # added to the rows of each class
-_TAIL_SDS = 3  # at each end of the target, this × the noise's standard deviation is the number of rows to clip
+_TAIL_SDS = 3  # each tail of the target is clipped: this many rows per standard deviation of noise
 _TAIL_LIMITS = (0.001, 0.25)  # the share of the rows in such a tail
 
 
@@ -27,7 +31,7 @@ class Newton(ABC):
 
     Args:
         blocks: the features of each input.
-        target: the target's term.
+        target: the target column and its nodes.
     """
 
     def __init__(self, study: StudyParameters, blocks: list[Block], target: Term) -> None:
@@ -43,7 +47,10 @@ class Newton(ABC):
 
     @abstractmethod
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
-        """Return the tensors that a fitting round changes: the next weights, their average and `model.remaining`."""
+        """Return the tensors that a fitting round changes.
+
+        They include the next weights, their average, and the predicted decrease in loss per row (`model.remaining`).
+        """
 
     @abstractmethod
     def own_state(self, start: State) -> State:
@@ -71,7 +78,7 @@ class Newton(ABC):
             shares = (counts + _PSEUDO_COUNT) / (counts + _PSEUDO_COUNT).sum()
             if self.outputs > 1:
                 weights[0] = np.log(shares)
-                output_shares = shares * (1 - shares) / (shares @ (1 - shares))
+                output_shares = shares * (1 - shares) / (shares @ (1 - shares))  # each class's share of the variance
             else:
                 weights[0] = np.log(shares[1] / shares[0])
         else:
@@ -92,7 +99,7 @@ class Newton(ABC):
         return {**start, **self.own_state(start)}
 
     def _build_features(self, marginals: AdditiveState, noise_sds: Floats) -> tuple[list[Floats], float]:
-        """Return each block's matrix, and the root mean square of the norms of the rows' features."""
+        """Return each block's matrix, and the typical (root mean square) norm of a row's feature vector."""
         matrices = []
         squared_norm = 1.0  # the constant feature
         for index, block in enumerate(self.blocks):

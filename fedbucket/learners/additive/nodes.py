@@ -50,7 +50,10 @@ class Position:
         return values
 
     def accumulate(self, weights: Floats, nodes: int) -> Floats:
-        """Return the transpose of `interpolate` for one value per row: shape (nodes,) from shape (n,)."""
+        """Sum the rows' weights at each node, shape (nodes,). This is the transpose of `interpolate`.
+
+        A row between two nodes divides its weight between them.
+        """
         if self.is_at_nodes:
             return np.asarray(np.bincount(self.lower, weights, nodes), np.float64)
         upper_weights = weights * self.fraction
@@ -85,7 +88,7 @@ class Term:
 
     Attributes:
         nodes: this column's slice of the nodes of all columns.
-        is_offset: whether the column is the exposure, which is counted like an input but gets no curve.
+        is_offset: whether the column is the exposure of a model with the log link. It gets a histogram, but no curve.
     """
 
     name: str
@@ -127,7 +130,7 @@ class Term:
         widths = np.diff(knots)
         values -= knots.take(lower)
         values /= np.where(widths > 0, widths, np.inf).take(lower)
-        lower[missing] = upper[missing] = KNOTS
+        lower[missing] = upper[missing] = KNOTS  # the index of the node for missing values
         return Position(lower, upper, fraction=values)
 
 

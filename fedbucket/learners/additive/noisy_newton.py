@@ -50,7 +50,8 @@ class NoisyNewton(Newton):
     def statistic_share(self) -> float:
         """The share of the fit's budget for the scalar statistic in `fit_sum`.
 
-        For a regression, that statistic is the sum of squared clipped residuals. This solver needs none for classes.
+        For a regression, that statistic is the sum of squared clipped residuals. For a classifier, this solver uses no
+        statistic.
         """
         if self.study.table.classes:
             return 0.0
@@ -149,7 +150,7 @@ class NoisyNewton(Newton):
     def _solve(
         self, fit: AdditiveState, gradient: Floats, noise_sd: float, threshold: float, rates: Floats | float = 1.0
     ) -> tuple[Floats, float]:
-        """Return the Newton step, and the decrease in loss per row that it predicts beyond noise.
+        """Return the Newton step, and its predicted decrease in loss per row after an allowance for noise.
 
         Args:
             gradient: the gradient of the penalised loss.
@@ -160,7 +161,7 @@ class NoisyNewton(Newton):
         gradient = gradient[active]
         eigenvalues, eigenvectors = np.linalg.eigh(fit.curvature[np.ix_(active, active)])
 
-        # One matrix serves all classes, each in proportion to its variance.
+        # All classes share one curvature matrix, which is scaled by each class's share of the variance.
         floors = np.full(self.outputs, fit.curvature_floor)
         if self.outputs > 1:
             floors *= _CLASS_FLOOR * np.sqrt(fit.output_shares)
@@ -172,13 +173,16 @@ class NoisyNewton(Newton):
         newton_decrement = (gradient * step[active]).sum()
         noise_allowance = _PROGRESS_FACTOR * (threshold * noise_sd) ** 2 * (1 / scales).sum()
         excess = max(0.0, float(newton_decrement - noise_allowance))
-        # A Newton step gains half its decrement. The clients divided each row by the norm of its features, so the
-        # typical norm converts the gain back to the scale of the loss.
+        # A Newton step is predicted to lower the loss by half of `newton_decrement`. The clients divided each row by
+        # the norm of its features, so multiplying by the typical norm restores the scale of the loss.
         loss_decrease_per_row = excess * fit.feature_norm / 2 / fit.rows
         return step, loss_decrease_per_row
 
     def _update_curvature(self, fit: AdditiveState, curvature: Floats, noise_sd: float) -> dict[str, Floats]:
-        """Return the curvature after a release. A regression's curvature is constant, so its releases are averaged."""
+        """Return the curvature's tensors after a round that measured it.
+
+        A regression's curvature is constant, so all measurements are averaged. A classifier uses only the newest.
+        """
         cap = fit.curvature_cap
         releases = 1.0 if self.study.table.classes else fit.curvature_releases + 1
         floor_factor = min(_MAX_FLOOR_FACTOR, 1 + _FLOOR_GROWTH[self.study.table.task] * self._noise_per_row(fit))

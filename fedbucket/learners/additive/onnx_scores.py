@@ -1,4 +1,9 @@
-"""The additive model in an ONNX graph."""
+"""Add the operations that compute an additive model's predictions to an ONNX graph.
+
+Tensors are passed and returned by their names in the graph. `parsed` maps each column to the tensor of its values.
+*Nodes* are not ONNX nodes here, but the points at which a column's curve is stored: its knots or levels, plus a last
+one for missing or unlisted values.
+"""
 
 import numpy as np
 from onnx import TensorProto
@@ -27,7 +32,7 @@ def additive_scores(graph: Graph, model: AdditiveModel, parsed: dict[str, str]) 
 
 
 def apply_log_link(graph: Graph, table: Table, scores: str, parsed: dict[str, str]) -> str:
-    """Convert scores to amounts, as `predict_values` does. Without the log link, return the scores unchanged."""
+    """Convert log-scale scores to predictions, as `predict_values` does. Without the log link, return `scores`."""
     if not table.has_log_link:
         return scores
     rates = graph.op("Exp", graph.op("Min", scores, LARGEST_LOG))
@@ -47,7 +52,7 @@ def _score_pair(graph: Graph, model: AdditiveModel, pair: Pair, parsed: dict[str
 
 
 def _look_up(graph: Graph, model: AdditiveModel, term: Term, parsed: dict[str, str], at_nodes: Floats) -> str:
-    """Return a term's value for each row, shape (n, k). `at_nodes`, shape (nodes, k), has its values at the nodes."""
+    """Evaluate a column's curve for each row, shape (n, k), from its values `at_nodes`, shape (nodes, k)."""
     at_nodes = at_nodes.astype(np.float64)
     if isinstance(term.column, Category):
         return graph.op("Gather", at_nodes, parsed[term.name])

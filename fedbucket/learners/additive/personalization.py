@@ -20,7 +20,8 @@ from fedbucket.tables.checks.fitness import refuse_unfit
 from fedbucket.tables.rows.encoding import Floats
 from fedbucket.tables.rows.training_rows import read_training_rows
 
-_PRIOR_WEIGHTS = np.array([1.0, 0.0, 0.0])  # with few rows, the stack stays near the federated model
+# The prior mean of the weights, in the order of `_MODEL_NAMES`. With few rows, the stack stays near this mean.
+_PRIOR_WEIGHTS = np.array([1.0, 0.0, 0.0])
 _WEIGHT_PENALTY = 4.0  # the precision of a weight's normal prior
 _INTERCEPT_PENALTY = 0.25  # the precision of the intercept's normal prior
 _MODEL_NAMES = ("federated", "own additive", "own boosted trees")
@@ -28,7 +29,7 @@ _MODEL_NAMES = ("federated", "own additive", "own boosted trees")
 
 def personalize_additive(federated: AdditiveModel, own: OwnModels) -> tuple[Personalized, Stack]:
     """Stack the federated model with a site's local-only models. `federated` must include that site's effect."""
-    assert own.additive is not None, "the table of an additive study is not too wide for one"
+    assert own.additive is not None, "an additive study's table is never too wide for a local additive model"
     rows = own.validated.values
     scores = np.array([federated.scores(rows), own.scores["additive"], own.scores["boosting"]])
     table = federated.table
@@ -63,7 +64,10 @@ def personalize_on_table(
 
 
 def _weigh_log_rates(scores: Floats, offsets: Floats, amounts: Floats) -> tuple[Floats, Floats]:
-    """Return the stacking weights and intercept under Tweedie's loss, divided by the dispersion of the best model."""
+    """Return the stacking weights and intercept under the log link.
+
+    They minimise the penalised Tweedie loss. The loss is first divided by the smallest of the models' dispersions.
+    """
     if not amounts.any():
         return _PRIOR_WEIGHTS, np.zeros(1)
     _, residuals, curvatures = measure_tweedie_loss(scores + offsets, amounts)
@@ -109,12 +113,12 @@ def _weigh_scores(scores: Floats, measure: Callable[[Floats], tuple[float, Float
     models, _, outputs = scores.shape
     means = scores.mean(axis=1)
     centred = scores - means[:, None, :]
-    level = np.median(means, axis=0)  # unlike the mean, the median is robust to one very poor model
+    base_score = np.median(means, axis=0)  # unlike the mean, the median is robust to one very poor model
     prior = np.append(_PRIOR_WEIGHTS, np.zeros(outputs))
     penalties = np.repeat([_WEIGHT_PENALTY, _INTERCEPT_PENALTY], [models, outputs])
 
     def objective(parameters: Floats) -> tuple[float, Floats]:
-        stacked = np.tensordot(parameters[:models], centred, 1) + level + parameters[models:]
+        stacked = np.tensordot(parameters[:models], centred, 1) + base_score + parameters[models:]
         loss, residuals = measure(stacked)
         gradient = np.append(np.tensordot(centred, residuals), residuals.sum(axis=0))
         from_prior = parameters - prior
@@ -123,4 +127,4 @@ def _weigh_scores(scores: Floats, measure: Callable[[Floats], tuple[float, Float
     bounds = [(0.0, np.inf)] * models + [(-np.inf, np.inf)] * outputs
     solution = minimize(objective, prior, jac=True, method="L-BFGS-B", bounds=bounds)
     weights, shift = np.split(solution.x, [models])
-    return weights, level + shift - weights @ means
+    return weights, base_score + shift - weights @ means

@@ -1,4 +1,4 @@
-"""Warnings of what noise and clipping do to the additive model. They read only public and released values."""
+"""Warn if noise or clipping distorts the additive model. The checks read only public and released values."""
 
 import math
 
@@ -76,12 +76,12 @@ def _find_clipped_tail(model: AdditiveModel, threshold: float) -> int:
     values, shares = model.target_distribution
     mean, deviation = model.target_moments
     median = values[np.searchsorted(np.cumsum(shares), 0.5)]
-    distance = shares @ np.abs(values - median)
-    if abs(mean - median) <= _SKEW_THRESHOLD * distance or deviation < _VARIATION_THRESHOLD * abs(mean):
+    mean_distance = shares @ np.abs(values - median)
+    if abs(mean - median) <= _SKEW_THRESHOLD * mean_distance or deviation < _VARIATION_THRESHOLD * abs(mean):
         return 0
     # A small threshold usually means that the inputs explain the tail. But it is also small if most rows have the same
     # value. In that case the intercept stays near the median.
     stays_near_median = abs(model.intercept[0] - median) < abs(model.intercept[0] - mean)
-    if stays_near_median or threshold > _UNEXPLAINED_RATIO * distance:
+    if stays_near_median or threshold > _UNEXPLAINED_RATIO * mean_distance:
         return int(np.sign(mean - median))
     return 0

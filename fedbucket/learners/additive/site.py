@@ -1,4 +1,4 @@
-"""A site of the additive model, which can also personalise it."""
+"""Extend `SumSite` for the additive model: fit baselines without noise, and personalise the federated model."""
 
 from collections.abc import Sequence
 from math import inf

@@ -1,4 +1,8 @@
-"""An effect per site. It is fitted with the curves, as one more category whose level each client fills in itself."""
+"""Give each site its own offset from the additive model's intercept.
+
+The site is fitted with the curves as one more categorical input, which each client fills in itself. The sites' rows are
+counted in the *marginal round*, which counts each column's histogram before the fit.
+"""
 
 import math
 from dataclasses import replace
@@ -28,16 +32,17 @@ class SiteEffects:
     """Adds the site effects to the marginal round, to the fitting rounds and to the published model.
 
     Args:
-        last: the block of the last input, which the sites' features follow.
+        last: the block of features of the last input column. The sites' features come after it.
     """
 
     def __init__(self, study: StudyParameters, last: Block) -> None:
         self._study = study
         self.count = len(study.sites)
-        matrix = _INDICATOR_SCALE * np.eye(self.count + 1, self.count)
+        matrix = _INDICATOR_SCALE * np.eye(self.count + 1, self.count)  # the last row is all 0, and means "no site"
         term = Term(SITE, Category(kind="category", levels=study.sites), slice(0, self.count + 1))
         features = slice(last.features.stop, last.features.stop + self.count)
-        self.block = Block(term, features, slice(last.stored.stop, last.stored.stop + matrix.size), matrix)
+        stored = slice(last.stored.stop, last.stored.stop + matrix.size)
+        self.block = Block(term, features, stored, fixed=matrix)
 
     def initial_state(self) -> State:
         """Return the initial tensors, which assume sites of equal size."""
@@ -75,8 +80,8 @@ class SiteEffects:
         """Adjust a fitting round's total so that the Newton step does not change the intercept of an absent site.
 
         An absent site gets no gradient, and the largest curvature that its rows could have. With differential privacy,
-        the gradient is not scaled up to compensate for the absent rows. One curvature is reused in several rounds
-        there, so a scaled gradient would make the present sites' effects overshoot.
+        the gradient is not scaled up to compensate for the absent rows. The private solver reuses one curvature matrix
+        in several rounds, so a scaled gradient would make the present sites' effects overshoot.
         """
         if not total.absent:
             return total
@@ -108,24 +113,24 @@ class SiteEffects:
         """
         fit = AdditiveState(state)
         rows = np.where(fit.site_rounds > 0, fit.site_rows, 0.0)
-        levels = _INDICATOR_SCALE * fit.average_weights[self.block.features] + corrections
+        offsets = _INDICATOR_SCALE * fit.average_weights[self.block.features] + corrections
         total_rows = max(rows.sum(), 1e-12)  # above 0 even if no site has answered yet
-        average = (rows @ levels) / total_rows
-        effects = np.zeros_like(levels)
+        mean_offset = (rows @ offsets) / total_rows
+        effects = np.zeros_like(offsets)
         is_known = rows > 0
-        effects[is_known] = levels[is_known] - average
-        if effects.shape[1] > 1:  # a shift of all logits means nothing
+        effects[is_known] = offsets[is_known] - mean_offset
+        if effects.shape[1] > 1:  # a shift of all logits changes no probability
             effects -= effects.mean(axis=1, keepdims=True)
 
-        errors = self._estimate_errors(fit, rows)
+        standard_errors = self._estimate_errors(fit, rows)
         # The exact solver has already shrunk the effects, through the penalty that it estimates.
         if self._study.noise_sd and is_known.any():
-            effects[is_known] = _shrink(effects[is_known], errors[is_known])
+            effects[is_known] = _shrink(effects[is_known], standard_errors[is_known])
 
         scale = fit.target_scale
-        estimates = np.column_stack([rows, scale * errors, scale * effects])  # the fields of `FittedSite`
+        estimates = np.column_stack([rows, scale * standard_errors, scale * effects])  # the fields of `FittedSite`
         tensors = {SITE_TENSOR + site: tensor for site, tensor in zip(self._study.sites, estimates, strict=True)}
-        return scale * average, tensors
+        return scale * mean_offset, tensors
 
     def _estimate_errors(self, fit: AdditiveState, rows: Floats) -> Floats:
         """Return the approximate standard error of each effect from sampling and noise, shape (sites, 1)."""
@@ -146,10 +151,11 @@ class SiteEffects:
 
 
 def _shrink(effects: Floats, errors: Floats) -> Floats:
-    """Return the effects drawn towards 0, as far as their errors explain their spread (empirical Bayes).
+    """Shrink the effects towards 0 by empirical Bayes, given their standard errors `errors`.
 
     No effect moves by more than its standard error, so that one unusual site among many similar ones stays unusual.
     """
+    # Average the shrinkage over the candidate spreads of the true effects, weighted by each candidate's likelihood.
     variances = errors**2 + (_CANDIDATE_SPREADS * errors.min())[:, None, None] ** 2
     deviances = (np.log(variances) + effects**2 / variances).sum(axis=(1, 2))
     likelihoods = np.exp((deviances.min() - deviances) / 2)

@@ -1,4 +1,8 @@
-"""The evaluation rounds under the log link, and the warnings of a predicted total that may be wrong."""
+"""Evaluate an additive model with the log link, and warn if its predictions may not add up to the observed total.
+
+The target is a non-negative *amount*, such as a cost. Each amount is clipped at a *cap* before it is summed. The *level
+rounds* (`amount_rounds`) come before the evaluation, and correct the mean prediction by one factor.
+"""
 
 import math
 from collections.abc import Iterator
@@ -31,7 +35,7 @@ _REMEDY = "Before adding them up, correct the model with `fedbucket client perso
 
 
 class AmountEvaluationSums:
-    """Both rounds send the sums of `ErrorSums`. The second round appends the sums of `sum_totals`."""
+    """The two evaluation rounds. Both send the sums of `ErrorSums`, and the second appends the sums of `sum_totals`."""
 
     size = ErrorSums.size + len(WEIGHTS)
 
@@ -74,6 +78,7 @@ class AmountEvaluationSums:
         }
 
     def _choose_cap(self, state: State) -> float:
+        """Return the value at which the second round clips each observed and predicted amount."""
         fit = AmountState(state)
         mean = fit.mean_amount
         if not self._study.is_private:
@@ -85,7 +90,7 @@ class AmountEvaluationSums:
 
 
 def read_amount_figures(state: State) -> Evaluation:
-    """Return the figures in the sums of completed evaluation rounds."""
+    """Compute the metrics from the sums of the completed evaluation rounds."""
     amounts = Amounts.from_state(state)
     errors = evaluate_errors(read_error_moments(state), amounts.deviation)
     fit = AmountState(state)
@@ -103,7 +108,7 @@ def warn_of_total(table: Table, state: State, evaluation: Evaluation) -> Iterato
     subject = f"The predictions of {table.target!r}"
     fit = AmountState(state)
     ratio = evaluation.metrics.get(RATIO)
-    low, high = (0.0, math.inf) if ratio is None else ratio.ends
+    low, high = (0.0, math.inf) if ratio is None else ratio.ends  # the interval of predicted / observed total
     min_factor, max_factor = _SETTLED_FACTORS
     is_settled = min_factor < fit.last_level_factor < max_factor
 

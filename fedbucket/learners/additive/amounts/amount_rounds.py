@@ -3,8 +3,8 @@
 One round before the fit measures the typical amount. Two rounds after it correct the mean prediction, or *level*.
 
 The fit clips residuals, which gives the curves a good shape but makes all predictions too low. A *level round* corrects
-that. It releases only two sums, so the noise stays small even with a cap of many times the mean amount. The parent then
-multiplies all predictions by one factor.
+that bias. It releases only two sums, so the noise stays small even if each row's values are capped at many times the
+mean amount. The parent then multiplies all predictions by one factor.
 """
 
 import math
@@ -61,11 +61,11 @@ class AmountRounds:
         }
 
     def take_magnitudes(self, total: Total) -> State:
-        """Return the tensors that the histogram changes."""
+        """Denoise the histogram of the amounts' orders of magnitude, and return it as a tensor of the state."""
         return {"amounts.magnitudes": denoise_magnitudes(total.extrapolated)}
 
     def start(self, state: State) -> State:
-        """Return the tensors that start the fit: the target's scale, the first threshold and the first level caps."""
+        """Return the fit's initial tensors: the target's scale, the clipping threshold and the level rounds' caps."""
         fit = AmountState(state)
         counts = fit.magnitudes
         if not counts.any():  # the round was void, or noise hides the amounts
@@ -94,13 +94,13 @@ class AmountRounds:
     def localize(self, state: State, client: str | None) -> State:
         """Rescale the state for one site, so that its residuals are measured relative to its own mean amount.
 
-        A common threshold would otherwise clip mainly the sites with large amounts, and so lower their effects.
+        One clipping threshold for all sites would clip mainly the sites with large amounts, and so lower their effects.
         """
         effects = AdditiveModel.from_state(self._study.table, state).site_effects
         if client is None or client not in effects or not self._study.noise_sd:
             return state
         factors = {site: math.exp(np.clip(effect[0], *_SITE_EFFECT_LIMITS)) for site, effect in effects.items()}
-        factor = factors[client] * len(factors) / sum(factors.values())
+        factor = factors[client] * len(factors) / sum(factors.values())  # relative to the mean over the sites
         amounts = Amounts.from_state(state)
         return {
             **state,
@@ -116,7 +116,7 @@ class AmountRounds:
         return np.asarray(_WEIGHTS * (weights @ bounded_parts), np.float64)
 
     def step_level(self, index: int, state: State, total: Total) -> State:
-        """Return the model after level round `index`. The factor from the present sites applies to all sites."""
+        """Return the tensors that level round `index` changes. Its factor also applies to sites that did not answer."""
         fit = AmountState(state)
         residual_total, predicted_total = fit.level_caps * total.extrapolated.values / _WEIGHTS
         predicted_total = max(predicted_total, _MIN_PREDICTED * fit.rows * fit.mean_amount)
@@ -139,9 +139,9 @@ class AmountRounds:
         if not self._study.is_private:
             return np.full(len(_WEIGHTS), LARGEST_CAP * mean)
         rows_per_noise = fit.rows / self._study.noise_at(planned.share)
-        cap = Amounts.from_state(state).choose_cap(mean, rows_per_noise, _NOISE_LIMITS)
+        residual_cap = Amounts.from_state(state).choose_cap(mean, rows_per_noise, _NOISE_LIMITS)
         prediction_cap = mean * max(min(_NOISE_LIMITS) * rows_per_noise, _PREDICTION_CAP)
-        return np.array([cap, min(cap, prediction_cap)])
+        return np.array([residual_cap, min(residual_cap, prediction_cap)])
 
     def _estimate_exposure(self, state: State) -> float:
         """Estimate the mean exposure, so that the fit can start near the mean amount; 1 without an exposure."""
@@ -154,7 +154,7 @@ class AmountRounds:
         return mean if mean > 0 else 1.0
 
     def _read_marginal(self, state: State, name: str) -> tuple[Floats, Floats]:
-        """Return a column's knots within its learned range, and the rows at each."""
+        """Return a column's histogram: its knots, clipped to its learned range, and the estimated row count at each."""
         term = self._terms[name]
         marginals = AmountState(state)
         low, high = marginals.ranges[list(self._terms).index(name)]

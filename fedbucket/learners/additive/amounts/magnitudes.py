@@ -1,4 +1,6 @@
-"""The round that counts positive amounts by their order of magnitude, and what the parent reads from the counts.
+"""The round that counts positive amounts by their order of magnitude, and the parent's estimates from those counts.
+
+An *amount* is a value of a non-negative target, such as a cost. A *cap* limits each amount before it is summed.
 
 The range rounds share their budget among all columns, and can lose the few positive values of a target that is mostly
 0. This round spends its budget on the target alone, so that the target's scale and the later caps have the right size.
@@ -19,14 +21,14 @@ CENTRES = 2.0 ** np.arange(-40, 61)  # the geometric centre of each bin
 _EDGES = math.sqrt(2) * CENTRES[:-1]
 _WINDOW_BINS = 5  # bins that are added up to find the bulk of the amounts
 
-# The standard deviations of noise from which a count is significant.
+# A count is significant if it exceeds this many standard deviations of noise.
 _CLEAR_WINDOW_SDS = 4.0  # for a window of bins
 _CLEAR_BIN_SDS = 5.0  # for a single bin anywhere
 _CLEAR_NEIGHBOUR_SDS = 1.5  # for a bin beside an occupied one
 
-_MIN_NOISE = 1e-3  # in rows: stands in for no noise
+_MIN_NOISE = 1e-3  # in rows: a floor for the noise's standard deviation, which is 0 without DP
 _TINY = 1e-100  # keeps a divisor, or the argument of a logarithm, above 0
-_TAIL_SDS = 3  # this × the noise's standard deviation is the number of largest amounts that count as outliers
+_TAIL_SDS = 3  # the largest amounts count as outliers: this many rows per standard deviation of noise
 _TAIL_LIMITS = (0.001, 0.2)  # limits the outliers' share of the positive amounts
 # The log-normal fit passes through two quantiles, the *top* and the lower *shoulder*. At most this share of the
 # positive amounts lies above the shoulder.
@@ -51,7 +53,7 @@ class Amounts(NamedTuple):
         positive_share: the share of the rows whose target is above 0.
         top: a value that few rows exceed.
         log_median, log_sd: the parameters of a log-normal distribution that matches the amounts' upper tail.
-        dispersion: the variance over the mean deviance. A long tail raises it above 1.
+        dispersion: the variance divided by the mean Tweedie deviance. A long tail raises it above 1.
     """
 
     mean: float
@@ -70,20 +72,21 @@ class Amounts(NamedTuple):
     def estimate_lost_share(self, cap: float) -> float:
         """Return the share of the total that a cap on each amount removes, if the tail is log-normal."""
         log_sd = max(self.log_sd, _MIN_LOG_SD)
-        distance = (math.log(max(cap, _TINY)) - self.log_median) / log_sd
-        tail_mean = math.exp(min(self.log_median + log_sd**2 / 2, 200.0))  # the limit prevents an overflow
+        cap_z_score = (math.log(max(cap, _TINY)) - self.log_median) / log_sd
+        log_normal_mean = math.exp(min(self.log_median + log_sd**2 / 2, 200.0))  # the limit prevents an overflow
         # E[max(amount − cap, 0)] of a log-normal amount.
-        excess = tail_mean * _NORMAL.cdf(log_sd - distance) - cap * _NORMAL.cdf(-distance)
+        excess = log_normal_mean * _NORMAL.cdf(log_sd - cap_z_score) - cap * _NORMAL.cdf(-cap_z_score)
         lost = max(self.positive_share * excess, 0.0)
         return lost / (lost + max(self.mean, _TINY))
 
     def choose_cap(self, mean: float, rows_per_noise: float, noise_limits: tuple[float, float]) -> float:
-        """Return the cap on each amount that balances the noise of a sum against what the cap removes from it.
+        """Return the cap on each amount that best balances a sum's noise against the bias from capping.
 
         Args:
             mean: the newest estimate of the mean amount.
-            rows_per_noise: the summed rows per standard deviation of noise in a sum of values up to 1.
-            noise_limits: the least and the most noise of the sum, relative to the total amount.
+            rows_per_noise: the number of summed rows, divided by the standard deviation that the noise would have at a
+                cap of 1.
+            noise_limits: the lowest and highest noise level to consider, as fractions of the total amount.
         """
 
         def find_cap(noise: float) -> float:
@@ -123,14 +126,14 @@ def describe_amounts(counts: Floats, rows: float, noise_sd: float) -> Amounts:
     """Describe the target of `rows` rows, from a histogram of its positive values with at least one occupied bin."""
     # Fit a log-normal distribution through two upper quantiles: the top and the shoulder.
     positives = float(counts.sum())
-    tail = float(np.clip(_TAIL_SDS * noise_sd / positives, *_TAIL_LIMITS))
-    shoulder = min(2 * math.sqrt(tail), _MAX_SHOULDER)
-    log_top = _find_log_quantile(counts, 1 - tail)
-    log_shoulder = _find_log_quantile(counts, 1 - shoulder)
-    top_score = _NORMAL.inv_cdf(1 - _HIDDEN_TAIL * tail)
-    shoulder_score = _NORMAL.inv_cdf(1 - shoulder)
-    log_sd = max((log_top - log_shoulder) / (top_score - shoulder_score), _MIN_LOG_SD)
-    log_median = log_top - top_score * log_sd
+    share_above_top = float(np.clip(_TAIL_SDS * noise_sd / positives, *_TAIL_LIMITS))
+    share_above_shoulder = min(2 * math.sqrt(share_above_top), _MAX_SHOULDER)
+    log_top = _find_log_quantile(counts, 1 - share_above_top)
+    log_shoulder = _find_log_quantile(counts, 1 - share_above_shoulder)
+    top_z_score = _NORMAL.inv_cdf(1 - _HIDDEN_TAIL * share_above_top)
+    shoulder_z_score = _NORMAL.inv_cdf(1 - share_above_shoulder)
+    log_sd = max((log_top - log_shoulder) / (top_z_score - shoulder_z_score), _MIN_LOG_SD)
+    log_median = log_top - top_z_score * log_sd
 
     # Compute the moments. Element 0 stands for the rows whose target is 0, and outliers are capped at four times the
     # top.

@@ -1,4 +1,8 @@
-"""The features of interactions. A pair's features are all products of one feature from each of its two columns."""
+"""The features of interactions. A pair's features are all products of one feature from each of its two columns.
+
+A column's features are stored at its *nodes*: the knots of a numeric column or the levels of a category, plus a last
+node for missing or unlisted values. `mass` is the estimated number of rows at each node.
+"""
 
 import math
 from typing import NamedTuple
@@ -12,9 +16,9 @@ from fedbucket.learners.sums.learner import State
 from fedbucket.protocol.settings import Category
 from fedbucket.tables.rows.encoding import Floats
 
-WIDTH = 16  # the most features of a column. A category has one for each of its most frequent levels
+WIDTH = 16  # the maximum number of features per column. A category has one for each of its most frequent levels
 MAX_PAIRS = 12
-_SQUARED_NORM = 1.4  # scales a number's cosines to about the length of a category's features
+_SQUARED_NORM = 1.4  # scales a numeric column's cosines to about the length of a category's features
 
 
 class Waves(NamedTuple):
@@ -29,8 +33,8 @@ class Waves(NamedTuple):
     decay: float
 
 
-SCREENED = Waves(4, 0.5)
-FITTED = Waves(WIDTH, 0.7)
+SCREENED = Waves(number=4, decay=0.5)  # for screening, which chooses the pairs
+FITTED = Waves(number=WIDTH, decay=0.7)  # for fitting the chosen pairs
 
 
 def count_pairs(inputs: int) -> int:
@@ -46,24 +50,24 @@ def count_features(term: Term, waves: Waves) -> int:
 
 
 def build_basis(terms: list[Term], state: State, waves: Waves) -> Floats:
-    """Return the centred features at the inputs' nodes, shape (nodes, WIDTH). A missing number counts as average."""
+    """Return the centred features at the inputs' nodes, shape (nodes, WIDTH). They are 0 for a missing number."""
     basis = np.zeros((terms[-1].nodes.stop, WIDTH))
     marginals = AdditiveState(state)
     frequencies = np.arange(1.0, waves.number + 1)
     amplitudes = frequencies**-waves.decay
     amplitudes *= math.sqrt(_SQUARED_NORM / (amplitudes @ amplitudes))
-    for term, ends in zip(terms, marginals.ranges, strict=False):
+    for term, learned_range in zip(terms, marginals.ranges, strict=False):
         if term.is_offset:
             continue
         shares = term.shares(marginals.mass)
         if isinstance(term.column, Category):
-            # The rounding keeps a machine's last digits from deciding the order of equally frequent levels.
+            # Round, so that floating-point differences between machines cannot reorder equally frequent levels.
             frequent_levels = np.argsort(-shares.round(9), kind="stable")[:WIDTH]
             matrix = (np.arange(term.size)[:, None] == frequent_levels).astype(np.float64)
         else:
             present_share = max(shares[:KNOTS].sum(), 1e-12)  # above 0 even if every value is missing
             shares = shares[:KNOTS] / present_share
-            ranks = rank_knots(np.clip(term.knots(marginals.knots), *ends), shares)
+            ranks = rank_knots(np.clip(term.knots(marginals.knots), *learned_range), shares)
             matrix = amplitudes * np.cos(np.pi * frequencies * ranks[:, None])
         basis[term.nodes][: len(matrix), : matrix.shape[1]] = matrix - shares @ matrix
     return basis
@@ -72,7 +76,7 @@ def build_basis(terms: list[Term], state: State, waves: Waves) -> Floats:
 def decompose(term: Term, basis: Floats, mass: Floats) -> tuple[Floats, Floats]:
     """Return the eigenvalues of the covariance of a column's features, and the eigenvectors as columns.
 
-    The directions are not unique, so whatever enters a global model must not depend on their signs or order.
+    Eigenvectors are not unique, so no value that is stored in a global model may depend on their signs or order.
     """
     matrix = basis[term.nodes]
     covariance = matrix.T @ (term.shares(mass)[:, None] * matrix)

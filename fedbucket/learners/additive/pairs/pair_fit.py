@@ -1,10 +1,11 @@
-"""The parent's side of interactions: ridge-penalised Nesterov steps from the additive model, and their average.
+"""The parent's side of pairwise interactions: *screening* rounds choose the pairs, and later rounds fit them.
 
-No curvature is released. Steps are instead preconditioned by the curvature that independent columns would have. The
-step size is halved whenever a step overshoots.
+The fit starts from the additive model, takes ridge-penalised Nesterov steps, and averages the iterates. No curvature is
+released. Steps are instead preconditioned by the curvature that independent columns would have. The step size is halved
+whenever a step overshoots.
 
-A row's *slope* is the derivative of its bounded residual by its score, so the total slope scales the curvature. A
-*level* is a correction of a site's intercept.
+A row's *slope* is the derivative of its bounded residual with respect to its score, so the total slope scales the
+curvature. A *level* is a correction of a site's intercept.
 """
 
 import numpy as np
@@ -23,7 +24,7 @@ from fedbucket.tables.rows.encoding import Floats
 SCREENING = "screening"
 _SCREENING_SHARE = 0.2  # the share of the interactions' budget for screening
 _MOMENTUM = 0.75
-_OVERSHOOT_SHARE = 0.5  # a step overshot if the slope along it has reversed by more than this share
+_OVERSHOOT_SHARE = 0.5  # a step overshot if the gradient along it changed sign and exceeds this share of its old size
 
 # The assumed curvature is raised to allow for correlated features.
 _OVERLAP_FACTOR = 3.0  # multiplies each variance
@@ -36,12 +37,12 @@ _AMPLE_SLOPE = 2500.0  # the penalty rises if the total slope is below this, as 
 
 
 class PairFit:
-    """The rounds of interactions.
+    """Plans the rounds that screen and fit interactions, and updates the model after each round.
 
     Args:
-        terms: the terms of the inputs.
+        terms: the input columns.
         sites: the number of sites that have an effect of their own.
-        share: the share of μ² for all these rounds.
+        share: the share of the privacy budget (μ²) for all these rounds.
     """
 
     def __init__(self, study: StudyParameters, terms: list[Term], sites: int, share: float) -> None:
@@ -91,7 +92,7 @@ class PairFit:
         length = self.sums.measure_lengths(state, mean_squares).item()  # the feature norm of a typical row
         penalty = length * self._choose_penalty(fit)
 
-        gradient = total.values - penalty * fit.lookahead
+        gradient = total.values - penalty * fit.lookahead  # the clients send the negative gradient, so steps add it
         has_no_rows = self._row_shares_by_level(state, total.absent) == 0
         self.sums.split(gradient).levels[has_no_rows] = 0.0  # `split` returns views, so this changes the gradient
         direction = self._precondition(state, gradient, spectra, length, penalty)
@@ -119,7 +120,7 @@ class PairFit:
         }
 
     def read_fitted(self, state: State) -> PairWeights:
-        """Return the averaged weights for the unscaled features, in the units of the fit."""
+        """Return the averaged weights times their features' scales, before conversion to the target's unit."""
         return self.sums.scale(state, self.sums.split(PairState(state).average_iterate))
 
     def _choose_penalty(self, fit: PairState) -> float:
@@ -127,8 +128,9 @@ class PairFit:
         scarcity = max(1.0, _AMPLE_SLOPE / fit.total_slope)
         if self._study.table.classes:
             return float((_PRIOR_RIDGE + _NOISE_RIDGE * noise_variance) * scarcity)
-        spread = min(1.0, 2 * np.sqrt(fit.residual_squares / fit.rows))  # small where residuals are hardly clipped
-        return float(_PRIOR_RIDGE * spread + _NOISE_RIDGE * noise_variance * scarcity)
+        # The residuals are in units of the clipping threshold, so their size is small if they are hardly clipped.
+        residual_size = min(1.0, 2 * np.sqrt(fit.residual_squares / fit.rows))
+        return float(_PRIOR_RIDGE * residual_size + _NOISE_RIDGE * noise_variance * scarcity)
 
     def _row_shares_by_level(self, state: State, absent: tuple[str, ...] = ()) -> Floats:
         """Return the share of the rows to which each of `PairWeights.levels` applies. An absent site gets 0."""

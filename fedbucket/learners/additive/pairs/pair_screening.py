@@ -1,4 +1,8 @@
-"""Choose the pairs that would lower the loss most, beyond the decrease that sampling and noise would give."""
+"""Choose the pairs of columns whose interactions the additive model fits. The parent does so after a screening round.
+
+Pairs are ranked by their *gain*: the estimated decrease in loss, minus the decrease that sampling error and noise alone
+would suggest. A row's *slope* is the derivative of its bounded residual with respect to its score.
+"""
 
 import math
 
@@ -10,15 +14,15 @@ from fedbucket.learners.additive.state import PairState
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
-_CANDIDATES = 24  # pairs that a further screening round measures again
+_CANDIDATES = 24  # the number of best pairs that the next screening round measures again
 _TYPICAL_LOG_ODDS = 0.3  # the assumed size of a real interaction's weight, for two classes
 _TYPICAL_DEVIATIONS = 0.15  # that size for a regression, in standard deviations of the target
 _GAIN_MARGIN = 2.0  # standard deviations that are subtracted from each gain
 _TINY = 1e-100  # keeps a divisor above 0
 
-# The squared scale of a column's own features has two parts.
-_PAIRED_CURVE = 0.12  # in proportion to the column's pairs
-_ANY_CURVE = 0.1  # divided equally among all columns
+# The pair rounds also correct each column's own curve. The squared scale of the curve's features has two parts.
+_PAIRED_CURVE = 0.12  # multiplies the sum of the squared scales of the pairs that include the column
+_ANY_CURVE = 0.1  # is divided equally among all columns
 
 
 def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) -> State:
@@ -31,7 +35,7 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     fit = PairState(state)
     # The total ends with two sums that must be positive: the squared residuals and the residuals' slopes.
     floor = max(2 * total.noise_sd, 1e-9)
-    squares, relative_slope = np.maximum(total.values[-2:], floor) / math.sqrt(STATISTICS_SHARE / 2)
+    residual_squares, relative_slope = np.maximum(total.values[-2:], floor) / math.sqrt(STATISTICS_SHARE / 2)
     # The clients scaled each row's slope to 0…1. Undo that scaling.
     if has_classes:
         slope = relative_slope / 2.0
@@ -39,12 +43,12 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     else:
         slope = relative_slope / (THRESHOLD_FACTOR * fit.threshold)
         typical_weight = _TYPICAL_DEVIATIONS
-    gains, gain_sds = _estimate_gains(sums, fit, total, squares, slope, typical_weight)
+    gains, gain_sds = _estimate_gains(sums, fit, total, residual_squares, slope, typical_weight)
 
     pairs = np.argwhere(np.triu(fit.candidates > 0, 1))
     first, second = pairs.T
     lower_bounds = gains[first, second] - _GAIN_MARGIN * gain_sds[first, second]
-    # Copies of a column give equal gains, whose order must not depend on a machine's last digits.
+    # Duplicate columns give equal gains. Round to float32, so that their order is the same on every machine.
     ranking = np.argsort(-lower_bounds.astype(np.float32), kind="stable")
     shortlist = ranking[:_CANDIDATES]
     candidates = np.zeros_like(gains)
@@ -57,18 +61,18 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     uncertainty = gain_sds[first[best], second[best]].sum()
     confidence = shares.sum() / max(shares.sum() + uncertainty, _TINY)
     shares *= confidence / max(shares.sum(), _TINY)
-    by_column = np.bincount(pairs[best].ravel(), np.repeat(shares, 2), len(sums.terms))
+    shares_by_column = np.bincount(pairs[best].ravel(), np.repeat(shares, 2), len(sums.terms))
     return {
         "pairs.candidates": candidates,
         "model.pair_columns": pairs[best].astype(np.float64),
         "pairs.scales": np.sqrt(shares),
-        "pairs.curve_scales": np.sqrt(_PAIRED_CURVE * by_column + _ANY_CURVE / len(sums.terms)),
-        "pairs.statistics": np.array([squares, slope]),
+        "pairs.curve_scales": np.sqrt(_PAIRED_CURVE * shares_by_column + _ANY_CURVE / len(sums.terms)),
+        "pairs.statistics": np.array([residual_squares, slope]),
     }
 
 
 def _estimate_gains(
-    sums: PairSums, fit: PairState, total: Total, squares: float, slope: float, typical_weight: float
+    sums: PairSums, fit: PairState, total: Total, residual_squares: float, slope: float, typical_weight: float
 ) -> tuple[Floats, Floats]:
     """Return each pair's estimated decrease in loss, and its standard deviation if there is no interaction.
 
@@ -88,12 +92,13 @@ def _estimate_gains(
     gradient[sums.is_screened] = total.values[:-2]
     gradient = rotation.T @ gradient @ rotation
 
-    products = np.outer(variances, variances) * fit.candidates[np.ix_(sums.owners, sums.owners)]
-    # The clients scaled a typical row's features by `unit`. The small constants keep divisors above 0.
-    mean_squared_length = max(products.sum(), 1e-12)
-    unit = math.sqrt((1 - STATISTICS_SHARE) / mean_squared_length)
-    curvature = unit * slope * products
-    null_variance = unit**2 * squares * (products + 1e-6) + total.noise_sd**2  # if there is no interaction
+    product_variances = np.outer(variances, variances) * fit.candidates[np.ix_(sums.owners, sums.owners)]
+    # The clients scaled a typical row's features by `row_scale`. The small constants keep divisors above 0.
+    mean_squared_length = max(product_variances.sum(), 1e-12)
+    row_scale = math.sqrt((1 - STATISTICS_SHARE) / mean_squared_length)
+    curvature = row_scale * slope * product_variances
+    # The gradient's variance if there is no interaction.
+    null_variance = row_scale**2 * residual_squares * (product_variances + 1e-6) + total.noise_sd**2
     weights = typical_weight**2 * curvature / ((typical_weight * curvature) ** 2 + null_variance)
 
     # Add up the directions of each pair of columns.

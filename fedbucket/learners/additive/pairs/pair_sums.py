@@ -1,7 +1,10 @@
-"""A client's sums in the rounds that screen and fit interactions.
+"""A client's sums in the rounds that screen (choose) pairs of columns, and in the rounds that fit their interactions.
 
 A row's features over all pairs are scaled to length 1, and its residual lies in [−1, 1]. That holds for any basis,
 pairs and weights that the parent sends, because the client computes the length from the features that it actually sums.
+
+A row's *slope* is the derivative of its residual with respect to its score. A *level* is a correction of a site's
+intercept.
 """
 
 import math
@@ -81,12 +84,12 @@ class PairSums:
         return PairWeights(pairs.reshape(-1, WIDTH, WIDTH), curves.reshape(-1, WIDTH), levels)
 
     def read_scales(self, state: State) -> tuple[Floats, Floats]:
-        """Return the factors of each pair's and each column's features."""
+        """Return the scale factors of each pair's features and of each column's own features, clipped to [0, 1]."""
         fit = PairState(state)
         return np.clip(fit.pair_scales, 0, 1), np.clip(fit.curve_scales, 0, 1)
 
     def scale(self, state: State, parts: PairWeights) -> PairWeights:
-        """Return each part times the factor of its features."""
+        """Multiply each part by the scale factor of its features."""
         pair_scales, curve_scales = self.read_scales(state)
         return PairWeights(
             pair_scales[:, None, None] * parts.pairs, curve_scales[:, None] * parts.curves, LEVEL * parts.levels
@@ -105,8 +108,8 @@ class PairSums:
             width = count_features(term, SCREENED)
             features.append(position.interpolate(basis[term.nodes, :width]))
         candidates = np.triu(fit.candidates > 0, 1)
-        squares = _square_lengths(features)
-        squared_lengths = ((squares @ candidates) * squares).sum(axis=1)
+        squares_by_input = _square_lengths(features)
+        squared_lengths = ((squares_by_input @ candidates) * squares_by_input).sum(axis=1)
         lengths = np.sqrt(1e-12 + squared_lengths)  # above 0, because the residuals are divided by it
 
         residuals, slopes = _differentiate(self._table, self._target, scores, rows, state, THRESHOLD_FACTOR)
@@ -155,13 +158,14 @@ class PairSums:
 
 
 def _square_lengths(features: list[Floats]) -> Floats:
+    """Return the squared norm of each input's features in each row, shape (n, inputs)."""
     return np.column_stack([np.einsum("ij,ij->i", matrix, matrix) for matrix in features])
 
 
 def _differentiate(
     table: Table | None, target: str, scores: Floats, rows: Columns, state: State, clipping: float
 ) -> tuple[Floats, Floats]:
-    """Return each row's residual, from −1 to 1, and the residual's slope by the score, scaled to 0…1.
+    """Return each row's residual, from −1 to 1, and its slope, scaled to 0…1.
 
     Args:
         clipping: multiplies the additive model's clipping threshold. A classification ignores it.
