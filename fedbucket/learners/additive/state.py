@@ -1,4 +1,9 @@
-"""Named access to the tensors in a global model of the additive learner."""
+"""Named access to the tensors in a global model of the additive learner.
+
+The model adds up one curve per input column, and optionally the interactions of *pairs* of columns. A curve is stored
+as its values at *nodes*: the knots of a numeric column, or the categories of a categorical column. The solvers fit each
+curve as a weighted sum of *features*, which are basis functions of its column.
+"""
 
 from fedbucket.learners.sums.learner import FITTED_ROUNDS
 from fedbucket.learners.sums.state_view import Scalar, StateView, TensorField
@@ -20,12 +25,12 @@ class AdditiveState(StateView):
     remaining_loss = Scalar("model.remaining")  # the decrease in loss per row that the last step predicted
 
     # Fixed before the first fitting round.
-    basis = TensorField("fit.basis")  # the feature matrices of all blocks, flattened
+    basis = TensorField("fit.basis")  # the value of each column's features at each of its nodes, flattened
     active = TensorField("fit.active")  # (features,): 1 for a feature that is not zero everywhere
     feature_norm = Scalar("fit.length")  # the root mean square of the L2 norms of the rows' features
     rows = Scalar("fit.rows")  # the estimated number of training rows
-    target_centre = Scalar("fit.target", 0)  # 0 for classes
-    target_scale = Scalar("fit.target", 1)  # 1 for classes
+    target_centre = Scalar("fit.target", 0)  # always 0 in a classification
+    target_scale = Scalar("fit.target", 1)  # always 1 in a classification
     output_shares = TensorField("fit.output_shares")  # (outputs,): each class's share of the total variance
 
     # All solvers.
@@ -42,7 +47,7 @@ class AdditiveState(StateView):
     curvature = TensorField("fit.curvature")  # (features, features)
     curvature_cap = Scalar("fit.curvature_cap")  # the bound on one row's curvature
     curvature_floor = Scalar("fit.curvature_floor")  # the smallest eigenvalue that a step uses
-    curvature_releases = Scalar("fit.curvature_releases")  # how many releases `curvature` averages
+    curvature_releases = Scalar("fit.curvature_releases")  # `curvature` is the mean of this many noised estimates
     velocity = TensorField("fit.velocity")  # (features, outputs): the last step, which was subtracted from the weights
 
     # `MulticlassNewton`.
@@ -59,9 +64,14 @@ class AdditiveState(StateView):
 
 
 class AmountState(AdditiveState):
-    """The state of a model with the log link. `Amounts.from_state` reads the description of the target."""
+    """The state of a model with the log link, whose target is a non-negative *amount*, such as a cost.
 
-    magnitudes = TensorField("amounts.magnitudes")  # the denoised histogram; all zero if noise hides the amounts
+    After the fit, two *level rounds* each multiply all predictions by one factor, to correct their mean.
+    `Amounts.from_state` reads the tensors that describe the target.
+    """
+
+    # The denoised histogram of the amounts' orders of magnitude. It is all zero if noise hides the amounts.
+    magnitudes = TensorField("amounts.magnitudes")
     log_exposure = TensorField("amounts.log_exposure")  # (1,): the logarithm of the mean exposure
     mean_amount = Scalar("level.mean")  # the newest estimate
     level_caps = TensorField("level.caps")  # (2,): the caps on a row's residual and on its prediction
@@ -75,7 +85,7 @@ class AmountState(AdditiveState):
 class PairState(AdditiveState):
     """The state of a model with interactions."""
 
-    # Screening.
+    # Screening: the rounds that choose which pairs of columns get an interaction.
     screening_basis = TensorField("pairs.screening_basis")  # (nodes, width)
     # (inputs, inputs): 1 above the diagonal for each pair that is still a candidate.
     candidates = TensorField("pairs.candidates")

@@ -1,4 +1,8 @@
-"""A fitted additive model as users get it: with its ranges, evaluation, effects and ONNX form."""
+"""A fitted additive model as users get it: with its ranges, evaluation, effects and ONNX form.
+
+The model adds up one curve per input column. A curve is stored as its values at *nodes*: a column's knots or
+categories. A *term* describes one column and its nodes, and the last term is the target's.
+"""
 
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
@@ -44,7 +48,11 @@ _GROUPS_HELD_OUT = Notice(
 
 @dataclass(frozen=True, eq=False, repr=False)
 class AdditiveTableModel(TableModel):
-    """The `TableModel` of `table.model = "additive"`."""
+    """The `TableModel` of `table.model = "additive"`.
+
+    Attributes:
+        closed_categories: the categorical columns that have no fitted effect for values outside their categories.
+    """
 
     predictor: AdditiveModel
     closed_categories: frozenset[str] = frozenset()
@@ -54,7 +62,8 @@ class AdditiveTableModel(TableModel):
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:
         columns = self.table.features
-        learned = zip(columns, self.predictor.ranges[:-1].tolist(), strict=True)
+        input_ranges = self.predictor.ranges[:-1]  # the last range is the target's
+        learned = zip(columns, input_ranges.tolist(), strict=True)
         ranges = {name: (low, high) for name, (low, high) in learned if not isinstance(columns[name], Category)}
         exposure = self.table.exposure_column
         if exposure is not None:  # an exposure below the learned range is valid too, such as 1 to predict a rate
@@ -117,8 +126,8 @@ class AdditiveTableModel(TableModel):
         if self.table.has_log_link or any(notice.code == "clipped-values" for notice in self.notices):
             return None
         if self.predictor.pairs and not self.classes:
-            # Neither estimate of the average is reliable alone, so they must agree. The marginal counts can miss a
-            # tail, and the intercept lacks the mean effect of a pair of correlated columns.
+            # Two estimates of the mean target must agree, because neither is reliable alone. The target's histogram can
+            # miss a tail, and the intercept lacks the mean effect of a pair of correlated columns.
             mean, deviation = self.predictor.target_moments
             is_confirmed = abs(mean - self.predictor.intercept[0]) <= _AGREEMENT_TOLERANCE * max(abs(mean), deviation)
             return (mean,) if is_confirmed else None
@@ -126,10 +135,11 @@ class AdditiveTableModel(TableModel):
             return (float(self.predictor.intercept[0]),)  # every column's mean effect is about 0
 
         target = terms_of(self.table)[-1]
-        rows = self.predictor.mass[target.nodes][:-1]
-        is_counted = rows.min() < rows.max()  # after a void round, all classes still have the same prior count
+        class_counts = self.predictor.mass[target.nodes][:-1]  # the last node is for values that are not a class
+        # If the round that counts the classes was void, all classes still have the same prior count.
+        is_counted = class_counts.min() < class_counts.max()
         if is_counted:
-            return tuple(self.order_outputs(rows / rows.sum()).tolist())
+            return tuple(self.order_outputs(class_counts / class_counts.sum()).tolist())
         return None
 
     def explain_row(self, row: Parsed) -> Explanation:
@@ -169,7 +179,7 @@ def load_additive(file: TableModelFile, source: str) -> AdditiveTableModel:
         notices = tuple(list_notices(table, state))
         evaluation = read_evaluation(table, state)
         active = AdditiveState(state).active
-        site_features = len(state.get("fit.site_rows", ()))
+        site_features = len(state.get("fit.site_rows", ()))  # one feature per site follows the columns' features
         closed = list_closed_categories(table, active[: len(active) - site_features])
     except (LookupError, ValueError, TypeError) as error:
         raise InvalidTensorFile(f"{source}: its evaluation is damaged: {error}") from error
@@ -236,9 +246,10 @@ def _list_shapes(table: Table) -> dict[str, tuple[int, ...]]:
 
 
 def _list_optional_shapes(file: TableModelFile) -> dict[str, tuple[int, ...]]:
-    """Return the shapes for the site effects, interactions and ceiling of a file that has any."""
+    """Return the expected shapes of the file's optional tensors: site effects, interactions and the cap on scores."""
     inputs = terms_of(file.table)[:-1]
     outputs = count_outputs(file.table)
+    # A site's tensor holds its row count, a standard error, and its effect on each output.
     shapes: dict[str, tuple[int, ...]] = {name: (2 + outputs,) for name in file.state if name.startswith(SITE_TENSOR)}
     if file.table.has_log_link:
         shapes[CEILING] = (1,)
