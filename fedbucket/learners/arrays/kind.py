@@ -21,7 +21,7 @@ class ArrayKind(TaskKind):
     _loaded_task: ArrayTask | None = None
 
     def load_task(self) -> ArrayTask:
-        assert self.task is not None, "only its task makes a federation this kind"
+        assert self.task is not None, "this kind is chosen only for a study that has a NumPy task"
         if self._loaded_task is None:
             self._loaded_task = _open_task(self.task, self.settings.table, approved_digest(self.settings))
         return self._loaded_task

@@ -1,4 +1,8 @@
-"""A site of a NumPy task. Only the task sees rows, so there is no pooled model and no constant prediction."""
+"""One site's part in a study with a NumPy task: preflight, training and evaluation.
+
+Only the task's own code sees the rows. The global model therefore cannot be compared with a pooled model or with a
+constant prediction.
+"""
 
 import logging
 from collections.abc import Sequence

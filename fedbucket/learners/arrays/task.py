@@ -5,7 +5,7 @@
     def evaluate(weights, source, split) -> tuple[dict[str, float], int] | None: ...   # optional: metrics, rows
     def load_model(weights) -> Any: ...                                                # optional: for fedbucket.load
 
-A module finds the federation's [table] as its global TABLE, before any of its code runs.
+Before the module's code runs, its global variable TABLE is set to the study's [table] settings.
 """
 
 import random  # noqa: TID251 - seeded for the task; nothing is drawn here
@@ -73,7 +73,7 @@ class ArrayTask:
         return conform_weights(
             layout.load(model),
             self.template,
-            f"{self.path}: the global model is not that of initial_weights()",
+            f"{self.path}: the global model does not match the arrays of initial_weights()",
             "a study's model cannot change: use the original task, or start a new study",
         )
 
@@ -142,8 +142,8 @@ class ArrayTask:
     def running(self, call: str) -> Iterator[None]:
         """Return a context for the task's code, which wraps its errors in TaskError.
 
-        Any `numpy.seterr` of the task is undone afterwards. Otherwise clipping could raise at a value that depends on
-        private data, and the failure would leak.
+        Any `numpy.seterr` call of the task is undone afterwards. Otherwise fedbucket's clipping of the update could
+        raise a floating-point error. That failure would depend on private data, and the parent would notice it.
         """
         with blame_task(self.path, call), np.errstate(**np.geterr()):
             yield

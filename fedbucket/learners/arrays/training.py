@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 
 class ArrayTraining:
-    """A client's `Learn` for NumPy tasks.
+    """A client's local training with a NumPy task. It implements the `Learn` protocol.
 
     Args:
         folder: the folder that the paths of the task and the data are relative to.
@@ -49,9 +49,10 @@ class ArrayTraining:
         """Train from the assignment's model. Under differential privacy, no row can make this raise.
 
         Raises:
-            TaskError: the task cannot be loaded, has another model, or failed without differential privacy.
+            TaskError: the task cannot be loaded, its arrays do not match the global model, or its code failed in a
+                study without differential privacy.
             InvalidTensorFile: the model holds values that are not finite.
-            UnsupportedModel: the settings protect single rows.
+            UnsupportedModel: the settings ask for privacy per row or person, which a NumPy task cannot provide.
         """
         settings = assignment.settings
         task = self._get_task(assignment.agreement, settings)
@@ -93,7 +94,7 @@ class ArrayTraining:
 
         Raises:
             TaskError: train() or evaluate() fails, or train() changes nothing or returns unusable weights.
-            UnsupportedModel: the settings protect single rows.
+            UnsupportedModel: the settings ask for privacy per row or person, which a NumPy task cannot provide.
         """
         task = self._get_task(require_agreement(self._client, settings.name), settings)
         task.refuse_unsupported(settings)
@@ -150,5 +151,5 @@ def _cannot_open(error: BaseException | None, source: str) -> bool:
     """Return whether the data file itself is missing or forbidden. Such an error reveals nothing about any row."""
     if not isinstance(error, FileNotFoundError | PermissionError):
         return False
-    # Numpy.loadtxt names the file only in its message.
+    # `numpy.loadtxt` does not set `filename`, and names the file only in its message.
     return str(error.filename) == source or str(error) == f"{source} not found."

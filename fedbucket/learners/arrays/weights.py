@@ -11,16 +11,23 @@ from fedbucket.protocol.visible import escape_invisible
 
 Weights = dict[str, NDArray[Any]]
 
-_MAX_ITEM_SIZE = 8  # bytes of a number in a weight file
+_MAX_ITEM_SIZE = 8  # the most bytes per number that a weight file supports
+_REAL_KINDS = "biuf"  # NumPy's codes for Boolean, signed integer, unsigned integer and floating-point dtypes
 
 
 def as_weights(value: Any, call: str) -> Weights:
-    """Return copies of the arrays that `call` returned; raises TaskError unless they are real numbers by name."""
+    """Return copies of the arrays in `value`; raises TaskError unless it maps names to arrays of real numbers.
+
+    Args:
+        call: the task's function that returned `value`, as error messages name it.
+    """
     if not isinstance(value, Mapping) or not all(isinstance(name, str) for name in value):
         raise TaskError(f'{call} returned {type(value).__name__}, expected arrays by name: {{"coef": array}}')
     weights = {name: np.array(array) for name, array in value.items()}
     invalid_names = [
-        name for name, array in weights.items() if array.dtype.kind not in "biuf" or array.itemsize > _MAX_ITEM_SIZE
+        name
+        for name, array in weights.items()
+        if array.dtype.kind not in _REAL_KINDS or array.itemsize > _MAX_ITEM_SIZE
     ]
     if invalid_names:
         raise TaskError(f"{call} returned something other than real numbers of at most 64 bits in {invalid_names}")
