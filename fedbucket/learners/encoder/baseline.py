@@ -1,4 +1,7 @@
-"""The model to compare with: a softmax regression without noise or clipping, fitted to convergence."""
+"""Fit the local-only and pooled models with which a study's classifier on embeddings is compared.
+
+Each is a softmax regression without noise or clipping, fitted to convergence.
+"""
 
 from dataclasses import replace
 from typing import Any
@@ -16,7 +19,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 _RIDGES = (10.0, 3.0, 1.0, 0.3, 0.1, 0.03, 0.01, 0.003)  # the candidate penalties, relative to the summed loss
 _VALIDATION_STRIDE = 5  # every fifth row is used to choose the ridge
-_INTERCEPT_PENALTY = 1e-2  # relative to the other weights
+_INTERCEPT_PENALTY = 1e-2  # the intercepts' penalty, as a fraction of the other weights' penalty
 
 
 def fit_baseline(table: Table, rows: Columns) -> Head | None:
@@ -31,14 +34,14 @@ def fit_baseline(table: Table, rows: Columns) -> Head | None:
     features = head.features(rows.values[encoder_of(table).column].astype(np.float64))
     targets = rows.values[table.target]
 
-    is_validated = np.arange(len(rows)) % _VALIDATION_STRIDE == _VALIDATION_STRIDE - 1
+    is_validation = np.arange(len(rows)) % _VALIDATION_STRIDE == _VALIDATION_STRIDE - 1
     best_loss = np.inf
     best_ridge = _RIDGES[0]
     best_weights = head.weights
     weights = head.weights
     for ridge in _RIDGES:
-        weights = _minimize(features[~is_validated], targets[~is_validated], ridge, weights)
-        loss, _ = _compute_loss_and_gradient(weights, features[is_validated], targets[is_validated], ridge=0.0)
+        weights = _minimize(features[~is_validation], targets[~is_validation], ridge, weights)
+        loss, _ = _compute_loss_and_gradient(weights, features[is_validation], targets[is_validation], ridge=0.0)
         if loss >= best_loss:
             break
         best_loss = loss
@@ -50,7 +53,7 @@ def fit_baseline(table: Table, rows: Columns) -> Head | None:
 
 
 def _fit_preprocessing(table: Table, rows: Columns) -> Head:
-    """Return the head after the rounds that centre and whiten."""
+    """Run the study's centring and whitening rounds on `rows`, without noise, and return the untrained classifier."""
     learner = HeadLearner(StudyParameters(table, rounds=1, rows=len(rows), noise_sd=0.0))
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
@@ -79,12 +82,12 @@ def _compute_loss_and_gradient(
     scores = features @ weights
     rows = np.arange(len(targets))
     scores -= scores.max(axis=1, keepdims=True)
-    log_risks = scores - np.log(np.exp(scores).sum(axis=1, keepdims=True))
-    residuals = np.exp(log_risks)
+    log_probabilities = scores - np.log(np.exp(scores).sum(axis=1, keepdims=True))
+    residuals = np.exp(log_probabilities)
     residuals[rows, targets] -= 1
 
     penalty_factors = np.append(np.ones(len(weights) - 1), _INTERCEPT_PENALTY)
     penalty_gradient = ridge * weights * penalty_factors[:, None]
     penalty = (penalty_gradient * weights).sum() / 2
-    loss = float(penalty - log_risks[rows, targets].sum())
+    loss = float(penalty - log_probabilities[rows, targets].sum())
     return loss, features.T @ residuals + penalty_gradient

@@ -1,4 +1,6 @@
-"""Embeddings in private state, so that each image or text is embedded once per study.
+"""Cache embeddings in a site's private state, so that each image or text is embedded once per study.
+
+A stored object is never overwritten, so each save adds a numbered object with the new embeddings, called a *part*.
 
 Embeddings are as sensitive as the rows. They are looked up only by the keys of current rows. A row that was erased or
 changed therefore no longer affects the study, although its old embedding stays in the cache until the study ends.
@@ -14,7 +16,7 @@ from fedbucket.protocol.weights import layout
 
 _PART_ROWS = 2000
 _KEY_BYTES = 32
-_ENCODER = "encoder_sha256"  # the metadata key of a stored part
+_ENCODER = "encoder_sha256"  # a part's metadata hold the digest of the encoder's settings under this key
 
 
 class EmbeddingCache:

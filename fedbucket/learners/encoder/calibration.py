@@ -1,8 +1,9 @@
-"""Calibration of the scores, by one factor and one bias per class.
+"""The calibration rounds of the classifier on embeddings. `HeadLearner` runs them after the fit.
 
-Clipped residuals make the scores too sharp, and understate a rare class. The factor brings the mean confidence to the
-accuracy, and each bias brings a class's mean probability to its frequency. Both updates are scaled by a Kalman gain, so
-they move less when the noise is large.
+The fit clips residuals, which makes the classifier overconfident and lowers a rare class's probability. Calibration
+multiplies all scores by one factor, and adds one bias per class. The factor makes the mean confidence (a row's largest
+probability) match the accuracy. Each bias makes a class's mean probability match its frequency. Both updates are scaled
+by a Kalman gain, so they move less when the noise is large.
 """
 
 import math
@@ -15,15 +16,15 @@ from fedbucket.learners.encoder.state import HeadState
 from fedbucket.protocol.sums import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
-# These weights keep a row's vector within norm 1. The squared norms are at most 1 for the confidence gap, 2 for the
-# residuals and 1/8 for the slopes.
+# These weights keep a row's vector (see `sum_rows`) within norm 1. Unweighted, the squared norms are at most 1 for the
+# confidence gap, 2 for the residuals and 1/8 for the slopes. Weighted, they add up to at most 0.3 + 0.55 + 0.15 = 1.
 _GAP_WEIGHT = math.sqrt(0.3)
 _RESIDUAL_WEIGHT = math.sqrt(0.55 / 2)
 _SLOPE_WEIGHT = math.sqrt(0.15 * 8)
 _FIRST_SCALE = 0.6  # the factor before the first calibration round
 _FIRST_VARIANCE = 0.25  # the initial variance of the factor's logarithm
 _DRIFT_VARIANCE = 0.02  # the Kalman filter's process noise: each round adds it to the variance of that logarithm
-_CONFIDENCE_SLOPE = 0.2  # the rise of a row's confidence with the factor's logarithm
+_CONFIDENCE_SLOPE = 0.2  # the assumed derivative of a row's confidence with respect to the factor's logarithm
 _BIAS_VARIANCE = 0.25  # the prior variance of a bias's error
 _LONGEST_STEP = 1.0  # limits one round's change of a bias, and of the factor's logarithm
 
@@ -47,6 +48,9 @@ def sum_rows(risks: Floats, targets: NDArray[Any], weights: Floats) -> Floats:
 
     The first element is the confidence gap: the largest probability, minus 1 if that class is the true one. Each
     class's residual follows, and then its slope: the residual's derivative with respect to that class's bias.
+
+    Args:
+        risks: the predicted class probabilities, shape (n, classes).
     """
     is_correct = risks.argmax(axis=1) == targets
     one_hot_targets = np.arange(risks.shape[1]) == targets[:, None]

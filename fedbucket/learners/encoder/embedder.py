@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LIBRARIES = ("torch", "transformers", "PIL")
-REPORTED_ROWS = 500  # new embeddings between two lines of progress
+REPORTED_ROWS = 500  # progress is logged each time that this many new embeddings have been computed
 
 
 def find_unreadable(encoder: Encoder, cells: Sequence[str], base: Path | RemoteImages) -> dict[str, str]:
@@ -176,7 +176,7 @@ def _stamp_file(path: Path) -> bytes | None:
     return hashlib.sha256(ascii(stamp).encode()).digest()
 
 
-@lru_cache(maxsize=1)  # the sites of a local run share it
+@lru_cache(maxsize=1)  # so that all sites of a local run share one loaded encoder
 def _load_network(settings: bytes, folder: Folder | None, device: str) -> "Network":
     encoder = Encoder.from_bytes(settings, "[table.encoder]")
     for library in LIBRARIES:

@@ -1,8 +1,11 @@
 """Row-wise arithmetic in which no bit of a row's result depends on the other rows.
 
-A library's matrix product rounds a row differently depending on its position, and a parent could choose weights that
-amplify the difference. Operands are therefore cut to a grid on which every product and partial sum is exact in float64,
-in any order, for rows of up to 4,096 elements.
+The classifier on embeddings uses it, because differential privacy assumes that adding a row leaves the contributions of
+the other rows unchanged. A library's matrix product rounds a row differently depending on its position, and a parent
+could choose weights that amplify the difference.
+
+Operands are therefore rounded to a fixed-point *grid*: the multiples of a power of two. Every product and partial sum
+is then exact in float64, in any order, for rows of up to 4,096 elements.
 """
 
 import numpy as np

@@ -1,4 +1,8 @@
-"""An encoder's files: found in a folder or on the Hugging Face Hub, pinned by digest, and checked, without torch."""
+"""Find and check a pretrained encoder's files, in a folder or on the Hugging Face Hub. This needs no torch.
+
+The coordinator calls `pin_encoder` to record the files' digests in a study's settings. A site calls `read_pinned` to
+read exactly those files.
+"""
 
 import json
 from collections.abc import Mapping
@@ -21,25 +25,27 @@ from fedbucket.protocol.settings.tables.encoder import (
 )
 from fedbucket.tables.formats.raw import require_library
 
-# In evaluation mode these draw no random numbers and keep no state. Others may: a dynamic rotary embedding, for
-# example, remembers the longest text so far, so that one row would change the embeddings of later ones.
+# The supported architectures. In evaluation mode they draw no random numbers and keep no state. Other architectures may
+# keep state: a dynamic rotary embedding remembers the longest text so far, so one row would affect later rows.
 ARCHITECTURES = {
     "image": ("dinov2", "dinov2_with_registers", "vit", "deit", "resnet", "regnet", "convnext", "convnextv2"),
     "text": ("bert", "distilbert", "roberta", "xlm-roberta", "camembert", "mpnet", "albert", "electra"),
 }
-# The files in which a text encoder states its pooling, length and prompts. They are read once, into the settings.
+# The files in which a text encoder states its pooling, length and prompts. Only `pin_encoder` reads them, and it copies
+# the values into the study's settings.
 _POOLING = "1_Pooling/config.json"
 _SENTENCES = "sentence_bert_config.json"
 _PROMPTS = "config_sentence_transformers.json"
 _TOKENIZER_SETTINGS = "tokenizer_config.json"
 _INSTRUCTIONS = (_POOLING, _SENTENCES, _PROMPTS, _TOKENIZER_SETTINGS)
-# These architectures can use all their positions for tokens; the others reserve two.
+# These architectures can use all their position embeddings for tokens. The other architectures reserve two.
 _FULL_POSITIONS = ("bert", "distilbert", "albert", "electra")
 _DEFAULT_TOKENS = 256
 _MAX_TOKENS = 2048
 _DEFAULT_PIXELS = 224
 _DINOV2_PATCH = 14  # pixels
-_SMALL_SIDES = (84, 112, 168)  # DINOv2 takes any multiple of its patch, and its time grows with the area
+# Image sides, in pixels, for small images. DINOv2 accepts any multiple of its patch size, and a smaller side is faster.
+_SMALL_SIDES = (84, 112, 168)
 
 
 def pin_encoder(name: str, reads: Literal["image", "text"], column: str, image_side: int | None = None) -> Encoder:
@@ -75,7 +81,8 @@ def pin_encoder(name: str, reads: Literal["image", "text"], column: str, image_s
         pools_first_token = pooling.get("pooling_mode_cls_token") or pooling.get("pooling_mode") == "cls"
     else:
         size = _choose_pixels(config, _read_json(name, files[PREPROCESSOR]), image_side)
-        pools_first_token = "hidden_sizes" not in config  # only a convolutional network has no class token
+        is_convolutional = "hidden_sizes" in config
+        pools_first_token = not is_convolutional  # a vision transformer's first token is its class token
 
     content = {
         "column": column,
@@ -153,7 +160,7 @@ def _check_limits(encoder: Encoder, files: Mapping[str, bytes]) -> None:
 
 
 def _download(name: str, revision: str | None, files: tuple[str, ...]) -> Path:
-    """Return the folder of a snapshot. A pinned revision that is cached needs no network."""
+    """Download files from the Hub, and return their folder. A pinned revision that is cached needs no network."""
     require_library(Path(name), "huggingface_hub", "encoders")
     from huggingface_hub import snapshot_download, try_to_load_from_cache
 
@@ -163,7 +170,7 @@ def _download(name: str, revision: str | None, files: tuple[str, ...]) -> Path:
             if all(isinstance(path, str) for path in cached):
                 return Path(str(cached[0])).parent
         return Path(snapshot_download(name, revision=revision, allow_patterns=[*files]))
-    except Exception as error:  # the client's errors have no common base
+    except Exception as error:  # the errors of huggingface_hub have no common base class
         raise TaskError(
             f"could not get the encoder {name} from the Hugging Face Hub: {_explain_hub_error(error)}. To do without "
             "the Hub, name a copy of its files: --encoder for `new` and `predict`, `encoder` in client.toml"
@@ -185,7 +192,7 @@ def _explain_hub_error(error: BaseException) -> str:
             return "there is no such model, or it is private and needs a token (HF_TOKEN)"
         response = getattr(cause, "response", None)
         if getattr(response, "status_code", None) == HTTPStatus.TOO_MANY_REQUESTS:
-            return "it limits the requests from this address, as it often does for cloud functions"
+            return "the Hub limits the requests from this address, as it often does for cloud functions"
         cause = cause.__cause__
     return str(error).strip().partition("\n")[0].rstrip(".")
 
@@ -195,7 +202,7 @@ def _read_files(folder: Folder, names: tuple[str, ...], source: str) -> dict[str
     if missing:
         raise TaskError(
             f"{source}: expected an encoder with {', '.join(names)}, found no {missing[0]}. Weights are read from one "
-            "safetensors file only. A copy elsewhere is named by `encoder` in client.toml, or by --encoder"
+            "safetensors file only. To use another copy, set `encoder` in client.toml, or pass --encoder"
         )
     return {name: (folder / name).read_bytes() for name in names}
 
@@ -231,7 +238,7 @@ def _read_config(source: str, reads: str, files: Mapping[str, bytes]) -> dict[st
 def _choose_tokens(config: Mapping[str, Any], instructions: Mapping[str, Mapping[str, Any]]) -> int:
     """Return the number of tokens after which a text is cut.
 
-    This is the length that the encoder states, or else a default. It never exceeds the model's positions.
+    This is the length that the encoder states, or else a default. It never exceeds the number of position embeddings.
     """
     positions = config.get("max_position_embeddings", 512)
     stated_length = instructions[_SENTENCES].get("max_seq_length")
@@ -264,7 +271,8 @@ def _choose_prefix(settings: Mapping[str, Any]) -> Any:
 def _choose_pixels(config: Mapping[str, Any], preprocessor: Mapping[str, Any], image_side: int | None) -> int:
     """Return the side to which images are resized.
 
-    This is the encoder's native size. For small images, DINOv2 uses the smallest side that doubles their size.
+    This is usually the encoder's native size. For DINOv2, it is reduced to the smallest of `_SMALL_SIDES` that is at
+    least twice `image_side`, the images' typical longer side.
     """
     if config["model_type"] in ("vit", "deit"):  # their position embeddings fit one size
         return int(config.get("image_size", _DEFAULT_PIXELS))

@@ -14,13 +14,13 @@ from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.columns import Columns, Parsed
 from fedbucket.tables.rows.encoding import Floats
 
-INTERCEPT = 0.1  # the constant feature
+INTERCEPT = 0.1  # the value of the constant feature, whose weights act as the intercepts
 _MAX_LOG_SCALE = 5
 
 
 def encoder_of(table: Table) -> Encoder:
     """Return the [table.encoder] settings of a table with `model = "encoder"`."""
-    assert table.encoder is not None, "the settings require the model's section"
+    assert table.encoder is not None, "the settings of an encoder study always have [table.encoder]"
     return table.encoder
 
 
@@ -76,7 +76,7 @@ class Head:
         return normalize(normalize(embeddings) - self.centre)
 
     def features(self, embeddings: Floats) -> Floats:
-        """Return whitened rows with a constant, of length at most 1, shape (n, width + 1)."""
+        """Return the whitened embeddings and the constant feature, shape (n, width + 1), with norms of at most 1."""
         rows = self.centred(embeddings)
         removed = to_grid(rows @ self.directions * self.damping) @ self.directions.T
         whitened = math.sqrt(1 - INTERCEPT**2) * normalize(rows - removed)

@@ -25,7 +25,7 @@ from fedbucket.tables.rows.columns import Columns
 if TYPE_CHECKING:
     from fedbucket.learners.sums.site import SumSite
 
-# Above this value of noise × classes / rows, accuracy was measured to be 0.09 or more below the pooled model's.
+# Above this value of noise_sd × classes / rows, the measured accuracy was at least 0.09 lower than the pooled model's.
 _MAX_RELATIVE_NOISE = 0.02
 
 
@@ -74,7 +74,7 @@ class EncoderKind(SumKind):
         return Description(model, (cache_disclosure, *common.disclosures), common.notices)
 
     def describe_fit(self, names: Names) -> str:
-        """Return the sentences of the methods paragraph on the encoder and the classifier."""
+        """Describe the encoder and the classifier for the report's methods paragraph."""
         encoder = encoder_of(self.table)
         if encoder.is_on_hub:
             name = encoder.name
@@ -86,8 +86,8 @@ class EncoderKind(SumKind):
             preparation = f"cut after {encoder.size} tokens"
         return (
             f"Each site embedded its {encoder.reads}s, {preparation}, with the frozen encoder {name}. We fitted and "
-            "calibrated a "
-            f"linear classifier of {names.phrase(self.table.target)} on the whitened embeddings, scaled to unit length."
+            f"calibrated a linear classifier of {names.phrase(self.table.target)} on the whitened embeddings, scaled "
+            "to unit length."
         )
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:

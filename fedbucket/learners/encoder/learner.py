@@ -1,6 +1,6 @@
 """The learner of the classifier on embeddings: its plan, each round's sum, and the parent's steps.
 
-centre → whiten → fit × rounds → calibrate × 3 → evaluation × 2
+The rounds run in this order: centre → whiten → fit × rounds → calibrate × 3 → evaluation × 2.
 
 In every round a row adds a vector of norm at most 1: a unit vector, or the outer product of two such vectors. Users
 tune nothing: the step size follows from the noise and the number of rows, and stopping after few steps is the only
@@ -37,22 +37,27 @@ _CENTRE_SHARE = 0.06
 _WHITEN_SHARE = 0.10
 _CALIBRATE_SHARE = 0.04
 
-_WIDEST_WHITENED = 1024  # whitening uploads width²/2 numbers; a wider encoder calibrates once more instead
+# The largest embedding width that is whitened, because whitening uploads width²/2 numbers. For a wider encoder, an
+# extra calibration round replaces the whitening round.
+_WIDEST_WHITENED = 1024
 _MAX_DAMPED_DIRECTIONS = 96
 # Whitening adds a ridge to the eigenvalues: _NOISE_RIDGE × spectral norm of the noise + _ROW_RIDGE × mean eigenvalue.
 _NOISE_RIDGE = 0.3
 _ROW_RIDGE = 2.0
-_COUNT_WEIGHT = 0.15  # the weight of the element that counts a row in the first round
+_COUNT_WEIGHT = 0.15  # in the centring round, each row adds this to the sum's last element, which counts the rows
 _EMBEDDING_WEIGHT = math.sqrt(1 - _COUNT_WEIGHT**2)  # so that count and embedding together have norm 1
 _DECLARED_ERROR = 0.15  # the typical relative difference between the declared and the true row count
-_RESIDUAL_CLIP = 0.15  # longer residuals are cut to this length
+_RESIDUAL_CLIP = 0.15  # a row's residuals are clipped to this L2 norm, and then divided by it
 _MOMENTUM = 0.7
-_SCORE_NOISE = 1.3  # about the standard deviation that the noise of all steps leaves in a score
-_SAMPLING_NOISE = 0.7  # lowers the learning rate as privacy noise does, so that a fit without privacy does not overfit
+_SCORE_NOISE = (
+    1.3  # the learning rate is set so that the noise of all steps gives a score about this standard deviation
+)
+# The learning rate assumes this much noise besides the privacy noise, so that a fit without privacy does not overfit.
+_SAMPLING_NOISE = 0.7
 _LARGEST_STEP = 150.0  # the largest learning rate, as a factor on the mean gradient
 _USUAL_MISFIT = 0.7  # without noise, steps are lengthened when the mean squared clipped residual is below this
 _LARGEST_BOOST = 8.0  # the largest factor by which such steps are lengthened
-_NEGLIGIBLE = 1e-3  # a smaller row count is taken for 0, and a smaller mean misfit is raised to this
+_NEGLIGIBLE = 1e-3  # a class with a smaller row count is treated as absent; this is also the floor of the mean misfit
 _CHUNK_ROWS = 256  # few enough rows for their intermediate arrays to stay in the CPU cache
 
 
@@ -174,6 +179,7 @@ class HeadLearner(SumLearner):
         return np.concatenate([gradient, misfits, counts])
 
     def _evaluation_index(self, round_: int) -> int:
+        """Return a round's position among the evaluation rounds, which end the plan."""
         return round_ - (len(self.plan) - len(SHARES))
 
     def _centre(self, total: Total) -> State:
@@ -183,7 +189,8 @@ class HeadLearner(SumLearner):
         towards zero by the share of it that is noise (the James-Stein estimator).
         """
         declared = self.study.rows
-        discrepancy = total.values[-1] / _COUNT_WEIGHT - declared
+        noised_rows = total.values[-1] / _COUNT_WEIGHT
+        discrepancy = noised_rows - declared
         noise_variance = (total.noise_sd / _COUNT_WEIGHT) ** 2
         prior_variance = (_DECLARED_ERROR * declared) ** 2
         # Trust the declared count less if the noised count differs from it by more than two standard deviations.
@@ -213,7 +220,8 @@ class HeadLearner(SumLearner):
 
     def _descend(self, state: HeadState, total: Total, rows: float) -> State:
         """Take one momentum step. Both the noise and the number of rows limit the learning rate."""
-        # One round's noise is √(rounds / share) times the study's, and it accumulates over the rounds by √rounds.
+        # One round's noise has the standard deviation noise_sd·√(rounds / fit_share). Summing the noise of all rounds
+        # multiplies that by √rounds.
         noise = math.hypot(self.study.noise_sd, _SAMPLING_NOISE) * self.study.rounds / math.sqrt(self._fit_share)
         noise_term = noise / (_SCORE_NOISE * (1 - _MOMENTUM))
         rate = 1 / (noise_term + rows / _LARGEST_STEP)
@@ -231,7 +239,7 @@ class HeadLearner(SumLearner):
 
 
 def _choose_boost(misfits: Floats, counts: Floats) -> float:
-    """Return the factor that lengthens a step without noise, given each class's misfit and row count.
+    """Return the factor on the learning rate in a study without noise, given each class's misfit and row count.
 
     Curvature and sampling noise come from the rows that do not fit yet, so well separated classes allow longer steps.
     """

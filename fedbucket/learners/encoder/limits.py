@@ -27,16 +27,18 @@ _MAX_SIZES = {
 }
 _MAX_ATTENTION = 2**27  # heads × positions², the elements of one layer's attention matrix
 
-_MAX_STEPS = 16  # steps in a tokenizer's normalizer, pre-tokenizer or post-processor, and entries in a list of sizes
-_MAX_STRING = 512  # characters of a token or a pattern, and of a word that WordPiece splits
+# The most steps in a tokenizer's normalizer, pre-tokenizer or post-processor. It also limits a list in config.json.
+_MAX_STEPS = 16
+_MAX_STRING = 512  # the most characters in a token, a search pattern, or a word that WordPiece splits
 _MAX_SPECIAL_TOKENS = 8
 _MAX_EXPANSION = 1024  # the factor by which a tokenizer may lengthen a text; ALBERT's bound is 648
-_MAX_EXPANDED = 750_000  # characters of a text after normalisation
+_MAX_EXPANDED = 750_000  # the most characters in a text after normalisation
 _WORD_BYTES = 4  # in SentencePiece's table, the trie's size and each of its entries are 32-bit words
 _UNICODE_STEPS = {"NFC", "NFD", "NFKC", "NFKD", "Lowercase", "StripAccents", "Strip", "Nmt"}
 # Consecutive Unicode steps together lengthen a text by at most this factor, which U+FDFA reaches under NFKC (Unicode
 # Standard Annex 15).
 _UNICODE_EXPANSION = 18
+# The largest factor by which each of these steps lengthens a text.
 _FIXED_EXPANSIONS = {"BertNormalizer": 4, "ByteLevel": 5, "Metaspace": 2} | dict.fromkeys(
     ("BertPreTokenizer", "Whitespace", "WhitespaceSplit", "Punctuation", "Digits", "UnicodeScripts"), 1
 )
@@ -47,7 +49,7 @@ _LINEAR_REGEX = re.compile(rf"{_RUN}(?:\|{_RUN})*")
 
 
 def check_sizes(config: Mapping[str, Any], reads: str, size: int) -> None:
-    """Check a config.json, for texts of `size` tokens or images of `size` pixels a side."""
+    """Check the sizes in a config.json, for texts of `size` tokens or images of `size` × `size` pixels."""
     for name, maximum in _MAX_SIZES.items():
         values = _as_list(config.get(name))
         are_in_range = all(isinstance(value, int | float) and value <= maximum for value in values)
@@ -63,7 +65,7 @@ def check_sizes(config: Mapping[str, Any], reads: str, size: int) -> None:
 
 
 def limit_text_length(tokenizer: Mapping[str, Any], size: int) -> int:
-    """Check a tokenizer.json for texts of `size` tokens, and return how many characters of a text it may be given."""
+    """Check a tokenizer.json for texts of `size` tokens. Return the most characters that may be tokenized per text."""
     parts = [tokenizer.get(name) for name in ("model", "added_tokens", "post_processor")]
     longest = max(map(len, _list_strings(parts)), default=0)
     if max(longest, tokenizer["model"].get("max_input_chars_per_word", 0)) > _MAX_STRING:
@@ -91,6 +93,7 @@ def _as_list(value: Any) -> list[Any]:
 
 
 def _list_strings(content: Any) -> Iterator[str]:
+    """Yield every string in a JSON value, including the keys of its objects."""
     if isinstance(content, str):
         yield content
     elif isinstance(content, dict):
@@ -140,7 +143,7 @@ def _bound_expansion(step: Mapping[str, Any]) -> int:
     if kind == "Replace":
         return max(1, math.ceil(len(step["content"]) / _shortest_match(step["pattern"])))
     if kind == "Split":
-        _shortest_match(step["pattern"])  # raises for a pattern without a bound
+        _shortest_match(step["pattern"])  # called only to reject a pattern whose search could be slow
         return 1
     if kind == "Prepend":
         return 1 + len(step["prepend"])
@@ -151,15 +154,15 @@ def _bound_expansion(step: Mapping[str, Any]) -> int:
         replacements = table[trie_end:].decode(errors="replace")
         return max(1, *map(len, replacements.split("\0")))
     if kind not in _FIXED_EXPANSIONS:
-        raise ValueError(f"its tokenizer has the step {kind!r:.40}, whose work has no known bound")
+        raise ValueError(f"its tokenizer has the step {kind!r:.40}, whose running time has no known bound")
     return _FIXED_EXPANSIONS[kind]
 
 
 def _shortest_match(pattern: Mapping[str, str]) -> int:
     """Return a lower bound on the length of a pattern's matches; raises ValueError if its search could be slow."""
-    ((form, text),) = pattern.items()
+    ((form, text),) = pattern.items()  # either {"String": text} or {"Regex": text}
     has_valid_length = 0 < len(text) <= _MAX_STRING
     is_bounded = has_valid_length and (form == "String" or _LINEAR_REGEX.fullmatch(text) is not None)
     if not is_bounded:
-        raise ValueError(f"its tokenizer searches for {text!r:.40}, whose work has no known bound")
+        raise ValueError(f"its tokenizer searches for {text!r:.40}, and that search's running time has no known bound")
     return len(text) if form == "String" else 1

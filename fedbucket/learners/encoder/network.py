@@ -1,4 +1,4 @@
-"""The frozen encoder, which embeds one row at a time. This is the only module here that imports torch.
+"""Run the frozen, pretrained encoder with torch, to embed one image or text at a time.
 
 Rows are never batched. In a batch, padding and the order of summation would let one row change another's embedding.
 """
@@ -25,7 +25,9 @@ _IGNORED_SETTINGS = ("implementation", "quantization", "transformers_", "kernel_
 
 
 class Network:
-    """An encoder, built from the checked content of its files alone.
+    """An encoder that is built only from the bytes in `files`, whose digests the caller has checked.
+
+    The constructor tests the encoder on a made-up input.
 
     Raises:
         TaskError: the files are not a working encoder of the agreed width. This error does not depend on the data.
@@ -43,7 +45,8 @@ class Network:
                 probe = self._as_input(ids * encoder.size)  # repeated to the greatest length that a text can have
             else:
                 self._preprocessor = json.loads(files[PREPROCESSOR])
-                probe = self._standardize(np.full((encoder.size, encoder.size, 3), 128, np.uint8))
+                grey_image = np.full((encoder.size, encoder.size, 3), 128, np.uint8)
+                probe = self._standardize(grey_image)
             embedding = self._forward(probe)
         except Exception as error:
             raise TaskError(f"{encoder.name}: could not run this encoder: {error}") from error
@@ -59,10 +62,12 @@ class Network:
                 pixels = to_square(decode_image(content), self._encoder.size)
                 inputs = self._standardize(pixels)
             embedding = self._forward(inputs)
-        except BaseException as error:  # the parent chooses the encoder, and could make it fail on one person's row
+        except BaseException as error:  # a panic in the tokenizer's Rust code is not an Exception
             if isinstance(error, UnreadableInput | KeyboardInterrupt | SystemExit):
                 raise
-            raise UnreadableInput("makes the encoder fail") from error  # a Rust panic is only a BaseException
+            # The parent could choose an encoder that fails on one person's row. A failed round would reveal that
+            # person, so the row is only left out.
+            raise UnreadableInput("makes the encoder fail") from error
         if embedding.shape != (self._encoder.width,) or not np.isfinite(embedding).all():
             raise UnreadableInput("has no finite embedding")
         return embedding
@@ -88,7 +93,7 @@ class Network:
     @torch.inference_mode()
     def _forward(self, inputs: Mapping[str, torch.Tensor]) -> NDArray[np.float32]:
         outputs = self._model(**inputs, return_dict=True).last_hidden_state[0]
-        if outputs.ndim == 3:  # a convolutional network's channels, rows and columns
+        if outputs.ndim == 3:  # a convolutional network: (channels, height, width) becomes (positions, channels)
             outputs = outputs.flatten(1).T
         if self._encoder.pooling == "first":
             pooled = outputs[0]
@@ -135,7 +140,7 @@ def _build_tokenizer(data: bytes, tokens: int) -> Tokenizer:
 
 @contextmanager
 def _quiet() -> Iterator[None]:
-    """Hide the progress bar and the report on a checkpoint's unused classifier."""
+    """Hide the progress bar of transformers, and its warning that a checkpoint's classifier weights are unused."""
     logging: Any = transformers.utils.logging
     verbosity = logging.get_verbosity()
     has_bar = logging.is_progress_bar_enabled()

@@ -34,7 +34,9 @@ class BucketPath:
         except StoreUnavailable:
             raise
         except StoreError as error:
-            raise TaskError(f"{self}: {error}. A function can read only the bucket that holds its data") from error
+            raise TaskError(
+                f"{self}: {error}. A cloud function can read only the bucket that holds its data"
+            ) from error
         return True
 
     def read_bytes(self) -> bytes:

@@ -1,4 +1,7 @@
-"""The request for a classifier of images or texts on a pretrained encoder."""
+"""Propose a classifier of images or texts on a pretrained encoder, for `fedbucket new --images` and `--text`.
+
+This module finds the input column and the classes in the sites' files, and builds the study's [table] settings.
+"""
 
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
@@ -36,7 +39,7 @@ from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import join_first_few
 
 DEFAULT_ENCODERS = {"image": "facebook/dinov2-small", "text": "sentence-transformers/all-MiniLM-L6-v2"}
-_MIN_CLASS_PERSONS = 5  # the two largest classes are accepted with this few persons each
+_MIN_CLASS_PERSONS = 5  # the two largest classes need only this many persons each, instead of `MIN_PERSONS`
 _LISTED_CLASSES = 20  # the most classes that a description names
 _SAMPLED_IMAGES = 25  # about this many images per site are measured to choose the resolution
 
@@ -118,8 +121,8 @@ def propose_encoder(
     else:
         person = None
 
-    classes = count_values(sites, target, person)[target]
-    levels = _choose_classes(sites, target, classes)
+    target_counts = count_values(sites, target, person)[target]
+    classes = _choose_classes(sites, target, target_counts)
     side = _measure_images(sites, column) if reads == "image" else None
     encoder = pin_encoder(request.name or DEFAULT_ENCODERS[reads], reads, column, side)
     columns = _propose_criteria_columns(sites, target, person, include)
@@ -132,16 +135,16 @@ def propose_encoder(
         "person": person,
         "ignore": list(ignored),
         "encoder": encoder.model_dump(mode="json"),
-        "columns": columns | {target: {"kind": "category", "levels": levels}},
+        "columns": columns | {target: {"kind": "category", "levels": classes}},
     }
-    rare_classes = sorted(classes.words.keys() - levels)
+    rare_classes = sorted(target_counts.words.keys() - classes)
     doubtful = _find_text_doubts(sites, target, encoder) if reads == "text" else {}
     table = validate(Table, content, str(sites.files[0]))
-    return SchemaProposal(table, ignored | sites.partial, rare_classes, classes.absent, doubtful, persons=persons)
+    return SchemaProposal(table, ignored | sites.partial, rare_classes, target_counts.absent, doubtful, persons=persons)
 
 
 def describe_encoder(settings: FederationSettings) -> Iterator[str]:
-    """Yield the study in one phrase, and its classes."""
+    """Yield two lines: a short description of the model, and a list of its classes."""
     kind = sum_kind_of(settings)
     yield kind.describe().model
     yield f"{len(kind.table.classes)} classes: {join_first_few(kind.table.classes, _LISTED_CLASSES)}"
@@ -180,23 +183,25 @@ def _find_image_column(sites: Sites) -> str:
 
 def _choose_classes(sites: Sites, target: str, counts: ValueCounts) -> list[str]:
     """Return the classes that occur in enough persons for their names to appear in the shared schema."""
-    largest = {text for text, _ in counts.words.most_common(2) if counts.holders(text) >= _MIN_CLASS_PERSONS}
+    rows_by_value = counts.words
+    largest = {text for text, _ in rows_by_value.most_common(2) if counts.holders(text) >= _MIN_CLASS_PERSONS}
     levels = sorted({*counts.common(), *largest} - {""})
-    covers_most_rows = 2 * sum(counts.words[level] for level in levels) >= counts.words.total()
-    # With few classes, accept the target even if most rows are in rare ones. The noise warning then asks for more rows.
-    has_few_classes = len(counts.words) <= _LISTED_CLASSES
+    covers_most_rows = 2 * sum(rows_by_value[level] for level in levels) >= rows_by_value.total()
+    # Accept a target with few classes even if most rows are in rare classes. Such a data set is small, and the warning
+    # about excess noise then asks the user for more rows.
+    has_few_classes = len(rows_by_value) <= _LISTED_CLASSES
     are_usable = 2 <= len(levels) <= MAX_CLASSES and (covers_most_rows or has_few_classes)
-    if not are_usable or are_measurements(counts.words):
+    if not are_usable or are_measurements(rows_by_value):
         raise TaskError(
             f"{sites.files[0]}: expected 2 to {MAX_CLASSES:,} classes in {target!r}, each with {MIN_PERSONS} rows "
-            f"or more, that cover most rows; got {len(levels)} among {len(counts.words):,} values. Images need a "
+            f"or more, that cover most rows; got {len(levels)} among {len(rows_by_value):,} values. Images need a "
             f"folder per class, and a table needs a target with class names"
         )
     return levels
 
 
 def _measure_images(sites: Sites, column: str) -> int:
-    """Return the median longer side of some images; raises TaskError if none of them can be read."""
+    """Return the median longer side, in pixels, of a sample of the images; raises TaskError if none can be read."""
     require_pillow()
     sides = []
     for file, counts in zip(sites.files, sites.values(column), strict=True):

@@ -1,4 +1,4 @@
-"""Whether an encoder's vocabulary has words in the script of some texts, such as Cyrillic.
+"""Warn if texts are in a script (a writing system, such as Cyrillic) in which an encoder's vocabulary has few words.
 
 An English encoder knows single letters of other scripts, so it reads such texts without an error, but poorly.
 """
@@ -13,7 +13,7 @@ from fedbucket.wording import percent
 
 MULTILINGUAL_ENCODER = "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2"
 
-_HAN = "Chinese or Japanese"  # its characters are words, and are counted singly
+_HAN = "Chinese or Japanese"  # the name of the Han script in warnings. A single Han character counts as a word
 _SCRIPTS = {"CJK": _HAN, "HIRAGANA": "Japanese", "KATAKANA": "Japanese", "HANGUL": "Korean"}
 _SHORTEST_WORD = 2  # letters
 # A script is known if the vocabulary has this many of its words or Han characters. The limits exclude English BERT,
@@ -23,7 +23,7 @@ _ENOUGH_CHARACTERS = 1500
 _ENOUGH_SHARE = 0.05  # in a small vocabulary, this share of all words is enough too
 _SAMPLED_TEXTS = 1000
 _SAMPLED_CHARACTERS = 200
-_MANY_TEXTS = 0.1  # the share of a site's texts from which a warning is given
+_MANY_TEXTS = 0.1  # warn if at least this share of a site's texts is in unknown scripts
 
 
 def warn_of_script(encoder: str, tokenizer: Mapping[str, Any], sites: Iterable[Sequence[str]]) -> str | None:

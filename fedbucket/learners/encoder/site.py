@@ -1,4 +1,4 @@
-"""A site that embeds its images or texts, and sums over the embeddings."""
+"""One site's part in an encoder study: it embeds its images or texts, and computes its sums from the embeddings."""
 
 import logging
 from collections.abc import Callable, Iterator
@@ -71,9 +71,9 @@ class EncoderSite(SumSite):
             path, reason = next(iter(unreadable.items()))
             notes.append(
                 f"left out: {count(len(unreadable), 'image')}, such as {path!r}, which {reason}. "
-                "`fedbucket check` lists all"
+                "`fedbucket check` lists all unreadable images"
             )
-        return PreflightResult(notes, {}, None)
+        return PreflightResult(notes, {}, frozen=None)
 
     def count_unusable_held_out(self) -> int:
         cells = self._read_split().held_out.values[self._encoder.column]
@@ -123,6 +123,7 @@ class EncoderSite(SumSite):
 
     @cached_property
     def _unreadable(self) -> dict[str, str]:
+        """The reason why each unreadable text or image path cannot be embedded."""
         return find_unreadable(self._encoder, self._list_cells(), _images_of(self.source))
 
     def _list_cells(self) -> list[str]:
@@ -142,12 +143,13 @@ class EncoderSite(SumSite):
     def _embed_split(self) -> Split:
         """Return the training and held-out rows with their embeddings.
 
-        Without differential privacy, a held-out row that cannot be embedded moves to the training set, where the row
-        flow counts it as excluded. With differential privacy the row stays held out. Otherwise a file that is repaired
-        during the study would contribute to both sets.
+        Without differential privacy, a held-out row that cannot be embedded moves to the training set, so that the
+        study's results count it among the excluded rows. With differential privacy the row stays held out. Otherwise a
+        file that is repaired during the study would contribute to both sets.
         """
         self._embedder.prepare()
-        # List a bucket only once, so that the same version of an image determines its split and its embedding.
+        # Each use of `self.source` can list a bucket again. Use it once, so that the same version of an image
+        # determines both its split and its embedding.
         source = self.source
         split = self._read_split(source)
         rows = self._embed(join_columns(list(split)), source)
