@@ -14,21 +14,22 @@ def count_concordant(risks: Floats, times: Floats, events: NDArray[Any]) -> tupl
     A pair is concordant if the row with the earlier event has the higher risk. A tie in risk counts half. The scaled
     variance is Var(concordance) × pairs², estimated by the infinitesimal jackknife.
     """
-    order = np.lexsort((events == 0, times))  # at one time, events come first
+    order = np.lexsort((events == 0, times))  # by time; among equal times, events come before censored rows
     risks = risks[order]
     times = times[order]
     is_event = events[order] != 0
-    # An event is compared with the rows after all events at its time.
+    # An event is comparable with every row that has a later time, or is censored at the same time. In this order,
+    # those rows start at the index `first_comparable`.
     first_at_time = np.searchsorted(times, times)
     events_at_time = np.bincount(first_at_time, is_event)[first_at_time]
-    first_later = first_at_time + events_at_time
+    first_comparable = first_at_time + events_at_time
 
     # Each pair is counted for both of its rows.
     concordant = np.zeros(len(risks))
     pairs = np.zeros(len(risks))
     for row in np.flatnonzero(is_event).tolist():
-        start = int(first_later[row])
-        wins = (1 + np.sign(risks[row] - risks[start:])) / 2
+        start = int(first_comparable[row])
+        wins = (1 + np.sign(risks[row] - risks[start:])) / 2  # 1 if concordant, 0.5 if tied, and otherwise 0
         concordant[start:] += wins
         pairs[start:] += 1
         concordant[row] += wins.sum()

@@ -1,4 +1,8 @@
-"""The effects of a model's columns as figures: a curve for a number or date, and a row per level for a category."""
+"""Plot the effects of a model's columns, pairs of columns and sites, for a study's report.
+
+An *effect* is the amount that is added to the model's score, such as the log-odds. A numeric or date column is drawn as
+a curve. A categorical column gets one row of dots per *level*, that is, per category.
+"""
 
 from collections.abc import Sequence
 from datetime import date
@@ -30,13 +34,16 @@ _EFFECTS_NOTE = (
 
 
 def present_effects(effects: Sequence[Effect], table: Table, names: Names) -> tuple[list[Figure], list[Figure]]:
-    """Return two lists of at most one figure: for the most important columns, and for the remaining columns."""
+    """Return the figures for the main report and for its details. Each list has at most one figure.
+
+    The main figure shows the most important columns, and the other figure shows the rest.
+    """
     if not effects:
         return [], []
     values: list[float] = []
     for effect in effects:
         values += chain.from_iterable(effect.values)
-        if effect.kind == "category" and effect.otherwise:
+        if effect.kind == "category" and effect.otherwise:  # the effect of an unlisted category is plotted too
             values += effect.otherwise
     axis = Axis(limits=(min(0.0, *values), max(0.0, *values)), reference=0.0)
     plots = [_plot_effect(effect, axis, table, names) for effect in effects]
@@ -49,12 +56,15 @@ def present_effects(effects: Sequence[Effect], table: Table, names: Names) -> tu
 
 
 def present_pairs(pairs: Sequence[PairEffect], table: Table, names: Names) -> tuple[list[Figure], list[Figure]]:
-    """Return two lists of at most one figure: for the most important interactions, and for the remaining ones."""
+    """Return the figures for the main report and for its details. Each list has at most one figure.
+
+    The main figure shows the most important interactions, and the other figure shows the rest.
+    """
     if not pairs:
         return [], []
     rows = chain.from_iterable(pair.values for pair in pairs)
-    limit = max(abs(value) for row in rows for value in row) or 1.0
-    plots = tuple(_plot_pair(pair, limit, table, names) for pair in pairs)
+    colour_limit = max(abs(value) for row in rows for value in row) or 1.0
+    plots = tuple(_plot_pair(pair, colour_limit, table, names) for pair in pairs)
     caption = f"What each pair of columns adds to {_describe_score(table, names)}, beyond their own effects"
     leading = [Figure("interactions", caption, plots[:_LEADING_PAIRS], (_PAIRS_NOTE,))]
     if not plots[_LEADING_PAIRS:]:
@@ -73,7 +83,7 @@ def present_sites(effects: Sequence[SiteEffect], table: Table, names: Names) -> 
     return [Figure("site-effects", caption, (plot,), (_SITES_NOTE,))]
 
 
-def _plot_pair(pair: PairEffect, limit: float, table: Table, names: Names) -> HeatMap:
+def _plot_pair(pair: PairEffect, colour_limit: float, table: Table, names: Names) -> HeatMap:
     first, second = pair.columns
     first_points, second_points = pair.at
     first_labels = _label_points(table.columns[first].kind, first_points)
@@ -85,8 +95,8 @@ def _plot_pair(pair: PairEffect, limit: float, table: Table, names: Names) -> He
     # The column with the longer labels goes on the y axis, which has more room.
     if len("".join(second_labels)) > len("".join(first_labels)):
         transposed = tuple(zip(*pair.values, strict=True))
-        return HeatMap(title, first_axis, second_axis, first_labels, second_labels, transposed, limit)
-    return HeatMap(title, second_axis, first_axis, second_labels, first_labels, pair.values, limit)
+        return HeatMap(title, first_axis, second_axis, first_labels, second_labels, transposed, colour_limit)
+    return HeatMap(title, second_axis, first_axis, second_labels, first_labels, pair.values, colour_limit)
 
 
 def _label_points(kind: str, points: Sequence[str | float]) -> tuple[str, ...]:
@@ -112,6 +122,7 @@ def _plot_effect(effect: Effect, axis: Axis, table: Table, names: Names) -> Line
     """Plot one column's effect: a dot per level of a category, or a curve for a number or date."""
     score_names = table.classes if len(table.classes) > 2 else ("effect",)
     remark = f"importance {format_significant(effect.importance, 2)}"
+    # With `missing = "column"`, a missing value has its own effect, which is `effect.otherwise`.
     if effect.otherwise and getattr(table.columns[effect.column], "missing", None) == "column":
         if_missing = ", ".join(format_significant(value, 2) for value in effect.otherwise)
         remark += f"; if missing: {if_missing}"
@@ -131,7 +142,10 @@ def _plot_effect(effect: Effect, axis: Axis, table: Table, names: Names) -> Line
 
 
 def _list_levels(effect: Effect) -> tuple[tuple[str, tuple[Mark, ...]], ...]:
-    """Return the levels with the largest effects, in descending order."""
+    """Return a label and marks for each of the levels with the largest absolute effects.
+
+    The levels are in descending order of their effect. With several scores, the effect on the last score decides.
+    """
     values_by_level = dict(zip(effect.at, effect.values, strict=True))
     by_size = sorted(values_by_level, key=lambda level: -max(map(abs, values_by_level[level])))
     by_last_score = sorted(by_size[:_MAX_LEVELS], key=lambda level: -values_by_level[level][-1])

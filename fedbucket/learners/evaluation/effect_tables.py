@@ -1,4 +1,8 @@
-"""The effects of a model's columns, pairs and sites as tables of numbers, on the scale of its scores."""
+"""Tabulate the effects of a model's columns, pairs of columns and sites, for export.
+
+An *effect* is the amount that is added to a score of the model, such as the log-odds. A model of more than two classes
+has one score per class, and any other model has a single score.
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -30,7 +34,10 @@ def tabulate_effects(
 
 
 def _list_effect_rows(table: Table, effect: Effect) -> Iterator[tuple[Any, ...]]:
-    """Yield a row per point and output. A number is in `value`, and a category or a date in `level`."""
+    """Yield one column's rows of the table "effects": one per score and per category or point of the curve.
+
+    A numeric point goes into the table's column `value`, and a category or a date into `level`.
+    """
     points = [
         (_format_point(table, effect.column, at), values) for at, values in zip(effect.at, effect.values, strict=True)
     ]
@@ -61,7 +68,7 @@ def _format_point(table: Table, name: str, point: Any) -> Any:
 
 
 def _list_outputs(table: Table, values: Sequence[float]) -> list[tuple[str, float, str]]:
-    """Return the outcome, the effect and the scale of each score."""
+    """Return the cells (outcome, effect, scale) for each score. `values` has the effect on each score."""
     if len(table.classes) > 2:
         return [(name, value, "logit") for name, value in zip(table.classes, values, strict=True)]
     if table.classes:

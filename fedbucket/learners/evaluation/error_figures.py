@@ -1,4 +1,8 @@
-"""Estimate a regression's r² from clipped sums. This costs no further privacy budget."""
+"""Estimate a regression's r² from the totals of the evaluation rounds. This costs no further privacy budget.
+
+Each row contributes its *error* (target minus prediction) and its *deviation* (target minus a centre). Both are clipped
+at a *limit*, and divided by it. `error_sums` computes the sums.
+"""
 
 import math
 
@@ -23,9 +27,10 @@ from fedbucket.learners.results.intervals import (
 )
 
 _MIN_ROWS = 10
-# Clipping removes an unknown part of a row's square. This is the assumed standard deviation of that part, in limit².
+# Clipping removes an unknown part of a row's squared error and deviation. This is the assumed standard deviation
+# of that part, in units of limit².
 _LOST_SQUARE_SD = 1.0
-_MIN_IMBALANCE = 0.2  # a floor on |r²| in the allowance for clipping
+_MIN_CLIPPING_SENSITIVITY = 0.2  # clipping widens the interval in proportion to |r²|, or to this if |r²| is smaller
 _MAX_CLIPPED_SHARE = 0.05  # r² is withheld if a larger share of the rows is clipped
 _NONE_CLIPPED = 1e-9  # a smaller clipped share counts as 0
 
@@ -56,30 +61,31 @@ def evaluate_errors(total: ErrorMoments, scale: float = 1.0, largest_error: floa
 
 def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
     """Return r², or why it is withheld. The sampling error assumes normally distributed residuals."""
-    rows, deviations, squares, errors, clipped = total.sums.tolist()
+    rows, deviations, squared_deviations, residual_squares, clipped_rows = total.sums.tolist()
     if rows < _MIN_ROWS:
         return TOO_FEW
-    rows_sd, deviations_sd, squares_sd, errors_sd, clipped_sd = total.noise_sds
+    rows_sd, deviations_sd, squared_deviations_sd, residual_squares_sd, clipped_rows_sd = total.noise_sds
 
-    # r² = 1 − errors / spread. The delta method gives the noise in the spread.
+    # r² = 1 − residual sum of squares / total sum of squares. The delta method gives the noise in the divisor.
     mean = deviations / rows
-    spread = squares - deviations * mean
-    spread_variance = float(np.square([rows_sd * mean**2, deviations_sd * (2 * mean), squares_sd]).sum())
-    sums = np.array([errors, spread])
-    variances = np.array([errors_sd**2, spread_variance])
+    total_squares = squared_deviations - deviations * mean
+    noise_terms = [rows_sd * mean**2, deviations_sd * (2 * mean), squared_deviations_sd]
+    total_squares_variance = float(np.square(noise_terms).sum())
+    sums = np.array([residual_squares, total_squares])
+    variances = np.array([residual_squares_sd**2, total_squares_variance])
 
-    # Without clipping, an extreme outcome would add about the same to `errors` and to `spread`. The closer their ratio
-    # is to 1, the less that would change it.
-    if spread > 0:
-        imbalance = max(abs(1 - errors / spread), _MIN_IMBALANCE)
+    # Without clipping, an extreme outcome would add about the same to both sums of squares. The closer their ratio is
+    # to 1, the less such an outcome would change the ratio.
+    if total_squares > 0:
+        clipping_sensitivity = max(abs(1 - residual_squares / total_squares), _MIN_CLIPPING_SENSITIVITY)
     else:
-        imbalance = 1.0
-    clipping = _LOST_SQUARE_SD * imbalance * math.hypot(clipped, clipped_sd)
-    # The sampling error of errors / spread is taken to be 2 / √rows of that ratio.
-    sampling = estimate_from_sd(0.0, math.hypot(2 * errors / math.sqrt(rows), clipping))
-    select_errors = np.array([1.0, 0])
-    select_spread = np.array([0.0, 1])
-    unexplained = estimate_ratio(select_errors, select_spread, sums, variances, sampling)
+        clipping_sensitivity = 1.0
+    clipping_sd = _LOST_SQUARE_SD * clipping_sensitivity * math.hypot(clipped_rows, clipped_rows_sd)
+    sampling_sd = 2 * residual_squares / math.sqrt(rows)  # the ratio's relative sampling error is taken to be 2 / √rows
+    dividend_error = estimate_from_sd(0.0, math.hypot(sampling_sd, clipping_sd))
+    select_residual = np.array([1.0, 0])
+    select_total = np.array([0.0, 1])
+    unexplained = estimate_ratio(select_residual, select_total, sums, variances, added=dividend_error)
     if unexplained is None:
         return TOO_FEW
 

@@ -1,4 +1,4 @@
-"""The two rounds that evaluate predicted numbers.
+"""The two rounds that evaluate a regression's predictions. `error_figures` estimates r² from their totals.
 
 A row's *error* is its target minus its prediction, and its *deviation* is its target minus a centre. The caller
 standardises both, by a centre and a scale of its choice. The first round finds a limit that covers nearly all errors
@@ -15,16 +15,17 @@ from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
 _ERROR_EDGES = 2.0 ** (np.arange(47) / 2 - 4)  # the first round's bin edges, in standardised units
-_WEIGHTS = np.sqrt([0.06, 0.1, 0.3, 0.44, 0.1])  # one for each of `ErrorMoments.sums`: the squares add up to 1
-_DEFAULT_LIMIT = 3.0  # if the first round is void
-_NOISY_LIMIT = 2.0  # if noise hides every bin of the first round
+# One weight for each of `ErrorMoments.sums`. Their squares add up to 1, which keeps a row's vector within norm 1.
+_WEIGHTS = np.sqrt([0.06, 0.1, 0.3, 0.44, 0.1])
+_DEFAULT_LIMIT = 3.0  # the clipping limit if the first round is void
+_NOISY_LIMIT = 2.0  # the clipping limit if noise hides every bin of the first round
 _FEW_CLIPPED = 0.015  # the limit may clip up to this share of the rows
 _AFFORDABLE_NOISE = 0.03  # the tolerated noise in r², approximated as noise × limit² / rows
 _SIGNIFICANT_SDS = 4.0  # a bin counts as occupied if its count exceeds this many standard deviations of noise
 _NEIGHBOUR_SDS = 2.0  # the lower threshold for a bin next to an occupied bin
 _EMPTY_COUNT = 1e-3  # added to both thresholds, so that rounding error does not occupy a bin if there is no noise
-MIN_LIMIT = 1e-6  # a floor for the parent's limit, because a client divides by it
-LARGEST_VALUE = 1e100  # keeps that quotient finite
+MIN_LIMIT = 1e-6  # a client divides by the limit that the parent sends, and so raises it to at least this
+LARGEST_VALUE = 1e100  # errors and deviations are capped at this, so that dividing them by the limit cannot overflow
 
 
 @dataclass(frozen=True)
@@ -124,6 +125,7 @@ def _find_limit(counts: Floats, noise_sd: float) -> float:
 
     cumulative = np.cumsum(counts[occupied[0] : last + 1])
     rows = cumulative[-1]
+    # Take the lowest edge that clips few enough rows, or a higher edge if its noise is still affordable.
     covering_bin = occupied[0] + int(np.argmax(cumulative >= (1 - _FEW_CLIPPED) * rows))
     affordable_bin = int(np.searchsorted(noise_sd * _ERROR_EDGES**2, _AFFORDABLE_NOISE * rows, "right")) - 1
     limit_bin = min(max(covering_bin, affordable_bin), last, len(_ERROR_EDGES) - 1)

@@ -1,4 +1,7 @@
-"""The figures that an evaluation publishes."""
+"""The records that hold a model's evaluation: its metrics, ROC curve and calibration.
+
+An evaluation takes two rounds of sums. A metric that is too uncertain is *withheld*: a reason is given in its place.
+"""
 
 from collections.abc import Mapping
 
@@ -7,7 +10,8 @@ from pydantic import Field
 from fedbucket.learners.results.intervals import Estimate
 from fedbucket.protocol.documents import Document
 
-# The two rounds' shares of the privacy budget (μ²). The first round chooses bins or a limit, and the second measures.
+# The two rounds' shares of the privacy budget (μ²). The first round chooses the histogram bins or the clipping limit
+# with which the second round measures the model.
 SHARES = (0.15, 0.85)
 LARGEST_ERROR = 0.125  # an AUC or r² with a larger standard error is withheld
 TOO_FEW = "too few rows to evaluate the model under this noise"
@@ -19,7 +23,7 @@ class CalibrationBin(Document):
     """Rows with about the same predicted probability, and the share of them that had the outcome.
 
     Attributes:
-        predicted: their approximate mean prediction.
+        predicted: the rows' approximate mean prediction.
         error, low, high: the uncertainty of `observed`, as in `Estimate`.
         predicted_from, predicted_below: the bin's edges, between which the mean prediction certainly lies.
     """
@@ -40,14 +44,19 @@ class CalibrationBin(Document):
 
 
 class Clipping(Document):
-    """The limit to which a regression's errors and deviations from the centre were clipped, in the target's unit."""
+    """How a regression's errors, and its targets' deviations from their centre, were clipped.
+
+    Attributes:
+        limit: the clipping limit, in the target's unit.
+        share_beyond: the share of the rows that exceeded the limit.
+    """
 
     limit: float
     share_beyond: Estimate
 
 
 class Capping(Document):
-    """How amounts were capped for the ratio of predicted to observed totals.
+    """How amounts (non-negative targets, such as costs) were capped for the ratio of predicted to observed totals.
 
     Attributes:
         cap: the largest amount that one row contributes.
@@ -64,11 +73,12 @@ class Evaluation(Document):
     Attributes:
         rows: the estimated number of rows; None if the figures are withheld.
         row_count: the number of rows with its interval, which reflects only the noise.
-        metrics: auc, log_loss and, for two classes, predicted_over_observed; for a regression r2. With more than two
-            classes the AUC is the mean over classes against the rest. The log link adds predicted_over_observed and
-            share_above_cap.
-        withheld_metrics: why each of the other metrics is not given.
-        roc: (false positive rate, true positive rate), from (0, 0) to (1, 1); pooled over more than two classes.
+        metrics: the estimates by name. A classification has auc and log_loss, and a regression has r2. Two classes add
+            predicted_over_observed. The log link adds predicted_over_observed and share_above_cap. With more than two
+            classes, the AUC is the mean of the one-vs-rest AUCs.
+        withheld_metrics: the reason for each metric that is withheld.
+        roc: the points (false positive rate, true positive rate), from (0, 0) to (1, 1). With more than two classes,
+            the one-vs-rest counts are pooled into one curve.
         clipping: None for a classification, and where nothing was clipped.
         capping: None without the log link.
         withheld: why the whole evaluation is withheld; None if it has metrics.

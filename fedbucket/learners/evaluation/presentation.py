@@ -1,4 +1,8 @@
-"""The result of a prediction model: its evaluation on held-out rows, and the effect of each column."""
+"""Present a prediction model in a study's report: its evaluation on held-out rows, and the effect of each column.
+
+An *exhibit* is a table or a figure. An *amount* is a non-negative target, such as a cost. *Predicted over observed* is
+the sum of the predictions divided by the sum of the outcomes.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -21,7 +25,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings, Table
 from fedbucket.wording import SPACE, capitalize_first, label
 
-_CALIBRATION_AXIS_ENDS = (0.05, 0.1, 0.2, 0.5)  # round limits for low risks
+_CALIBRATION_AXIS_ENDS = (0.05, 0.1, 0.2, 0.5)  # if all risks are low, the axes end at one of these instead of at 1
 _AXIS_HEADROOM = 1.1  # an axis ends at least this factor beyond the largest point
 _EXACT_PLOTS_NOTE = (
     "These plots were computed from the held-out rows without noise, which only a local run can do. They are outside "
@@ -34,7 +38,7 @@ NO_BETTER_THAN_CONSTANT = Notice(
 
 
 def present_prediction(settings: FederationSettings, summary: Mapping[str, Any], method: str) -> StudyResult:
-    """Return the result in the fields `evaluation`, `exact_curves`, `effects` and `tables` of a summary.
+    """Build the study's result from the fields `evaluation`, `exact_curves`, `effects` and `tables` of summary.json.
 
     Args:
         method: the sentences on how the model was fitted.
@@ -99,7 +103,11 @@ def _describe_rows(evaluation: Evaluation, names: Names) -> str:
 
 
 def _state_answer(evaluation: Evaluation, table: Table, names: Names) -> Answer:
-    """Return the headline: the AUC or r², or else predicted over observed, or else that the quality is unknown."""
+    """Return the headline, which states the AUC or r².
+
+    If that metric is withheld, a model of amounts states predicted over observed. Failing that, the headline says that
+    the model's quality is unknown.
+    """
     outcome = describe_outcome(table, names)
     main_metric = "auc" if table.classes else "r2"
     if main_metric not in evaluation.metrics and evaluation.capping and RATIO in evaluation.metrics:
@@ -119,7 +127,7 @@ def _state_answer(evaluation: Evaluation, table: Table, names: Names) -> Answer:
 
 
 def _is_ratio_upper_bound(evaluation: Evaluation) -> bool:
-    """Return whether predicted over observed is only an upper bound, because a cap has cut the amounts' tail."""
+    """Return whether predicted over observed is only an upper bound, because capping lowered the observed total."""
     return evaluation.capping is not None and evaluation.capping.is_cut
 
 
@@ -150,7 +158,7 @@ def _list_warnings(evaluation: Evaluation) -> Iterator[Notice]:
 
 
 def _tabulate(evaluation: Evaluation, names: Names) -> exhibits.Table:
-    """Return the table of metrics. The share above the cap, and a mere upper bound, have no standard error."""
+    """Return the table of metrics. No standard error is shown for the share above the cap, or for an upper bound."""
     rows = []
     for name in metric_order([*evaluation.metrics, *evaluation.withheld_metrics]):
         heading = label(name) if name == "r2" else capitalize_first(label(name))

@@ -1,4 +1,8 @@
-"""Place bins of predicted probabilities, and estimate the typical prediction and loss within each bin."""
+"""Place bins of predicted probabilities, and estimate the typical prediction and loss within each bin.
+
+A classifier is evaluated in two rounds, from noised histograms of its predictions (see `risk_sums`). The first round
+uses the fixed bins of `GRID`. From those counts, `place_edges` chooses the second round's bins.
+"""
 
 import math
 from dataclasses import dataclass
@@ -9,8 +13,8 @@ import numpy as np
 from fedbucket.learners.sums.distribution import denoise_counts
 from fedbucket.tables.rows.encoding import Floats
 
-GRID = np.linspace(-10, 10, 21)  # log-odds: the edges of the first round
-MIN_PROBABILITY = 1e-15  # as in the exact log loss
+GRID = np.linspace(-10, 10, 21)  # the first round's bin edges, in log-odds
+MIN_PROBABILITY = 1e-15  # keeps the log loss finite; `table_metrics` uses the same floor
 
 _CELLS_PER_BIN = 8  # each first-round bin is divided into this many cells, to place the new edges
 _OUTER_SD = 1.5  # the assumed spread of the rows in an open-ended bin, in log-odds
@@ -43,7 +47,8 @@ class RiskBins:
     def losses(self) -> Floats:
         """A typical log loss, by outcome. Within a bin, rows with the outcome tend to have the higher predictions."""
         losses = _log_losses_by_outcome(self._typical_logits)
-        return np.asarray(np.average(losses, axis=2, weights=np.exp(-losses)))
+        likelihoods = np.exp(-losses)
+        return np.asarray(np.average(losses, axis=2, weights=likelihoods))
 
     @cached_property
     def risk_sds(self) -> Floats:
@@ -51,20 +56,20 @@ class RiskBins:
 
         It does not fall with the number of rows, because all rows of a bin may have the same prediction.
         """
-        return np.asarray(np.sqrt(np.square(expit(self._possible_logits) - self.risks[:, None]).mean(axis=1)))
+        differences = expit(self._possible_logits) - self.risks[:, None]
+        return np.asarray(np.sqrt(np.square(differences).mean(axis=1)))
 
     @cached_property
     def loss_sds(self) -> Floats:
         """The uncertainty of `losses` as each bin's mean log loss, by outcome."""
-        return np.asarray(
-            np.sqrt(np.square(_log_losses_by_outcome(self._possible_logits) - self.losses[..., None]).mean(axis=2))
-        )
+        differences = _log_losses_by_outcome(self._possible_logits) - self.losses[..., None]
+        return np.asarray(np.sqrt(np.square(differences).mean(axis=2)))
 
     @cached_property
     def _typical_logits(self) -> Floats:
-        gaps = self.widths[1:-1] if len(self.edges) > 1 else np.ones(1)
+        inner_widths = self.widths[1:-1] if len(self.edges) > 1 else np.ones(1)
         # An open-ended bin is assumed to be a little narrower than its neighbour.
-        lower_tail, upper_tail = np.clip(0.8 * gaps[[0, -1]], 0.05, _OUTER_SD)
+        lower_tail, upper_tail = np.clip(0.8 * inner_widths[[0, -1]], 0.05, _OUTER_SD)
         return self._sample_logits(lower_tail, upper_tail)
 
     @cached_property
@@ -84,51 +89,57 @@ class RiskBins:
 
 
 def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, most: int) -> Floats:
-    """Return at most `most` edges that divide the rows with and without the outcome about evenly.
+    """Return at most `most` bin edges for the second round, as probabilities.
+
+    The bins hold about equal shares of the rows, after reweighting the rows so that both outcomes are equally common.
 
     Args:
-        counts: shape (outputs, 2, len(GRID) + 1), noised.
-        later_noise_sd: the noise in a count of the new bins. More bins mean more noise, and less binning error.
+        counts: the first round's noised counts by scored class, outcome and bin, shape (outputs, 2, len(GRID) + 1).
+        noise_sd: the standard deviation of the noise in each of `counts`.
+        later_noise_sd: the same for a count of the second round. It determines the number of bins: more bins mean more
+            noise, and less binning error.
     """
-    limits = np.linspace(GRID[0] - 1, GRID[-1] + 1, _CELLS_PER_BIN * (len(GRID) + 1) + 1)
-    middles = (limits[1:] + limits[:-1]) / 2
+    cell_edges = np.linspace(GRID[0] - 1, GRID[-1] + 1, _CELLS_PER_BIN * (len(GRID) + 1) + 1)
+    cell_middles = (cell_edges[1:] + cell_edges[:-1]) / 2
     pooled = counts.sum(axis=(0, 1))
     pooled_sd = noise_sd * math.sqrt(2 * len(counts))
 
     # Spread each bin's denoised count over its cells, in the shape of a fitted normal distribution.
-    smooth = _fit_normal(middles, pooled, pooled_sd).reshape(-1, _CELLS_PER_BIN)
+    smooth = _fit_normal(cell_middles, pooled, pooled_sd).reshape(-1, _CELLS_PER_BIN)
     expected = smooth.sum(axis=1)
     factors = denoise_counts(pooled, expected, pooled_sd) / expected
     rows = (smooth * factors[:, None]).ravel() + _TINY
-    positives = rows * expit(middles)  # as the model predicts them, because the counted positives are too noisy
+    positives = rows * expit(cell_middles)  # as the model predicts them, because the counted positives are too noisy
     negatives = rows - positives
     balanced_cdf = np.cumsum(positives / positives.sum() + negatives / negatives.sum()) / 2
 
-    balanced_rows = 4 * positives.sum() * (1 - positives.sum() / rows.sum())  # the rarer outcome limits the precision
+    # The rarer outcome limits the precision. n rows with a share p of positives are worth 4·n·p·(1 − p) balanced rows.
+    balanced_rows = 4 * positives.sum() * (1 - positives.sum() / rows.sum())
     rows_per_noise = balanced_rows / len(counts) / max(later_noise_sd, _TINY)
     bins = int(np.clip(round(_BINS_FACTOR * rows_per_noise ** (1 / 3)), _MIN_BINS, most + 1))
-    edge_logits = np.interp(np.arange(1, bins) / bins, np.append(0.0, balanced_cdf), limits)
+    edge_logits = np.interp(np.arange(1, bins) / bins, np.append(0.0, balanced_cdf), cell_edges)
     return expit(edge_logits)
 
 
-def _fit_normal(middles: Floats, counts: Floats, noise_sd: float) -> Floats:
+def _fit_normal(cell_middles: Floats, counts: Floats, noise_sd: float) -> Floats:
     """Return the posterior mean of the rows per cell, assuming normally distributed log-odds.
 
     If noise dominates the counts, the result is a broad distribution.
     """
     # The candidates are normal densities on a grid of means and standard deviations.
     means, sds = np.meshgrid(np.arange(-8, 8.1, 0.5), np.geomspace(0.4, 6, 8))
-    z_scores = (middles - means.reshape(-1, 1)) / sds.reshape(-1, 1)
-    shapes = np.exp(-np.square(z_scores) / 2) + 1e-4  # the floor leaves some mass in every cell
-    shapes /= shapes.sum(axis=1, keepdims=True)
+    z_scores = (cell_middles - means.reshape(-1, 1)) / sds.reshape(-1, 1)
+    densities = np.exp(-np.square(z_scores) / 2) + 1e-4  # the floor leaves some mass in every cell
+    densities /= densities.sum(axis=1, keepdims=True)
 
     # Scale each candidate to the counts by least squares, and weight it by its likelihood.
-    binned = shapes.reshape(len(shapes), -1, _CELLS_PER_BIN).sum(axis=2)
-    sizes = np.maximum(binned @ counts / np.square(binned).sum(axis=1), noise_sd + 1)
-    variance = noise_sd**2 + 1 + (0.1 * counts.max()) ** 2  # the last term allows for other shapes
-    misfit = np.square(counts - sizes[:, None] * binned).sum(axis=1) / (2 * variance)
-    weights = np.exp(misfit.min() - misfit) * sds.ravel()  # bins that are too wide do less harm than misplaced ones
-    return np.asarray((weights * sizes) @ shapes / weights.sum())
+    binned = densities.reshape(len(densities), -1, _CELLS_PER_BIN).sum(axis=2)
+    fitted_rows = np.maximum(binned @ counts / np.square(binned).sum(axis=1), noise_sd + 1)
+    variance = noise_sd**2 + 1 + (0.1 * counts.max()) ** 2  # the last term allows for log-odds that are not normal
+    negative_log_likelihoods = np.square(counts - fitted_rows[:, None] * binned).sum(axis=1) / (2 * variance)
+    # The prior favours broad candidates, because bins that are too wide do less harm than misplaced bins.
+    weights = np.exp(negative_log_likelihoods.min() - negative_log_likelihoods) * sds.ravel()
+    return np.asarray((weights * fitted_rows) @ densities / weights.sum())
 
 
 def _log_losses_by_outcome(logits: Floats) -> Floats:

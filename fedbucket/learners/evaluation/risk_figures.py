@@ -36,11 +36,11 @@ from fedbucket.learners.results.intervals import (
 from fedbucket.tables.rows.encoding import Floats
 
 _SIGNIFICANT_SDS = 3.0  # a count or an offset is significant beyond this many standard deviations of noise
-_WIDEST_LOSS = 0.9  # the widest reported interval of a log loss; relative to the loss if that exceeds 1
-_LARGEST_RATIO_ERROR = 0.35  # the largest reported relative error of predicted over observed
-_USUAL_BINNING = 0.35  # the typical binning error, as a share of the error that an interval allows for
-_WIDEST_SHARE = 0.8  # the widest reported interval of an observed share
-_MIN_D_MARGIN = 0.1  # a heuristic floor of the uncertainty of Somers' D within a bin, unless the bin is narrow
+_WIDEST_LOSS = 0.9  # a log loss is withheld if its interval is wider than this × max(loss, 1)
+_LARGEST_RATIO_ERROR = 0.35  # predicted over observed is withheld if its standard error exceeds this × max(ratio, 1)
+_USUAL_BINNING = 0.35  # the typical binning error, as a share of the cautious `binning_sd` that intervals use
+_WIDEST_SHARE = 0.8  # a calibration group is left out if the interval of its observed share is wider than this
+_MIN_D_MARGIN = 0.1  # Somers' D within a bin is assumed to be at least this uncertain, unless the bin is narrow
 _EMPTY_COUNT = 1e-3  # a count up to this is taken for 0, also without noise
 _TINY = 1e-9  # keeps a divisor above 0
 _CALIBRATION_GROUPS = 10
@@ -86,14 +86,16 @@ def count_expected(total: RiskCounts) -> Estimate:
     offset = _shrink_offset(total.risk_offset, binning_sd)
     # A bin's rows are the sum of two noised counts, hence the factor √2.
     noise_sd = math.sqrt(2) * total.noise_sd * float(np.linalg.norm(total.bins.risks))
-    low, high = estimate_from_sd(float(total.bins.risks @ rows) + offset.value, math.hypot(noise_sd, offset.error)).ends
+    expected = float(total.bins.risks @ rows) + offset.value
+    low, high = estimate_from_sd(expected, math.hypot(noise_sd, offset.error)).ends
 
-    sum_at_lower_edges = float(total.bins.edges @ rows[1:])
+    sum_at_lower_edges = float(total.bins.edges @ rows[1:])  # the first bin's lower edge is 0
     noise_margin = _SIGNIFICANT_SDS * math.sqrt(2) * total.noise_sd * float(np.linalg.norm(total.bins.edges))
     lowest_plausible = sum_at_lower_edges - noise_margin
     value = max((low + high) / 2, sum_at_lower_edges)
     low = max(low, lowest_plausible)
-    return estimate_from_bounds(value, low, max(high, value + (value - low)))
+    high = max(high, value + (value - low))  # the interval extends at least as far up as down
+    return estimate_from_bounds(value, low, high)
 
 
 def _estimate_mean_auc(total: RiskCounts, largest_error: float) -> Estimate | str:
@@ -101,7 +103,9 @@ def _estimate_mean_auc(total: RiskCounts, largest_error: float) -> Estimate | st
 
     A class whose count is lost in the noise could have any AUC from 0 to 1, and widens the interval accordingly.
     """
-    min_rows = _SIGNIFICANT_SDS * total.noise_sd * math.sqrt(total.counts.shape[2])
+    # An output is visible if its numbers of positive and of negative rows both stand out from the noise.
+    bin_count = total.counts.shape[2]
+    min_rows = _SIGNIFICANT_SDS * total.noise_sd * math.sqrt(bin_count)
     is_visible = (total.counts.sum(axis=2) > max(min_rows, _EMPTY_COUNT)).all(axis=1)
     if is_visible.sum() <= len(is_visible) / 2:
         return TOO_FEW
@@ -121,43 +125,56 @@ def _estimate_mean_auc(total: RiskCounts, largest_error: float) -> Estimate | st
 
 
 def _estimate_auc(counts: Floats, total: RiskCounts) -> tuple[float, float, float]:
-    """Return the AUC of counts of shape (2, bins), its variance by the delta method, and its error from binning.
-
-    Binning treats the pairs within a bin as ties, although the model orders them better than chance. The correction
-    takes the smaller of two estimates of their Somers' D (2·AUC − 1). The first is the D of the untied pairs times the
-    bin's share of the rows. The second, for a narrow bin of a calibrated model, is a sixth of the width in log-odds.
-    """
-    sizes = counts.sum(axis=1, keepdims=True)
-    negatives, positives = counts / sizes
+    """Return the AUC of counts of shape (2, bins), its variance by the delta method, and its error from binning."""
+    rows_by_outcome = counts.sum(axis=1, keepdims=True)
+    negatives, positives = counts / rows_by_outcome
     positives_above = 1 - np.cumsum(positives) + positives / 2
     negatives_below = np.cumsum(negatives) - negatives / 2
     binned_auc = float(positives @ negatives_below)
 
-    slopes = (np.array([positives_above, negatives_below]) - binned_auc) / sizes  # ∂AUC / ∂count
+    slopes = (np.array([positives_above, negatives_below]) - binned_auc) / rows_by_outcome  # ∂AUC / ∂count
     count_variances = total.noise_sd**2 + np.maximum(counts, 0)
     variance = float((np.square(slopes) * count_variances).sum())
     # With perfect separation, the delta method finds no sampling error. Allow for one further row on the wrong side.
-    rarer_rows = float(sizes.min())
+    rarer_rows = float(rows_by_outcome.min())
     variance += (0.5 / rarer_rows) ** 2
     rows_sd = max(total.noise_sd * math.sqrt(counts.shape[1]), _TINY)
+    # If the rarer outcome is barely visible, the AUC is reported mainly when noise has raised its count.
+    # The interval is widened to allow for that selection.
     variance *= find_selection_factor(rarer_rows / rows_sd) ** 2
 
+    auc, binning_sd = _correct_for_ties(binned_auc, negatives, positives, total.bins.widths)
+    return auc, variance, binning_sd
+
+
+def _correct_for_ties(binned_auc: float, negatives: Floats, positives: Floats, widths: Floats) -> tuple[float, float]:
+    """Return the AUC corrected for binning, and the standard deviation of the remaining binning error.
+
+    Binning treats the pairs within a bin as ties, although the model orders them better than chance. The correction
+    takes the smaller of two estimates of their Somers' D (2·AUC − 1). The first is the D of the untied pairs times the
+    bin's share of the rows. The second, for a narrow bin of a calibrated model, is a sixth of the width in log-odds.
+
+    Args:
+        negatives, positives: each bin's share of the rows without the outcome, and of the rows with it.
+        widths: each bin's width in log-odds.
+    """
     tied_pairs = np.clip(positives * negatives, 0, 1)
     row_shares = np.clip((positives + negatives) / 2, 0, 1)
     untied_pairs = max(1 - tied_pairs.sum(), _TINY)
     d_between = float(np.clip((2 * binned_auc - 1) / untied_pairs, -1, 1))
     d_by_share = abs(d_between) * row_shares
-    d_by_width = np.tanh(total.bins.widths / 6)  # tanh keeps the D of a wide bin within 1
+    d_by_width = np.tanh(widths / 6)  # tanh keeps the D of a wide bin within 1
     d_within = np.sign(d_between) * np.minimum(d_by_share, d_by_width)
-    d_margins = np.minimum(np.maximum(row_shares, _MIN_D_MARGIN), np.tanh(total.bins.widths / 2))
+    d_margins = np.minimum(np.maximum(row_shares, _MIN_D_MARGIN), np.tanh(widths / 2))
     auc = binned_auc + float(tied_pairs @ d_within) / 2
-    binning_sd = float(tied_pairs @ d_margins) / 2 / Z
-    return auc, variance, binning_sd
+    binning_sd = float(tied_pairs @ d_margins) / 2 / Z  # the margins are half-widths of 95 % intervals of `d_within`
+    return auc, binning_sd
 
 
 def _estimate_log_loss(total: RiskCounts, is_row: Floats, counts: Floats, noise_variance: float) -> Estimate | str:
-    sds = is_row * total.bins.loss_sds * np.maximum(counts, 0)
-    offset = _shrink_offset(total.loss_offset, float(np.linalg.norm(sds)))
+    """Return the mean log loss, or why it is withheld. `is_row` selects the cells that count each row once."""
+    binning_sds = is_row * total.bins.loss_sds * np.maximum(counts, 0)
+    offset = _shrink_offset(total.loss_offset, float(np.linalg.norm(binning_sds)))
     loss = estimate_ratio(
         is_row * total.bins.losses, is_row, counts, np.full(counts.shape, noise_variance), offset, sampled=True
     )
@@ -168,8 +185,9 @@ def _estimate_log_loss(total: RiskCounts, is_row: Floats, counts: Floats, noise_
 
 
 def _predicted_over_observed(total: RiskCounts, counts: Floats, noise_variance: float) -> Estimate | str:
-    sds = total.bins.risk_sds * np.maximum(counts.sum(axis=0), 0)
-    offset = _shrink_offset(total.risk_offset, float(np.linalg.norm(sds)))
+    """Return the expected number of events divided by the observed number, or why that ratio is withheld."""
+    binning_sds = total.bins.risk_sds * np.maximum(counts.sum(axis=0), 0)
+    offset = _shrink_offset(total.risk_offset, float(np.linalg.norm(binning_sds)))
     ratio = estimate_ratio(
         total.bins.risks, _POSITIVES, counts, np.full(counts.shape, noise_variance), offset, sampled=True
     )
@@ -196,8 +214,9 @@ def _shrink_offset(measured: Estimate | None, binning_sd: float) -> Estimate:
 
 
 def _compute_roc_curve(counts: Floats) -> tuple[tuple[float, float], ...]:
-    above = np.cumsum(counts[:, ::-1], axis=1) / counts.sum(axis=1, keepdims=True).clip(_TINY)
-    rates = np.maximum.accumulate(np.clip(above, 0, 1), axis=1)
+    shares_above = np.cumsum(counts[:, ::-1], axis=1) / counts.sum(axis=1, keepdims=True).clip(_TINY)
+    # Noised counts can be negative, so force the rates to lie in [0, 1] and never to decrease.
+    rates = np.maximum.accumulate(np.clip(shares_above, 0, 1), axis=1)
     stride = math.ceil(counts.shape[1] / _ROC_POINTS)
     false_positive_rates, true_positive_rates = rates[:, :-1:stride].tolist()
     return ((0.0, 0.0), *zip(false_positive_rates, true_positive_rates, strict=True), (1.0, 1.0))
@@ -207,16 +226,16 @@ def _list_calibration_bins(total: RiskCounts, counts: Floats, noise_variance: fl
     """Yield up to ten groups of neighbouring bins. A group is skipped if its observed share is too uncertain."""
     ends = np.concatenate([[0.0], total.bins.edges, [1.0]])
     for group in np.array_split(np.arange(counts.shape[1]), min(counts.shape[1], _CALIBRATION_GROUPS)):
-        others, events = counts[:, group].sum(axis=1).tolist()
+        non_events, events = counts[:, group].sum(axis=1).tolist()
         noise_sd = math.sqrt(len(group) * noise_variance)
-        share = estimate_share(estimate_from_sd(events, noise_sd), estimate_from_sd(others, noise_sd))
+        share = estimate_share(estimate_from_sd(events, noise_sd), estimate_from_sd(non_events, noise_sd))
         if share is not None and share.width <= _WIDEST_SHARE:
             rows_by_bin = counts[:, group].sum(axis=0).clip(_TINY)
             yield CalibrationBin(
                 predicted=float(np.average(total.bins.risks[group], weights=rows_by_bin)),
                 observed=share.value,
                 error=share.error,
-                rows=others + events,
+                rows=non_events + events,
                 low=share.low,
                 high=share.high,
                 predicted_from=float(ends[group[0]]),

@@ -1,7 +1,8 @@
 """The two rounds that evaluate predicted probabilities.
 
-Each scored class has two histograms of its predicted probability: for the rows of that class, and for all other rows.
-The first round has fixed bins, from which the parent places the second round's bins where the rows are.
+With two classes, only the second class is scored. With more, every class is. Each scored class, or *output*, has two
+histograms of its predicted probability, or *risk*: one for the rows of that class, and one for all other rows. The
+first round has fixed bins. From their counts, the parent places the second round's bins where the rows are.
 
 A row also adds two *offsets*: its log loss and its prediction, each minus the typical value of its bin. The offsets
 remove the binning error from the means. The bound at which an offset is clipped is its *reach*.
@@ -22,6 +23,7 @@ from fedbucket.learners.sums.learner import State, Total
 from fedbucket.learners.sums.ranges import pad
 from fedbucket.tables.rows.encoding import Floats
 
+# The largest number of bin edges, with and without privacy noise.
 _NOISED_EDGES = 31
 _EXACT_EDGES = 511
 # The weights of the parts of a row's vector. Their squares add up to 1.
@@ -29,7 +31,7 @@ _HISTOGRAM_WEIGHT = math.sqrt(0.92)
 _OFFSET_WEIGHTS = np.sqrt([0.06, 0.02])  # for the log loss and for the risk
 
 _LARGEST_LOSS = -math.log(MIN_PROBABILITY)
-_MIN_REACH = 2.5  # a log loss within this distance of its bin's typical one is never clipped
+_MIN_REACH = 2.5  # a log loss within this distance of its bin's typical loss is never clipped
 
 
 @dataclass(frozen=True)
@@ -98,8 +100,10 @@ class RiskSums:
         width = self._edges + 1
         histograms = []
         for scored_class in scored_classes:
+            # The first `width` cells count the other rows, and the next `width` cells count the rows of this class.
             cells = risk_bins[:, scored_class] + np.where(outcomes == scored_class, width, 0)
             histograms.append(np.bincount(cells, weights, 2 * width))
+        # A row is counted once per output, so dividing by √outputs keeps its norm within `_HISTOGRAM_WEIGHT`.
         counts = np.concatenate(histograms) * _HISTOGRAM_WEIGHT / math.sqrt(self._outputs)
 
         rows = np.arange(len(risks))
@@ -116,22 +120,25 @@ class RiskSums:
 
     def step(self, index: int, state: State, total: Total) -> State:
         """Return the total of round `index` as tensors and, after the first round, the bins of the second."""
+        histogram_sums = total.values[: -len(_OFFSET_WEIGHTS)]
+        offset_sums = total.values[-len(_OFFSET_WEIGHTS) :]
+        # The scales undo the weights and divisions of `sum_rows`.
         scale = math.sqrt(self._outputs) / _HISTOGRAM_WEIGHT
-        counts = scale * total.values[:-2].reshape(self._shape)
+        counts = scale * histogram_sums.reshape(self._shape)
         noise_sd = scale * total.noise_sd
         counted_edges = EvaluationState(state).edges
-        units = _read_offset_bounds(state, _read_bins(counted_edges)) / _OFFSET_WEIGHTS
+        offset_scales = _read_offset_bounds(state, _read_bins(counted_edges)) / _OFFSET_WEIGHTS
         updates = {
             "evaluation.counted_at": counted_edges,
             "evaluation.counts": counts,
-            "evaluation.offsets": np.column_stack([units * total.values[-2:], units * total.noise_sd]),
+            "evaluation.offsets": np.column_stack([offset_scales * offset_sums, offset_scales * total.noise_sd]),
             "evaluation.noise_sd": np.array([noise_sd]),
             "evaluation.completed": np.ones(1),
         }
         if index > 0:
             return updates
 
-        on_grid = counts[..., : len(GRID) + 1]
+        on_grid = counts[..., : len(GRID) + 1]  # the first round's bins, without the padding
         second_noise_sd = noise_sd * math.sqrt(SHARES[0] / SHARES[1])
         edges = place_edges(on_grid, noise_sd, second_noise_sd, self._edges)
         reach = max(self._least_reach, _find_reach(on_grid, noise_sd, RiskBins(edges)))
@@ -148,11 +155,12 @@ def read_risk_counts(state: State) -> RiskCounts:
 
 
 def _read_bins(edges: Floats) -> RiskBins:
+    """Return the bins of stored edges, without the repeats of the last edge that pad the tensor to its size."""
     return RiskBins(np.unique(np.clip(edges, 0, 1)))
 
 
 def _read_offset_bounds(state: State, bins: RiskBins) -> Floats:
-    """Return the bounds on a row's offsets in log loss and in risk. The second is so wide that it never clips."""
+    """Return the bounds on a row's offsets in log loss and in risk. The bound for risk never clips a row."""
     ends = np.concatenate([[0.0], bins.edges, [1.0]])
     risk_reach = max((ends[1:] - bins.risks).max(), (bins.risks - ends[:-1]).max())
     loss_reach = np.clip(EvaluationState(state).loss_reach, _MIN_REACH, _LARGEST_LOSS)
@@ -166,10 +174,11 @@ def _find_reach(counts: Floats, noise_sd: float, bins: RiskBins) -> float:
     `bins`.
     """
     # A bin is occupied if its count exceeds four standard deviations of noise, plus a tolerance for rounding.
-    is_seen = counts.sum(axis=0) > 4 * noise_sd * math.sqrt(len(counts)) + 1e-3
-    # By outcome and bin. The log loss of a very wrong prediction is about the magnitude of its log-odds.
+    is_occupied = counts.sum(axis=0) > 4 * noise_sd * math.sqrt(len(counts)) + 1e-3
+    # The largest possible loss in each bin, for rows without the outcome and for rows with it. The log loss of a very
+    # wrong prediction is about the magnitude of its log-odds.
     worst_losses = np.array([np.append(GRID, _LARGEST_LOSS), np.append(_LARGEST_LOSS, -GRID)])
-    excess = np.where(is_seen, worst_losses - bins.losses.max(axis=1, keepdims=True), 0.0)
+    excess = np.where(is_occupied, worst_losses - bins.losses.max(axis=1, keepdims=True), 0.0)
     if len(counts) > 1:  # with more than two classes, only a row's own class has a loss
         return float(excess[1].max())
     return float(excess.max())

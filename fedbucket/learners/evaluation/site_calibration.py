@@ -14,7 +14,7 @@ from fedbucket.tables.rows.encoding import Floats
 from fedbucket.wording import series
 
 _SIGNIFICANT_Z = 4.0  # standard errors
-_NOTABLE_RATIO = 1.4  # the smallest ratio of odds or amounts that matters
+_NOTABLE_RATIO = 1.4  # the smallest ratio that matters, between two odds or two means of a non-negative target
 _NOTABLE_DEVIATIONS = 0.2  # the smallest difference that matters, in standard deviations of the target
 _MIN_ROWS = 30
 
@@ -35,15 +35,15 @@ class Miscalibration(NamedTuple):
         if not with_figures:
             direction = "high" if self.predicted > self.observed else "low"
             return f"{site} ({subject} too {direction})"
-        write = format_significant if self.level is None else format_percent
-        return f"{site} ({subject}: {write(self.predicted)} predicted, {write(self.observed)} observed)"
+        format_mean = format_significant if self.level is None else format_percent
+        return f"{site} ({subject}: {format_mean(self.predicted)} predicted, {format_mean(self.observed)} observed)"
 
 
 def find_miscalibration(table: Table, parts: Iterable[tuple[Floats, Columns]]) -> Miscalibration | None:
     """Return the clearest gap between predictions and outcomes that is both large and statistically significant.
 
     Args:
-        parts: a model's outputs with their rows. Every part has at least one row.
+        parts: the site's rows in non-empty chunks, each as a pair of the model's outputs and the rows.
     """
     if not table.classes:
         return _check_mean((outputs[:, 0], rows.values[table.target], rows.weights) for outputs, rows in parts)
@@ -53,17 +53,17 @@ def find_miscalibration(table: Table, parts: Iterable[tuple[Floats, Columns]]) -
     for outputs, rows in parts:
         expected_counts += rows.weights @ outputs
         observed_counts += np.bincount(rows.values[table.target], rows.weights, len(table.classes))
-    units = float(observed_counts.sum())
-    if units < _MIN_ROWS:
+    total_weight = float(observed_counts.sum())
+    if total_weight < _MIN_ROWS:
         return None
-    predicted = expected_counts / units
-    observed = observed_counts / units
+    predicted = expected_counts / total_weight
+    observed = observed_counts / total_weight
 
     # Anscombe's transformation: arcsin √((x + 3/8) / (n + 3/4)) has a variance of about 1/(4n), even for a rare class.
-    smoothed_shares = (units * np.array([predicted, observed]) + 3 / 8) / (units + 3 / 4)
+    smoothed_shares = (total_weight * np.array([predicted, observed]) + 3 / 8) / (total_weight + 3 / 4)
     predicted_angles, observed_angles = np.arcsin(np.sqrt(smoothed_shares))
-    z_scores = 2 * math.sqrt(units) * np.abs(predicted_angles - observed_angles)
-    log_odds_ratios = 2 * np.log(np.tan(predicted_angles) / np.tan(observed_angles))
+    z_scores = 2 * math.sqrt(total_weight) * np.abs(predicted_angles - observed_angles)
+    log_odds_ratios = 2 * np.log(np.tan(predicted_angles) / np.tan(observed_angles))  # the odds are tan²(angle)
     z_scores[np.abs(log_odds_ratios) <= math.log(_NOTABLE_RATIO)] = 0.0  # too small to matter
 
     index = 1 if len(table.classes) == 2 else int(z_scores.argmax())
@@ -81,29 +81,29 @@ def _pool_deviations(parts: list[tuple[int, float, float]]) -> float:
 
 def _check_mean(parts: Iterable[tuple[Floats, Floats, Floats]]) -> Miscalibration | None:
     """Compare a regression's mean prediction with its mean outcome. Each part is (predictions, targets, weights)."""
-    units = 0.0
+    total_weight = 0.0
     sums = np.zeros(2)
-    lowest = math.inf
+    lowest_target = math.inf
     error_moments = []
     target_moments = []
-    for values, targets, weights in parts:
-        units = units + weights.sum()
-        lowest = min(lowest, targets.min())
-        errors = values - targets
-        sums += [weights @ values, weights @ targets]
+    for predictions, targets, weights in parts:
+        total_weight = total_weight + weights.sum()
+        lowest_target = min(lowest_target, targets.min())
+        errors = predictions - targets
+        sums += [weights @ predictions, weights @ targets]
         error_moments.append((len(errors), float(errors.mean()), float(errors.var())))
         target_moments.append((len(targets), float(targets.mean()), float(targets.var())))
-    if units < _MIN_ROWS:
+    if total_weight < _MIN_ROWS:
         return None
 
-    predicted, observed = (sums / units).tolist()
+    predicted, observed = (sums / total_weight).tolist()
     gap = abs(predicted - observed)
-    error = _pool_deviations(error_moments) / math.sqrt(units)
+    standard_error = _pool_deviations(error_moments) / math.sqrt(total_weight)
     # A target that is never negative, such as costs, is also judged by the ratio of the means.
     is_ratio_near_one = observed / _NOTABLE_RATIO <= predicted <= observed * _NOTABLE_RATIO
-    is_far_amount = lowest >= 0 and not is_ratio_near_one
-    is_large = is_far_amount or gap > _NOTABLE_DEVIATIONS * _pool_deviations(target_moments)
-    if is_large and gap > _SIGNIFICANT_Z * error:
+    is_ratio_large = lowest_target >= 0 and not is_ratio_near_one
+    is_large = is_ratio_large or gap > _NOTABLE_DEVIATIONS * _pool_deviations(target_moments)
+    if is_large and gap > _SIGNIFICANT_Z * standard_error:
         return Miscalibration(None, predicted, observed)
     return None
 
@@ -114,8 +114,8 @@ def warn_of_miscalibration(
     """Return one warning that names every miscalibrated site, or an empty list if no site is miscalibrated.
 
     Args:
-        with_figures: whether to state the exact means. Only the site may see them, so this must be False for a run's
-            warnings, which are exported.
+        with_figures: whether to state the exact means. Only the site itself may see them. A local run must pass False,
+            because its warnings are exported with the results.
     """
     sites = [bias.describe(site, with_figures) for site, bias in by_site.items() if bias]
     detail = "" if with_figures else "This was checked without noise."

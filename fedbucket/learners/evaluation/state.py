@@ -4,17 +4,20 @@ from fedbucket.learners.sums.state_view import Scalar, StateView, TensorField
 
 
 class EvaluationState(StateView):
-    """The first round locates the predictions or errors, and the second measures them."""
+    """The state of `RiskSums`, which evaluates a classification, or of `ErrorSums`, which evaluates a regression.
+
+    The first round chooses the histogram bins or the clipping limit with which the second round measures the model.
+    """
 
     completed = Scalar("evaluation.completed")  # 1 once `counts` holds a result
-    counts = TensorField("evaluation.counts")  # the newest histograms of classes, or the sums of a regression
+    counts = TensorField("evaluation.counts")  # the newest histograms of predicted risk, or a regression's sums
     noise_sd = Scalar("evaluation.noise_sd")
 
-    # Classes.
+    # Classification. A row's *offsets* are its log loss and predicted risk, each minus the typical value of its bin.
     edges = TensorField("evaluation.edges")  # the edges of the next round's bins of predicted risk
     counted_edges = TensorField("evaluation.counted_at")  # the edges that `counts` belongs to
-    loss_reach = Scalar("evaluation.reach")  # the bound on a log loss's distance from the typical one of its bin
-    offsets = TensorField("evaluation.offsets")  # (2, 2): the summed offsets of loss and risk, each with its noise
+    loss_reach = Scalar("evaluation.reach")  # the bound at which a row's offset in log loss is clipped
+    offsets = TensorField("evaluation.offsets")  # (2, 2): for loss and for risk, the summed offset and its noise's SD
 
     # Regression.
     threshold = Scalar("evaluation.threshold")  # the size at which standardised errors are clipped

@@ -12,7 +12,7 @@ from fedbucket.protocol.settings import Table
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-_JACKKNIFE_GROUPS = 20  # jackknife groups, for the confidence interval of a gain
+_JACKKNIFE_GROUPS = 20  # the jackknife gives a confidence interval for the difference between two models' metrics
 _GOLDEN_RATIO = 0.6180339887498949  # its multiples spread sorted or periodic rows evenly over the groups
 _CALIBRATION_BINS = 10
 _MIN_LIKELIHOOD = 1e-15  # keeps the log loss finite
@@ -48,7 +48,7 @@ def _measure_regression(predictions: Floats, targets: NDArray[Any]) -> Metrics:
 def _measure_classification(probabilities: Floats, targets: NDArray[Any]) -> Metrics:
     """Return the metrics of class probabilities.
 
-    Calibration is measured for the positive class of two, or else for each row's most probable class.
+    With two classes, calibration is measured for the positive class. With more, each row's most probable class is used.
     """
     is_correct = probabilities.argmax(axis=1) == targets
     if probabilities.shape[1] == 2:
@@ -76,6 +76,7 @@ def auc(scores: Floats, positive: NDArray[np.bool_]) -> float | None:
     positives = scores[positive]
     if not len(negatives) or not len(positives):
         return None
+    # For each positive, this counts every lower negative twice, and every tied negative once.
     doubled_wins = np.searchsorted(negatives, positives, "left") + np.searchsorted(negatives, positives, "right")
     return float(doubled_wins.mean() / 2 / len(negatives))
 
@@ -90,7 +91,7 @@ def score_outputs(outputs: Floats, targets: NDArray[Any]) -> Scores:
 
 
 def score_constant(table: Table, trained: Iterable[Columns], rows: Columns) -> ConstantScores:
-    """Score a constant prediction on `rows`. The constant is the class frequencies or the mean in `trained`."""
+    """Score a constant prediction on `rows`: the class frequencies or mean target of the training rows `trained`."""
     training_targets = (part.values[table.target] for part in trained)
     if table.classes:
         counts = np.sum([np.bincount(part, minlength=len(table.classes)) for part in training_targets], axis=0)

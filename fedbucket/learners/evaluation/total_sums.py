@@ -1,4 +1,8 @@
-"""Predicted over observed amounts on held-out rows: the capped sums, and the figures that follow from them."""
+"""Evaluate a model of *amounts*: non-negative targets, such as costs, that are predicted with the log link.
+
+The main metric, *predicted over observed*, divides the sum of the predictions by the sum of the amounts on held-out
+rows. Each value is capped, to bound one row's influence. A site calls `sum_totals`, and `add_totals` reads the total.
+"""
 
 import math
 
@@ -37,12 +41,14 @@ def sum_totals(cap: float, predicted: Floats, observed: Floats, weights: Floats)
 def add_totals(errors: Evaluation, total: Floats, noise_sd: float, cap: float, lost_share: float) -> Evaluation:
     """Add two metrics to the evaluation `errors`: predicted over observed, and the share of rows above the cap.
 
-    No capped sum shows how much lies above the cap. Where the tail is cut, the ratio's interval therefore starts at 0.
+    Capped sums cannot show how much lies above the cap. If the cap removes a notable part of the observed total, the
+    ratio is therefore only an upper bound, and its interval starts at 0.
 
     Args:
         total, noise_sd: the noised total of `sum_totals`, and the standard deviation of each element's noise.
         lost_share: the share of the observed total that the cap is expected to remove, estimated from the training
-            rows. It is needed because a few very large held-out amounts can vanish in the noise of their count.
+            rows. It is needed because noise can hide a small count of held-out rows above the cap, even if their
+            amounts are very large.
     """
     sums = map(estimate_from_sd, (total / WEIGHTS).tolist(), (noise_sd / WEIGHTS).tolist())
     rows, predicted, observed, squares, large_amounts, large_predictions = sums
