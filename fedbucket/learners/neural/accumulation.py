@@ -1,4 +1,7 @@
-"""Compute one training step's gradient, optionally accumulated over micro-batches or in bfloat16."""
+"""Compute one training step's gradient, optionally accumulated over micro-batches or in bfloat16.
+
+A loss is a mean of *terms*: one per row, or one per label that is not ignored, such as each token of a text.
+"""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -39,18 +42,18 @@ def accumulate_gradient(
     """
     loss_sum = 0.0
     total_terms = 0
-    for parts in _load_pieces(task, dataset, rows, settings.micro_batch or len(rows)):
+    for parts in _load_micro_batches(task, dataset, rows, settings.micro_batch or len(rows)):
         terms = sum(_count_terms(task, module, part) for part in parts)
         if terms == 0:
-            continue  # the piece has no counted label, so its mean loss is 0/0
+            continue  # all labels of this micro-batch are ignored, so its mean loss is 0/0
         with use_precision(settings, device):
             loss = compute_loss(task, module, parts, device)
         torch.autograd.backward(loss * (terms / len(rows)))
         loss_sum += loss.item() * terms
         total_terms += terms
 
-    # Each piece's summed loss was divided by len(rows), because the total number of terms was not known yet. Rescale to
-    # the mean over all terms.
+    # Each micro-batch's summed loss was divided by len(rows), because the total number of terms was not known yet.
+    # Rescale to the mean over all terms.
     for parameter in module.parameters():
         if parameter.grad is not None:
             parameter.grad *= len(rows) / total_terms
@@ -58,7 +61,7 @@ def accumulate_gradient(
 
 
 def densify_gradients(module: Module, settings: TrainSettings) -> None:
-    """Make sparse gradients dense, unless the step is one of plain SGD, which takes them as they are."""
+    """Make sparse gradients dense, unless the optimizer is plain SGD, which supports sparse gradients."""
     if settings.optimizer == "sgd" and not (settings.momentum or settings.weight_decay or settings.gradient_clip):
         return
     for parameter in module.parameters():
@@ -66,18 +69,18 @@ def densify_gradients(module: Module, settings: TrainSettings) -> None:
             parameter.grad = parameter.grad.to_dense()
 
 
-def _load_pieces(task: Task, dataset: Dataset[Any], rows: Sequence[int], max_rows: int) -> Iterator[list[Batch]]:
-    """Load the rows in pieces of at most `max_rows`.
+def _load_micro_batches(task: Task, dataset: Dataset[Any], rows: Sequence[int], max_rows: int) -> Iterator[list[Batch]]:
+    """Load the rows in micro-batches of at most `max_rows`. Each has several parts if its examples differ in shape.
 
-    The pieces have almost equal sizes, because batch normalisation could not take a last piece of one row.
+    The micro-batches have almost equal sizes, because batch normalisation would fail on a remainder of one row.
     """
-    piece_count = math.ceil(len(rows) / max_rows)
-    pieces = [piece.tolist() for piece in np.array_split(rows, piece_count)]
-    yield from load_batches(task, dataset, batch_sampler=pieces, generator=torch.Generator())
+    micro_batch_count = math.ceil(len(rows) / max_rows)
+    micro_batches = [indices.tolist() for indices in np.array_split(rows, micro_batch_count)]
+    yield from load_batches(task, dataset, batch_sampler=micro_batches, generator=torch.Generator())
 
 
 def _count_terms(task: Task, module: Module, batch: Batch) -> int:
-    """Count the terms that a batch's loss averages: the counted labels for the default loss, and otherwise the rows."""
+    """Count the terms that a batch's loss averages: the non-ignored labels for the default loss, or else the rows."""
     labels = batch.targets
     if not isinstance(labels, torch.Tensor) or not labels.ndim:
         return batch.rows

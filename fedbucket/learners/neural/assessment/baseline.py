@@ -19,7 +19,9 @@ from fedbucket.protocol.settings import DpSgdPrivacy, FedAdaptive, FederationSet
 
 _EPOCHS_AT_A_TIME = 10
 _MAX_EPOCHS = 1000
-_MIN_PROGRESS = 1e-3  # the least fall of the loss per ten epochs: in nats, or as a share of a task's own loss
+# Training stops if ten epochs lower the loss by less than this. The threshold is absolute for the default loss,
+# and relative for a task's own loss.
+_MIN_PROGRESS = 1e-3
 
 
 ADAM = TrainSettings(optimizer="adam", learning_rate=0.01, batch_size=64)
@@ -81,7 +83,7 @@ def train_to_convergence(
 
     Args:
         settings: optimizer, learning rate and batch size. FedProx's `proximal_mu` is ignored.
-        seed: the federation's seed, which gives the same initial weights.
+        seed: the federation's seed, so that the baseline is initialised as the federation's model is.
         stops: called after each step, to end training early. It saves nothing.
     """
     module = task.model(derive_seed(seed, "initial weights"))
@@ -100,7 +102,7 @@ def train_to_convergence(
             refresh_buffers(module)
             return module
         loss = epoch_losses[-1]
-        if task.has_own_loss and best_loss > 0:  # a negative loss, such as a log density, has no natural zero
+        if task.has_own_loss and best_loss > 0:  # a relative threshold is meaningless for a negative loss
             required_loss = best_loss * (1 - _MIN_PROGRESS)
         else:
             required_loss = best_loss - _MIN_PROGRESS
@@ -115,5 +117,5 @@ def train_to_convergence(
 
 def _copy_trained(module: Module) -> dict[str, Any]:
     """Return a copy of the module's state without its frozen weights."""
-    base = list_frozen(module)
-    return deepcopy({name: value for name, value in module.state_dict().items() if name not in base})
+    frozen = list_frozen(module)
+    return deepcopy({name: value for name, value in module.state_dict().items() if name not in frozen})

@@ -1,4 +1,8 @@
-"""Run a model over a split. With the default metrics, only one batch of outputs is in memory at a time."""
+"""Evaluate a PyTorch task's model on a data set, such as its validation split.
+
+A task's own metrics() needs all outputs at once. The default metrics need only a *tally* of a few counts per row, so
+only one batch of outputs is in memory at a time.
+"""
 
 from collections.abc import Iterator, Mapping, Sized
 from typing import Any, NamedTuple, cast
@@ -26,16 +30,17 @@ from fedbucket.protocol.records import Metrics
 
 _MIN_BATCH = 16
 _MAX_BATCH = 1024
-_INPUT_ELEMENTS = 2**16  # per batch; a layer may make a hundred times as many
-_OUTPUT_ELEMENTS = 2**22  # per batch; a language model has far more outputs than inputs
+# These numbers of tensor elements per batch limit the batch size.
+_INPUT_ELEMENTS = 2**16  # small, because a hidden layer may have a hundred times as many elements as the input
+_OUTPUT_ELEMENTS = 2**22  # needed because a language model has far more outputs than inputs
 
 
 class MetricCounts(NamedTuple):
     """The per-row counts from which the default metrics are computed.
 
     Attributes:
-        rows: shape (n, 2): per row, the correct and the counted labels. A third column has the summed cross entropy if
-            the model computes its own loss.
+        rows: shape (n, 2): each row's numbers of correct predictions, and of labels that are not ignored. A third
+            column has the summed cross entropy if the model computes its own loss.
         is_finite: whether any output is a finite number.
     """
 
@@ -84,6 +89,7 @@ def predictions(task: Task, module: Module, dataset: Dataset[Any], device: str) 
         sizes.append(probe.rows)
 
     with task.blamed("evaluation"):
+        # Mark the lists that have one entry per row in the first batch, so that `join_rows` concatenates them.
         outputs[0] = mark_row_lists(sizes, *outputs)
         targets[0] = mark_row_lists(sizes, *targets)
         if not count_rows(targets[0]) and batch_count > 1:
@@ -131,7 +137,7 @@ def tally_split(
 
 
 def metrics_of_tally(rows: Tensor) -> Metrics:
-    """Return the default metrics of some rows of a `MetricCounts`; NaN if none of their labels counts."""
+    """Return the default metrics of some rows of a `MetricCounts`; NaN if all their labels are ignored."""
     correct, counted, *loss = rows.sum(dim=0)
     metrics = {"accuracy": (correct / counted).item()}
     if loss:
@@ -141,7 +147,7 @@ def metrics_of_tally(rows: Tensor) -> Metrics:
 
 @restores_loss
 def mean_loss(task: Task, module: Module, dataset: Dataset[Any], device: str) -> float:
-    """Return the task's loss, averaged over the batches of `dataset` by their rows; raises TaskError."""
+    """Return the task's mean loss on `dataset`, with each batch weighted by its number of rows; raises TaskError."""
     total = sum(
         task.loss(output, to_device(batch.targets, device)).item() * batch.rows
         for batch, output in run_batches(task, module, dataset, device)
@@ -169,7 +175,7 @@ def run_batches(task: Task, module: Module, dataset: Dataset[Any], device: str) 
         size = _choose_batch_size(first_row.inputs, run(first_row))
         loader = iter(load_batches(task, dataset, batch_size=size))
     while True:
-        # The yield stays outside, so that the caller's own errors are not reported as the task's.
+        # The yield stays outside `task.blamed`, so that the caller's own errors are not reported as the task's.
         with task.blamed("evaluation"):
             parts = next(loader, None)  # a batch has several parts if its examples differ in shape
             if parts is None:

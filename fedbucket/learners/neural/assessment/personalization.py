@@ -4,6 +4,8 @@ Clipping and noise leave a global model underconfident. Fine-tuning alone would 
 confidence, and meanwhile forget the cases that the client's rows lack. So the last layer's scale is fitted first. The
 optimizer is DoG, which has no learning rate to tune (Ivgi, Hinder and Carmon, "DoG is SGD's Best Friend", 2023). The
 result is the mean of the folds' weights, which uses every row and saves a final fit.
+
+A *candidate* is one number of steps that the cross-validation tries: 0, 16, 32, 64 and so on.
 """
 
 from collections.abc import Callable, Iterator, Sequence, Sized
@@ -33,7 +35,7 @@ from fedbucket.tables.rows.training_rows import read_training_rows
 _FOLDS = 3
 _BATCH_SIZE = 64
 _FIRST_STEPS = 16  # each further candidate takes twice as many
-# The longest candidate is limited by the larger of these two.
+# No candidate takes more than max(_MAX_STEPS, the steps of _MAX_EPOCHS epochs).
 _MAX_STEPS = 256
 _MAX_EPOCHS = 20
 _MAX_EVALUATED = 2000  # the most rows on which one loss is measured
@@ -57,7 +59,7 @@ def personalize_module(
     """Load `global_model` into `module`, adapt it in place to a client's training rows, and return its weights.
 
     Args:
-        persons: shape (n,): rows with the same number are validated together. None treats all rows as independent.
+        persons: each row's person, shape (n,). A person's rows stay in one fold. None treats all rows as independent.
         batch_size: the federation's batch size, if it has one. No more than 64 rows are used per step.
         is_overdue: called after each candidate, and ends the search if it returns True. It should do so at half of the
             time limit, because the next candidate takes as long as all earlier candidates together.
@@ -74,7 +76,7 @@ def personalize_module(
 
     scale = tuner.fit_scale(np.arange(rows))
     best_loss = inf
-    strength = UNCHANGED
+    description = UNCHANGED
     weights = tuner.start
 
     def validate(fold_weights: Sequence[Tensor]) -> float:
@@ -84,29 +86,29 @@ def personalize_module(
         return sum(fold_losses)
 
     def losses() -> Iterator[float]:
-        """Yield each candidate's validation loss, and keep the best candidate so far in `weights` and `strength`."""
-        nonlocal best_loss, strength, weights
+        """Yield each candidate's validation loss, and keep the best candidate so far in `weights` and `description`."""
+        nonlocal best_loss, description, weights
         traces = [tuner.trace(scale, training_rows) for training_rows, _ in folds]
         for steps, *fold_weights in zip(tuner.list_steps(), *traces, strict=True):
             loss = validate(fold_weights)
             if loss < best_loss:  # only the best candidate stays in memory
                 best_loss = loss
                 weights = torch.stack(fold_weights).mean(dim=0)
-                strength = f"last layer × {scale}, and {steps} steps of fine-tuning"
+                description = f"last layer × {scale}, and {steps} steps of fine-tuning"
             yield loss
             if is_overdue():
                 return
 
     global_loss = validate([tuner.start] * len(folds))
     if choose_candidate(global_loss, losses()) is None:
-        strength = UNCHANGED
+        description = UNCHANGED
         weights = tuner.start
     load_into(module, global_model)  # restores the buffers
     tuner.assign(weights)
     refresh_buffers(module)
     state = module.eval().state_dict()
     exchanged = {name: state[name] for name in layout.layout_of(global_model).tensors}
-    return Personalized(arrays_of(exchanged), strength, rows)
+    return Personalized(arrays_of(exchanged), description, rows)
 
 
 def find_persons(task: Task, source: str, table: Table | None) -> Indices | None:
@@ -178,7 +180,7 @@ class _FineTuner:
         return candidates
 
     def fit_scale(self, rows: Indices) -> int:
-        """Return the power of two for the last trainable layer that has the lowest loss on `rows`."""
+        """Return the factor on the last trainable layer's weights. It is doubled while the loss on `rows` falls."""
         scale = 1
         best_loss = self.loss(self.start, rows)
         while scale < _LARGEST_SCALE:
@@ -214,7 +216,7 @@ class _FineTuner:
         """Yield the gradients of random batches at `weights`, which the caller updates in between."""
         self._module.train()
         for layer in filter(is_batch_norm, self._module.modules()):
-            layer.eval()  # it keeps the global statistics
+            layer.eval()  # keep the global model's running statistics
         batches = self._draw_batches(rows)
         with self._task.blamed("fine-tuning"):
             for parts in load_batches(self._task, self._dataset, batch_sampler=islice(batches, steps)):

@@ -1,4 +1,8 @@
-"""Score models on held-out rows, and score the constant answer that any model must beat."""
+"""Score a PyTorch task's models on held-out rows, so that they can be compared.
+
+*Scores* are metrics together with their jackknife replicates, from which confidence intervals are computed. The
+*constant answer* is the baseline that any model must beat: the same prediction for every row.
+"""
 
 import math
 import warnings
@@ -40,7 +44,7 @@ def score(task: Task, module: Module, dataset: Dataset[Any], device: str = "cpu"
 
 
 def score_output(task: Task, dataset: Dataset[Any], output: Floats) -> Scores:
-    """Return the task's own metrics for an output on all of `dataset` that another kind of model has computed."""
+    """Score `output` with the task's own metrics(). It holds another kind of model's predictions for `dataset`."""
     return _score_with_own_metrics(task, dataset, torch.from_numpy(output), _join_targets(task, dataset))
 
 
@@ -53,7 +57,7 @@ def score_constant(task: Task, module: Module, trained: Dataset[Any], dataset: D
         trained: the training rows, whose targets determine the answer.
 
     Raises:
-        TaskError: the task failed, or its metrics take no constant answer.
+        TaskError: the task failed, or its metrics() rejects a constant answer.
     """
     if not task.has_own_metrics:
         batch, output = next(run_batches(task, module, dataset, "cpu"))
@@ -64,7 +68,8 @@ def score_constant(task: Task, module: Module, trained: Dataset[Any], dataset: D
         return ConstantScores(**dict(_score_tally(task, dataset, tally)), answer="majority class")
     output, target = predictions(task, module, dataset, "cpu")
     if not isinstance(output, torch.Tensor) or not isinstance(target, torch.Tensor):
-        # Nothing says which output predicts which target, so every row gets the model's mean output.
+        # With several outputs or targets, it is unknown which output predicts which target. The constant is then the
+        # model's mean output.
         mean = map_tensors(_repeat_mean, _without_batch_means(output))
         return ConstantScores(**dict(_score_with_own_metrics(task, dataset, mean, target)), answer="mean")
     training_targets = _join_targets(task, trained)
@@ -88,7 +93,10 @@ def _repeat_mean(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _without_batch_means(output: Any) -> Any:
-    """Replace scalars, such as a model's own loss, with NaN: they are not valid for other rows or other answers."""
+    """Replace scalars, such as a model's own loss, with NaN.
+
+    A scalar summarises the model's output on all rows, so it would be wrong for a subset or for a constant answer.
+    """
     return map_tensors(lambda tensor: tensor if tensor.ndim else torch.tensor(math.nan), output)
 
 
@@ -177,11 +185,11 @@ def _jackknife(examples: torch.Tensor, measure: Callable[[torch.Tensor | None], 
 
     metrics = _finite(measure(None))
     try:
-        with warnings.catch_warnings(action="ignore"):  # an AUC warns if a part lacks a class
-            parts = [_finite(measure(row_groups != group)) for group in range(group_count)]
+        with warnings.catch_warnings(action="ignore"):  # a task's AUC may warn if the remaining rows lack a class
+            replicates = [_finite(measure(row_groups != group)) for group in range(group_count)]
     except TaskError:
-        parts = []  # the metrics then have no interval
-    return Scores(rows=example_count, metrics=metrics, partial=tuple(parts))
+        replicates = []  # the metrics then have no interval
+    return Scores(rows=example_count, metrics=metrics, partial=tuple(replicates))
 
 
 def _finite(metrics: Metrics) -> Metrics:

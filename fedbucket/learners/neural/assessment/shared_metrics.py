@@ -18,7 +18,14 @@ from fedbucket.protocol.settings import ClientSettings
 def evaluate_global_model(
     task: Task, source: str, assignment: Assignment, client: ClientSettings, models: GlobalModels, uniforms: NoiseSource
 ) -> tuple[Metrics, int | None]:
-    """Return the metrics and the number of correct answers on the held-out rows. Only what is shared is computed."""
+    """Return the metrics and the number of correct predictions on the held-out rows.
+
+    `metrics.share` decides what is computed: the metrics for "open", the count for "noised", and neither for "none".
+    The count is exact here, and is noised before it is uploaded.
+
+    Args:
+        uniforms: the source of the secret randomness that assigns each row to a slot.
+    """
     settings = assignment.settings
     share = settings.metrics.share
     if share == "none":
@@ -31,8 +38,8 @@ def evaluate_global_model(
     if not held_out:
         return {}, None
 
-    # Evaluation gets a separate module, so that training cannot see anything that the model stores of the held-out
-    # rows. The base's digest is checked later, when training builds its module.
+    # Evaluation gets a separate module, because a model could store held-out rows in its state, and so leak them into
+    # training. The digest of the frozen weights (the base) is checked later, when training builds its module.
     module, own_model = models.build(task, settings, assignment.model, checks_base=False)
     if share == "noised" and declared is not None:
         slots = random_slots(len(cast(Sized, held_out)), count_slots(declared), uniforms)

@@ -23,7 +23,7 @@ _TRIAL_ROWS_AFTER_FAILURE = 1024
 # Inputs up to this width are checked column by column. Wider inputs are usually token sequences, whose positions share
 # one embedding, and whose models are slow.
 _MAX_TABLE_COLUMNS = 50
-_HEAD_BYTES = 2**20  # a table with rows has its second line within this size
+_HEAD_BYTES = 2**20  # this much of a data file is read to see whether a row follows the header
 _TABLE_SUFFIXES = {".csv", ".tsv", ".txt"}
 
 
@@ -32,7 +32,7 @@ def describe_missing_rows(folder: Path, source: str) -> str | None:
     path = folder / source
     try:
         is_there = path.exists()
-    except OSError:  # too long for a path: it is some other text
+    except OSError:  # `source` is too long to be a path
         return None
     if not is_there:  # report it only if `source` looks like a path, and not like a database's URL
         is_path = "://" not in source and ("/" in source or path.suffix)
@@ -64,7 +64,7 @@ def describe_mismatch(
     """
     module.to(device).eval()
     with task.blamed("data()"):
-        tensors = tensors_of_task(task, dataset)
+        tensors = tensors_of_task(task, dataset)  # all inputs and targets, or None unless they are tensors in memory
         batch_size = _TRIAL_ROWS
         if failed and tensors is not None:  # rows that are loaded on demand may be too large for such a batch
             batch_size = _TRIAL_ROWS_AFTER_FAILURE
@@ -138,7 +138,10 @@ def _find_extreme_rows(inputs: Tensor) -> Tensor | None:
 
 
 def _describe_missing_sigmoid(task: Task, output: Tensor, targets: Tensor) -> str | None:
-    """Describe BCELoss's error for outputs outside [0, 1], which private training would suppress. Ignore others."""
+    """Describe BCELoss's error for outputs outside [0, 1]; None if the loss works or fails for another reason.
+
+    The error is provoked here because private training would suppress it.
+    """
     try:
         task.loss(output, targets)
     except TaskError as error:
@@ -186,7 +189,7 @@ def _describe_input_conflict(inputs: Tensor, module: Module) -> str:
 
 
 def _loss_accepts(task: Task, output: Tensor, targets: Tensor) -> bool:
-    """Return whether the task's own loss takes such targets."""
+    """Return whether the task's own loss runs on `output` and `targets` without an error."""
     try:
         task.loss(output, targets)
     except TaskError:

@@ -17,12 +17,12 @@ from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.settings import ClientEntry, FederationSettings
 
-_MAX_RELOAD_BYTES = 2**28  # bytes; larger data would take long to load once more
+_MAX_RELOAD_BYTES = 2**28  # `refuse_leaking_split` skips larger data, which would take too long to load again
 _NO_CLASS = -100  # the label that cross entropy ignores
 
 
 class NoExamples(TensorDataset):
-    """Stands in for an empty table under differential privacy: one row of NaN, whose gradient counts as 0.
+    """Stands in for an empty table under differential privacy: one row of NaN, whose gradient is replaced by 0.
 
     A site must not refuse to train on an empty table. The parent chooses the classes, and could choose them so that the
     table is empty unless one person has a certain value. The refusal would then reveal that value.
@@ -38,8 +38,8 @@ def training_data(task: Task, source: str, folder: Path, may_be_empty: bool = Fa
     """Return all training examples; raises TaskError if there are none, and names the file that lacks them.
 
     Args:
-        folder: what `source` is relative to, if it is a path.
-        may_be_empty: return `NoExamples` for empty tensors of numbers.
+        folder: the folder that `source` is relative to, if `source` is a path.
+        may_be_empty: if data() returns empty tensors with floating-point inputs, return `NoExamples` and do not raise.
     """
     try:
         dataset = task.data(source, "train")
@@ -80,7 +80,7 @@ def list_data_warnings(
         UnsupportedModel: one row changes other rows, under example-level privacy.
     """
     if isinstance(dataset, NoExamples):
-        return ["no row has an agreed value in the target. This site still answers every round, and adds only noise"]
+        return ["no row has a target that the study accepts. This site still answers every round, and adds only noise"]
     tensors = tensors_of_task(task, dataset)
     guarantee = settings.guarantee
     warnings = [_describe_wrong_count(task, source, len(cast(Sized, dataset)), entry)]
@@ -137,12 +137,12 @@ def _describe_wrong_count(task: Task, source: str, present: int, entry: ClientEn
     """Describe a wrong declared count. A count that includes the held-out examples is accepted."""
     if entry.fits(present):
         return None
-    with suppress(TaskError):  # a task need not have a validation split, where nobody shares metrics
+    with suppress(TaskError):  # a task needs no validation split if the study shares no metrics
         held_out = task.data(source, "validation")
         if held_out is not None and entry.fits(present, len(cast(Sized, held_out))):
             return None
     if present > entry.examples:
-        effect = f"only the first {entry.examples} are used; declare more, or cut the data to these"
+        effect = f"only the first {entry.examples} are used; declare more, or remove the extra examples"
     else:
         effect = "its weight in the average is the declared count"
     return (

@@ -1,4 +1,8 @@
-"""Write small extracts of a client's data with chosen rows left out, for the check of row independence."""
+"""Write *extracts*: small copies of a client's data in its own file format, with chosen rows left out.
+
+`row_independence` has a task load these copies, to see whether removing one row changes other rows. It removes the most
+*extreme* rows first: the rows that hold the unique maximum or minimum of the most columns.
+"""
 
 import math
 import re
@@ -14,7 +18,7 @@ from numpy.typing import NDArray
 
 EXTRACT_ROWS = 200
 _HEAD_BYTES = 2**20  # the rows of a text file are taken from this much of its beginning
-_MAX_BYTES = 2**28  # an archive cannot be read in part, and a larger one would take minutes
+_MAX_BYTES = 2**28  # a larger .npz file, which is read as a whole, or a larger extract of a folder would take too long
 _MIN_LINES = 3  # a text file with fewer lines after its header is not taken for a table
 _MIN_FILES = 20  # with this many files of one type, a folder is taken to have one file per example
 _NUMBER = re.compile(rb"[-+]?\d+(?:\.\d+)?(?:[eE][-+]?\d+)?")
@@ -22,11 +26,11 @@ _QUOTED = re.compile(rb'"[^"]*"')
 _DELIMITERS = (b",", b";", b"\t", b"|")
 
 Extract = Callable[[Path, Collection[int]], None]
-"""Writes the extract to a path, without the rows that have the given numbers."""
+"""A function that writes an extract to a path, without the rows at the given indices."""
 
 
 def open_extract(source: Path, size: int) -> tuple[Extract, int]:
-    """Return the writer of an extract of a table or a folder, and its number of rows."""
+    """Return a function that writes an extract of a table or a folder, and the extract's number of rows."""
     if source.is_dir():
         return _extract_folder(source)
     write, order = open_table_extract(source, size)
@@ -34,7 +38,7 @@ def open_extract(source: Path, size: int) -> tuple[Extract, int]:
 
 
 def open_table_extract(source: Path, size: int = EXTRACT_ROWS) -> tuple[Extract, NDArray[np.int64]]:
-    """Return the writer of a table's extract, and its row numbers, the most extreme first.
+    """Return a function that writes a table's first `size` rows, and those rows' indices with the most extreme first.
 
     Raises:
         ValueError: the file is not a table of a known format.
@@ -92,7 +96,8 @@ def _parse_numbers(lines: Sequence[bytes], delimiter: bytes | None) -> list[NDAr
 
     columns = []
     for (_, position), values in series.items():
-        # Further numbers that few rows have are usually free text, and would make those rows look extreme.
+        # If few rows have a second or later number in this cell, it is usually part of a free text. Skip it, because it
+        # would make those rows look extreme.
         is_common = np.isnan(values).mean() <= 0.5
         if position == 0 or is_common:
             columns.append(values)
@@ -104,14 +109,14 @@ def _extract_npz(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
         raise ValueError(f"{source} is read as a whole, and has more than {_MAX_BYTES} bytes")
     with np.load(source) as file:
         arrays = dict(file)
-    longest = max(len(array) for array in arrays.values() if array.ndim)
-    rows = {name: array[:size] for name, array in arrays.items() if array.ndim and len(array) == longest}
+    row_count = max(len(array) for array in arrays.values() if array.ndim)
+    per_row_arrays = {name: array[:size] for name, array in arrays.items() if array.ndim and len(array) == row_count}
 
     def write(path: Path, without: Collection[int]) -> None:
-        remaining = {name: np.delete(array, list(without), axis=0) for name, array in rows.items()}
+        remaining = {name: np.delete(array, list(without), axis=0) for name, array in per_row_arrays.items()}
         np.savez(path, **{**arrays, **remaining})
 
-    return write, _order_rows(list(rows.values()), min(longest, size))
+    return write, _order_rows(list(per_row_arrays.values()), min(row_count, size))
 
 
 def _extract_npy(source: Path, size: int) -> tuple[Extract, NDArray[np.int64]]:
@@ -169,11 +174,12 @@ def _order_rows(arrays: Sequence[NDArray[Any]], rows: int) -> NDArray[np.int64]:
 
     Above `EXTRACT_ROWS` rows the original order is kept, because only small extracts get leave-one-out checks.
     """
-    flat = [array.reshape(rows, -1) for array in arrays if array.dtype.kind in "iuf"]
+    flat = [array.reshape(rows, -1) for array in arrays if array.dtype.kind in "iuf"]  # integers and floats only
     if not flat or rows > EXTRACT_ROWS:
         return np.arange(rows)
     table = np.concatenate(flat, axis=1).astype(np.float64)
-    return _extreme_first(table[:, ~np.isnan(table).all(axis=0)])
+    has_values = ~np.isnan(table).all(axis=0)
+    return _extreme_first(table[:, has_values])
 
 
 def _extreme_first(table: NDArray[np.float64]) -> NDArray[np.int64]:

@@ -20,7 +20,7 @@ def refuse_non_finite_weights(module: Module) -> None:
 
 
 def refuse_custom_training(task: Task, settings: FederationSettings) -> None:
-    """Raise UnsupportedModel if single rows are to be protected in a task that trains itself."""
+    """Raise UnsupportedModel if the study asks for example-level privacy, and the task has its own train()."""
     if task.trains_itself and settings.guarantee is not None and settings.guarantee.unit == "example":
         raise UnsupportedModel(
             f'{task.path}: privacy.unit = "example" must bound the effect of one row, which is impossible with a '

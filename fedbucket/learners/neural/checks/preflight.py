@@ -1,8 +1,13 @@
-"""The preflight of a PyTorch task: it runs before the first charge, on the task's own initial weights.
+"""The preflight of a PyTorch task. It runs on the task's own initial weights, before any privacy budget is charged.
 
 `check_task` depends on no row's values, so deployed clients run it. The outcomes of `check_rows` and
 `check_own_training` depend on private data, which an automatic refusal would leak to the parent. So these two run only
 when a person calls `check`, `approve` or `run`.
+
+Private training does not stop at a row that raises an error or has a non-finite gradient. It replaces that gradient by
+zero: the row *counts as 0*. Without these checks, a broken task could thus spend its budget and learn nothing.
+
+A *synthetic row* has the shapes of a real row, but made-up values. A *note* is a warning for the site's operator.
 """
 
 import re
@@ -74,7 +79,7 @@ def check_task(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
 
 
 def check_lost_state(task: Task, dataset: Dataset[Any], settings: FederationSettings, device: str) -> list[str]:
-    """Return those notes of `check_task` that name statistics which a private model cannot learn."""
+    """Return only the notes of `check_task` about statistics, such as running means, that private training discards."""
     trial = _Trial.of(task, dataset, settings, device)
     module, own_model = build_trial_model(task, settings, device)
     return _note_lost_state(trial, GeneralPath(module, task.loss, own_model.load_base))
@@ -105,7 +110,7 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
         _check_finite_loss(task, module, sample, client.device)
         return []
     if client.device == "mps":
-        return []  # refused by training itself
+        return []  # training itself refuses example-level privacy on this device
 
     with task.blamed("training"):
         inputs, targets = private_rows(task, sample, client.device, client.micro_batch)
@@ -119,12 +124,13 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
     if 2 * total.non_finite > len(sample):
         raise TaskError(f"{task.path}: {zeros_note}; nothing was charged")
 
-    if sum_rows.lazy.singles:  # some rows took the general path
+    if sum_rows.lazy.singles:  # some rows were computed one at a time, on the general path
         rows = [sum_rows.rows.load(index) for index in range(min(_REORDERED_ROWS, len(sample)))]
         with task.blamed("training"):
             if depends_on_order(GeneralPath(module, task.loss, own_model.load_base), rows):
                 raise UnsupportedModel(f"{task.path}: {DEPENDS_ON_ORDER}; nothing was charged")
 
+    # If rows have a gradient together but not singly, the loss compares rows. Private training cannot learn from it.
     largest_norm = max(tensor.norm().item() for tensor in total.tensors.values())
     if largest_norm < _NO_GRADIENT and _has_gradient_in_batch(task, module, sample, client.device):
         raise UnsupportedModel(f"{task.path}: {COMPARES_ROWS}; nothing was charged")
@@ -220,6 +226,7 @@ def _check_shapes(trial: _Trial) -> tuple[str, ...]:
 
 
 def _note_lost_state(trial: _Trial, general: GeneralPath) -> list[str]:
+    """Return notes on buffers that a forward pass changes, and on inputs that rely on batch norm for scaling."""
     with trial.task.blamed("training"):
         changed = find_changed_buffers(general, vary_synthetic_rows(trial.synthetic_row))
         return [*note_changed_buffers(changed), *note_unscaled_inputs(general, trial.synthetic_row)]
@@ -239,7 +246,7 @@ def _raise_programming_error(error: BaseException | None) -> None:
 
 
 def _explain_zeros(task: Task, error: BaseException | None) -> str:
-    """Return why rows count as 0, with the task's line if one raised an error."""
+    """Return a clause on why rows count as 0. If a row raised `error`, the clause names the task's failing line."""
     if error is None:
         return f"as their gradients are not finite: {_NOT_FINITE}"
     try:
@@ -269,9 +276,10 @@ def _has_gradient_in_batch(task: Task, module: Module, sample: Subset[Any], devi
 
 
 def _note_shapes(task: Task, sums: RowSums, chooser: PathChooser) -> list[str]:
-    """Advise on `micro_batch` if the default takes the slower path for these rows.
+    """Advise on `micro_batch` if its default makes these rows slow to compute.
 
-    For privacy, only an example's own shape decides its path. Training thus cannot adapt to the number of shapes.
+    A row is either vectorised with other rows of its shape, or computed alone on the general path. For privacy, only
+    the row's own shape may decide this. Training therefore cannot adapt by itself to how many shapes the data have.
     """
     rows = sums.rows
     general_path_count = sums.lazy.singles

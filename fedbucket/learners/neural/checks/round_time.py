@@ -27,12 +27,12 @@ from fedbucket.learners.neural.training import fit
 from fedbucket.protocol.settings import ClientSettings, DpSgdPrivacy, FederationSettings
 from fedbucket.protocol.settings.privacy import count_steps
 
-_FIRST_ROWS = 16
-_SAMPLE_GROWTH = 4
+_FIRST_ROWS = 16  # the size of the first timed sample
+_SAMPLE_GROWTH = 4  # each further sample is this many times as large
 _ENOUGH_SECONDS = 0.3  # after a trial this long, no larger sample is tried
 _NOISE_DRAWS = 2**16
 _LONG_STUDY_SECONDS = 3600  # if all rounds take longer than this, sampling is suggested
-_READING_SHARE = 0.5  # warn if reading takes more than this share of a function's time limit
+_READING_SHARE = 0.5  # warn if reading all rows takes more than this share of a cloud function's time limit
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ class RoundTimer:
     clock: Callable[[], float]
 
     def estimate(self, load_rows: Callable[[], Dataset[Any]]) -> RoundTime:
-        """Return the seconds of a round, with notes if it is too slow or could not resume."""
+        """Return a round's estimated duration, with notes if it is too slow or could not resume from a checkpoint."""
         start = self.clock()
         rows = load_rows()
         module, own_model = build_trial_model(self.task, self.settings, self.client.device)
@@ -60,12 +60,12 @@ class RoundTimer:
         train = self.settings.train
         declared = self.settings.declared(self.client.id).examples
         if privacy is None or privacy.unit != "example":
-            per_row = self._time_per_row(partial(self._fit, module), rows, _count_rows(rows))
-            return RoundTime(setup_seconds + per_row * _count_rows(rows) * train.local_epochs, [])
+            seconds_per_row = self._time_per_row(partial(self._fit, module), rows, _count_rows(rows))
+            return RoundTime(setup_seconds + seconds_per_row * _count_rows(rows) * train.local_epochs, [])
 
         sum_rows = partial(self._sum_clipped, module, own_model)
-        # The vectorised path computes empty slots too, but the general path computes only real rows.
-        is_general = sum_rows(_sample_evenly(rows, min(_FIRST_ROWS, declared)))
+        # Batched computation also spends time on padding (empty slots). The general path computes only real rows.
+        uses_general_path = sum_rows(_sample_evenly(rows, min(_FIRST_ROWS, declared)))
         if isinstance(privacy, DpSgdPrivacy) or self.settings.samples_rounds:
             sampling_probability = privacy.round_share
             steps = 1
@@ -73,14 +73,14 @@ class RoundTimer:
                 sampling_probability = privacy.sampling_probability
                 steps = count_steps(train.local_epochs, sampling_probability)
             slots = count_slots(declared, sampling_probability)
-            if is_general:
+            if uses_general_path:
                 slots = ceil(sampling_probability * _count_rows(rows))
             step_seconds = slots * self._time_per_row(sum_rows, rows, slots) + self._time_noise(module)
             return RoundTime(setup_seconds + steps * step_seconds, [])
 
         # A full-batch round also reads all rows once for the digest that identifies its checkpoints.
         read_seconds = _count_rows(rows) * self._time_per_row(self._digest, rows, _count_rows(rows))
-        slots = _count_rows(rows) if is_general else declared
+        slots = _count_rows(rows) if uses_general_path else declared
         step_seconds = slots * self._time_per_row(sum_rows, rows, slots)
         training_seconds = read_seconds + train.local_epochs * step_seconds + self._time_noise(module)
         notes = self._list_full_batch_notes(rows, read_seconds, step_seconds)
@@ -92,7 +92,7 @@ class RoundTimer:
         sample = _sample_evenly(rows, _FIRST_ROWS)
         if self._digest(sample) != self._digest(sample):
             notes.append(
-                "data() gives other values at each reading, so a round that exceeds a function's time limit restarts "
+                "data() gives different values each time, so a round that exceeds a function's time limit restarts "
                 "instead of resuming: draw the random numbers of an augmentation from torch"
             )
         if read_seconds > _READING_SHARE * self.client.time_limit:
@@ -105,9 +105,13 @@ class RoundTimer:
         return notes
 
     def _time_per_row(self, work: Callable[[Dataset[Any]], object], rows: Dataset[Any], max_rows: int) -> float:
-        """Return the seconds per row of a growing sample: small batches are much slower per row than large ones."""
+        """Return the seconds that `work` takes per row.
+
+        Small batches are much slower per row than large ones. The sample therefore grows until it takes long enough,
+        or has `max_rows` rows.
+        """
         size = min(_FIRST_ROWS, max_rows)
-        work(_sample_evenly(rows, size))  # the first call also loads kernels
+        work(_sample_evenly(rows, size))  # an untimed warm-up, because the first call also loads kernels
         while True:
             sample = _sample_evenly(rows, size)
             start = self.clock()
@@ -123,7 +127,7 @@ class RoundTimer:
         fit(self.task, module, sample, train, seed=0, epochs=1, device=self.client.device, private=is_private)
 
     def _sum_clipped(self, module: Module, own_model: OwnModel, sample: Dataset[Any]) -> bool:
-        """Take a clipped sum, and return whether most rows took the general path."""
+        """Sum the sample's clipped gradients, and return whether most rows took the general path."""
         slots = np.arange(count_slots(_count_rows(sample)))
         slots[_count_rows(sample) :] = PADDING_SLOT
         with self.task.blamed("training"):
@@ -138,6 +142,7 @@ class RoundTimer:
             return digest_rows(*private_rows(self.task, sample, self.client.device, self.client.micro_batch))
 
     def _time_noise(self, module: Module) -> float:
+        """Return the seconds needed to add noise to all trained weights, extrapolated from `_NOISE_DRAWS` values."""
         weight_count = sum(weight.numel() for weight in module.parameters() if weight.requires_grad)
         start = self.clock()
         release(np.zeros(_NOISE_DRAWS), noise_sd=1.0, normals=system_normals)
@@ -149,5 +154,5 @@ def _count_rows(rows: Dataset[Any]) -> int:
 
 
 def _sample_evenly(rows: Dataset[Any], size: int) -> Dataset[Any]:
-    """Return `size` rows from all parts of a data set; some twice, if it is smaller."""
+    """Return `size` evenly spaced rows of a data set. Rows are repeated if the data set has fewer."""
     return Subset(rows, np.linspace(0, _count_rows(rows) - 1, size).astype(int).tolist())

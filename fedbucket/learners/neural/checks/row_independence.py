@@ -1,8 +1,11 @@
-"""Detect preprocessing that makes rows depend on each other. Noise calibrated to one row then does not hide it.
+"""Detect preprocessing that makes rows depend on each other, which breaks example-level differential privacy.
 
-A task that standardises by the mean of its own rows changes all of them when one is removed. The check uses a small
-extract of the data, which it loads whole and again without one row. It removes the most extreme rows first, because no
-other row changes a maximum.
+The noise hides a change in one training example. But if a task standardises by the mean of its own rows, for example,
+removing one row changes all examples. The check has the task load a small copy of the data, an *extract*: once whole,
+and again without one row. Rows with a column's maximum or minimum are removed first, because only their removal exposes
+scaling by that maximum or minimum.
+
+A *hidden* row is a row of the extract that the task's data() returns in neither the training nor the validation split.
 """
 
 import logging
@@ -23,9 +26,10 @@ from fedbucket.tables.formats.sources import scratch_of
 
 log = logging.getLogger(__name__)
 
-_TRIES = 5  # rows that are removed in turn, so that at least one is likely to be a training row
+_TRIES = 5  # this many rows are removed in turn, so that at least one is likely to be a training row
 _LARGE_EXTRACT_ROWS = 20_000  # for a task that holds out the rows beyond a fixed position
-# Version 0.3.0 started studies on these formats without this check, so their rounds only warn.
+# For these formats, dependent rows cause a warning and not a refusal. Version 0.3.0 did not check them, so a refusal
+# could stop a study that it started.
 _WARNED_FORMATS = (".npy", ".parquet")
 
 POSITIONAL_SPLIT = Notice(
@@ -77,7 +81,7 @@ def refuse_dependent_rows(task: Task, source: str) -> str | None:
     if effect == "values":
         raise UnsupportedModel(f"{str(notice).removesuffix('.')}; nothing was charged")
     if effect == "several":
-        return f"one row of {source} gives several training examples, and ε holds for each by itself, not for the row"
+        return f"one row of {source} gives several training examples, so ε holds per example, and not for the row"
     remedy = "Hold rows out by their content: `fedbucket check` shows how"
     if notice is None:
         return None
@@ -135,8 +139,8 @@ def _skipping_on_error() -> Iterator[None]:
 def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | None:
     """Return whether removing many rows moves other rows between the training and validation splits.
 
-    Two thirds of the first half are removed, and the last row. A single row would not do, because it can leave a cut
-    such as "the first 80 %" in place.
+    The check removes the last row, and two of every three rows in the extract's first half. Removing a single row would
+    not be enough, because a split such as "the first 80 %" may then still fall between the same two rows.
 
     Returns:
         None if the task holds out no rows of this extract, so that the trial shows nothing. False also if two loads of
@@ -159,9 +163,10 @@ def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | No
         moved_to_validation = new_held_out & train
         return bool(moved_to_training or moved_to_validation)
 
-    has_hidden_rows = 0 < train.total() < row_count  # held out, but returned in no split
+    has_hidden_rows = 0 < train.total() < row_count
     if has_hidden_rows:
-        # A few new training rows were hidden before. If most are new, their values have changed instead.
+        # If only a few training rows are new, they were hidden before, and so the split has moved. If most rows are
+        # new, their values have changed instead.
         are_most_new = new_train.total() > reduced_train.total() / 2
         return bool(new_train) and not are_most_new
     return None
@@ -174,7 +179,7 @@ def _remove_single_rows(task: Task, source: Path, folder: Path) -> Moved:
     if splits is None:
         return None
     train, held_out = splits
-    has_hidden_rows = len(order) > train.total() + held_out.total()  # held out, but returned in no split
+    has_hidden_rows = len(order) > train.total() + held_out.total()
 
     effect: Moved = None
     for row in order[:_TRIES]:

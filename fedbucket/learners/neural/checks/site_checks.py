@@ -1,4 +1,7 @@
-"""Run all preflight checks of a task at one site, in the order that they need."""
+"""Run all preflight checks of a PyTorch task at one site.
+
+A model's *base* is its frozen weights, such as a pretrained network under a trainable adapter.
+"""
 
 from collections.abc import Sized
 from typing import Any, cast
@@ -28,28 +31,28 @@ def check_site(
     """Return the notes on a task and a description of its model; raises TaskError if it cannot be trained.
 
     Args:
-        examples: all training examples; None if the task trains itself.
+        examples: all training examples; None if the task has its own train().
     """
     if examples is not None:
-        check_order(task, examples, settings, client.device)
+        check_order(task, examples, settings, client.device)  # must run before the model sees any real row
 
     module = task.model(0)
     shapes = {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}
-    base_digest = _digest_base(module)  # before any row passes through the model, and perhaps changes it
-    remarks = []
+    base_digest = _digest_base(module)  # computed now, because a forward pass could change the model's tensors
+    notes = []
     if examples is not None:
-        remarks += _check_examples(task, module, source, examples, settings, client)
+        notes += _check_examples(task, module, source, examples, settings, client)
     is_adapted = has_adapter(module)
-    del module  # the other checks build their own, and a base may be large
+    del module  # free its memory, because the base may be large and the other checks build their own models
 
     if examples is None:
-        remarks += check_own_training(task, source, settings)
+        notes += check_own_training(task, source, settings)
     else:
-        remarks += _try_training(task, examples, settings, client)
+        notes += _try_training(task, examples, settings, client)
     if is_adapted:
         batch_norm = settings.train.batch_norm if settings.guarantee else None
-        remarks += warn_of_failing_export(task, batch_norm)
-    return PreflightResult(remarks, shapes, base_digest)
+        notes += warn_of_failing_export(task, batch_norm)
+    return PreflightResult(notes, shapes, base_digest)
 
 
 def _digest_base(module: Module) -> str | None:
@@ -72,20 +75,20 @@ def _check_examples(
     if not isinstance(examples, NoExamples):
         refuse_leaking_split(task, source, examples)
     refuse_undeclared_rows(task, len(cast(Sized, examples)), settings, client.id)
-    remarks = list_data_warnings(task, source, examples, settings, settings.declared(client.id))
+    notes = list_data_warnings(task, source, examples, settings, settings.declared(client.id))
 
     mechanism = mechanism_of(settings, client.id)
     if mechanism is not None:
         convert_batch_norms(module, settings.train.batch_norm)
         refuse_unfit_model(task, module, mechanism)
-    return remarks
+    return notes
 
 
 def _try_training(
     task: Task, examples: Dataset[Any], settings: FederationSettings, client: ClientSettings
 ) -> list[str]:
-    remarks = check_task(task, examples, settings, client.device)
+    notes = check_task(task, examples, settings, client.device)
     if isinstance(examples, NoExamples):
-        return remarks
+        return notes
     declared_examples = take_first(examples, settings.declared(client.id).examples)
-    return remarks + check_rows(task, declared_examples, settings, client)
+    return notes + check_rows(task, declared_examples, settings, client)
