@@ -1,4 +1,4 @@
-"""Report the flow of rows and the missing sites of a result, as fields of summary.json.
+"""Report how many rows a study used or left out (its *row flow*), and which sites missed rounds, in summary.json.
 
 A row's *fate* is whether it was used or held out, or else the reason for which it was left out.
 """
@@ -99,8 +99,8 @@ def describe_flow(
 def read_absences(store: Store, settings: FederationSettings, plan: Sequence[SumRound], round_: int) -> Absences | None:
     """Return the rounds that each site missed before global model `round_`.
 
-    They are read from the model's metadata, or else from the rounds' summaries. Returns None if the metadata lack them,
-    and a summary is missing or the caller may not read it.
+    The absences are read from the model's metadata, or else from the rounds' summaries. None is returned if a needed
+    summary is missing, or if the caller may not read the summaries.
     """
     from fedbucket.aggregator.next_model import read_summary  # a client's package has no aggregator
     from fedbucket.aggregator.public_view import can_read_rounds
@@ -181,14 +181,14 @@ def _warn_of_left_out_rows(
     settings: FederationSettings, site: str, counts: Mapping[str, Estimate], columns: Mapping[str, Sequence[str]]
 ) -> str | None:
     """Return a warning if a site has left out many of its included rows, beyond what noise explains."""
-    losses = {}
+    left_out = {}
     for fate, count in counts.items():
-        is_loss = fate in AFTER_INCLUSION and can_occur(settings, fate, count)
-        if is_loss and count.value > _SIGNIFICANT_SDS * count.error:
-            losses[fate] = count
-    lost_rows = sum(count.value for count in losses.values())
-    noise_sd = math.hypot(*(count.error for count in losses.values()))
-    total = estimate_from_sd(lost_rows, noise_sd)
+        is_left_out = fate in AFTER_INCLUSION and can_occur(settings, fate, count)
+        if is_left_out and count.value > _SIGNIFICANT_SDS * count.error:
+            left_out[fate] = count
+    left_out_rows = sum(count.value for count in left_out.values())
+    noise_sd = math.hypot(*(count.error for count in left_out.values()))
+    total = estimate_from_sd(left_out_rows, noise_sd)
     included_rows = total.value + counts["used"].value
     lower_bound, _ = total.ends
     # Less than half a row is rounding error.
@@ -199,7 +199,7 @@ def _warn_of_left_out_rows(
     if total.error:
         share = f"about {share}"
     unit = "persons" if settings.protects_persons else "rows"
-    main_fate = max(losses, key=lambda fate: losses[fate].value)
+    main_fate = max(left_out, key=lambda fate: left_out[fate].value)
     reason = name_reason(_LABELS[main_fate].removeprefix("left out: "), columns.get(main_fate, ()))
     warning = f"{site} left out {share} of its included {unit}. The main reason: {reason}."
     if main_fate != "unpredicted":

@@ -1,6 +1,7 @@
-"""The interface of a kind of model: everything that depends on the kind, apart from one site's data (`site.Site`).
+"""The interface that each kind of model implements. Work on one site's data has its own interface, `site.Site`.
 
-The parent's functions import this module, so it and every `kind.py` import a client's libraries only on demand.
+The parent's cloud functions import this module and each kind's `kind.py`, and lack libraries such as torch. These
+modules therefore import such libraries only inside the methods that need them.
 """
 
 from abc import ABC, abstractmethod
@@ -31,7 +32,7 @@ class Description(NamedTuple):
     Attributes:
         model: what is fitted, as a phrase that starts a sentence.
         disclosures: sentences on what the study reveals besides the model.
-        notices: what a person must see before a study is proposed or approved.
+        notices: the warnings and remarks that a person must see before proposing or approving the study.
     """
 
     model: str
@@ -54,8 +55,9 @@ class ModelKind(ABC):
         holds_out_rows: whether sites keep some rows out of training, to compare models on those rows.
         can_personalize: whether a site can adapt the global model to its own rows.
         preloads: slow imports that the worker processes of a local run can share.
-        default_rounds: the setting `rounds` that `new` writes.
-        keeps_full_quorum: whether `start` keeps the quorum of all sites that `new` writes for secure aggregation.
+        default_rounds: the value of the setting `rounds` that `fedbucket new` writes.
+        keeps_full_quorum: with secure aggregation, `fedbucket new` writes a quorum of all sites. If this is True,
+            `fedbucket start` does not lower that quorum.
         result_fields: the fields of summary.json that `export --to json` copies.
         init_file: the name of a file beside federation.toml whose content is embedded in global model 0.
     """
@@ -82,7 +84,7 @@ class ModelKind(ABC):
 
     @property
     def calibration_remedy(self) -> str:
-        """What to do if the model's mean prediction is wrong at a site."""
+        """The advice to show if the model's mean prediction is wrong at a site."""
         return "Recalibrate it there before use, or fit the default model, which has an effect per site."
 
     @property
@@ -93,11 +95,11 @@ class ModelKind(ABC):
     @property
     @abstractmethod
     def plan(self) -> Sequence[SumRound]:
-        """The rounds of bounded sums, in order; empty if clients upload trained weights."""
+        """The rounds in which each client uploads a sum over its rows, in order; empty if clients upload weights."""
 
     @abstractmethod
     def advance(self, round_: int, state: State, total: Total | None) -> State:
-        """Return the next global model's tensors from the total of a planned round; `total` is None if it was void."""
+        """Return the next global model's tensors after a round of `plan`. `total` is None for a void round."""
 
     @abstractmethod
     def initial_model(self, init: Path | None = None) -> bytes:
@@ -134,7 +136,7 @@ class ModelKind(ABC):
 
     @abstractmethod
     def present(self, fields: Mapping[str, Any]) -> StudyResult:
-        """Build the answer, the exhibits and the methods paragraph from the fields of `read_results`.
+        """Build the report's headline, tables, figures and methods paragraph from the fields of `read_results`.
 
         Fields may be missing, or may have been written by an older release.
         """
@@ -169,7 +171,7 @@ class ModelKind(ABC):
 
     @classmethod
     def refuse_too_wide(cls, table: Table) -> None:
-        """Raise SettingsError if the table has more columns and levels than this kind can fit."""
+        """Raise SettingsError if the table has more columns and categories than this kind can fit."""
         return
 
     @abstractmethod

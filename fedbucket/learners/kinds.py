@@ -1,4 +1,7 @@
-"""The registry of the kinds of model. Each kind has a folder beside this file, and entries in the tables below."""
+"""The registry of the kinds of model. Each kind has a folder beside this file, and entries in the tables below.
+
+A *request class* defines a kind's options for `fedbucket new`, and proposes a study from their values.
+"""
 
 from collections.abc import Mapping
 from pathlib import Path

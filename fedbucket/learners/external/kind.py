@@ -1,4 +1,4 @@
-"""Weights that each client's own code trains, as a kind of model."""
+"""The kind of model for `trainer = "external"`: each site trains with its own code, and fedbucket averages weights."""
 
 import logging
 from pathlib import Path
@@ -23,7 +23,10 @@ log = logging.getLogger(__name__)
 
 
 class ExternalKind(TaskKind):
-    """Named tensors without code or data. Their updates come from `fedbucket.connect` or `fedbucket client submit`."""
+    """A model of which fedbucket sees only named tensors, and neither the training code nor the data.
+
+    Sites send their updates with `fedbucket.connect` or `fedbucket client submit`.
+    """
 
     holds_out_rows = False
     init_file = INITIAL_WEIGHTS
@@ -45,12 +48,12 @@ class ExternalKind(TaskKind):
         if self.settings.protects_examples:
             if not list_trained(self.settings, weights):
                 raise TaskError(f"{init}: train.untrained leaves no weight to train")
-            metadata |= read_base(init.read_bytes())
+            metadata |= read_base(init.read_bytes())  # the digest of the model's frozen weights, if it has any
         elif self.settings.strategy.keeps_state and lacks_names and not untrained:
             notice = Notice(
                 "unchecked-weights",
                 f"the tensors of {init} have no names, so running statistics cannot be recognised",
-                remedy="List any in train.untrained, or the server optimizer can make a variance negative",
+                remedy="List those statistics in train.untrained, or the server optimizer can make a variance negative",
             )
             log.warning("%s", notice.line)
         return layout.dump(weights, metadata)
