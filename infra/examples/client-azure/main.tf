@@ -139,13 +139,13 @@ resource "azurerm_resource_group" "this" {
 # The storage account's own data source would copy the account's keys into the Terraform state; a resource listing does not.
 # tflint-ignore: terraform_unused_declarations # read for its postcondition
 data "azurerm_resources" "data" {
-  count               = try(local.data[2], null) == var.subscription_id ? 1 : 0
+  count               = try(local.data_id_parts[2], null) == var.subscription_id ? 1 : 0
   type                = "Microsoft.Storage/storageAccounts"
-  name                = local.data[8]
-  resource_group_name = local.data[4]
+  name                = local.data_id_parts[8]
+  resource_group_name = local.data_id_parts[4]
   lifecycle {
     postcondition {
-      condition     = alltrue([for each in self.resources : each.location == lower(replace(var.location, " ", ""))])
+      condition     = alltrue([for account in self.resources : account.location == lower(replace(var.location, " ", ""))])
       error_message = "The data are in ${join("", self.resources[*].location)}, and the functions would run in ${var.location}. Rerun `fedbucket join` with --region ${join("", self.resources[*].location)}, or in a root of your own set the variable location."
     }
   }
@@ -166,8 +166,9 @@ data "azurerm_resources" "named_data" {
 locals {
   data_container_id = var.data_container == null ? var.data_container_id : "${data.azurerm_resources.named_data[0].resources[0].id}/blobServices/default/containers/${basename(var.data_container)}"
 
-  data = try(split("/", var.data_container_id), null) # /subscriptions/2/resourceGroups/4/providers/6/storageAccounts/8/…
-  id   = regex("(?m)^id\\s*=\\s*\"([a-z0-9-]+)\"", file("client.toml"))[0]
+  # Part 2 of the resource id is the subscription, part 4 the resource group, and part 8 the storage account.
+  data_id_parts = try(split("/", var.data_container_id), null)
+  id            = regex("(?m)^id\\s*=\\s*\"([a-z0-9-]+)\"", file("client.toml"))[0]
 }
 
 resource "azurerm_role_assignment" "operators" {

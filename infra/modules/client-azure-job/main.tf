@@ -4,20 +4,29 @@
 data "azurerm_client_config" "this" {}
 
 locals {
-  group = "/subscriptions/${data.azurerm_client_config.this.subscription_id}/resourceGroups/${var.resource_group_name}"
+  resource_group_id = "/subscriptions/${data.azurerm_client_config.this.subscription_id}/resourceGroups/${var.resource_group_name}"
   # Without any workload profile, the environment would be of an older type with half the resource limits.
   profiles = merge({ Consumption = "Consumption" }, var.profile == null ? {} : { training = var.profile })
   secrets  = { for name in keys(var.secrets) : name => lower(replace(name, "_", "-")) }
   # Every poll is billed, including its GPU, and with tickets it rarely finds work.
-  schedule = coalesce(var.schedule, var.queue == null ? "*/30 * * * *" : "0 */2 * * *")
-  once     = { parallelism = 1, replicaCompletionCount = 1 }
+  schedule       = coalesce(var.schedule, var.queue == null ? "*/30 * * * *" : "0 */2 * * *")
+  single_replica = { parallelism = 1, replicaCompletionCount = 1 }
+
+  # The time between scheduled executions. `try` returns the first expression whose cron pattern matches.
+  interval_minutes = try(
+    tonumber(regex("^[*]/([0-9]+) ", local.schedule)[0]),   # every N minutes
+    60 * regex("^[0-9]+ [*]/([0-9]+) ", local.schedule)[0], # every N hours
+    local.is_hourly ? 60 : local.fallback_minutes,
+  )
+  is_hourly        = can(regex("^[0-9]+ [*] ", local.schedule))
+  fallback_minutes = startswith(local.schedule, "* ") ? 1 : 30 # every minute, or an unrecognised schedule
+
   # An execution polls until the next one is due, and stops a minute before its own time limit.
-  interval_minutes = try(tonumber(regex("^[*]/([0-9]+) ", local.schedule)[0]), 60 * regex("^[0-9]+ [*]/([0-9]+) ", local.schedule)[0], can(regex("^[0-9]+ [*] ", local.schedule)) ? 60 : startswith(local.schedule, "* ") ? 1 : 30)
-  poll_seconds     = max(0, floor(min(60 * local.interval_minutes, var.hours * 3600 - 60)))
+  poll_seconds = max(0, floor(min(60 * local.interval_minutes, var.hours * 3600 - 60)))
   # A job has only one trigger, so there are two jobs with the same image.
   triggers = merge(
-    { timer = { triggerType = "Schedule", scheduleTriggerConfig = merge(local.once, { cronExpression = local.schedule }) } },
-    var.queue == null ? {} : { ticket = { triggerType = "Event", eventTriggerConfig = merge(local.once, { scale = {
+    { timer = { triggerType = "Schedule", scheduleTriggerConfig = merge(local.single_replica, { cronExpression = local.schedule }) } },
+    var.queue == null ? {} : { ticket = { triggerType = "Event", eventTriggerConfig = merge(local.single_replica, { scale = {
       minExecutions   = 0
       maxExecutions   = 1 # one execution covers every federation, so no second one starts while it runs
       pollingInterval = 60
@@ -35,7 +44,7 @@ locals {
 resource "azapi_resource" "environment" {
   type      = "Microsoft.App/managedEnvironments@2025-01-01"
   name      = var.name
-  parent_id = local.group
+  parent_id = local.resource_group_id
   location  = var.location
   tags      = var.tags
   body = {
@@ -65,7 +74,7 @@ resource "azapi_resource" "job" {
   for_each  = local.triggers
   type      = "Microsoft.App/jobs@2025-01-01"
   name      = "${var.name}-${each.key}"
-  parent_id = local.group
+  parent_id = local.resource_group_id
   location  = var.location
   tags      = var.tags
 
@@ -92,7 +101,7 @@ resource "azapi_resource" "job" {
           env = concat(
             [{ name = "FEDBUCKET_CLIENT", value = var.settings }],
             [{ name = "AZURE_CLIENT_ID", value = var.identity.client_id }], # selects the identity for the SDK
-            # With tickets, their job does the polling.
+            # If there is a job for tickets, only that job keeps polling.
             [{ name = "FEDBUCKET_POLL_SECONDS", value = tostring(each.key == "timer" && var.queue != null ? 0 : local.poll_seconds) }],
             [for name, secret in local.secrets : { name = name, secretRef = secret }],
             # The queue that the job empties, because its messages would otherwise restart the job.

@@ -1,4 +1,4 @@
 output "jobs" {
   description = "Names of the jobs, by trigger: `ticket` or `timer`. `az containerapp job start` starts one manually."
-  value       = { for trigger, each in azapi_resource.job : trigger => each.name }
+  value       = { for trigger, job in azapi_resource.job : trigger => job.name }
 }

@@ -80,7 +80,7 @@ variable "hours" {
   default     = 12
   validation {
     condition     = var.hours > 0
-    error_message = "Expected some hours."
+    error_message = "Expected a positive number of hours."
   }
 }
 

@@ -3,15 +3,15 @@
 locals {
   containers  = concat(["state"], local.has_inbox ? ["inbox"] : [], local.is_member ? ["approvals"] : [])
   job         = "${var.name}-job"
-  consortiums = toset(flatten([for each in var.parents : tolist(each.consortiums)]))
+  consortiums = toset(flatten([for parent in var.parents : tolist(parent.consortiums)]))
   enabled_alerts = merge(
-    { for name, each in local.alerts : name => merge(each, { pattern = module.contract.log_patterns[name], event = null }) },
-    { for name, each in module.contract.study_alerts.client : name => merge(each, { pattern = null }) if var.study_alerts },
+    { for name, alert in local.alerts : name => merge(alert, { pattern = module.contract.log_patterns[name], event = null }) },
+    { for name, alert in module.contract.study_alerts.client : name => merge(alert, { pattern = null }) if var.study_alerts },
   )
   alerts = {
-    budget   = { title = "a privacy budget is spent", action = "The client skips rounds that its budget cannot afford. `fedbucket privacy ledger` shows the charges. Only the data owner should grant more." }
-    refused  = { title = "a federation or study was refused", action = "Nothing was sent. The log names what differs from the agreement in client.toml, or from the approval." }
-    left_out = { title = "an update was not averaged", action = "The ticket reports how the client's last round ended: rejected (with a code), absent, withdrawn (skipped) or void." }
+    budget   = { title = "a privacy budget is spent", action = "The site skips rounds that its budget cannot afford. `fedbucket privacy ledger` shows the charges. Only the data owner should grant more." }
+    refused  = { title = "a study was refused", action = "Nothing was sent. The log names what differs from the agreement in client.toml, or from the approval." }
+    left_out = { title = "an update was not averaged", action = "The ticket reports how the site's last round ended: rejected (with a code), absent, withdrawn (skipped) or void." }
   }
 }
 
@@ -20,23 +20,23 @@ data "azurerm_client_config" "this" {}
 module "contract" {
   source        = "../contract"
   consortiums   = local.consortiums
-  federations   = toset(flatten([for each in var.parents : tolist(each.federations)]))
+  federations   = toset(flatten([for parent in var.parents : tolist(parent.federations)]))
   container     = "inbox"
   staged_blocks = var.staged_blocks
   identities    = concat(local.google_identities, local.tenant_identities)
 }
 
 locals {
-  google_identities = [for each in var.parents : {
+  google_identities = [for parent in var.parents : {
     trust    = "azure-to-gcp"
-    bucket   = each.bucket
-    provider = each.access.provider
+    bucket   = parent.bucket
+    provider = parent.access.provider
     resource = module.functions.audience
-  } if each.gcp != null && each.access != null]
-  tenant_identities = [for name, each in local.foreign_parents : {
+  } if parent.gcp != null && parent.access != null]
+  tenant_identities = [for name, parent in local.foreign_parents : {
     trust  = "azure-to-azure"
-    bucket = each.bucket
-    tenant = each.azure.tenant
+    bucket = parent.bucket
+    tenant = parent.azure.tenant
     client = azuread_application.member[name].client_id
   }]
 }
@@ -106,8 +106,9 @@ resource "azurerm_role_assignment" "secrets" {
 
 locals {
   # Derived from the role assignments, so that access is granted before a secret is used.
-  secrets = { for name, each in azurerm_role_assignment.secrets : name =>
-    "https://${split("/", each.scope)[8]}.vault.azure.net/secrets/${split("/", each.scope)[10]}"
+  # Parts 8 and 10 of a secret's resource id are the names of its vault and of the secret itself.
+  secrets = { for name, assignment in azurerm_role_assignment.secrets : name =>
+    "https://${split("/", assignment.scope)[8]}.vault.azure.net/secrets/${split("/", assignment.scope)[10]}"
   }
   settings = join("\n", concat(
     ["state = ${jsonencode(module.storage.urls["state"])}", "time_limit = \"${var.time_limit_seconds}s\""],
@@ -156,7 +157,7 @@ module "functions" {
     client_id    = azurerm_user_assigned_identity.this.client_id
     principal_id = azurerm_user_assigned_identity.this.principal_id
   }
-  asserts_to_google  = anytrue([for each in var.parents : each.gcp != null])
+  asserts_to_google  = anytrue([for parent in var.parents : parent.gcp != null])
   watch              = local.has_inbox ? merge(module.contract.event_filters.client, { account_id = module.storage.id }) : null
   system_topic       = var.system_topic
   schedule           = var.schedule

@@ -1,6 +1,6 @@
 output "cards" {
   description = "This client's card for each parent, by the parent's name here. It holds only public identifiers, and not the federations."
-  value = { for name, each in var.parents : name => {
+  value = { for name, parent in var.parents : name => {
     gcp = null
     azure = {
       tenant    = data.azurerm_client_config.this.tenant_id
@@ -9,8 +9,8 @@ output "cards" {
     }
     inbox = !contains(keys(local.inbox_writers), name) ? null : {
       bucket   = module.storage.urls["inbox"]
-      tenant   = each.gcp == null ? null : module.trust[name].tenant
-      client   = each.gcp == null ? null : module.trust[name].client
+      tenant   = parent.gcp == null ? null : module.trust[name].tenant
+      client   = parent.gcp == null ? null : module.trust[name].client
       provider = null
     }
   } }

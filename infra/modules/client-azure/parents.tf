@@ -3,7 +3,7 @@
 
 module "trust" {
   source              = "../trust-gcp-to-azure"
-  for_each            = { for name, each in var.parents : name => each.gcp.unique_id if each.gcp != null && var.inbox }
+  for_each            = { for name, parent in var.parents : name => parent.gcp.unique_id if parent.gcp != null && var.inbox }
   name                = "${var.name}-${each.key}"
   resource_group_name = var.resource_group_name
   location            = var.location

@@ -4,9 +4,9 @@
 locals {
   is_member = length(local.consortiums) > 0
   approvers = local.is_member ? var.approvers : toset([])
-  member_settings = flatten([for each in module.masking_keys : [
+  member_settings = flatten([for store in module.masking_keys : [
     "approvals = ${jsonencode(module.storage.urls["approvals"])}",
-    "masking_keys = ${jsonencode(each.urls["keys"])}",
+    "masking_keys = ${jsonencode(store.urls["keys"])}",
   ]])
 }
 

@@ -4,9 +4,9 @@
 locals {
   tenant = data.azurerm_client_config.this.tenant_id
   foreign_parents = {
-    for name, each in var.parents : name => each if(each.azure == null ? false : each.azure.tenant != local.tenant)
+    for name, parent in var.parents : name => parent if(parent.azure == null ? false : parent.azure.tenant != local.tenant)
   }
-  inbox_writers = { for name, each in var.parents : name => each if var.inbox && !contains(keys(local.foreign_parents), name) }
+  inbox_writers = { for name, parent in var.parents : name => parent if var.inbox && !contains(keys(local.foreign_parents), name) }
   has_inbox     = length(local.foreign_parents) == 0 ? var.inbox : length(local.inbox_writers) > 0
 }
 

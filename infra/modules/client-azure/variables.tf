@@ -51,23 +51,23 @@ variable "parents" {
   }))
   default = {}
   validation {
-    condition     = alltrue([for each in var.parents : length(setunion(each.federations, each.consortiums)) >= 1 && length(setunion(each.federations, each.consortiums)) <= 5])
+    condition     = alltrue([for parent in var.parents : length(setunion(parent.federations, parent.consortiums)) >= 1 && length(setunion(parent.federations, parent.consortiums)) <= 5])
     error_message = "Name 1 to 5 consortiums or federations of each parent: Azure takes conditions of up to 8 KB, and one covers them all."
   }
   validation {
-    condition     = length(flatten([for each in var.parents : tolist(setunion(each.federations, each.consortiums))])) == length(distinct(flatten([for each in var.parents : tolist(setunion(each.federations, each.consortiums))])))
+    condition     = length(flatten([for parent in var.parents : tolist(setunion(parent.federations, parent.consortiums))])) == length(distinct(flatten([for parent in var.parents : tolist(setunion(parent.federations, parent.consortiums))])))
     error_message = "A federation or consortium has one parent."
   }
   validation {
-    condition     = alltrue([for each in var.parents : (each.gcp == null) != (each.azure == null)])
+    condition     = alltrue([for parent in var.parents : (parent.gcp == null) != (parent.azure == null)])
     error_message = "A parent is in one cloud: expected either gcp or azure."
   }
   validation {
-    condition     = alltrue([for each in var.parents : each.gcp == null ? can(regex("^az://[^/]+/[^/]+$", each.bucket)) : can(regex("^gs://[^/]+$", each.bucket))])
+    condition     = alltrue([for parent in var.parents : parent.gcp == null ? can(regex("^az://[^/]+/[^/]+$", parent.bucket)) : can(regex("^gs://[^/]+$", parent.bucket))])
     error_message = "The parent bucket is gs://bucket for a parent in gcp, az://account/container for one in azure."
   }
   validation {
-    condition     = alltrue([for each in var.parents : each.azure == null || can(regex("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", each.azure.principal))])
+    condition     = alltrue([for parent in var.parents : parent.azure == null || can(regex("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", parent.azure.principal))])
     error_message = "A parent in Azure is named by the object id of its managed identity."
   }
 }
@@ -77,7 +77,7 @@ variable "approvers" {
   type        = set(string)
   default     = []
   validation {
-    condition     = alltrue([for each in var.approvers : can(regex("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", each))])
+    condition     = alltrue([for approver in var.approvers : can(regex("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", approver))])
     error_message = "An approver is the object id of a user or group: a UUID in lower case."
   }
 }
@@ -87,7 +87,7 @@ variable "secrets" {
   type        = map(string)
   default     = {}
   validation {
-    condition     = alltrue([for each in var.secrets : can(regex("^/subscriptions/[^/]+/resourceGroups/[^/]+/providers/Microsoft.KeyVault/vaults/[^/]+/secrets/[^/]+$", each))])
+    condition     = alltrue([for secret in var.secrets : can(regex("^/subscriptions/[^/]+/resourceGroups/[^/]+/providers/Microsoft.KeyVault/vaults/[^/]+/secrets/[^/]+$", secret))])
     error_message = "Expected resource ids of secrets, …/providers/Microsoft.KeyVault/vaults/NAME/secrets/NAME."
   }
 }

@@ -5,10 +5,18 @@ locals {
   hours        = coalesce(var.hours, var.gpu ? 1 : 12)
   uses_preview = var.scratch_gib != null || (var.gpu && local.hours > 1)
 
+  # The time between scheduled executions. `try` returns the first expression whose cron pattern matches.
+  interval_minutes = try(
+    tonumber(regex("^[*]/([0-9]+) ", var.schedule)[0]),   # every N minutes
+    60 * regex("^[0-9]+ [*]/([0-9]+) ", var.schedule)[0], # every N hours
+    local.is_hourly ? 60 : local.fallback_minutes,
+  )
+  is_hourly        = can(regex("^[0-9]+ [*] ", var.schedule))
+  fallback_minutes = startswith(var.schedule, "* ") ? 1 : 30 # every minute, or an unrecognised schedule
+
   # An execution polls until the next one is due, and stops a minute before its own time limit.
-  interval_minutes = try(tonumber(regex("^[*]/([0-9]+) ", var.schedule)[0]), 60 * regex("^[0-9]+ [*]/([0-9]+) ", var.schedule)[0], can(regex("^[0-9]+ [*] ", var.schedule)) ? 60 : startswith(var.schedule, "* ") ? 1 : 30)
-  poll_seconds     = max(0, floor(min(60 * local.interval_minutes, local.hours * 3600 - 60)))
-  scratch_paths    = var.scratch_gib == null ? [] : ["/scratch"]
+  poll_seconds  = max(0, floor(min(60 * local.interval_minutes, local.hours * 3600 - 60)))
+  scratch_paths = var.scratch_gib == null ? [] : ["/scratch"]
 }
 
 resource "google_cloud_run_v2_job" "this" {
@@ -71,7 +79,7 @@ resource "google_cloud_run_v2_job" "this" {
         }
       }
 
-      # Any other file counts as memory. Cloud Run deletes the disk when the task ends or crashes.
+      # Files outside this disk count against the memory limit. Cloud Run deletes the disk when the task ends or crashes.
       dynamic "volumes" {
         for_each = var.scratch_gib[*]
         content {

@@ -2,18 +2,18 @@
 # train.
 
 locals {
-  federations = toset(flatten([for each in var.parents : tolist(each.federations)]))
+  federations = toset(flatten([for parent in var.parents : tolist(parent.federations)]))
   prefix      = "${var.project_id}-${var.name}"
   job         = "${var.name}-job"
-  consortiums = toset(flatten([for each in var.parents : tolist(each.consortiums)]))
+  consortiums = toset(flatten([for parent in var.parents : tolist(parent.consortiums)]))
   enabled_alerts = merge(
-    { for name, each in local.alerts : name => merge(each, { pattern = module.contract.log_patterns[name], event = null }) },
-    { for name, each in module.contract.study_alerts.client : name => merge(each, { pattern = null }) if var.study_alerts },
+    { for name, alert in local.alerts : name => merge(alert, { pattern = module.contract.log_patterns[name], event = null }) },
+    { for name, alert in module.contract.study_alerts.client : name => merge(alert, { pattern = null }) if var.study_alerts },
   )
   alerts = {
-    budget   = { title = "a privacy budget is spent", action = "The client skips rounds that its budget cannot afford. `fedbucket privacy ledger` shows the charges. Only the data owner should grant more." }
-    refused  = { title = "a federation or study was refused", action = "Nothing was sent. The log names what differs from the agreement in client.toml, or from the approval." }
-    left_out = { title = "an update was not averaged", action = "The ticket reports how the client's last round ended: rejected (with a code), absent, withdrawn (skipped) or void." }
+    budget   = { title = "a privacy budget is spent", action = "The site skips rounds that its budget cannot afford. `fedbucket privacy ledger` shows the charges. Only the data owner should grant more." }
+    refused  = { title = "a study was refused", action = "Nothing was sent. The log names what differs from the agreement in client.toml, or from the approval." }
+    left_out = { title = "an update was not averaged", action = "The ticket reports how the site's last round ended: rejected (with a code), absent, withdrawn (skipped) or void." }
   }
 }
 
@@ -22,12 +22,12 @@ module "contract" {
   consortiums = local.consortiums
   federations = local.federations
   bucket      = "${local.prefix}-inbox"
-  identities = [for each in var.parents : {
+  identities = [for parent in var.parents : {
     trust  = "gcp-to-azure"
-    bucket = each.bucket
-    tenant = each.access.tenant
-    client = each.access.client
-  } if each.azure != null && each.access != null]
+    bucket = parent.bucket
+    tenant = parent.access.tenant
+    client = parent.access.client
+  } if parent.azure != null && parent.access != null]
 }
 
 module "inbox" {
@@ -65,7 +65,7 @@ resource "google_service_account" "this" {
 }
 
 locals {
-  own_rights = merge(
+  function_roles = merge(
     {
       state_create = { bucket = module.state.name, role = "roles/storage.objectCreator" }
       state_read   = { bucket = module.state.name, role = "roles/storage.objectViewer" }
@@ -76,7 +76,7 @@ locals {
 }
 
 resource "google_storage_bucket_iam_member" "own" {
-  for_each = local.own_rights
+  for_each = local.function_roles
   bucket   = each.value.bucket
   role     = each.value.role
   member   = google_service_account.this.member
@@ -86,7 +86,7 @@ locals {
   settings = join("\n", concat(
     ["state = ${jsonencode(module.state.url)}"],
     ["time_limit = \"${var.time_limit_seconds}s\"", "timer_limit = \"${module.functions.timer_limit_seconds}s\""],
-    [for each in module.inbox : "inbox = ${jsonencode(each.url)}"],
+    [for store in module.inbox : "inbox = ${jsonencode(store.url)}"],
     local.member_settings,
     [var.client_toml, module.contract.identities_toml],
   ))

@@ -1,13 +1,13 @@
 output "cards" {
   description = "This client's card for each parent, by the parent's name here. It holds only public identifiers, and not the federations."
-  value = { for name, each in var.parents : name => {
+  value = { for name, parent in var.parents : name => {
     gcp   = { service_account = google_service_account.this.email, unique_id = google_service_account.this.unique_id }
     azure = null
     inbox = !var.inbox ? null : {
       bucket   = module.inbox[0].url
       tenant   = null
       client   = null
-      provider = each.azure == null ? null : module.trust[each.azure.tenant].provider
+      provider = parent.azure == null ? null : module.trust[parent.azure.tenant].provider
     }
   } }
 }

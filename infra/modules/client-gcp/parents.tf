@@ -2,12 +2,12 @@
 # data.
 
 locals {
-  members = { for name, each in var.parents : name => each.gcp != null ? "serviceAccount:${each.gcp.service_account}" :
-    module.trust[each.azure.tenant].members[each.azure.principal] if var.inbox
+  members = { for name, parent in var.parents : name => parent.gcp != null ? "serviceAccount:${parent.gcp.service_account}" :
+    module.trust[parent.azure.tenant].members[parent.azure.principal] if var.inbox
   }
-  tenants = { for name, each in var.parents : each.azure.tenant => each.azure... if each.azure != null && var.inbox }
-  inboxes = merge([for name, each in var.parents : {
-    for federation in setunion(each.federations, each.consortiums) : federation => name
+  tenants = { for name, parent in var.parents : parent.azure.tenant => parent.azure... if parent.azure != null && var.inbox }
+  inboxes = merge([for name, parent in var.parents : {
+    for federation in setunion(parent.federations, parent.consortiums) : federation => name
   } if var.inbox]...)
 }
 

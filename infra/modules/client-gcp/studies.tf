@@ -4,8 +4,8 @@
 locals {
   is_member = length(local.consortiums) > 0
   member_settings = concat(
-    [for each in module.approvals : "approvals = ${jsonencode(each.url)}"],
-    [for each in module.masking_keys : "masking_keys = ${jsonencode(each.url)}"],
+    [for store in module.approvals : "approvals = ${jsonencode(store.url)}"],
+    [for store in module.masking_keys : "masking_keys = ${jsonencode(store.url)}"],
   )
   approver_roles = {
     approvals_create = { bucket = one(module.approvals[*].name), role = "roles/storage.objectCreator", condition = null }

@@ -58,23 +58,23 @@ variable "parents" {
   }))
   default = {}
   validation {
-    condition     = alltrue([for each in var.parents : length(setunion(each.federations, each.consortiums)) >= 1])
+    condition     = alltrue([for parent in var.parents : length(setunion(parent.federations, parent.consortiums)) >= 1])
     error_message = "Name at least one consortium or federation of each parent."
   }
   validation {
-    condition     = length(flatten([for each in var.parents : tolist(setunion(each.federations, each.consortiums))])) == length(distinct(flatten([for each in var.parents : tolist(setunion(each.federations, each.consortiums))])))
+    condition     = length(flatten([for parent in var.parents : tolist(setunion(parent.federations, parent.consortiums))])) == length(distinct(flatten([for parent in var.parents : tolist(setunion(parent.federations, parent.consortiums))])))
     error_message = "A federation or consortium has one parent."
   }
   validation {
-    condition     = alltrue([for each in var.parents : (each.gcp == null) != (each.azure == null)])
+    condition     = alltrue([for parent in var.parents : (parent.gcp == null) != (parent.azure == null)])
     error_message = "A parent is in one cloud: expected either gcp or azure."
   }
   validation {
-    condition     = alltrue([for each in var.parents : each.gcp == null ? can(regex("^az://[^/]+/[^/]+$", each.bucket)) : can(regex("^gs://[^/]+$", each.bucket))])
+    condition     = alltrue([for parent in var.parents : parent.gcp == null ? can(regex("^az://[^/]+/[^/]+$", parent.bucket)) : can(regex("^gs://[^/]+$", parent.bucket))])
     error_message = "The parent bucket is gs://bucket for a parent in gcp, az://account/container for one in azure."
   }
   validation {
-    condition     = alltrue([for each in var.parents : each.gcp == null || can(regex("^[a-z][a-z0-9-]{4,28}[a-z0-9]@[a-z0-9.-]+\\.iam\\.gserviceaccount\\.com$", each.gcp.service_account))])
+    condition     = alltrue([for parent in var.parents : parent.gcp == null || can(regex("^[a-z][a-z0-9-]{4,28}[a-z0-9]@[a-z0-9.-]+\\.iam\\.gserviceaccount\\.com$", parent.gcp.service_account))])
     error_message = "A parent in GCP is named by the e-mail of its service account."
   }
 }
@@ -84,7 +84,7 @@ variable "approvers" {
   type        = set(string)
   default     = []
   validation {
-    condition     = alltrue([for each in var.approvers : can(regex("^(user|group):[^@ ]+@[^@ ]+$", each))])
+    condition     = alltrue([for approver in var.approvers : can(regex("^(user|group):[^@ ]+@[^@ ]+$", approver))])
     error_message = "An approver is user:EMAIL or group:EMAIL."
   }
 }

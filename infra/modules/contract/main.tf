@@ -10,11 +10,11 @@ locals {
   checkpoints = { for name in local.names : name => "${name}/checkpoints/" }
 
   # A round number is matched as any six characters, because neither cloud's conditions can match digits.
-  tickets = [for name, folder in local.inbox : contains(var.consortiums, name) ? "${folder}*/??????*.json" : "${folder}??????*.json"]
-  answers = flatten([for name, folder in local.updates : contains(var.consortiums, name) ?
+  ticket_patterns = [for name, folder in local.inbox : contains(var.consortiums, name) ? "${folder}*/??????*.json" : "${folder}??????*.json"]
+  upload_patterns = flatten([for name, folder in local.updates : contains(var.consortiums, name) ?
     ["${folder}*/??????.safetensors", "${folder}*/*.*.json"] : ["${folder}??????.safetensors", "${folder}??????.*.json"]
   ])
-  endings = { for name in local.names : name => concat(
+  upload_suffixes = { for name in local.names : name => concat(
     [".safetensors", ".withdrawn.json", ".unmask.json"],
     contains(var.consortiums, name) ? ["/study.decision.json", "/study.departure.json"] : [],
   ) }
@@ -29,31 +29,39 @@ locals {
       "resource.name.startsWith(\"${local.objects}${folder}\") && resource.name.endsWith(\".json\")"
     }
     updates = { for name, folder in local.updates : name =>
-      "resource.name.startsWith(\"${local.objects}${folder}\") && (${join(" || ", [for ending in local.endings[name] : "resource.name.endsWith(\"${ending}\")"])})"
+      "resource.name.startsWith(\"${local.objects}${folder}\") && (${join(" || ", [for ending in local.upload_suffixes[name] : "resource.name.endsWith(\"${ending}\")"])})"
     }
   }
 }
 
 # Azure allows one assignment per role, principal and container, so one condition covers all federations.
 locals {
-  blobs       = "Microsoft.Storage/storageAccounts/blobServices/containers/blobs"
-  read        = "ActionMatches{'${local.blobs}/read'}"
-  creates     = concat(["ActionMatches{'${local.blobs}/add/action'}"], var.staged_blocks ? ["ActionMatches{'${local.blobs}/write'}"] : [])
-  not_created = join(" AND ", [for action in local.creates : "!(${action})"])
-  name_is     = "@Resource[Microsoft.Storage/storageAccounts/blobServices/containers:name] StringEquals '${coalesce(var.container, "?")}'"
+  blobs             = "Microsoft.Storage/storageAccounts/blobServices/containers/blobs"
+  is_read           = "ActionMatches{'${local.blobs}/read'}"
+  creates           = concat(["ActionMatches{'${local.blobs}/add/action'}"], var.staged_blocks ? ["ActionMatches{'${local.blobs}/write'}"] : [])
+  is_not_create     = join(" AND ", [for action in local.creates : "!(${action})"])
+  is_this_container = "@Resource[Microsoft.Storage/storageAccounts/blobServices/containers:name] StringEquals '${coalesce(var.container, "?")}'"
 
+  # The side `inbox` is the parent's access to a client's container, and `updates` is a client's access to the parent's.
   readable  = { inbox = values(local.inbox), updates = concat(values(local.public), values(local.updates)) }
-  creatable = { inbox = local.tickets, updates = local.answers }
+  creatable = { inbox = local.ticket_patterns, updates = local.upload_patterns }
+
+  # An ABAC clause has the form "the request is not this action, OR its target is allowed".
+  is_not_get  = "!(${local.is_read} AND NOT SubOperationMatches{'Blob.List'})"
+  is_not_list = "!(${local.is_read} AND SubOperationMatches{'Blob.List'})"
+  may_get = { for side, folders in local.readable : side =>
+    join(" OR ", [for folder in folders : "@Resource[${local.blobs}:path] StringStartsWith '${folder}'"])
+  }
+  may_list = { for side, folders in local.readable : side =>
+    join(" OR ", [for folder in folders : "@Request[${local.blobs}:prefix] StringStartsWith '${folder}'"])
+  }
+  may_create = { for side, patterns in local.creatable : side =>
+    join(" OR ", [for pattern in patterns : "@Resource[${local.blobs}:path] StringLike '${pattern}'"])
+  }
   abac = { for side in ["inbox", "updates"] : side => length(local.creatable[side]) == 0 ? null : join(" AND ", [
-    "((!(${local.read} AND NOT SubOperationMatches{'Blob.List'})) OR (${local.name_is} AND (${join(" OR ", [
-      for folder in local.readable[side] : "@Resource[${local.blobs}:path] StringStartsWith '${folder}'"
-    ])})))",
-    "((!(${local.read} AND SubOperationMatches{'Blob.List'})) OR (${local.name_is} AND (${join(" OR ", [
-      for folder in local.readable[side] : "@Request[${local.blobs}:prefix] StringStartsWith '${folder}'"
-    ])})))",
-    "((${local.not_created}) OR (${local.name_is} AND (${join(" OR ", [
-      for pattern in local.creatable[side] : "@Resource[${local.blobs}:path] StringLike '${pattern}'"
-    ])})))",
+    "((${local.is_not_get}) OR (${local.is_this_container} AND (${local.may_get[side]})))",
+    "((${local.is_not_list}) OR (${local.is_this_container} AND (${local.may_list[side]})))",
+    "((${local.is_not_create}) OR (${local.is_this_container} AND (${local.may_create[side]})))",
   ]) }
 
   subject = "/blobServices/default/containers/${coalesce(var.container, "?")}/blobs/"

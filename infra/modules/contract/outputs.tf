@@ -17,7 +17,7 @@ output "ledger_conditions" {
   description = "Conditions that limit a role to creating privacy ledger entries and their notes on shared noise: `gcs` for `bucket`, and `abac`, which leaves reading unrestricted."
   value = {
     gcs  = "resource.name.startsWith(\"${local.objects}ledger/\") && resource.name.endsWith(\".json\")"
-    abac = "((${local.not_created}) OR (@Resource[${local.blobs}:path] StringLike 'ledger/*/??????.json') OR (@Resource[${local.blobs}:path] StringLike 'ledger/*.notes/*.shared-noise.json'))"
+    abac = "((${local.is_not_create}) OR (@Resource[${local.blobs}:path] StringLike 'ledger/*/??????.json') OR (@Resource[${local.blobs}:path] StringLike 'ledger/*.notes/*.shared-noise.json'))"
   }
 }
 
@@ -63,9 +63,9 @@ output "study_alerts" {
 
 output "identities_toml" {
   description = "The `[[identity]]` tables for the functions' settings, as TOML; empty if there are none."
-  value = join("\n", [for each in var.identities : join("\n", concat(
+  value = join("\n", [for identity in var.identities : join("\n", concat(
     ["[[identity]]"],
-    [for name, value in each : "${name} = ${jsonencode(value)}" if value != null],
+    [for name, value in identity : "${name} = ${jsonencode(value)}" if value != null],
     [""],
   ))])
 }

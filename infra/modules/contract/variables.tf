@@ -62,9 +62,9 @@ variable "identities" {
   }))
   default = []
   validation {
-    condition = alltrue([for each in var.identities :
-      contains(["gcp-to-azure", "azure-to-azure"], each.trust) ? each.tenant != null && each.client != null && startswith(each.bucket, "az://") :
-      each.trust == "azure-to-gcp" ? each.provider != null && each.resource != null && startswith(each.bucket, "gs://") : false
+    condition = alltrue([for identity in var.identities :
+      contains(["gcp-to-azure", "azure-to-azure"], identity.trust) ? identity.tenant != null && identity.client != null && startswith(identity.bucket, "az://") :
+      identity.trust == "azure-to-gcp" ? identity.provider != null && identity.resource != null && startswith(identity.bucket, "gs://") : false
     ])
     error_message = "An identity is \"gcp-to-azure\" or \"azure-to-azure\" with an az:// bucket, tenant and client, or \"azure-to-gcp\" with a gs:// bucket, provider and resource."
   }

@@ -5,36 +5,36 @@ locals {
   # Each rule is billed, by its frequency, so one rule searches for everything and labels what it found. Log lines
   # arrive minutes late, so the query filters by ingestion time, with one minute of overlap: a duplicate mail is better
   # than none. Log alerts accept ago() only with a literal, not with an expression.
-  recent  = "ago(16m)"
-  fresh   = "ingestion_time() > ${local.recent}"
-  mine    = "AppRoleName == '${var.name}'"
-  poison  = { title = "an event was dead-lettered", action = "It is in the queue ${local.queue}-poison of ${local.host}. Fix the error in on_object; the timer then catches up." }
-  failing = { title = "a handler keeps failing", action = "More than three failed calls in an hour: single failures are retried, and a pause does not count. The error is in AppExceptions." }
-  stuck   = { title = local.failing.title, action = "An execution of the job failed; a pause does not count. The error is in ContainerAppConsoleLogs. The schedule tries again." }
+  window_start          = "ago(16m)"
+  is_newly_ingested     = "ingestion_time() > ${local.window_start}"
+  is_this_app           = "AppRoleName == '${var.name}'"
+  poison_queue_alert    = { title = "an event was dead-lettered", action = "It is in the queue ${local.queue}-poison of ${local.host_account}. Fix the error in on_object; the timer then catches up." }
+  failing_handler_alert = { title = "a handler keeps failing", action = "More than three failed calls in an hour: single failures are retried, and a pause does not count. The error is in AppExceptions." }
+  failed_job_alert      = { title = local.failing_handler_alert.title, action = "An execution of the job failed; a pause does not count. The error is in ContainerAppConsoleLogs. The schedule tries again." }
   # The log table to search, and the condition that marks a failure. A job logs like the functions. Its logged outcomes
   # are used instead of its execution status, because Azure counts a paused execution as a failure.
-  looked = var.job != null ? {
-    lines  = ["(ContainerAppConsoleLogs | where ContainerGroupName startswith '${var.job}-' and ${local.fresh} | extend Message = Log)"]
-    faults = { "Message contains '\"outcome\": \"failed\"'" = local.stuck }
+  log_search = var.job != null ? {
+    lines  = ["(ContainerAppConsoleLogs | where ContainerGroupName startswith '${var.job}-' and ${local.is_newly_ingested} | extend Message = Log)"]
+    faults = { "Message contains '\"outcome\": \"failed\"'" = local.failed_job_alert }
     } : {
     lines = [
-      "(AppTraces | where ${local.mine} and ${local.fresh})",
-      "(AppExceptions | where ${local.mine} and ${local.fresh} | extend Message = strcat(OuterMessage, ' ', InnermostMessage))",
+      "(AppTraces | where ${local.is_this_app} and ${local.is_newly_ingested})",
+      "(AppExceptions | where ${local.is_this_app} and ${local.is_newly_ingested} | extend Message = strcat(OuterMessage, ' ', InnermostMessage))",
       join(" ", [
-        "(AppRequests | where ${local.mine} and Success == false | extend Came = ingestion_time()",
+        "(AppRequests | where ${local.is_this_app} and Success == false | extend Came = ingestion_time()",
         "| summarize Failures = count(), Came = max(Came), TimeGenerated = max(TimeGenerated)",
-        "| where Failures > 3 and Came > ${local.recent} | extend Message = 'failures')",
+        "| where Failures > 3 and Came > ${local.window_start} | extend Message = 'failures')",
       ]),
     ]
-    faults = { "Message == 'failures'" = local.failing, "Message has 'MaxDequeueCount'" = local.poison }
+    faults = { "Message == 'failures'" = local.failing_handler_alert, "Message has 'MaxDequeueCount'" = local.poison_queue_alert }
   }
-  told = concat(values(coalesce(var.alerts, {})), values(local.looked.faults))
+  all_alerts = concat(values(coalesce(var.alerts, {})), values(local.log_search.faults))
   query = join("\n", concat(
-    ["union isfuzzy=true ${join(",\n  ", local.looked.lines)}", "| extend Alert = case("],
-    [for each in coalesce(var.alerts, {}) : each.event != null ?
-      "    Message contains '\"event_type\": \"${each.event}\"', '${each.title}'," : "    Message matches regex @'${each.pattern}', '${each.title}',"
+    ["union isfuzzy=true ${join(",\n  ", local.log_search.lines)}", "| extend Alert = case("],
+    [for alert in coalesce(var.alerts, {}) : alert.event != null ?
+      "    Message contains '\"event_type\": \"${alert.event}\"', '${alert.title}'," : "    Message matches regex @'${alert.pattern}', '${alert.title}',"
     ],
-    [for condition, each in local.looked.faults : "    ${condition}, '${each.title}',"],
+    [for condition, alert in local.log_search.faults : "    ${condition}, '${alert.title}',"],
     ["    '')", "| where Alert != ''"],
   ))
 }
@@ -82,7 +82,7 @@ resource "azurerm_monitor_scheduled_query_rules_alert_v2" "this" {
   resource_group_name   = var.resource_group_name
   location              = var.location
   display_name          = "${var.name}: needs attention"
-  description           = join("\n", [for each in local.told : "${each.title}: ${each.action}"])
+  description           = join("\n", [for alert in local.all_alerts : "${alert.title}: ${alert.action}"])
   scopes                = [azurerm_log_analytics_workspace.this.id]
   severity              = 2
   evaluation_frequency  = "PT15M"
@@ -114,7 +114,7 @@ resource "azurerm_monitor_metric_alert" "dead_letters" {
   name                = "${var.name}-dead-letters"
   resource_group_name = var.resource_group_name
   scopes              = [local.topic.id]
-  description         = "An event could not be put into the queue ${local.queue} of ${local.host} for a day; it is in the container dead-letters of ${local.dead}. The timer catches up."
+  description         = "An event could not be put into the queue ${local.queue} of ${local.host_account} for a day; it is in the container dead-letters of ${local.dead_letter_account}. The timer catches up."
   severity            = 2
   tags                = var.tags
 
@@ -137,7 +137,7 @@ locals {
   is_hourly = var.job == null && join(" ", slice(split(" ", var.schedule), 2, 6)) == "* * * *"
   timer_runs = (var.job != null ?
     "ContainerAppConsoleLogs | where ContainerGroupName startswith '${var.job}-'" :
-    "AppRequests | where ${local.mine} and Name endswith 'on_timer'"
+    "AppRequests | where ${local.is_this_app} and Name endswith 'on_timer'"
   )
   timer_remedy = var.job != null ? "Check the executions of the job ${var.job}-timer" : "Restart the function app ${var.name}"
 }

@@ -4,7 +4,7 @@
 module "dead_letters" {
   source               = "../storage-azure"
   count                = var.watch == null ? 0 : 1
-  name                 = local.dead
+  name                 = local.dead_letter_account
   resource_group_name  = var.resource_group_name
   location             = var.location
   customer_managed_key = var.customer_managed_key
@@ -26,7 +26,7 @@ data "azurerm_eventgrid_system_topic" "existing" {
   lifecycle {
     postcondition {
       condition     = try(self.identity[0].principal_id, "") != ""
-      error_message = "The topic ${var.system_topic} has no identity to deliver events by: az eventgrid system-topic update --resource-group ${var.resource_group_name} --name ${var.system_topic} --identity systemassigned"
+      error_message = "The topic ${var.system_topic} has no identity for delivering events. Run: az eventgrid system-topic update --resource-group ${var.resource_group_name} --name ${var.system_topic} --identity systemassigned"
     }
   }
 }
@@ -45,8 +45,8 @@ resource "azurerm_eventgrid_system_topic" "this" {
 }
 
 locals {
-  topic = one([for each in concat(azurerm_eventgrid_system_topic.this, data.azurerm_eventgrid_system_topic.existing) :
-    { id = each.id, name = each.name, principal_id = each.identity[0].principal_id }
+  topic = one([for topic in concat(azurerm_eventgrid_system_topic.this, data.azurerm_eventgrid_system_topic.existing) :
+    { id = topic.id, name = topic.name, principal_id = topic.identity[0].principal_id }
   ])
 }
 

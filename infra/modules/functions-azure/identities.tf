@@ -1,8 +1,8 @@
 # Permissions of the functions and of Event Grid. They cover only the app's own accounts and its log, never data.
 
 locals {
-  queue_ids = { for name, each in azurerm_storage_queue.this : name => each.id }
-  rights = {
+  queue_ids = { for name, queue in azurerm_storage_queue.this : name => queue.id }
+  function_roles = {
     # The runtime keeps locks and timers in containers that it names itself. This account holds no data.
     host    = { role = "Storage Blob Data Owner", scope = module.host.id }
     measure = { role = "Storage Queue Data Reader", scope = local.queue_ids[local.queue] }
@@ -11,7 +11,7 @@ locals {
   }
   # Event Grid checks these roles on the storage account when it creates the subscription, and refuses a narrower scope.
   # The host account therefore gets the queue role only: its blobs include the code package.
-  event_rights = var.watch == null ? {} : {
+  event_grid_roles = var.watch == null ? {} : {
     deliver = { role = "Storage Queue Data Message Sender", scope = module.host.id }
     bury    = { role = "Storage Blob Data Contributor", scope = module.dead_letters[0].id }
   }
@@ -19,7 +19,7 @@ locals {
 }
 
 resource "azurerm_role_assignment" "this" {
-  for_each             = local.rights
+  for_each             = local.function_roles
   scope                = each.value.scope
   role_definition_name = each.value.role
   principal_id         = var.identity.principal_id
@@ -31,9 +31,9 @@ resource "azurerm_role_assignment" "this" {
 # whole queue, which is a separate permission.
 resource "azurerm_role_definition" "take" {
   name              = "fedbucket ${var.name}: take messages"
-  scope             = local.group
+  scope             = local.resource_group_id
   description       = "Get, update, delete and add the messages of a queue"
-  assignable_scopes = [local.group]
+  assignable_scopes = [local.resource_group_id]
   permissions {
     actions = []
     data_actions = [for action in ["read", "process/action", "write", "add/action", "delete"] :
@@ -50,7 +50,7 @@ resource "azurerm_role_assignment" "take" {
 }
 
 resource "azurerm_role_assignment" "events" {
-  for_each             = local.event_rights
+  for_each             = local.event_grid_roles
   scope                = each.value.scope
   role_definition_name = each.value.role
   principal_id         = local.topic.principal_id
@@ -61,7 +61,7 @@ resource "azurerm_role_assignment" "events" {
 resource "time_sleep" "event_roles" {
   count           = var.watch == null ? 0 : 1
   create_duration = "300s"
-  triggers        = { for name, each in azurerm_role_assignment.events : name => each.id }
+  triggers        = { for name, assignment in azurerm_role_assignment.events : name => assignment.id }
 }
 
 # Publishing stores the package as the app's own identity, so it waits for that identity's roles.

@@ -2,16 +2,16 @@
 # and on_timer. The app accepts no requests. Its own storage (locks, queues, package) is in a separate account.
 
 locals {
-  host  = "${var.name}host"
-  dead  = "${var.name}dead"
-  queue = "objects"
-  group = "/subscriptions/${data.azurerm_client_config.this.subscription_id}/resourceGroups/${var.resource_group_name}"
+  host_account        = "${var.name}host"
+  dead_letter_account = "${var.name}dead"
+  queue               = "objects"
+  resource_group_id   = "/subscriptions/${data.azurerm_client_config.this.subscription_id}/resourceGroups/${var.resource_group_name}"
   # With a job, disable the functions: they would train too, and consume the messages that start the job.
-  disabled = { for each in ["on_object", "on_timer"] : "AzureWebJobs.${each}.Disabled" => "true" if var.job != null }
-  settings = merge(var.settings, local.disabled, {
+  disabled_functions = { for entry_point in ["on_object", "on_timer"] : "AzureWebJobs.${entry_point}.Disabled" => "true" if var.job != null }
+  settings = merge(var.settings, local.disabled_functions, {
     AZURE_CLIENT_ID                             = var.identity.client_id # selects the identity for the SDK
     AzureFunctionsJobHost__functionTimeout      = format("%02d:%02d:%02d", floor(var.time_limit_seconds / 3600), floor(var.time_limit_seconds / 60) % 60, var.time_limit_seconds % 60)
-    AzureWebJobsStorage__accountName            = local.host # never set AzureWebJobsStorage, even to "": the host reads it as a connection string
+    AzureWebJobsStorage__accountName            = local.host_account # never set AzureWebJobsStorage, even to "": the host reads it as a connection string
     AzureWebJobsStorage__credential             = "managedidentity"
     AzureWebJobsStorage__clientId               = var.identity.client_id
     APPLICATIONINSIGHTS_CONNECTION_STRING       = nonsensitive(azurerm_application_insights.this.connection_string) # not a secret: the log's key authentication is disabled
@@ -29,7 +29,7 @@ data "azurerm_client_config" "this" {}
 
 module "host" {
   source               = "../storage-azure"
-  name                 = local.host
+  name                 = local.host_account
   resource_group_name  = var.resource_group_name
   location             = var.location
   customer_managed_key = var.customer_managed_key
@@ -63,7 +63,7 @@ resource "azurerm_service_plan" "this" {
 resource "azapi_resource" "app" {
   type      = "Microsoft.Web/sites@2025-05-01"
   name      = var.name
-  parent_id = local.group
+  parent_id = local.resource_group_id
   location  = var.location
   tags      = var.tags
 

@@ -25,7 +25,7 @@ output "remote_build" {
 
 output "alerts" {
   description = "The pattern or event of each alert, by name; null for no alerts."
-  value       = var.alerts == null ? null : { for name, each in var.alerts : name => coalesce(each.event, each.pattern) }
+  value       = var.alerts == null ? null : { for name, alert in var.alerts : name => coalesce(alert.event, alert.pattern) }
 }
 
 output "workspace_id" {
@@ -35,5 +35,5 @@ output "workspace_id" {
 
 output "queue" {
   description = "The queue that gets a message for each new blob: its URL, its name and its account's name."
-  value       = { url = "${module.host.endpoints.queue}${local.queue}", name = local.queue, account = local.host }
+  value       = { url = "${module.host.endpoints.queue}${local.queue}", name = local.queue, account = local.host_account }
 }

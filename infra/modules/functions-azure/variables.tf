@@ -127,7 +127,7 @@ variable "alert_emails" {
   type        = set(string)
   default     = []
   validation {
-    condition     = alltrue([for each in var.alert_emails : can(regex("^[^@ ]+@[^@ ]+$", each))])
+    condition     = alltrue([for email in var.alert_emails : can(regex("^[^@ ]+@[^@ ]+$", email))])
     error_message = "Expected e-mail addresses."
   }
 }

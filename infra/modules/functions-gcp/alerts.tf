@@ -1,30 +1,30 @@
 # Alerts for operators: matching log lines (var.alerts), a handler that keeps failing, and dead-lettered events.
 
 locals {
-  function_names = [for each in local.entry_points : "${var.name}-${replace(each, "_", "-")}"]
+  function_names = [for entry_point in local.entry_points : "${var.name}-${replace(entry_point, "_", "-")}"]
   emails         = var.alerts == null ? [] : var.alert_emails
-  channels       = [for each in google_monitoring_notification_channel.email : each.name]
+  channels       = [for channel in google_monitoring_notification_channel.email : channel.name]
 
   # A job logs like the functions that it replaces. Its logged outcomes are used instead of its task status, because
   # Google counts a paused task as a failure.
-  source = var.job != null ? "resource.type=\"cloud_run_job\" AND resource.labels.job_name=\"${var.job}\"" : join(" AND ", [
+  log_source_filter = var.job != null ? "resource.type=\"cloud_run_job\" AND resource.labels.job_name=\"${var.job}\"" : join(" AND ", [
     "resource.type=\"cloud_run_revision\"",
-    "resource.labels.service_name=(${join(" OR ", [for each in local.function_names : "\"${each}\""])})",
+    "resource.labels.service_name=(${join(" OR ", [for function in local.function_names : "\"${function}\""])})",
   ])
 
   # A pause is not a failure. Single failures are retried, and need no alert.
-  failing = {
+  failing_handler_alert = {
     title  = "a handler keeps failing"
     action = "One event has failed four times, the timer's sweep has failed, or a call ran out of memory or time. The error is in the log of ${coalesce(var.job, join(" and ", local.function_names))}."
     # A call that Google kills logs nothing itself. A paused call returns 503.
-    filter = "((jsonPayload.outcome=\"failed\" AND (jsonPayload.attempt>=4 OR jsonPayload.step=\"sweep\")) OR textPayload=~\"Memory limit of .* exceeded\" OR httpRequest.status=504)"
-    apart  = "step"
+    filter   = "((jsonPayload.outcome=\"failed\" AND (jsonPayload.attempt>=4 OR jsonPayload.step=\"sweep\")) OR textPayload=~\"Memory limit of .* exceeded\" OR httpRequest.status=504)"
+    group_by = "step"
   }
-  said = var.alerts == null ? {} : merge({ failing = local.failing }, { for name, each in var.alerts : name => {
-    title  = each.title
-    action = each.action
-    filter = each.event != null ? "jsonPayload.event_type=${jsonencode(each.event)}" : "(textPayload=~${jsonencode(each.pattern)} OR jsonPayload.message=~${jsonencode(each.pattern)})"
-    apart  = "message"
+  log_alerts = var.alerts == null ? {} : merge({ failing = local.failing_handler_alert }, { for name, alert in var.alerts : name => {
+    title    = alert.title
+    action   = alert.action
+    filter   = alert.event != null ? "jsonPayload.event_type=${jsonencode(alert.event)}" : "(textPayload=~${jsonencode(alert.pattern)} OR jsonPayload.message=~${jsonencode(alert.pattern)})"
+    group_by = "message"
   } })
 }
 
@@ -39,7 +39,7 @@ resource "google_monitoring_notification_channel" "email" {
 
 # Alert on log lines, not on a log-based metric, which is unusable for up to ten minutes after its creation.
 resource "google_monitoring_alert_policy" "said" {
-  for_each              = local.said
+  for_each              = local.log_alerts
   project               = var.project_id
   display_name          = "${var.name}: ${each.value.title}"
   combiner              = "OR"
@@ -50,8 +50,8 @@ resource "google_monitoring_alert_policy" "said" {
   conditions {
     display_name = each.value.title
     condition_matched_log {
-      filter           = "${local.source} AND ${each.value.filter}"
-      label_extractors = { (each.value.apart) = "EXTRACT(jsonPayload.${each.value.apart})" }
+      filter           = "${local.log_source_filter} AND ${each.value.filter}"
+      label_extractors = { (each.value.group_by) = "EXTRACT(jsonPayload.${each.value.group_by})" }
     }
   }
   alert_strategy {

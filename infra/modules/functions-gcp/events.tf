@@ -4,10 +4,10 @@
 
 locals {
   # Cloud Storage allows ten notifications per event type and bucket. With more prefixes, one covers all objects.
-  prefixes     = var.trigger == null ? [] : contains(range(1, 11), length(var.trigger.prefixes)) ? tolist(var.trigger.prefixes) : [""]
-  topics       = var.trigger == null ? [] : ["objects", "objects-dead"]
-  pubsub_agent = "serviceAccount:service-${data.google_project.this.number}@gcp-sa-pubsub.iam.gserviceaccount.com"
-  kept         = "604800s" # seven days
+  prefixes          = var.trigger == null ? [] : contains(range(1, 11), length(var.trigger.prefixes)) ? tolist(var.trigger.prefixes) : [""]
+  topics            = var.trigger == null ? [] : ["objects", "objects-dead"]
+  pubsub_agent      = "serviceAccount:service-${data.google_project.this.number}@gcp-sa-pubsub.iam.gserviceaccount.com"
+  message_retention = "604800s" # seven days
 }
 
 resource "google_pubsub_topic" "this" {
@@ -47,7 +47,7 @@ resource "google_pubsub_subscription" "objects" {
   name                       = "${var.name}-objects"
   topic                      = google_pubsub_topic.this["objects"].id
   ack_deadline_seconds       = 600 # the maximum, so that a call ends before its event is redelivered
-  message_retention_duration = local.kept
+  message_retention_duration = local.message_retention
   labels                     = var.labels
   expiration_policy {
     ttl = "" # by default, a subscription expires after 31 idle days
@@ -77,7 +77,7 @@ resource "google_pubsub_subscription" "dead" {
   project                    = var.project_id
   name                       = "${var.name}-objects-dead"
   topic                      = google_pubsub_topic.this["objects-dead"].id
-  message_retention_duration = local.kept
+  message_retention_duration = local.message_retention
   labels                     = var.labels
   expiration_policy {
     ttl = ""

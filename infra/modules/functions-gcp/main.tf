@@ -33,7 +33,7 @@ resource "time_sleep" "services" {
 
 resource "time_sleep" "rights" {
   create_duration = "120s"
-  triggers        = merge({ for name, each in google_service_account.this : name => each.unique_id }, var.secrets, { for name in var.kms_repository[*] : "repository" => name })
+  triggers        = merge({ for name, account in google_service_account.this : name => account.unique_id }, var.secrets, { for name in var.kms_repository[*] : "repository" => name })
   depends_on = [
     google_project_iam_member.this,
     google_artifact_registry_repository_iam_member.build,

@@ -1,6 +1,6 @@
 output "functions" {
   description = "Names of the functions, by entry point."
-  value       = { for entry_point, each in google_cloudfunctions2_function.this : entry_point => each.name }
+  value       = { for entry_point, function in google_cloudfunctions2_function.this : entry_point => function.name }
 }
 
 output "environment" {
@@ -15,7 +15,7 @@ output "build_environment" {
 
 output "watched" {
   description = "The bucket whose new objects trigger `on_object`; null for none."
-  value       = one(distinct([for each in google_storage_notification.this : each.bucket]))
+  value       = one(distinct([for notification in google_storage_notification.this : notification.bucket]))
 }
 
 output "prefixes" {
@@ -45,7 +45,7 @@ output "cpu" {
 
 output "alerts" {
   description = "The pattern or event of each alert, by name; null for no alerts at all."
-  value       = var.alerts == null ? null : { for name, each in var.alerts : name => coalesce(each.event, each.pattern) }
+  value       = var.alerts == null ? null : { for name, alert in var.alerts : name => coalesce(alert.event, alert.pattern) }
 }
 
 output "kms_key" {

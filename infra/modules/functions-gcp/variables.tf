@@ -93,7 +93,7 @@ variable "time_limit_seconds" {
   default     = 540
   validation {
     condition     = var.time_limit_seconds >= 60 && var.time_limit_seconds <= 540
-    error_message = "The time limit is 60 to 540 seconds: after 600 an event comes again, whether its call has ended or not."
+    error_message = "The time limit is 60 to 540 seconds: after 600 seconds an event is redelivered, even if its call is still running."
   }
 }
 
@@ -117,7 +117,7 @@ variable "alert_emails" {
   type        = set(string)
   default     = []
   validation {
-    condition     = alltrue([for each in var.alert_emails : can(regex("^[^@ ]+@[^@ ]+$", each))])
+    condition     = alltrue([for email in var.alert_emails : can(regex("^[^@ ]+@[^@ ]+$", email))])
     error_message = "Expected e-mail addresses."
   }
 }

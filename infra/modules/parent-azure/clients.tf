@@ -3,7 +3,7 @@
 
 module "trust" {
   source              = "../trust-gcp-to-azure"
-  for_each            = { for id, each in var.clients : id => each.gcp.unique_id if each.gcp != null }
+  for_each            = { for id, client in var.clients : id => client.gcp.unique_id if client.gcp != null }
   name                = "${var.name}-${each.key}"
   resource_group_name = var.resource_group_name
   location            = var.location
@@ -23,8 +23,8 @@ module "client_contract" {
 
 locals {
   client_principals = merge(
-    { for id, each in var.clients : id => each.gcp != null ? module.trust[id].principal_id : each.azure.principal },
-    { for id, each in azuread_service_principal.client : id => each.object_id },
+    { for id, client in var.clients : id => client.gcp != null ? module.trust[id].principal_id : client.azure.principal },
+    { for id, principal in azuread_service_principal.client : id => principal.object_id },
   )
 }
 

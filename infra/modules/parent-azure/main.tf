@@ -3,16 +3,16 @@
 locals {
   container   = "parent"
   audience    = "api://${data.azurerm_client_config.this.tenant_id}/${var.name}" # the first card names it before any client is known
-  consortiums = toset(flatten([for each in var.clients : tolist(each.consortiums)]))
+  consortiums = toset(flatten([for client in var.clients : tolist(client.consortiums)]))
   enabled_alerts = merge(
-    { for name, each in local.alerts : name => merge(each, { pattern = module.contract.log_patterns[name], event = null }) },
-    { for name, each in module.contract.study_alerts.parent : name => merge(each, { pattern = null }) if var.study_alerts },
+    { for name, alert in local.alerts : name => merge(alert, { pattern = module.contract.log_patterns[name], event = null }) },
+    { for name, alert in module.contract.study_alerts.parent : name => merge(alert, { pattern = null }) if var.study_alerts },
   )
   alerts = {
-    rejected = { title = "an update was rejected", action = "The log and the client's receipt for that round give the code and what was expected." }
-    late     = { title = "a round is past its deadline", action = "Too few clients have answered: `fedbucket status` lists them. A consortium's study waits. In a stand-alone federation, the round is void at twice the deadline." }
+    rejected = { title = "an update was rejected", action = "The log and the site's receipt for that round give the code and what was expected." }
+    late     = { title = "a round is past its deadline", action = "Too few sites have answered: `fedbucket status` lists them. A consortium's study waits. In a stand-alone study, the round is void at twice the deadline." }
   }
-  inboxes_in_gcp = [for each in var.clients : each.inbox if startswith(try(each.inbox.bucket, ""), "gs://")]
+  inboxes_in_gcp = [for client in var.clients : client.inbox if startswith(try(client.inbox.bucket, ""), "gs://")]
 }
 
 data "azurerm_client_config" "this" {}

@@ -22,8 +22,8 @@ output "card" {
 
 output "cards" {
   description = "The parent's card for each client, by id: `card`, plus the trust that gives the client's functions access. Public identifiers only."
-  value = { for id, each in var.clients : id => merge(local.card, {
-    access = each.gcp == null ? null : { tenant = module.trust[id].tenant, client = module.trust[id].client, provider = null }
+  value = { for id, client in var.clients : id => merge(local.card, {
+    access = client.gcp == null ? null : { tenant = module.trust[id].tenant, client = module.trust[id].client, provider = null }
   }) }
 }
 

@@ -3,8 +3,8 @@
 
 locals {
   foreign_clients = {
-    for id, each in var.clients : id => each
-    if(each.azure == null ? false : each.azure.tenant != data.azurerm_client_config.this.tenant_id)
+    for id, client in var.clients : id => client
+    if(client.azure == null ? false : client.azure.tenant != data.azurerm_client_config.this.tenant_id)
   }
 }
 

@@ -44,24 +44,24 @@ variable "clients" {
   }))
   default = {}
   validation {
-    condition     = alltrue([for each in var.clients : length(setunion(each.federations, each.consortiums)) >= 1 && length(setunion(each.federations, each.consortiums)) <= 5])
+    condition     = alltrue([for client in var.clients : length(setunion(client.federations, client.consortiums)) >= 1 && length(setunion(client.federations, client.consortiums)) <= 5])
     error_message = "A client takes part in 1 to 5 consortiums or federations: Azure takes conditions of up to 8 KB, and one covers them all."
   }
   validation {
-    condition     = alltrue([for each in var.clients : (each.gcp == null) != (each.azure == null)])
+    condition     = alltrue([for client in var.clients : (client.gcp == null) != (client.azure == null)])
     error_message = "A client is in one cloud: expected either gcp or azure."
   }
   validation {
-    condition     = alltrue([for each in var.clients : each.azure == null || can(regex("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", each.azure.principal))])
+    condition     = alltrue([for client in var.clients : client.azure == null || can(regex("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", client.azure.principal))])
     error_message = "A client in Azure is named by the object id of its managed identity."
   }
   validation {
-    condition     = alltrue([for each in var.clients : each.inbox == null || can(regex("^(gs://[^/]+|az://[^/]+/[^/]+)$", each.inbox.bucket))])
+    condition     = alltrue([for client in var.clients : client.inbox == null || can(regex("^(gs://[^/]+|az://[^/]+/[^/]+)$", client.inbox.bucket))])
     error_message = "An inbox is gs://bucket or az://account/container."
   }
   validation {
-    condition     = alltrue([for each in var.clients : each.inbox == null || !startswith(try(each.inbox.bucket, ""), "gs://") || try(each.inbox.provider, null) != null])
-    error_message = "An inbox in GCP comes with the provider by which the parent gets in there: take the client's newest card."
+    condition     = alltrue([for client in var.clients : client.inbox == null || !startswith(try(client.inbox.bucket, ""), "gs://") || try(client.inbox.provider, null) != null])
+    error_message = "An inbox in GCP needs the workload identity provider that gives the coordinator access. Use the site's newest card."
   }
 }
 

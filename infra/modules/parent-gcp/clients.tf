@@ -2,12 +2,12 @@
 # on managed folders, because a listing has no object name for a condition to test. Creating has a condition as well.
 
 locals {
-  members = { for id, each in var.clients : id => each.gcp != null ? "serviceAccount:${each.gcp.service_account}" :
-    module.trust[each.azure.tenant].members[each.azure.principal]
+  members = { for id, client in var.clients : id => client.gcp != null ? "serviceAccount:${client.gcp.service_account}" :
+    module.trust[client.azure.tenant].members[client.azure.principal]
   }
-  tenants = { for id, each in var.clients : each.azure.tenant => each.azure... if each.azure != null }
-  taking_part = merge([for id, each in var.clients : {
-    for federation in setunion(each.federations, each.consortiums) : "${federation}/${id}" => { client = id, federation = federation }
+  tenants = { for id, client in var.clients : client.azure.tenant => client.azure... if client.azure != null }
+  memberships = merge([for id, client in var.clients : {
+    for federation in setunion(client.federations, client.consortiums) : "${federation}/${id}" => { client = id, federation = federation }
   }]...)
 }
 
@@ -38,14 +38,14 @@ resource "google_storage_managed_folder" "public" {
 }
 
 resource "google_storage_managed_folder" "updates" {
-  for_each      = local.taking_part
+  for_each      = local.memberships
   bucket        = module.bucket.name
   name          = module.client_contract[each.value.client].folders.updates[each.value.federation]
   force_destroy = true
 }
 
 resource "google_storage_managed_folder_iam_member" "public" {
-  for_each       = local.taking_part
+  for_each       = local.memberships
   bucket         = module.bucket.name
   managed_folder = google_storage_managed_folder.public[each.value.federation].name
   role           = "roles/storage.objectViewer"
@@ -53,7 +53,7 @@ resource "google_storage_managed_folder_iam_member" "public" {
 }
 
 resource "google_storage_managed_folder_iam_member" "read_updates" {
-  for_each       = local.taking_part
+  for_each       = local.memberships
   bucket         = module.bucket.name
   managed_folder = google_storage_managed_folder.updates[each.key].name
   role           = "roles/storage.objectViewer"
@@ -61,7 +61,7 @@ resource "google_storage_managed_folder_iam_member" "read_updates" {
 }
 
 resource "google_storage_managed_folder_iam_member" "create_updates" {
-  for_each       = local.taking_part
+  for_each       = local.memberships
   bucket         = module.bucket.name
   managed_folder = google_storage_managed_folder.updates[each.key].name
   role           = "roles/storage.objectCreator"

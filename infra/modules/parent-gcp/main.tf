@@ -2,16 +2,16 @@
 # prefix.
 
 locals {
-  federations = toset(flatten([for each in var.clients : tolist(each.federations)]))
+  federations = toset(flatten([for client in var.clients : tolist(client.federations)]))
   bucket      = "${var.project_id}-${var.name}"
-  consortiums = toset(flatten([for each in var.clients : tolist(each.consortiums)]))
+  consortiums = toset(flatten([for client in var.clients : tolist(client.consortiums)]))
   enabled_alerts = merge(
-    { for name, each in local.alerts : name => merge(each, { pattern = module.contract.log_patterns[name], event = null }) },
-    { for name, each in module.contract.study_alerts.parent : name => merge(each, { pattern = null }) if var.study_alerts },
+    { for name, alert in local.alerts : name => merge(alert, { pattern = module.contract.log_patterns[name], event = null }) },
+    { for name, alert in module.contract.study_alerts.parent : name => merge(alert, { pattern = null }) if var.study_alerts },
   )
   alerts = {
-    rejected = { title = "an update was rejected", action = "The log and the client's receipt for that round give the code and what was expected." }
-    late     = { title = "a round is past its deadline", action = "Too few clients have answered: `fedbucket status` lists them. A consortium's study waits. In a stand-alone federation, the round is void at twice the deadline." }
+    rejected = { title = "an update was rejected", action = "The log and the site's receipt for that round give the code and what was expected." }
+    late     = { title = "a round is past its deadline", action = "Too few sites have answered: `fedbucket status` lists them. A consortium's study waits. In a stand-alone study, the round is void at twice the deadline." }
   }
 }
 
@@ -19,12 +19,12 @@ module "contract" {
   source      = "../contract"
   consortiums = local.consortiums
   federations = local.federations
-  identities = [for each in var.clients : {
+  identities = [for client in var.clients : {
     trust  = "gcp-to-azure"
-    bucket = each.inbox.bucket
-    tenant = each.inbox.tenant
-    client = each.inbox.client
-  } if startswith(try(each.inbox.bucket, ""), "az://")]
+    bucket = client.inbox.bucket
+    tenant = client.inbox.tenant
+    client = client.inbox.client
+  } if startswith(try(client.inbox.bucket, ""), "az://")]
 }
 
 module "bucket" {

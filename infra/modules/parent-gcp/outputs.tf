@@ -18,8 +18,8 @@ output "card" {
 
 output "cards" {
   description = "The parent's card for each client, by id: `card`, plus the trust that gives the client's functions access. Public identifiers only."
-  value = { for id, each in var.clients : id => merge(local.card, {
-    access = each.azure == null ? null : { tenant = null, client = null, provider = module.trust[each.azure.tenant].provider }
+  value = { for id, client in var.clients : id => merge(local.card, {
+    access = client.azure == null ? null : { tenant = null, client = null, provider = module.trust[client.azure.tenant].provider }
   }) }
 }
 

@@ -39,24 +39,24 @@ variable "clients" {
   }))
   default = {}
   validation {
-    condition     = alltrue([for each in var.clients : length(setunion(each.federations, each.consortiums)) >= 1])
+    condition     = alltrue([for client in var.clients : length(setunion(client.federations, client.consortiums)) >= 1])
     error_message = "A client takes part in at least one consortium or federation."
   }
   validation {
-    condition     = alltrue([for each in var.clients : (each.gcp == null) != (each.azure == null)])
+    condition     = alltrue([for client in var.clients : (client.gcp == null) != (client.azure == null)])
     error_message = "A client is in one cloud: expected either gcp or azure."
   }
   validation {
-    condition     = alltrue([for each in var.clients : each.gcp == null || can(regex("^[a-z][a-z0-9-]{4,28}[a-z0-9]@[a-z0-9.-]+\\.iam\\.gserviceaccount\\.com$", each.gcp.service_account))])
+    condition     = alltrue([for client in var.clients : client.gcp == null || can(regex("^[a-z][a-z0-9-]{4,28}[a-z0-9]@[a-z0-9.-]+\\.iam\\.gserviceaccount\\.com$", client.gcp.service_account))])
     error_message = "A GCP client is named by the e-mail of its service account."
   }
   validation {
-    condition     = alltrue([for each in var.clients : each.inbox == null || can(regex("^(gs://[^/]+|az://[^/]+/[^/]+)$", each.inbox.bucket))])
+    condition     = alltrue([for client in var.clients : client.inbox == null || can(regex("^(gs://[^/]+|az://[^/]+/[^/]+)$", client.inbox.bucket))])
     error_message = "An inbox is gs://bucket or az://account/container."
   }
   validation {
-    condition     = alltrue([for each in var.clients : each.inbox == null || !startswith(try(each.inbox.bucket, ""), "az://") || (try(each.inbox.tenant, null) != null && try(each.inbox.client, null) != null)])
-    error_message = "An inbox in Azure comes with the tenant and the client id of the identity that stands for the parent there: take the client's newest card."
+    condition     = alltrue([for client in var.clients : client.inbox == null || !startswith(try(client.inbox.bucket, ""), "az://") || (try(client.inbox.tenant, null) != null && try(client.inbox.client, null) != null)])
+    error_message = "An inbox in Azure needs the tenant and the client id of the coordinator's identity there. Use the site's newest card."
   }
 }
 

@@ -10,7 +10,7 @@ output "name" {
 
 output "container_ids" {
   description = "Resource id of each container, by its name."
-  value       = { for name, each in azurerm_storage_container.this : name => each.id }
+  value       = { for name, container in azurerm_storage_container.this : name => container.id }
 }
 
 output "urls" {
@@ -30,7 +30,7 @@ output "old_version_days" {
 
 output "keeps_deleted" {
   description = "Whether a deleted blob can be restored, from a version or by soft delete."
-  value = anytrue([for each in azurerm_storage_account.this.blob_properties :
-    each.versioning_enabled || length(each.delete_retention_policy) + length(each.container_delete_retention_policy) > 0
+  value = anytrue([for properties in azurerm_storage_account.this.blob_properties :
+    properties.versioning_enabled || length(properties.delete_retention_policy) + length(properties.container_delete_retention_policy) > 0
   ])
 }

@@ -21,7 +21,7 @@ variable "containers" {
   description = "Names of its containers; all private."
   type        = set(string)
   validation {
-    condition     = alltrue([for each in var.containers : can(regex("^[a-z0-9](-?[a-z0-9]){2,62}$", each))])
+    condition     = alltrue([for container in var.containers : can(regex("^[a-z0-9](-?[a-z0-9]){2,62}$", container))])
     error_message = "A container's name is 3 to 63 lower-case letters, digits and single inner hyphens."
   }
 }

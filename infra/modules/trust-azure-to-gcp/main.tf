@@ -22,7 +22,7 @@ resource "google_iam_workload_identity_pool_provider" "this" {
   workload_identity_pool_id          = google_iam_workload_identity_pool.this.workload_identity_pool_id
   workload_identity_pool_provider_id = "entra"
   attribute_mapping                  = { "google.subject" = "assertion.sub" }
-  attribute_condition                = "assertion.sub in [${join(", ", [for each in sort(tolist(var.principals)) : "'${each}'"])}]"
+  attribute_condition                = "assertion.sub in [${join(", ", [for principal in sort(tolist(var.principals)) : "'${principal}'"])}]"
   oidc {
     issuer_uri        = "https://sts.windows.net/${var.tenant}/"
     allowed_audiences = sort(tolist(var.audiences))

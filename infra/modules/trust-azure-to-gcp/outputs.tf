@@ -5,7 +5,7 @@ output "provider" {
 
 output "members" {
   description = "The IAM member of each principal, by its object id."
-  value = { for each in var.principals : each =>
-    "principal://iam.googleapis.com/${google_iam_workload_identity_pool.this.name}/subject/${each}"
+  value = { for principal in var.principals : principal =>
+    "principal://iam.googleapis.com/${google_iam_workload_identity_pool.this.name}/subject/${principal}"
   }
 }

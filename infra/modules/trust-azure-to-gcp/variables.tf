@@ -37,8 +37,8 @@ variable "audiences" {
   description = "The allowed audiences of the identities' tokens: `api://…`."
   type        = set(string)
   validation {
-    condition     = length(var.audiences) >= 1 && length(var.audiences) <= 10 && alltrue([for each in var.audiences : startswith(each, "api://")])
-    error_message = "Expected 1 to 10 audiences, each an api:// URI: Google lets in ten applications of one Entra tenant."
+    condition     = length(var.audiences) >= 1 && length(var.audiences) <= 10 && alltrue([for audience in var.audiences : startswith(audience, "api://")])
+    error_message = "Expected 1 to 10 audiences, each an api:// URI: Google accepts at most ten applications of one Entra tenant."
   }
 }
 
@@ -46,7 +46,7 @@ variable "principals" {
   description = "Object ids of the admitted managed identities. The tenant's other identities are refused."
   type        = set(string)
   validation {
-    condition     = length(var.principals) >= 1 && alltrue([for each in var.principals : can(regex("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", each))])
+    condition     = length(var.principals) >= 1 && alltrue([for principal in var.principals : can(regex("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", principal))])
     error_message = "Expected at least one principal, each a UUID in lower case."
   }
 }
