@@ -1,7 +1,7 @@
 #!/bin/sh
 # Install what a client's functions need into a folder, as Azure runs it: Python 3.13 on Linux, PyTorch without CUDA.
-# Azure would do that itself, but gives it one minute, and PyTorch takes longer. What a task imports beside PyTorch, NumPy
-# and SciPy stands in a file of its own, REQUIREMENTS.
+# Azure would do that itself, but gives it one minute, and PyTorch takes longer. If a task imports more than PyTorch,
+# NumPy and SciPy, list those packages in the file REQUIREMENTS.
 #
 #     deploy/azure-libraries.sh FOLDER [REQUIREMENTS]
 #     fedbucket package azure --task task.py --libraries FOLDER
@@ -29,7 +29,12 @@ elif [ "${1:-}" = --parent ]; then
   shift
 fi
 folder="${1:?"usage: deploy/azure-libraries.sh [--tables | --encoders | --parent] FOLDER [REQUIREMENTS]"}"
-if [ $# -gt 1 ]; then set -- -r "$2"; else set -- --no-deps; fi # ours are complete, and those of a task need not be
+# Our requirements list every dependency. A task's requirements may not, so pip must then resolve them.
+if [ $# -gt 1 ]; then
+  set -- -r "$2"
+else
+  set -- --no-deps
+fi
 python3 -m pip install --quiet --disable-pip-version-check --upgrade --no-compile --only-binary :all: \
   --python-version 3.13 --platform manylinux_2_28_x86_64 --platform manylinux_2_17_x86_64 --platform manylinux2014_x86_64 \
   ${index:+--extra-index-url "$index"} --target "$folder" -r "$requirements" "$@"

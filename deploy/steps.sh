@@ -5,7 +5,7 @@
 
 script="deploy/${0##*/}"
 work="$PWD/runs/try-it-$account"                 # all that a trial keeps on this machine: packages, settings, Terraform's state
-torch_index=https://download.pytorch.org/whl/cpu # PyTorch's builds for CPUs: those on PyPI bring some GB of CUDA
+torch_index=https://download.pytorch.org/whl/cpu # PyTorch's builds for CPUs: those on PyPI include several GB of CUDA
 
 quoted_account=$account # for the commands that are printed: a subscription's name may have spaces
 case $account in
@@ -25,15 +25,15 @@ stop() {
 
 # choose_region [REGION]: set `region`. A trial keeps its region, because another one would replace everything.
 choose_region() {
-  kept=$(cat "$work/region" 2>/dev/null) || kept=
+  saved_region=$(cat "$work/region" 2>/dev/null) || saved_region=
   # A trial from before the region was recorded has it in its Terraform state.
-  [ -n "$kept" ] || kept=$(sed -n 's/^ *"location": "\([A-Za-z0-9-]*\)".*/\1/p' "$work/terraform.tfstate" 2>/dev/null | head -n 1 | tr '[:upper:]' '[:lower:]')
-  region=${1:-${kept:-$default_region}}
+  [ -n "$saved_region" ] || saved_region=$(sed -n 's/^ *"location": "\([A-Za-z0-9-]*\)".*/\1/p' "$work/terraform.tfstate" 2>/dev/null | head -n 1 | tr '[:upper:]' '[:lower:]')
+  region=${1:-${saved_region:-$default_region}}
   case $region in
     *[!a-z0-9-]* | -*) stop "$region is not a region. Expected a name such as $default_region, or the word destroy." ;;
   esac
-  [ -z "$kept" ] || [ "$kept" = "$region" ] ||
-    stop "This trial is in $kept. To move it to $region, remove it first: $script $quoted_account destroy"
+  [ -z "$saved_region" ] || [ "$saved_region" = "$region" ] ||
+    stop "This trial is in $saved_region. To move it to $region, remove it first: $script $quoted_account destroy"
   export TF_VAR_region="$region" TF_VAR_location="$region"
 }
 
@@ -43,11 +43,11 @@ need() {
   done
 }
 
-# In a new project or subscription a right takes minutes to be known everywhere. What is tried again goes on where it stopped.
-again() {
+# retry COMMAND...: new permissions take minutes to propagate. The command must be safe to repeat.
+retry() {
   for pause in 30 60 120 240; do
     "$@" && return
-    say "That failed, maybe because a new right is not known everywhere yet. Again in $pause seconds."
+    say "That failed, maybe because a new permission has not propagated yet. Retrying in $pause seconds."
     sleep "$pause"
   done
   "$@"
@@ -63,7 +63,7 @@ prepare() {
 
 explain_leftovers() {
   printf '\nStopped. What was made so far is still there, and may cost a little.
-  to go on:         %s %s
+  to resume:        %s %s
   to remove it all: %s %s destroy\n' "$script" "$quoted_account" "$script" "$quoted_account" >&2
 }
 
@@ -76,9 +76,9 @@ install() {
     --editable ".[client,$cloud,report]"
 }
 
-# package OPTIONS: the functions, with a task that `fedbucket new` wrote beside made-up data.
+# package OPTIONS: build the functions' packages, with a task and synthetic data from `fedbucket new`.
 package() {
-  say "Writing a task, made-up data and the functions' packages: seconds."
+  say "Writing a task, synthetic data and the functions' packages: seconds."
   [ -d "$work/made-up" ] || fedbucket new "$work/made-up"
   fedbucket package "$cloud" --out "$work" --task "$work/made-up/task.py" "$@"
   [ -f "$work/client.toml" ] || printf 'id = "hospital-a"\ndata = "none yet"\n' >"$work/client.toml" # agrees to nothing
@@ -87,7 +87,7 @@ package() {
 apply() {
   terraform -chdir="$example" init -input=false -backend-config="path=$work/terraform.tfstate"
   has_applied=yes
-  again apply_once
+  retry apply_once
 }
 
 # A refused login or region is not retried: waiting does not help. Azure gives both the same error code.
@@ -120,7 +120,7 @@ and type the same command again."
 }
 
 deploy() {
-  say "Making buckets, rights and functions: 15 minutes, more in a new account."
+  say "Creating buckets, permissions and functions: 15 minutes, more in a new account."
   apply
   parent=$(output -raw parent)
   data=$(output -raw data)
@@ -128,7 +128,7 @@ deploy() {
 
 output() { terraform -chdir="$example" output "$@"; }
 
-# agree DATA: settings with the client's inbox, and the client's agreement to exactly these.
+# agree DATA: write the study's settings, and a client.toml that agrees to them.
 agree() {
   settings="$work/federation.toml"
   rm -rf "$work/trial" "$work/cards"
@@ -151,19 +151,19 @@ share_metrics = true
 END
 }
 
-begin() {
-  say "Beginning the federation."
-  again fedbucket start "$settings" --parent "$parent" --task "$work/made-up/task.py"
+start_study() {
+  say "Starting the study."
+  retry fedbucket start "$settings" --parent "$parent" --task "$work/made-up/task.py"
 }
 
 train() {
-  say "Three rounds: 5 minutes. Where an event is lost, the timers go on within ten."
+  say "Three rounds: 5 minutes. If an event is lost, a timer resumes the study within ten minutes."
   for minute in $(seq 40); do
-    said=$(fedbucket status --parent "$parent") || stop "$said"
-    say "$said"
-    case $said in *" after "*) break ;; esac
-    [ "$minute" -lt 40 ] || stop "$said
-The federation does not end. The functions' logs say why: $logs"
+    study_status=$(fedbucket status --parent "$parent") || stop "$study_status"
+    say "$study_status"
+    case $study_status in *" after "*) break ;; esac
+    [ "$minute" -lt 40 ] || stop "$study_status
+The study has not finished. Check the functions' logs: $logs"
     sleep 60
   done
 }
@@ -176,9 +176,9 @@ verify() {
 # run_study DATA: the steps after the first apply.
 run_study() {
   step "agree to the study" agree "$1"
-  say "Telling the client's functions what it agrees to: 5 minutes."
+  say "Deploying the site's agreement to its functions: 5 minutes."
   step "deploy the agreement" apply
-  step "start the study" begin
+  step "start the study" start_study
   step "train three rounds" train
   step "verify the models" verify
   step "write the study's page" fedbucket report --parent "$parent" --out "$work/report.html"

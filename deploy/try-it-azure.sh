@@ -1,5 +1,5 @@
 #!/bin/sh
-# Try fedbucket in one Azure subscription: a parent and one client with made-up data, who train a model in three rounds.
+# Try fedbucket in one Azure subscription: a coordinator and one site with synthetic data train a model in three rounds.
 #
 #     deploy/try-it-azure.sh SUBSCRIPTION [REGION]   takes 40 minutes, nearly all of it waiting; default: swedencentral
 #     deploy/try-it-azure.sh SUBSCRIPTION destroy    removes all of it
@@ -16,7 +16,7 @@ check() {
   az account get-access-token --output none 2>/dev/null ||
     stop "You are not logged in, or your login has expired. Type: az login"
   az account show --subscription "$account" --output none 2>/dev/null ||
-    stop "You see no subscription $account. This lists those that you see: az account list --output table"
+    stop "Cannot find the subscription $account. List yours with: az account list --output table"
   organisation=$(az account show --subscription "$account" --query name --output tsv)
   ARM_SUBSCRIPTION_ID=$(az account show --subscription "$account" --query id --output tsv)
   export ARM_SUBSCRIPTION_ID TF_VAR_subscription_id="$ARM_SUBSCRIPTION_ID"
@@ -68,6 +68,6 @@ step "install fedbucket" install
 step "fetch the libraries" fetch_libraries
 step "build the packages" package --libraries "$work/libraries" --parent-libraries "$work/parent-libraries"
 step deploy deploy
-say "Uploading the made-up data."
-step "upload the data" again upload "$data"
+say "Uploading the synthetic data."
+step "upload the data" retry upload "$data"
 run_study "az://$data/data/hospital-a.csv"

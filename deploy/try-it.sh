@@ -1,5 +1,5 @@
 #!/bin/sh
-# Try fedbucket in one Google Cloud project: a parent and one client with made-up data, who train a model in three rounds.
+# Try fedbucket in one Google Cloud project: a coordinator and one site with synthetic data train a model in three rounds.
 #
 #     deploy/try-it.sh PROJECT [REGION]   takes 40 minutes, nearly all of it waiting; default: europe-west1
 #     deploy/try-it.sh PROJECT destroy    removes all of it
@@ -18,12 +18,12 @@ check() {
   me=$(gcloud config get-value account 2>/dev/null)
   organisation=${me#*@}
   gcloud projects describe "$account" >/dev/null 2>&1 ||
-    stop "You see no project of the id $account. This lists those that you see: gcloud projects list"
+    stop "Cannot find the project $account. List yours with: gcloud projects list"
   [ "$(gcloud billing projects describe "$account" --format 'value(billingEnabled)')" != False ] ||
     stop "The project has no billing account. Type: gcloud billing projects link $account --billing-account ACCOUNT"
 }
 
-allow() {
+enable_services() {
   say "Turning on what Terraform needs, and giving you the role Storage Admin on the project: 1 minute."
   gcloud services enable cloudresourcemanager.googleapis.com iam.googleapis.com pubsub.googleapis.com storage.googleapis.com --project "$account"
   # Google creates Pub/Sub's service agent lazily, and Terraform cannot grant a role to an account that does not exist.
@@ -67,6 +67,6 @@ step "prepare the folder" prepare
 logs="gcloud functions logs read client-$suffix-on-object --gen2 --region $region --project $account"
 step "install fedbucket" install
 step "build the packages" package
-step "enable services" allow
+step "enable services" enable_services
 step deploy deploy
 run_study "$data"

@@ -65,7 +65,7 @@ def test_failed_trial_can_be_resumed(tmp_path: Path) -> None:
     trial = Trial(tmp_path)
     process = trial.run(FAILS=" apply ")
     assert process.returncode == 1
-    assert "to go on:         deploy/try-it.sh my-project\n" in process.stderr
+    assert "to resume:        deploy/try-it.sh my-project\n" in process.stderr
     assert "to remove it all: deploy/try-it.sh my-project destroy\n" in process.stderr
     suffix = (trial.work / "suffix").read_text()
     assert trial.run().returncode == 0
@@ -77,12 +77,12 @@ def test_failed_trial_can_be_resumed(tmp_path: Path) -> None:
     ("script", "settings", "message"),
     [
         ("try-it.sh", {"FAILS": "auth application-default"}, "Type: gcloud auth login --update-adc"),
-        ("try-it.sh", {"FAILS": "projects describe"}, "You see no project of the id my-project."),
+        ("try-it.sh", {"FAILS": "projects describe"}, "Cannot find the project my-project."),
         ("try-it.sh", {"BILLING": "False"}, "Type: gcloud billing projects link my-project --billing-account ACCOUNT"),
         ("try-it-azure.sh", {"AZ_VERSION": "2.86.0"}, "Type: az upgrade"),
         ("try-it-azure.sh", {"AZ_VERSION": "2.9.1"}, "Type: az upgrade"),
         ("try-it-azure.sh", {"FAILS": "get-access-token"}, "Type: az login"),
-        ("try-it-azure.sh", {"FAILS": "account show"}, "You see no subscription my-project."),
+        ("try-it-azure.sh", {"FAILS": "account show"}, "Cannot find the subscription my-project."),
     ],
 )
 def test_missing_prerequisite_is_reported_first(
