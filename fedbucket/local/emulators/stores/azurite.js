@@ -12,7 +12,8 @@ const staged = new Map(); // path → block id → bytes: a block list has no le
 const morgan = require(require.resolve('morgan', { paths: [process.argv[1]] }));
 morgan.format('common', (_, request, response) => {
   const url = new URL(request.originalUrl, 'http://localhost');
-  const [comp, length] = [url.searchParams.get('comp'), Number(request.headers['content-length'])];
+  const comp = url.searchParams.get('comp'); // the operation: 'block', 'blocklist', or null for a whole blob
+  const length = Number(request.headers['content-length']);
   if (request.method !== 'PUT' || response.statusCode !== 201 || url.pathname.split('/').length < 4) return undefined;
   if (comp === 'block') {
     if (!staged.has(url.pathname)) staged.set(url.pathname, new Map());
@@ -26,7 +27,7 @@ morgan.format('common', (_, request, response) => {
     path: url.pathname,
     api: comp === null ? 'PutBlob' : 'PutBlockList',
     eTag: response.getHeader('etag'),
-    contentLength: comp === null ? length : listed(response).reduce((sum, id) => sum + (blocks.get(id) ?? 0), 0),
+    contentLength: comp === null ? length : listedBlockIds(response).reduce((sum, id) => sum + (blocks.get(id) ?? 0), 0),
     contentType: request.headers['x-ms-blob-content-type'] ?? 'application/octet-stream',
     blobType: request.headers['x-ms-blob-type'] ?? 'BlockBlob',
     requestId: response.getHeader('x-ms-request-id'),
@@ -35,7 +36,7 @@ morgan.format('common', (_, request, response) => {
 });
 
 // The ids in a list of blocks, as Azurite has read it.
-function listed(response) {
+function listedBlockIds(response) {
   const { latest = [], uncommitted = [] } = response.locals.azurite_blob_context.handlerParameters.blocks;
   return [...latest, ...uncommitted];
 }
@@ -68,9 +69,12 @@ if (process.argv.includes('--location')) {
   const { ServerResponse } = require('http');
   const { end } = ServerResponse.prototype;
   ServerResponse.prototype.end = function (...all) {
-    const save = ([first, ...others]) =>
-      first ? first.saveDatabase((error) => (error ? this.destroy(error) : save(others))) : end.apply(this, all);
-    save(this.statusCode < 300 && ['PUT', 'DELETE'].includes(this.req.method) ? databases : []);
+    const saveThenRespond = ([first, ...others]) => {
+      if (!first) return end.apply(this, all);
+      return first.saveDatabase((error) => (error ? this.destroy(error) : saveThenRespond(others)));
+    };
+    const isSuccessfulWrite = this.statusCode < 300 && ['PUT', 'DELETE'].includes(this.req.method);
+    saveThenRespond(isSuccessfulWrite ? databases : []);
     return this;
   };
 }
