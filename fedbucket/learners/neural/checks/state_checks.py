@@ -1,4 +1,8 @@
-"""Preflight checks of what a model remembers from one example to the next."""
+"""Preflight checks of the state that a model carries from one example to the next.
+
+Clipping bounds an example's effect only if the example leaves no trace in the gradients of other examples. The checks
+use a `GeneralPath`, which runs the model on one example at a time and resets the model's state in between.
+"""
 
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -18,10 +22,10 @@ from fedbucket.learners.neural.tensor_digests import checksum_of
 from fedbucket.protocol.visible import escape_invisible
 
 DEPENDS_ON_ORDER = (
-    'the gradient of an example depends on the example before it, so unit "example" cannot bound the effect of one. '
-    "The model or its loss keeps state or a random number generator where fedbucket cannot reset it: in a global, a "
-    "class attribute, a closure or compiled code. Remove it, keep it in an attribute of the model, which is reset for "
-    'every example, or use privacy.unit = "client"'
+    'the gradient of an example depends on the example before it, so unit "example" cannot bound the effect of a '
+    "single example. The model or its loss keeps state or a random number generator where fedbucket cannot reset it: "
+    "in a global, a class attribute, a closure or compiled code. Remove it, keep it in an attribute of the model, "
+    'which is reset for every example, or use privacy.unit = "client"'
 )
 
 _KEY = b"preflight"  # seeds the random number generators, so that every trial gets the same draws
@@ -33,6 +37,7 @@ def depends_on_order(general: GeneralPath, rows: Sequence[Row]) -> bool:
     """Return whether any row's gradient, with the same random numbers, changes when the rows come in reverse order."""
 
     def sketch(inputs: Any, targets: Any) -> Tensor:
+        """Return a short summary of a row's gradient: the sum of its equal-sized chunks, and the remainder."""
         gradient = general.differentiate(inputs, targets).nan_to_num_(nan=0, posinf=0, neginf=0)
         folded_length = len(gradient) // _SKETCH_SIZE * _SKETCH_SIZE
         sums = gradient[:folded_length].view(-1, _SKETCH_SIZE).sum(dim=0)
@@ -45,7 +50,10 @@ def depends_on_order(general: GeneralPath, rows: Sequence[Row]) -> bool:
 
 
 def find_changed_buffers(general: GeneralPath, rows: Iterable[Row]) -> set[str]:
-    """Return the buffers that a forward pass on any of the rows changes, except those that are recomputed."""
+    """Return the names of the buffers that a forward pass on any of the rows changes.
+
+    Buffers that are recomputed from the weights are ignored.
+    """
     before = checksum_buffers(general.model)
     changed = set()
 
@@ -67,7 +75,7 @@ def checksum_buffers(module: Module) -> dict[str, object]:
 
 
 def compare_buffers(module: Module, before: Mapping[str, object]) -> set[str]:
-    """Return the buffers that have changed since `checksum_buffers`."""
+    """Return the names of the buffers that have changed since `checksum_buffers` returned `before`."""
     return {name for name, checksum in checksum_buffers(module).items() if checksum != before.get(name)}
 
 
@@ -86,7 +94,8 @@ def note_unscaled_inputs(general: GeneralPath, row: Row) -> Iterator[str]:
     """Yield a warning if the model leaves the scaling of its input columns to batch normalisation."""
     layers = {name: layer for name, layer in general.model.named_modules() if lacks_statistics(layer)}
     if not layers or not all(weight.requires_grad for weight in general.model.parameters()):
-        # Raw inputs are recognised by having no gradient, and a frozen base's outputs have no gradient either.
+        # The hook below recognises raw inputs by their lack of a gradient. It would mistake the outputs of frozen
+        # layers for raw inputs, so a model with frozen weights is not checked.
         return
     names: set[str] = set()
 
@@ -99,7 +108,7 @@ def note_unscaled_inputs(general: GeneralPath, row: Row) -> Iterator[str]:
 
     def trace(inputs: Any, _: Any) -> None:
         for name, layer in layers.items():
-            layer.register_forward_pre_hook(partial(record, name))  # `general.run` removes it
+            layer.register_forward_pre_hook(partial(record, name))  # `general.run` removes the hook afterwards
         call_model(general.model, inputs)
 
     with keep_generators(), torch.enable_grad(), warnings.catch_warnings(action="ignore"):
@@ -113,6 +122,7 @@ def note_unscaled_inputs(general: GeneralPath, row: Row) -> Iterator[str]:
 
 
 def _differ(first: Tensor | None, second: Tensor | None) -> bool:
+    """Return whether two gradient sketches differ by more than rounding. None stands for a row that failed."""
     if first is None or second is None:
         return first is not second
     return bool((first - second).norm() > _ROUNDING_TOLERANCE * first.norm())

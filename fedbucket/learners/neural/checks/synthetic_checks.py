@@ -1,6 +1,7 @@
-"""Preflight checks on synthetic rows and the task's own weights, which neither private data nor the parent affect.
+"""Preflight checks that detect tasks which would spend their privacy budget without learning as intended.
 
-They find tasks that would spend their budget on nothing. A check that cannot run on synthetic rows passes.
+The checks use synthetic rows and the task's own initial weights, so neither private data nor the coordinator can affect
+the outcome. A check that cannot run on synthetic rows passes.
 """
 
 from collections.abc import Iterator, Sequence
@@ -18,7 +19,7 @@ from fedbucket.learners.neural.frozen_weights import watch_frozen
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError, UnsupportedModel
 
-_ROWS = 8
+_ROWS = 8  # the size of a synthetic batch
 _MAX_CLASSES = 64  # the most classes whose weights are compared
 _NEGLIGIBLE_SHARE = 1e-4  # below this share of a batch's gradient, a row's gradient is rounding error
 _UNEVEN_WEIGHT_RATIO = 1.2  # rows weigh unequally above this ratio of the largest to the smallest weight
@@ -37,7 +38,11 @@ _CLASS_WEIGHTS = (
 
 
 def check_training_step(task: Task, module: Module) -> Iterator[str]:
-    """Raise TaskError if a Lightning training_step() would be ignored; yield a note if the task has its own loss."""
+    """Yield a note if the model has a Lightning training_step() that fedbucket would ignore.
+
+    Raises:
+        TaskError: the task has no loss() either, so the default loss would silently replace the step's loss.
+    """
     if task.trains_itself or not callable(getattr(module, "training_step", None)):
         return
     ignored = f"{task.path}: model() has a training_step(), which fedbucket never calls"
@@ -89,7 +94,10 @@ def _draw(like: Tensor, generator: torch.Generator, binary: bool) -> Tensor:
 
 
 def _loses_gradient(task: Task, module: Module, inputs: Any, output: Any, targets: Any) -> bool:
-    """Return whether an output, or the whole model, has a gradient in a batch and none in any single row."""
+    """Detect a loss that has a gradient for a batch, but none for any single row, as when it compares rows.
+
+    The gradient with respect to each output is checked first, and then the gradient with respect to the weights.
+    """
     try:
         if all(tensor.shape[:1] == (_ROWS,) for tensor in list_tensors(output)):
             batch_gradients, row_gradients = _output_gradients(task, output, targets)
@@ -169,4 +177,5 @@ def _differentiate(loss: Tensor, leaves: Sequence[Tensor]) -> list[Tensor]:
 
 
 def _vanishes(batch_gradients: Tensor, row_gradients: Tensor) -> bool:
+    """Return whether the gradients of single rows are negligible compared with the gradients of the batch."""
     return bool(row_gradients.norm() < _NEGLIGIBLE_SHARE * batch_gradients.norm())
