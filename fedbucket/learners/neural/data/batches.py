@@ -22,7 +22,8 @@ def _index_batches(
     batch_sampler: Iterable[list[int]] | None = None,
     generator: torch.Generator | None = None,
 ) -> Iterator[list[Tensor]]:
-    # `DataLoader` draws one seed for its workers. Draw it too, so that the later batches are the same.
+    # `DataLoader` draws one seed for its workers. Draw it here too, so that `generator` ends up in the same state and
+    # any shuffling gives the same batches.
     torch.empty((), dtype=torch.int64).random_(generator=generator)
     for rows in batch_sampler or BatchSampler(range(len(tensors[0])), batch_size, drop_last=False):
         indices = torch.tensor(rows)

@@ -1,4 +1,4 @@
-"""Class scores and labels in the layouts of PyTorch and of Hugging Face: the default loss and accuracy."""
+"""The default loss and accuracy of a classifier, for outputs in the layouts of PyTorch and of Hugging Face."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -8,24 +8,24 @@ from torch import Tensor
 from torch.nn import Module, functional
 
 IGNORED = -100  # the label of a position that counts neither in the loss nor in the accuracy
-LABELS = "labels"
+LABELS = "labels"  # the key of the labels in the inputs of a Hugging Face model
 
 
 def default_loss(output: Any, target: Tensor) -> Any:
-    """Return the loss that the model computed itself, as those of Hugging Face do, or else the cross entropy."""
+    """Return the loss that the model computed itself, as Hugging Face models do, or else the cross entropy."""
     if isinstance(output, Mapping):
         if output.get("loss") is not None:
             return output["loss"]
         if "logits" in output:
-            output = output["logits"].movedim(-1, 1)
+            output = output["logits"].movedim(-1, 1)  # cross_entropy expects the classes on axis 1
     return functional.cross_entropy(output, target)
 
 
 def align_classes(output: Any, target: Any, predicts_next: bool = False) -> tuple[Tensor, Tensor] | None:
-    """Return scores of shape (n, classes, …) and labels of shape (n, …); None if the output is not of that kind.
+    """Return scores of shape (n, classes, …) and labels of shape (n, …); None if the output is not class scores.
 
     Args:
-        predicts_next: whether position t scores the label at t + 1.
+        predicts_next: whether the output at position t predicts the label at t + 1, as in a causal language model.
     """
     has_logits = isinstance(output, Mapping) and "logits" in output
     scores = output["logits"] if has_logits else output
@@ -58,7 +58,7 @@ def predicts_next_token(module: Module, inputs: Any) -> bool:
 
 
 def tally_rows(scores: Tensor, labels: Tensor) -> Tensor:
-    """Return, per row, how many labels were predicted correctly and how many count: shape (n, 2), float64."""
+    """Count each row's correctly predicted labels, and its labels that are not `IGNORED`: shape (n, 2), float64."""
     is_finite = scores.isfinite().all(dim=1)  # for NaN, argmax would give the first class
     is_correct = (scores.argmax(dim=1) == labels) & is_finite
     correct = is_correct.reshape(len(labels), -1).sum(dim=1)

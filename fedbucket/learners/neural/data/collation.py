@@ -1,4 +1,8 @@
-"""From a task's examples to batches: nested examples, rows of different shapes, and the task's own collate()."""
+"""Collate a task's examples into batches, and compute the loss of a batch.
+
+Examples may be nested in dicts, tuples and lists. If their shapes differ and the task has no collate(), a batch is
+split into *parts*: one `Batch` for each shape.
+"""
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping, Sequence
@@ -62,11 +66,11 @@ def collate_examples(task: Task, examples: Sequence[Any]) -> list[Batch]:
 def load_row(task: Task, dataset: Dataset[Any], index: int) -> Batch:
     """Return one example as a batch of its own, so that its padding depends on no other row.
 
-    If collate() makes several rows of it, they are a `RowGroup`: they have one loss and one gradient.
+    If collate() turns the example into several rows, they are wrapped in a `RowGroup`, with one loss and one gradient.
     """
     with task.blamed("data()"):
         example = dataset[index]
-        if not task.has_own_collate and _is_pair_of_tensors(example):  # the usual case, in a quarter of the time
+        if not task.has_own_collate and _is_pair_of_tensors(example):  # a shortcut for the usual case: 4 times as fast
             inputs, target = example
             return Batch(torch.stack([inputs]), torch.stack([target]), rows=1)
         (batch,) = collate_examples(task, [example])
@@ -81,7 +85,10 @@ def is_single_row(batch: Batch) -> bool:
 
 
 def compute_loss(task: Task, module: Module, parts: Sequence[Batch], device: str) -> Tensor:
-    """Return the mean loss of a batch. Parts whose outputs have one shape share one call of the loss."""
+    """Return the mean loss of a batch that is given in parts.
+
+    A custom loss may compare rows, so it gets all parts in one call if their outputs and targets can be concatenated.
+    """
     pairs = []
     for part in parts:
         output = call_model(module, to_device(part.inputs, device))
@@ -90,7 +97,7 @@ def compute_loss(task: Task, module: Module, parts: Sequence[Batch], device: str
         return task.loss(*pairs[0])
 
     layouts = {describe_layout(pair, skip=1) for pair in pairs}
-    if task.has_own_loss and len(layouts) == 1:  # a custom loss may compare rows
+    if task.has_own_loss and len(layouts) == 1:
         return task.loss(*join_rows(pairs))
     losses = [task.loss(*pair) * part.rows for pair, part in zip(pairs, parts, strict=True)]
     return torch.stack(losses).sum() / sum(part.rows for part in parts)
@@ -108,7 +115,7 @@ def _lists_as_tensors(value: Any) -> Any:
         return torch.tensor(value)
     if isinstance(value, tuple | list):
         parts = [_lists_as_tensors(part) for part in value]
-        if hasattr(value, "_fields"):
+        if hasattr(value, "_fields"):  # a named tuple
             return type(value)(*parts)
         return tuple(parts)
     return value

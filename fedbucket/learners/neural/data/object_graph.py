@@ -1,4 +1,7 @@
-"""Finds what an arbitrary Python object holds, such as the tensors of a graph or the attributes of a model."""
+"""Traverse the contents of an arbitrary Python object.
+
+Private training uses this to find the tensors inside a custom input, such as a graph, and the state inside a model.
+"""
 
 import copy
 import logging
@@ -20,12 +23,12 @@ _SHARED = (type, ModuleType, FunctionType, Enum, logging.Logger)  # they belong 
 
 
 def walk_objects(root: Any, skip: Callable[[Any], bool] = lambda _: False) -> Iterator[Any]:
-    """Yield `root` and all that it reaches through containers and attributes, but not through classes or functions.
+    """Yield `root` and every object reachable from it through containers and attributes, except `_SHARED` objects.
 
-    A mutable object is yielded once, and a plain value wherever it occurs.
+    Each object is yielded once, but a value of `PLAIN_TYPES` is yielded at every occurrence.
 
     Args:
-        skip: whether an object is neither yielded nor entered.
+        skip: returns True for an object that should be neither yielded nor searched.
     """
     seen: dict[int, Any] = {}
     waiting = [root]
@@ -63,6 +66,7 @@ def replace_tensors(function: Callable[[Tensor], Tensor], value: Any) -> Any:
 
 
 def _list_parts(value: Any) -> list[Any]:
+    """Return the objects to which `value` refers directly."""
     if isinstance(value, MethodType):
         return [value.__self__]
     parts = [getattr(value, name, MISSING) for name in list_slots(value.__class__)]

@@ -1,4 +1,8 @@
-"""A task's data set as single examples: loaded on demand, or stacked."""
+"""Prepare a task's data set for per-example gradients: as rows that are loaded on demand, or as stacked tensors.
+
+Rows that are loaded on demand go through the model in batches of a fixed size, called *blocks*. A batch holds rows of
+one shape, and its unused positions are padding (see `per_example.lazy_rows`).
+"""
 
 from typing import Any
 
@@ -12,7 +16,7 @@ from fedbucket.learners.neural.per_example.slots import DEFAULT_MICRO_BATCH
 from fedbucket.learners.neural.task import Task
 from fedbucket.protocol.errors import TaskError
 
-_COLLATED_BLOCK = 16  # the smallest vectorised block, so that a rare shape wastes little
+_COLLATED_BLOCK = 16  # the smallest vectorised block, so that a row of a rare shape needs little padding
 
 
 def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int | None) -> LazyRows:

@@ -23,7 +23,10 @@ class RowGroup(NamedTuple):
 
 
 class RowList(list[Any]):
-    """A list with one entry per row, such as the targets of a detector. In other lists, every entry has all rows."""
+    """A list with one entry per row, such as the targets of an object detector.
+
+    In an ordinary list within a batch, each entry is instead one field, with the values of all rows.
+    """
 
 
 def group_rows(batch: Any) -> RowGroup:
@@ -39,7 +42,7 @@ def ungroup_rows(batch: Any) -> Any:
 
 
 def as_batch(example: Any) -> Any:
-    """Return the inputs or targets of one example as a model takes them: its several rows, or a batch of one."""
+    """Return one example's inputs or targets as a batch: all rows of a `RowGroup`, or otherwise a single row."""
     if isinstance(example, RowGroup):
         return example.rows
     return map_tensors(lambda tensor: tensor.unsqueeze(0), example)
@@ -63,6 +66,7 @@ def mark_row_lists(rows: Sequence[int], first: Any, *others: Any) -> Any:
 
     Args:
         rows: the number of rows in `first` and in each of `others`.
+        others: further batches with the same nesting, which are only used to compare the lengths of the lists.
     """
     if isinstance(first, list | tuple | Mapping):
         lengths = [len(batch) for batch in (first, *others)]
@@ -85,7 +89,7 @@ def _map_parts(function: Callable[..., Any], first: Any, *others: Any) -> Any:
         return mapped
     if isinstance(first, tuple | list):
         parts = [function(*arguments) for arguments in zip(first, *others, strict=True)]
-        if hasattr(first, "_fields"):
+        if hasattr(first, "_fields"):  # a named tuple
             return type(first)(*parts)
         return type(first)(parts)
     return first
@@ -124,7 +128,11 @@ def count_rows(batch: Any) -> int:
 
 
 def describe_layout(value: Any, skip: int = 0) -> Hashable:
-    """Return a key that is equal for values with the same nesting, dtypes, and shapes after `skip` dimensions."""
+    """Return a key that is equal for values with the same nesting, dtypes and shapes.
+
+    Args:
+        skip: the number of leading dimensions to ignore. With 1, batches of different sizes have the same key.
+    """
     if isinstance(value, Tensor):
         return value.shape[skip:], value.dtype
     if isinstance(value, RowGroup):
@@ -195,9 +203,9 @@ def call_arguments(module: Module, inputs: Any) -> tuple[tuple[Any, ...], dict[s
     forward = getattr(module.forward, "__func__", module.forward)
     names, positional_count, takes_kwargs = _read_signature(forward)
     if isinstance(inputs, Mapping):
-        names_all_keys = inputs.keys() <= names
+        all_keys_are_parameters = inputs.keys() <= names
         takes_whole_dict = positional_count == 1 and names.isdisjoint(inputs)  # as in forward(batch, **kwargs)
-        if names_all_keys or (takes_kwargs and not takes_whole_dict):
+        if all_keys_are_parameters or (takes_kwargs and not takes_whole_dict):
             return (), dict(inputs)
     elif 1 < len(inputs) <= positional_count:
         return tuple(inputs), {}
@@ -212,12 +220,12 @@ def call_model(module: Module, inputs: Any) -> Any:
 
 @lru_cache(maxsize=32)
 def _read_signature(forward: Callable[..., Any]) -> tuple[set[str], float, bool]:
-    """Return the names of forward()'s parameters, how many it takes by position, and whether it takes any keyword."""
+    """Return the names of forward()'s parameters, how many it takes by position, and whether it has **kwargs."""
     try:
         parameters = [
             parameter for parameter in inspect.signature(forward).parameters.values() if parameter.name != "self"
         ]
-    except (TypeError, ValueError):  # compiled code
+    except (TypeError, ValueError):  # compiled code has no signature, so assume one positional parameter
         return set(), 1, False
     kinds = [parameter.kind for parameter in parameters]
     if inspect.Parameter.VAR_POSITIONAL in kinds:
