@@ -1,1 +1,1 @@
-"""One client's private round, divided among the ranks of torchrun."""
+"""Divide one client's round of private training among the processes (ranks) that torchrun starts."""

@@ -1,4 +1,7 @@
-"""Requests and replies between ranks, over gloo. Only bytes are sent, so nothing is unpickled.
+"""Send requests and replies between the processes (ranks) that torchrun starts for one client.
+
+A message is a sequence of arrays, called *frames*. They travel as bytes over torch's gloo backend, so nothing is
+unpickled.
 
 The group is not registered as torch's default process group. A task's libraries would detect a default group, and wait
 for collective operations that never come.
@@ -21,7 +24,8 @@ from fedbucket.protocol.errors import RankLost
 _JOIN_TIMEOUT = timedelta(minutes=10)
 # The other ranks wait practically forever, because rank 0 may poll or train alone for any time. They still notice if
 # rank 0 ends, because its connections then close.
-_IDLE = timedelta(days=3650)
+_IDLE_TIMEOUT = timedelta(days=3650)
+_MESSAGE_TAG = 0  # gloo pairs each send with a receive of the same tag
 
 
 class RankGroup:
@@ -38,10 +42,10 @@ class RankGroup:
 
     def __init__(self, rank: int, size: int, rendezvous: Path | None, timeout: float, restarts: int = 0) -> None:
         self.size = size
-        self._timeout = timedelta(seconds=timeout) if rank == 0 else _IDLE
-        self._unread: set[int] = set()
+        self._timeout = timedelta(seconds=timeout) if rank == 0 else _IDLE_TIMEOUT
+        self._ranks_with_unread_reply: set[int] = set()
         self._failure: str | None = None
-        with self._report_loss("the ranks could not connect"):
+        with self._detect_lost_rank("the ranks could not connect"):
             if rendezvous is None:
                 store, _, _ = next(meet_at("env://", rank, size, timeout=_JOIN_TIMEOUT))
             else:
@@ -56,25 +60,25 @@ class RankGroup:
 
     def request(self, rank: int, frames: Frames) -> None:
         """Send a request to a rank, after discarding any reply that was not read."""
-        if rank in self._unread:
+        if rank in self._ranks_with_unread_reply:
             self.read_reply(rank)
         self._send(rank, frames)
-        self._unread.add(rank)
+        self._ranks_with_unread_reply.add(rank)
 
     def read_reply(self, rank: int) -> Frames:
         """Wait for a rank's reply to its last request."""
-        self._unread.discard(rank)
+        self._ranks_with_unread_reply.discard(rank)
         return self._receive(rank)
 
     def dismiss(self) -> None:
-        """End `serve` at the other ranks. If one is lost, the rest end with this process."""
+        """End `serve` at the other ranks. If a rank is lost, the remaining ranks stop when this process exits."""
         with suppress(RankLost):
             for rank in range(1, self.size):
                 self.request(rank, [])  # an empty request means "stop"
                 self.read_reply(rank)  # wait for the acknowledgement
 
     def serve(self, answer: Callable[[Frames], Frames]) -> None:
-        """Reply to the requests of rank 0 until it dismisses this rank; raises RankLost if it ends otherwise."""
+        """Reply to the requests of rank 0 until it calls `dismiss`; raises RankLost if rank 0 ends without doing so."""
         while frames := self._receive(0):
             self._send(0, answer(frames))
         with suppress(RankLost):
@@ -82,7 +86,8 @@ class RankGroup:
 
     def _send(self, rank: int, frames: Frames) -> None:
         """Send the number of frames, their sizes in bytes, and then the frames."""
-        parts = [np.require(frame, requirements=["C", "W"]).reshape(-1).view(np.uint8) for frame in frames]
+        arrays = (np.require(frame, requirements=["C", "W"]) for frame in frames)  # contiguous and writeable
+        parts = [array.reshape(-1).view(np.uint8) for array in arrays]
         sizes = np.array([len(part) for part in parts], np.int64)
         self._transfer(self._group.send, rank, [np.array([len(parts)], np.int64), sizes, *parts])
 
@@ -92,20 +97,22 @@ class RankGroup:
         return self._transfer(self._group.recv, rank, [np.empty(size, np.uint8) for size in sizes])
 
     def _transfer(self, operation: Callable[..., Any], rank: int, arrays: Frames) -> Frames:
+        """Send each array to `rank`, or fill it from `rank`, and return the arrays. `operation` is send or recv."""
         problem = "rank 0 has ended"
         if rank != 0:
             problem = (
                 f"rank {rank} has ended, or has not replied within {self._timeout.total_seconds():g} s "
                 "(torchrun.timeout). Nothing was charged or uploaded for this round: start the job again to resume it"
             )
-        with self._report_loss(problem):
+        with self._detect_lost_rank(problem):
             for array in arrays:
                 if array.size:
-                    operation([torch.from_numpy(array)], rank, 0).wait(self._timeout)
+                    operation([torch.from_numpy(array)], rank, _MESSAGE_TAG).wait(self._timeout)
         return arrays
 
     @contextmanager
-    def _report_loss(self, problem: str) -> Iterator[None]:
+    def _detect_lost_rank(self, problem: str) -> Iterator[None]:
+        """Turn a communication error into `RankLost(problem)`. After one failure, every later use raises it too."""
         if self._failure is not None:
             raise RankLost(self._failure)
         # Assume failure until the block ends. That also covers Ctrl-C, after which half a message cannot be continued.

@@ -1,4 +1,8 @@
-"""What ranks send each other in a private round. The first frame of a message is JSON, and the others are arrays."""
+"""The messages with which a client's torchrun processes (ranks) divide a sum of clipped gradients.
+
+Rank 0 (`rank_sums`) asks each other rank (`rank_worker`) to sum a *span*: a range of consecutive slots. A message is a
+sequence of byte arrays, called *frames*. The first frame is a `RankRequest` or `RankReply` in JSON.
+"""
 
 from typing import Literal
 
@@ -19,7 +23,8 @@ class RankRequest(Document):
     Attributes:
         step: what to do, which also determines the message's further frames.
             "open" starts a round, and carries the federation's settings and the global model.
-            "sum" carries the row index of each slot to sum and, if they have changed, the `list_changing_tensors`.
+            "sum" carries the row index of each slot in the span. The first request of a sum also carries the current
+                weights (`list_changing_tensors`).
             "close" frees the rows and the model, and carries nothing.
         table, source: with "open", the client's name for the table, and the table's location at rank 0.
         all_slots: with "sum", the number of slots of the whole sum.
@@ -37,7 +42,8 @@ class RankReply(Document):
     Attributes:
         failure: why the request failed.
         setup: after "open", the result of the rank's `describe_setup`.
-        non_finite, row_error: after "sum", how many examples count as 0, and the last error that one raised.
+        non_finite: after "sum", how many examples failed or had a non-finite gradient.
+        row_error: after "sum", the last error that an example raised.
     """
 
     failure: str | None = None

@@ -1,8 +1,11 @@
-"""Rank 0's side of a clipped sum that is divided among ranks.
+"""Divide a sum of clipped gradients among a client's torchrun processes (ranks). This is rank 0's side.
 
-Rank 0 draws the secret sample and its slots, and gives each rank a span of whole micro-batches. Every slot is in
-exactly one span, and spans depend only on public sizes. An example thus has the same position in the same micro-batch
-as in a single process. Only the order of a float64 sum differs, which `rounding_margin` allows for.
+Rank 0 draws the secret sample and each example's slot, its position in the sum. It gives each rank a *span*: a range of
+consecutive slots that consists of whole micro-batches. The other ranks answer in `rank_worker`.
+
+Every slot is in exactly one span, and spans depend only on public sizes. An example thus has the same position in the
+same micro-batch as in a single process. Only the order of a float64 sum differs, and `clipped_sum.rounding_margin`
+covers the resulting rounding error.
 """
 
 import logging
@@ -82,7 +85,7 @@ def divide_slots(start: int, stop: int, micro_batch: int, ranks: int) -> list[sl
 class DividedSums:
     """Divides the sums of a `RowSums` among all ranks. Use it within `open_round`.
 
-    Its checkpoints are compatible with a single process's, so either can resume the other's sum.
+    Its checkpoints have the same format as those of a single process, so a sum can be resumed with or without torchrun.
 
     Args:
         setup: rank 0's `describe_setup`, which every rank must match before it is sent a slot.
@@ -100,6 +103,10 @@ class DividedSums:
     def __call__(self, sample: Slots | None, slots: Slots, saves: Checkpointer) -> ClippedSum:
         """Return the clipped sum over all slots. If any rank fails, no partial sum is returned.
 
+        Args:
+            sample: the indices of the sampled rows; None for all rows.
+            slots: for each slot, an index into the sample, or `PADDING_SLOT` if the slot is empty.
+
         Raises:
             RankLost: a rank has ended, or does not reply.
             TaskError: a rank has other rows or code, or the task failed there.
@@ -108,10 +115,11 @@ class DividedSums:
         if sample is not None:
             is_occupied = slots != PADDING_SLOT
             rows[is_occupied] = sample[slots[is_occupied]]
-        total, sums = allocate_sums(self._model)
+        total, sums = allocate_sums(self._model)  # `sums` holds views of the flat `total`, by parameter
         micro_batch, longest_span = self._local_sums.measure_spans()
 
-        checkpointed = {**sums, SLOTS: torch.from_numpy(rows)}  # shares its memory, so resuming replaces `rows`
+        # The tensor shares memory with `rows`, so resuming also restores the saved assignment of rows to slots.
+        checkpointed = {**sums, SLOTS: torch.from_numpy(rows)}
         resumed = resume(saves, checkpointed, optimizer=None)
         progress = {name: resumed.get(name, 0) for name in ("slots", "non_finite")}
         take_snapshot = partial(snapshot, checkpointed, optimizer=None, place=progress)
@@ -123,16 +131,21 @@ class DividedSums:
             with save_if_rank_is_lost(saves, take_snapshot):
                 self._compare_setups()
                 part, non_finite = self._sum_spans(rows, spans, unsent_weights)
-            total += part  # only now, so that a checkpoint has all of these spans or none
+            total += part  # added after all ranks have replied, so that a checkpoint has all of these spans or none
             progress["slots"] = stop
             progress["non_finite"] += non_finite
             unsent_weights = []
             saves.step_done(take_snapshot)
-        warn_of_zeros(progress["non_finite"], int((rows != PADDING_SLOT).sum()), self._row_error)
+        num_examples = int((rows != PADDING_SLOT).sum())
+        warn_of_zeros(progress["non_finite"], num_examples, self._row_error)
         return ClippedSum(sums, progress["non_finite"])
 
     def _sum_spans(self, rows: Slots, spans: list[slice], weights: list[Tensor]) -> tuple[Tensor, int]:
-        """Let each rank sum its span. Return the flat total, and how many examples count as 0."""
+        """Let each rank sum its span.
+
+        Returns:
+            The flat total, and how many examples failed or had a non-finite gradient.
+        """
         request = RankRequest(step="sum", all_slots=len(rows))
         busy_ranks = [rank for rank, span in enumerate(spans) if rank != 0 and span.stop > span.start]
         for rank in busy_ranks:

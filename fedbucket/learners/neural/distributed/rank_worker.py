@@ -1,4 +1,8 @@
-"""A rank other than 0: it sums the clipped gradients of the slots that it is sent. It has no ledger and no noise."""
+"""The work of a client's torchrun processes (ranks) other than rank 0.
+
+Rank 0 sends each of them a *span*, a range of consecutive slots, and gets back the sum of those rows' clipped
+gradients. Only rank 0 adds noise and charges the privacy ledger.
+"""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -35,7 +39,7 @@ class RankWorker:
     """Answers the requests of `rank_sums`.
 
     Args:
-        folder: what the paths in the client's settings are relative to.
+        folder: the base folder for relative paths in the client's settings.
         cache: the folder for data downloaded from a bucket. It is None on rank 0's machine, where rank 0's copy is read
             instead.
         find_task: returns the task that the client has approved for these settings, or raises ConsentRefused.
@@ -100,6 +104,7 @@ class RankWorker:
         return pack(RankReply(setup=setup))
 
     def _load_task(self, client: ClientSettings, settings: FederationSettings) -> Task:
+        """Return the approved task. Only the most recently used task is cached."""
         path = task_file(self._folder, self._find_task(client, settings))
         key = settings.sha256, path
         if key not in self._tasks:
@@ -107,6 +112,7 @@ class RankWorker:
         return self._tasks[key]
 
     def _sum_span(self, all_slots: int, frames: Frames) -> Frames:
+        """Load the new weights, if the request has any, and reply with the clipped sum of the requested rows."""
         assert self._round is not None, "rank 0 asks for sums only in a round that has opened"
         task, sums = self._round
         slots, *weights = frames
