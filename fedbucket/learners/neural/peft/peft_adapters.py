@@ -11,7 +11,7 @@ from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.model_file import PERSONALIZED
 
 # These settings of an adapter determine how its weights are scaled, so they must equal those of the task's model.
-_SCALING = ("peft_type", "r", "lora_alpha", "use_rslora", "use_dora", "rank_pattern", "alpha_pattern")
+_SCALING_SETTINGS = ("peft_type", "r", "lora_alpha", "use_rslora", "use_dora", "rank_pattern", "alpha_pattern")
 
 
 def load_adapter(task: Task, module: Module, folder: Path) -> None:
@@ -38,17 +38,19 @@ def load_adapter(task: Task, module: Module, folder: Path) -> None:
 
     model_weights = adapted.collect_weights()
     differences = []
-    for name in _SCALING:
+    for name in _SCALING_SETTINGS:
         in_file = getattr(config, name, None)
         in_model = getattr(adapted.config, name, None)
         if in_file != in_model:
             differences.append(f"{name} is {in_file}, model() has {in_model}")
-    unshared = sorted(adapter_weights.keys() ^ model_weights.keys())
-    unshared += sorted(other_weights.keys() - module.state_dict().keys())
-    if unshared:
-        differences.append(f"{len(unshared)} tensors are on one side only, such as {unshared[0]}")
+    unmatched_names = sorted(adapter_weights.keys() ^ model_weights.keys())
+    unmatched_names += sorted(other_weights.keys() - module.state_dict().keys())
+    if unmatched_names:
+        differences.append(
+            f"{len(unmatched_names)} tensors are only in the adapter or only in model(), such as {unmatched_names[0]}"
+        )
     if differences:
-        raise TaskError(f"the adapter in {folder} is not that of {task.path}: {'; '.join(differences)}")
+        raise TaskError(f"the adapter in {folder} does not match {task.path}: {'; '.join(differences)}")
     with task.blamed(f"loading the adapter in {folder}"):
         adapted.load_weights(adapter_weights)
         module.load_state_dict(other_weights, strict=False)

@@ -1,4 +1,4 @@
-"""The base on which an exported adapter is loaded: the published model, or the task's own.
+"""Load, build and save the base model onto which an exported PEFT adapter is loaded. `peft_export` calls this.
 
 PEFT builds the base from the name in adapter_config.json. That base can differ from the task's: a published encoder
 defaults to two classes, may lack the task's padding token, and gets random values for missing layers. If it differs,
@@ -17,9 +17,10 @@ from fedbucket.learners.neural.task import Task
 BASE_FOLDER = "base"
 # These settings change a classifier's predictions without changing its weights.
 _DECISIVE_SETTINGS = ("id2label", "pad_token_id")
-# Other initialisations, such as PiSSA, move a part of the base into the adapter.
+# The values of `init_lora_weights` that leave the base unchanged. Others, such as PiSSA, move a part of the base's
+# weights into the adapter.
 _BASE_PRESERVING_INITS = (True, False, "gaussian", "eva", "orthogonal")
-_OTHER_SEED = 1
+_OTHER_SEED = 1  # differs from seed 0, with which the trained model is built
 
 
 def is_classifier(adapted: Adapted) -> bool:
@@ -41,10 +42,10 @@ def load_published_base(adapted: Adapted) -> Any | None:
         )
     except (OSError, RuntimeError, TypeError, ValueError):
         return None
-    is_alike = all(
+    has_same_settings = all(
         getattr(base.config, key, None) == getattr(published.config, key, None) for key in _DECISIVE_SETTINGS
     )
-    if is_alike or not is_classifier(adapted):
+    if has_same_settings or not is_classifier(adapted):
         return published
     return None
 
@@ -59,7 +60,7 @@ def build_plain_base(task: Task) -> Any:
     for name, layer in reversed(list(base.named_modules())):
         if isinstance(layer, BaseTunerLayer):
             if _changes_base(adapted):
-                layer.merge()  # return the part that the initialisation moved into the adapter
+                layer.merge()  # add back the part of the weights that the initialisation moved into the adapter
             base.set_submodule(name, layer.get_base_layer())
         elif isinstance(layer, AuxiliaryTrainingWrapper):
             base.set_submodule(name, layer.original_module)
@@ -71,11 +72,12 @@ def build_plain_base(task: Task) -> Any:
 
 
 def build_trained_base(task: Task, adapted: Adapted) -> Any:
-    """Return the plain base with the weights that the trained model has, including those that were drawn at random."""
+    """Return the base without PEFT's layers, but with the trained model's weights, including randomly drawn ones."""
     base = build_plain_base(task)
     state = base.state_dict()
     with torch.no_grad():
         for name, tensor in adapted.base.state_dict().items():
+            # PEFT keeps each layer that it wraps in the attribute `base_layer` or `original_module`.
             plain_name = name.replace(".base_layer.", ".").replace(".original_module.", ".")
             was_changed_by_peft = ".base_layer.weight" in name and _changes_base(adapted)
             if plain_name in state and not was_changed_by_peft:
@@ -87,9 +89,9 @@ def save_base(base: Any, written: Path, final: Path) -> None:
     """Save a base beside its adapter, and point the adapter's configuration to it.
 
     Args:
-        written: the folder with the saved adapter.
-        final: where that folder's content will be. PEFT resolves the base's name from the working directory, so the
-            absolute path is recorded.
+        written: the temporary folder with the saved adapter.
+        final: the folder to which the files will be moved. Its absolute path is recorded, because PEFT would resolve a
+            relative path from the working directory.
     """
     base.save_pretrained(str(written / BASE_FOLDER))
     config = json.loads((written / CONFIG).read_text(encoding="utf-8"))

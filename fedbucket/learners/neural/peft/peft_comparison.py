@@ -12,13 +12,13 @@ from fedbucket.protocol.visible import escape_invisible
 
 _TOKENS = 12  # the length of a synthetic text
 _TOLERANCE = 1e-4  # the allowed relative L2 error
-_ROUNDING_STEPS = 4  # half precision is instead allowed this multiple of its resolution
+_ROUNDING_STEPS = 4  # the tolerance is at least this many machine epsilons, which matters for half precision
 
 
 def find_difference(trained: Adapted, base: nn.Module, folder: Path) -> str | None:
     """Return how the adapter in `folder`, loaded onto `base`, differs from the trained model; None if it does not.
 
-    One input cannot reach every weight, so the frozen weights and each adapted layer are compared as well.
+    A single input does not use every weight, so the frozen weights and each adapted layer are compared as well.
     """
     from peft import PeftModel
 
@@ -47,6 +47,7 @@ def _list_differences(trained: Adapted, loaded: Adapted) -> Iterator[str]:
 
     state = loaded.base.state_dict()
     for name, tensor in trained.base.state_dict().items():
+        # An `original_module` is a layer that PEFT has replaced with a trained copy, so it does not affect the outputs.
         is_compared = name in state and ".original_module." not in name
         if is_compared and not _is_close(tensor, state[name], tolerance):
             yield f"its weight {escape_invisible(name)} differs from the trained model's"
@@ -73,7 +74,10 @@ def _is_close(expected: Tensor, actual: Tensor, tolerance: float) -> bool:
 
 
 def _try_model(adapted: Adapted, must_run: bool = False) -> dict[str, Tensor] | None:
-    """Return a Hugging Face model's outputs for a synthetic input; None for a model whose inputs are unknown."""
+    """Return a Hugging Face model's outputs for a synthetic input.
+
+    If the model fails, for example because it takes other inputs, return None. With `must_run`, raise the error.
+    """
     try:
         output = adapted.model(**_draw_model_inputs(adapted.base))
     except Exception:

@@ -1,4 +1,7 @@
-"""Exports a PEFT adapter, after checking that it gives the trained model's outputs."""
+"""Export a PEFT adapter for `export --to peft`, after checking that it gives the trained model's outputs.
+
+The *base* is the model to which the adapter is attached. It is exported too if a user could not otherwise rebuild it.
+"""
 
 import warnings
 from collections.abc import Callable, Collection, Iterator
@@ -34,7 +37,7 @@ from fedbucket.tables.blocks.scratch import staging_folder
 
 # A trial export adds noise with this standard deviation in place of training, because an untrained adapter often has no
 # effect at all.
-_TRIAL_STEP = 0.05
+_TRIAL_NOISE_SD = 0.05
 
 
 def save_adapter(
@@ -47,7 +50,8 @@ def save_adapter(
     Args:
         personalized_for: the client whose personalised model this is. The weight files are then marked as personalised,
             and only their owner can read the files.
-        exchanged: the names in the model's weight file. Frozen weights among them were drawn at random.
+        exchanged: the tensor names in the study's weight file. They include any frozen weights that were drawn at
+            random, which must be exported like trained weights.
 
     Raises:
         TaskError: the adapter would not give the model's outputs. No file is written.
@@ -74,15 +78,15 @@ def warn_of_failing_export(task: Task, batch_norm: BatchNormChoice | None = None
     """Return a warning if the task's adapter could not be exported after training. No data are used.
 
     Args:
-        batch_norm: the setting of a private study; None without privacy.
+        batch_norm: `train.batch_norm` if the study uses differential privacy; None otherwise.
     """
-    module = task.model(0)
+    module = task.model(seed=0)
     if batch_norm is not None:
         convert_batch_norms(module, batch_norm)
     with torch.no_grad():
         for weight in module.parameters():
             if weight.requires_grad:
-                weight.add_(torch.randn_like(weight), alpha=_TRIAL_STEP)
+                weight.add_(torch.randn_like(weight), alpha=_TRIAL_NOISE_SD)
     try:
         with private_scratch() as scratch, _quiet():
             _write_and_compare(task, find_adapted(task, module), scratch)
@@ -106,7 +110,9 @@ def _write_and_compare(task: Task, adapted: Adapted, folder: Path) -> bool:
         adapted.write(folder)
 
     def compare(build: Callable[[], Any]) -> str | None:
-        seed_torch(2)  # a different seed, because a user's randomly drawn weights differ from the trained model's
+        """Load the adapter onto the base from `build`, and describe any difference from the trained model."""
+        # Use a seed other than the trained model's, because a user who loads the base gets other random weights too.
+        seed_torch(2)
         with task.blamed("building the adapter's base"):
             base = build()
         if base is None:
@@ -147,7 +153,7 @@ def _quiet() -> Iterator[None]:
     logging.set_verbosity_error()
     logging.disable_progress_bar()
     try:
-        with warnings.catch_warnings(action="ignore"), torch.random.fork_rng([]):
+        with warnings.catch_warnings(action="ignore"), torch.random.fork_rng(devices=[]):
             yield
     finally:
         logging.set_verbosity(verbosity)

@@ -14,9 +14,10 @@ from fedbucket.protocol.errors import TaskError
 
 CONFIG = "adapter_config.json"
 WEIGHTS = "adapter_model.safetensors"
-OTHER_WEIGHTS = "other_weights.safetensors"  # what a task trains beside the adapter, such as a head of its own
+OTHER_WEIGHTS = "other_weights.safetensors"  # the file for trained weights outside the adapter, such as a custom head
 
-_FILE_PREFIX = "base_model.model."  # starts the tensor names in an adapter's file
+_FILE_PREFIX = "base_model.model."  # the prefix of the tensor names in an adapter's file
+# The possible names of the output layer, by PEFT's task type.
 _HEADS = {"SEQ_CLS": ("classifier", "score"), "TOKEN_CLS": ("classifier", "score"), "QUESTION_ANS": ("qa_outputs",)}
 
 
@@ -70,12 +71,13 @@ class Adapted:
         heads = _HEADS.get(self.config.task_type, ())  # PEFT expects them in the file, trained or not
         for name, weight in self.base.named_parameters():
             is_needed = weight.requires_grad or name.partition(".")[0] in heads
+            # An `original_module` is a layer that PEFT has replaced with a trained copy.
             if is_needed and weight.data_ptr() not in addresses and ".original_module." not in name:
                 saved.setdefault(prefix + name, weight.detach())
         return dict(saved)
 
     def load_weights(self, weights: Mapping[str, Tensor]) -> None:
-        """Load what `collect_weights` returns."""
+        """Load tensors that are named as in an adapter's file. This is the inverse of `collect_weights`."""
         from peft import set_peft_model_state_dict
 
         prefix = "" if self.is_wrapped else _FILE_PREFIX
@@ -99,7 +101,7 @@ class Adapted:
 
 
 def has_adapter(module: Module) -> bool:
-    """Return whether PEFT has changed a model. It imports nothing."""
+    """Return whether a model has a PEFT adapter, without importing PEFT."""
     return any(hasattr(part, "peft_config") for part in module.modules())
 
 
@@ -113,13 +115,13 @@ def find_adapted(task: Task, module: Module) -> Adapted:
     for name, part in module.named_modules():
         prefix = f"{name}." if name else ""
         is_adapted = isinstance(part, peft.PeftModel) or "peft_config" in vars(part)
-        is_nested = prefix.startswith(tuple(parts))
+        is_nested = prefix.startswith(tuple(parts))  # inside a part that was already found
         if is_adapted and not is_nested:
             parts[prefix] = part
 
     adapters = []
     for prefix, part in parts.items():
-        adapters += [Adapted(prefix, part, name) for name in _list_active(part)]
+        adapters += [Adapted(prefix, part, name) for name in _list_active_adapters(part)]
     if len(adapters) != 1:
         raise TaskError(
             f"{task.path}: expected one active adapter in model(), from get_peft_model() or add_adapter(), found "
@@ -128,7 +130,7 @@ def find_adapted(task: Task, module: Module) -> Adapted:
     return adapters[0]
 
 
-def _list_active(model: Any) -> list[str]:
+def _list_active_adapters(model: Any) -> list[str]:
     from peft.tuners.tuners_utils import BaseTunerLayer
 
     layers = [layer for layer in model.modules() if isinstance(layer, BaseTunerLayer)]
