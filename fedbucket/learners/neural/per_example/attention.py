@@ -1,6 +1,7 @@
-"""Self-attention layer by layer, so that its weights can be tapped.
+"""An implementation of self-attention whose linear layers get fast per-example gradients.
 
-torch computes attention in one function, so `Taps` cannot intercept the linear layers inside it.
+`layer_hooks.Taps` intercepts each call of a linear layer, to derive per-example gradients from the layer's input and
+output gradient. It cannot see the linear layers inside torch's attention function, so it calls this version instead.
 """
 
 import inspect
@@ -18,14 +19,15 @@ _SIGNATURE = inspect.signature(functional.multi_head_attention_forward)
 
 
 def multi_head_attention(taps: "Taps", *args: Any, **kwargs: Any) -> tuple[Tensor, Tensor | None]:
-    """Replace `multi_head_attention_forward` for the calls of a transformer layer. Other calls go to torch."""
+    """Compute `multi_head_attention_forward` for plain self-attention. Any other call is passed on to torch."""
     bound = _SIGNATURE.bind(*args, **kwargs)
     bound.apply_defaults()
     call = SimpleNamespace(**bound.arguments)
     if not _is_plain_self_attention(call):
         return functional.multi_head_attention_forward(*args, **kwargs)
 
-    # Copy input and output where torch does: a model may change the input in place, and call view() on the output.
+    # The calls of contiguous() copy the input and the output as torch does. A model may rely on those copies: it may
+    # change the input in place, or call view() on the output.
     projected = taps.linear(call.query.contiguous().transpose(0, 1), call.in_proj_weight, call.in_proj_bias)
     heads = call.num_heads
     mask = _combine_masks(call)
@@ -42,7 +44,7 @@ def _attend(parts: tuple[Tensor, ...], mask: Tensor | None, dropout: float) -> T
     query, key, value = parts
     if mask is not None:  # use torch's function, which also handles rows that are entirely masked
         return functional.scaled_dot_product_attention(query, key, value, mask, dropout)
-    # With plain matrices, the gradient of K needs no copy into K's memory order.
+    # Drop a batch dimension of size 1. With 2-D matrices, autograd need not copy K's gradient into K's memory order.
     query = query.squeeze(0)
     key = key.squeeze(0)
     scale = query.shape[-1] ** -0.5

@@ -1,13 +1,18 @@
-"""The vectorised path: a sum of clipped gradients, which moves by at most C when an example joins or leaves.
+"""Sum clipped per-example gradients, many examples at a time. This is called the *vectorised path*.
+
+Adding or removing one example changes the sum by at most the clip norm C. An example whose gradient is not finite
+*counts as 0*: it adds nothing to the sum.
 
 Every gradient is computed under `torch.func.vmap`. The model's code sees one example at a time, so a clipped gradient
 depends only on its own example, whatever the model does. Other examples could affect only its position in the batch,
 and that position is a secret slot (`slots`). Norms and sums use float64, or float32 with a bound on the rounding error
 (`float32_sum`).
 
-For common layers, the backward pass computes only the gradient of their outputs (`layer_hooks`). The weight gradients
-are formed from it, a few examples at a time (`gradients`), which takes a fraction of the time and memory. A wrongly
-detected layer would cost accuracy but no privacy, because the norm is measured on the same vector that is summed.
+Common layers are *tapped* (`layer_hooks`): a tensor of zeros, the *tap*, is added to the layer's output, and the
+backward pass computes only the tap's gradient δ. The weight gradients are formed from δ and the layer's input, a few
+examples at a time (`gradients`), which takes a fraction of the time and memory. A *trial* run on an input of zeros
+finds these layers. A wrongly detected layer would cost accuracy but no privacy, because the norm is measured on the
+same vector that is summed.
 
 Dropout draws separately for every slot, including empty ones, so removing an example changes no other draw. The draws
 must be secret (`learners.neural.training.seed_secretly`).
@@ -92,15 +97,15 @@ class ClippedGradients:
         model: any module; its mode (train or eval) and its frozen parameters are respected.
         loss: loss(output, target) of a batch, called with the row or rows of one example.
         clip_norm: C > 0.
-        micro_batch: how many slots are computed at a time (`slots.micro_batches`): memory grows with it. None takes
-            `micro_batch.usual_micro_batch`. It becomes 1 where `kernel_probe.needs_single_rows` requires it.
+        micro_batch: how many slots are computed at a time. Memory use grows with it. The default is
+            `usual_micro_batch`. The size drops to 1 if `kernel_probe.needs_single_rows` requires that.
         in_float64: whether to avoid the faster float32 partial sums. Their error bound holds only if removing one
             example leaves all other examples in their micro-batches.
         load_base: reloads the frozen weights if an example overwrites them.
 
     Raises:
-        UnsupportedModel: a layer keeps statistics of the batch, or has no gradient of single examples.
-        ValueError: a number out of its range.
+        UnsupportedModel: a layer keeps statistics of the batch, or does not support per-example gradients.
+        ValueError: `clip_norm` or `micro_batch` is out of range.
     """
 
     def __init__(
@@ -135,7 +140,8 @@ class ClippedGradients:
         Args:
             inputs: shape (n, …); may be empty.
             targets: shape (n, …).
-            slots: the example in each slot, drawn for this sum only; from `random_slots` in production.
+            slots: the index of the example in each slot, or `PADDING_SLOT`. In production, `random_slots` draws them
+                afresh for every sum.
             saves: the checkpoints. A resumed sum keeps its original slots. Errors of `saves` propagate.
 
         Raises:
@@ -163,10 +169,12 @@ class ClippedGradients:
         all_slots: int | None = None,
         state: ModelState | None = None,
     ) -> int:
-        """Add the clipped gradients to `sums`, and return how many examples count as 0. Examples may be nested.
+        """Add the clipped gradients to `sums`, and return how many examples had a non-finite gradient.
 
         Args:
-            all_slots: the length of the whole sum, if `slots` are only a span of it. It sets the margin for rounding.
+            inputs, targets: tensors of shape (n, …), which may be nested in dicts, tuples and lists.
+            all_slots: the number of slots in the whole sum, if `slots` are only a part of it. The clip norm is reduced
+                by a margin for rounding errors, which depends on this number.
             state: the model's current state, if the caller has already recorded it.
         """
         state = state or self._record_state()
@@ -182,7 +190,8 @@ class ClippedGradients:
         checkpointed = {**sums, SLOTS: torch.from_numpy(slots.copy())}
         if self._layers is None:
             self._layers = self._find_tapped_layers(state, inputs, targets)
-        progress = resume(saves, checkpointed, optimizer=None)  # after the trial, which may draw random numbers
+        # Resuming restores the random state. So it must follow the trial above, which may draw random numbers.
+        progress = resume(saves, checkpointed, optimizer=None)
         non_finite: int = progress.get("non_finite", 0)
         slots_done = progress.get("slots", 0)
         if progress.get("general"):  # the interrupted sum tapped no layer
@@ -222,7 +231,7 @@ class ClippedGradients:
             for gradient in self._compute_gradients(state, inputs, targets):
                 parts: Sequence[Gradient]
                 if isinstance(gradient, Product):
-                    parts = gradient.formed(slice(None))
+                    parts = gradient.formed(slice(None))  # multiply the factors out, for all examples
                 else:
                     parts = [gradient]
                 squares += [part.squared_norms().detach() for part in parts]
@@ -231,7 +240,11 @@ class ClippedGradients:
     def _clip_and_add(
         self, sums: dict[str, Tensor], gradients: list[Gradient | Product], present: Tensor, max_norm: float
     ) -> int:
-        """Add one micro-batch to `sums`, and return how many of its examples count as 0."""
+        """Add one micro-batch to `sums`, and return how many of its examples had a non-finite gradient.
+
+        Args:
+            present: for each slot, whether it holds an example.
+        """
         with torch.no_grad():  # tensors other than parameters may require a gradient too
             if not self._in_float64 and float32_sum.is_supported(sums, gradients, max_norm):
                 return float32_sum.add_clipped(sums, gradients, present, max_norm)
@@ -322,12 +335,20 @@ class ClippedGradients:
 def _differentiate_example(
     example_loss: Any, untapped: dict[str, Tensor], zeros: dict[str, Tensor], x: Any, y: Any
 ) -> Any:
-    """Return three dictionaries by weight: the untapped gradients, the taps' gradients, and the tapped layers' inputs.
+    """Differentiate one example's loss.
 
-    This replaces `torch.func.grad`, which takes a second to import torch's compiler.
+    This replaces `torch.func.grad`, which takes a second to import torch's compiler. `vjp` serves only to enable
+    autograd under `vmap`, and the gradients are passed out as its auxiliary result.
 
     The backward pass must run under `vmap` too. On a whole batch, torch chooses some formulas from all rows together.
     For example, the gradient of a product depends on whether any row contains a zero.
+
+    Args:
+        untapped: the trained weights that are differentiated directly.
+        zeros: the taps, by the name of their layer's weight.
+
+    Returns:
+        Three dictionaries by weight name: the untapped gradients, the taps' gradients, and the tapped layers' inputs.
     """
 
     def forward_and_backward(untapped: dict[str, Tensor], zeros: dict[str, Tensor]) -> Any:
@@ -347,15 +368,16 @@ def _backward(loss: Tensor, leaves: list[Tensor], *, create_graph: bool) -> tupl
     if not loss.requires_grad:  # unlike in its trial, the model called no tapped layer
         return tuple(torch.zeros_like(leaf) for leaf in leaves)
     if not loss.is_cpu:
-        create_graph = True  # other devices have fused kernels, which `vmap` may not batch
+        # Without a graph, the backward pass on other devices uses fused kernels, which `vmap` may be unable to batch.
+        create_graph = True
     return torch.autograd.grad(loss, leaves, retain_graph=False, create_graph=create_graph, materialize_grads=True)
 
 
 def _lay_out(parameter: Tensor) -> Tensor:
     """Return a parameter in aligned memory, with the channels last if it is a convolution kernel.
 
-    The order is explicit even for one channel. PyTorch then lays out all activations in the same way, which makes its
-    CPU kernels, especially pooling, up to ten times faster.
+    The channels-last strides are set even for a single channel. PyTorch then lays out all activations in the same way,
+    which makes its CPU operations, especially pooling, up to ten times faster.
     """
     is_kernel = parameter.ndim == 4  # (output channels, input channels, height, width)
     if not is_kernel:

@@ -1,9 +1,12 @@
 """Clip and sum large gradients in float32, one example at a time. Conversion to float64 would dominate the run time.
 
-The rounding error is bounded, and the clip norm is reduced by the share `SLACK` to cover it. With u = 2⁻²⁴ (Higham,
-"Accuracy and Stability of Numerical Algorithms", 2002, sections 3.1 and 4.2):
+`clipped_sum` uses this in place of `gradients.add_clipped` where `is_supported` allows. It concerns only `Product`
+gradients, which must be multiplied out from a layer's inputs and its output gradients δ.
 
-- A norm is taken over 256 coordinates at a time, and is underestimated by a share of less than 131·u.
+The rounding error is bounded, and the clip norm C is reduced by the fraction `SLACK` to cover it. With float32's unit
+roundoff u = 2⁻²⁴ (Higham, "Accuracy and Stability of Numerical Algorithms", 2002, sections 3.1 and 4.2):
+
+- A norm is taken over 256 coordinates at a time, and is underestimated by a relative error of less than 131·u.
 - The examples of 16 slots are added in float32 before they enter the float64 sum. The error of such a group's sum is
   less than 18·u·16·C. Neighbouring data sets differ in one group, and all other groups have the same bits. So rounding
   moves the two sums apart by less than 2·18·16·u·C = 576·u·C.
@@ -23,9 +26,9 @@ SLACK = 2.0**-14  # 1024·u
 
 _COORDINATES_PER_NORM = 256
 _SLOTS_PER_GROUP = 16
-_WEIGHT_COUNT_RANGE = (2**17, 2**36)  # with fewer weights, Python's overhead costs more than float64
-_CLIP_NORM_RANGE = (2.0**-20, 2.0**20)  # here underflow is negligible, and no sum overflows
-_OVERFLOW_SCALE = 2.0**70  # divided by this, 256 finite numbers have a finite sum of squares
+_WEIGHT_COUNT_RANGE = (2**17, 2**36)  # with fewer weights, the Python loop over examples is slower than using float64
+_CLIP_NORM_RANGE = (2.0**-20, 2.0**20)  # in this range, underflow is negligible and no sum overflows
+_OVERFLOW_SCALE = 2.0**70  # after division by this, any 256 finite float32 numbers have a finite sum of squares
 
 
 def is_supported(sums: Sums, gradients: Sequence[Gradient | Product], target: float) -> bool:
@@ -48,10 +51,13 @@ def is_supported(sums: Sums, gradients: Sequence[Gradient | Product], target: fl
 def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Tensor, target: float) -> int:
     """Clip each example's gradient to the norm target·(1 − SLACK), and add it to `sums`.
 
-    Empty slots are skipped. Each example is formed and added separately, so it cannot affect another's gradient.
+    Empty slots are skipped. Each gradient is computed and added separately, so no example can affect another's.
+
+    Args:
+        present: for each slot of the micro-batch, whether it holds an example.
 
     Returns:
-        The number of present examples that count as 0, because their gradient is not finite.
+        The number of examples that were left out because their gradient is not finite.
     """
     products = [gradient for gradient in gradients if isinstance(gradient, Product)]
     others = [gradient for gradient in gradients if not isinstance(gradient, Product)]
@@ -86,7 +92,8 @@ class _GroupSum:
             deltas_by_slot = product.deltas.mT.unbind()
             inputs_by_slot = product.seen[:, None].unbind()
             self._layers.append((product, deltas_by_slot, inputs_by_slot))
-            self._sums[product.weight] = sums[product.weight].view(product.deltas.shape[2], -1)
+            output_width = product.deltas.shape[2]
+            self._sums[product.weight] = sums[product.weight].view(output_width, -1)
         for product in products:
             if product.bias is not None:
                 self._sums[product.bias] = sums[product.bias].view(-1)
@@ -111,7 +118,7 @@ class _GroupSum:
 
         square = self._squared_norm()
         scale = 1.0
-        if isinf(square):  # perhaps only the squares overflow
+        if isinf(square):  # the gradient may be finite although its squares overflow, so scale it down and try again
             self._gradient /= _OVERFLOW_SCALE
             square = self._squared_norm()
             scale = _OVERFLOW_SCALE

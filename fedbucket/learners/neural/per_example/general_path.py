@@ -33,7 +33,7 @@ def draw_key() -> bytes:
 
 
 def allocate_sums(model: nn.Module) -> tuple[Tensor, dict[str, Tensor]]:
-    """Return a float64 vector of zeros for all trained weights, and its parts by name, in the weights' shapes."""
+    """Return a flat float64 vector of zeros for all trained weights, and a view of it in each weight's shape."""
     weights = {name: weight for name, weight in model.named_parameters() if weight.requires_grad}
     sizes = [weight.numel() for weight in weights.values()]
     first_weight = next(iter(weights.values()))
@@ -46,6 +46,9 @@ def allocate_sums(model: nn.Module) -> tuple[Tensor, dict[str, Tensor]]:
 
 class GeneralPath:
     """Runs single examples through a model, each in isolation. Create a new instance when the weights change.
+
+    Args:
+        load_base: reloads the frozen weights if an example overwrites them.
 
     Attributes:
         error: the last error that an example raised. It is private, and only for the site's own log.
@@ -60,7 +63,7 @@ class GeneralPath:
 
     @cached_property
     def state(self) -> ModelState:
-        """The state that every pass starts from."""
+        """The state of the model and the loss from which every example starts."""
         pin_threads()
         self.model.zero_grad()
         return ModelState(self.model, self._load_base, self.loss)
@@ -103,9 +106,10 @@ class GeneralPath:
                 return None
 
     def add_clipped(self, total: Tensor, rows: Mapping[int, Row], clip_norm: float, key: bytes) -> int:
-        """Add the clipped gradients of rows, by slot, to the flat `total`. Return how many count as 0.
+        """Add the rows' clipped gradients to the flat `total`. Return how many failed or had a non-finite gradient.
 
         Args:
+            rows: the rows by slot, their secret position in the sum.
             clip_norm: the clip norm, already reduced by the margin for rounding.
             key: a secret for this sum only. The key and the slot together seed an example's random numbers.
         """

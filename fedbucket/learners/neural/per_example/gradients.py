@@ -1,4 +1,6 @@
-"""Gradients of single examples, in the form in which each is cheapest to measure and to add up.
+"""Compact representations of per-example gradients, and their clipping and summation for `clipped_sum`.
+
+Each type of layer uses the form in which its gradients' norms and weighted sum are cheapest to compute.
 
 The gradient of a linear layer's weight is Σ_t δ_t x_tᵀ over the layer's input rows x_t for one example, with δ the
 gradient of its output (Goodfellow, "Efficient Per-Example Gradient Computations", 2015). A convolution is a linear
@@ -125,7 +127,9 @@ class LookupGradient:
 
 @dataclass(frozen=True)
 class Product:
-    """A weight's gradient Σ_t δ_t x_tᵀ and its bias's gradient Σ_t δ_t, which are formed on demand.
+    """A weight's gradient Σ_t δ_t x_tᵀ and its bias's gradient Σ_t δ_t, kept as factors until `formed` multiplies them.
+
+    The sums run over an example's T input rows, such as its tokens or image patches.
 
     Attributes:
         deltas: δ, shape (examples, T, out).
@@ -160,7 +164,7 @@ def convolution_gradient(
     """Return a convolution's gradient from its inputs `seen` and δ, both of shape (examples, images, channels, …).
 
     Args:
-        unfold: makes the patches of images, shape (images, patch, T).
+        unfold: cuts each image into T patches, and returns the shape (images, elements per patch, T).
     """
 
     def extract_patches(images: Tensor) -> Tensor:
@@ -183,7 +187,8 @@ def embedding_gradient(padding: int | None, weight: str, _: str | None, seen: Te
         values = values.masked_fill(is_padding[:, :, None], 0.0)
 
     # Move the gradients of a repeated index to its first lookup.
-    first_lookups = (indices[:, :, None] == indices[:, None, :]).byte().argmax(2)
+    is_same_index = indices[:, :, None] == indices[:, None, :]  # (examples, T, T)
+    first_lookups = is_same_index.byte().argmax(2)  # argmax returns the first match
     destinations = first_lookups[:, :, None].expand_as(values)
     merged = torch.zeros_like(values).scatter_add_(1, destinations, values)
     return LookupGradient(weight, indices, merged)
@@ -192,14 +197,14 @@ def embedding_gradient(padding: int | None, weight: str, _: str | None, seen: Te
 def add_clipped(sums: Sums, gradients: Sequence[Gradient | Product], present: Tensor, target: float) -> int:
     """Clip each example's gradient to the norm `target`, over all parameters jointly, and add it to `sums`.
 
-    An example that does not count is added as 0 rather than skipped, so the others are summed in the same order.
+    An empty slot or a non-finite gradient is added as 0 rather than skipped, so the order of summation never changes.
 
     Args:
         gradients: the gradients of all parameters, for the same examples.
         present: which slots hold an example, shape (examples,).
 
     Returns:
-        The number of present examples that count as 0, because their gradient is not finite.
+        The number of examples that were added as 0 because their gradient is not finite.
     """
     products = [gradient for gradient in gradients if isinstance(gradient, Product)]
     others = [gradient for gradient in gradients if not isinstance(gradient, Product)]

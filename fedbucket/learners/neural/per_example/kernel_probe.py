@@ -1,8 +1,10 @@
 """Probes the installed build of torch for kernels in which a row's rounding depends on other rows of the batch.
 
-The privacy proof assumes that there are none (assumption (A) in docs/specification/privacy-proofs.md). Builds without
-MKL have some: their `sin` and `cos` choose an algorithm for a whole SIMD register by its largest element. The probe
-uses synthetic rows only, so its result reveals nothing about the data.
+Such a kernel *couples* rows. The privacy proof assumes that no kernel does (assumption (A) in
+docs/specification/privacy-proofs.md). Builds without MKL have some: their `sin` and `cos` choose an algorithm for a
+whole SIMD register by its largest element. `clipped_sum` then computes one example at a time.
+
+The probe uses synthetic rows only, so its result reveals nothing about the data.
 """
 
 import logging
@@ -41,7 +43,7 @@ OPERATIONS: dict[str, Callable[[Tensor], Tensor]] = {
 }
 """The probed operations by torch's name: each maps rows, shape (n, width), to rows of the same shape."""
 
-# Layers, losses and derivatives use these internally, where the call is not visible.
+# These operations count as used by every model, because layers, losses and derivatives call them unobserved.
 _ALWAYS_USED = {"exp", "log", "log1p", "sqrt", "sigmoid", "tanh", "softmax", "log_softmax", "layer_norm", "linear"}
 
 
@@ -51,6 +53,7 @@ def needs_single_rows(model: nn.Module, functions: Collection[str], device: torc
     Args:
         functions: the names of the torch functions that the model and its loss called.
     """
+    # Map variants such as "sin_", "__pow__" and "special_erf" to the names in `OPERATIONS`.
     used = _ALWAYS_USED | {name.strip("_").removeprefix("special_") for name in functions}
     # TorchScript hides its calls, so such a model may use any operation.
     is_opaque = any(isinstance(layer, torch.jit.ScriptModule) for layer in model.modules())
@@ -59,9 +62,9 @@ def needs_single_rows(model: nn.Module, functions: Collection[str], device: torc
 
 @cache
 def couples_rows(name: str, device: torch.device) -> bool:
-    """Return whether one row changes a bit of another's result or gradient in an operation; warn once if so."""
+    """Return whether one row can change any bit of another row's result or gradient in the operation; warn if so."""
     dtypes = [torch.float32]
-    if device.type != "mps":
+    if device.type != "mps":  # Apple's GPUs have no float64
         dtypes.append(torch.float64)
     is_coupled = any(_depends_on_other_rows(OPERATIONS[name], dtype, device) for dtype in dtypes)
     if is_coupled:

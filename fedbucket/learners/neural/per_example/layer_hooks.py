@@ -1,7 +1,9 @@
 """Record the inputs and output gradients of common layers, instead of differentiating their weights.
 
 A weight's gradient follows from the layer's input and from δ, the gradient of its output (see `gradients`). δ is
-obtained as the gradient of a tap, which is a tensor of zeros added to the output.
+obtained as the gradient of a *tap*, which is a tensor of zeros added to the output. A layer with a tap is *tapped*.
+
+`clipped_sum` calls `find_layers` once to choose the layers to tap, and runs each forward pass in `per_example_mode`.
 """
 
 import logging
@@ -101,7 +103,7 @@ class Taps(TorchFunctionMode):
     def __torch_function__(
         self, function: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: Any = None
     ) -> Any:
-        """Handle one call of a torch function; raises UnsupportedModel for one that no proof covers."""
+        """Handle one call of a torch function; raises UnsupportedModel if the privacy proof does not cover the call."""
         refuse_coupling_call(function, args, kwargs or {})
         self.functions.add(getattr(function, "__name__", ""))
         implementation: Callable[..., Any] = self._replacements.get(function) or function
@@ -146,7 +148,7 @@ class Taps(TorchFunctionMode):
     def saw(self, weight: Tensor, seen: Tensor) -> None:
         """Record the input `seen` of the layer with this weight.
 
-        A later call replaces the record. An LSTM needs that, because it knows its recurrent inputs only after the tap.
+        A later call replaces the record. An LSTM needs that: it adds its tap before it computes its recurrent inputs.
         """
         name = self._names.get(id(weight))
         if name is not None:
@@ -264,9 +266,9 @@ def per_example_mode(taps: Taps) -> Iterator[None]:
 
 
 def call_with_parameters(model: nn.Module, parameters: Mapping[str, Tensor], x: Any) -> Any:
-    """Return the output of `model` with these `parameters`, and leave nothing of `x` in its buffers."""
+    """Return `model(x)` with these `parameters`. The model gets copies of its buffers, so `x` cannot change them."""
     buffers = {name: buffer.clone() for name, buffer in model.named_buffers()}
-    registries = []
+    registries = []  # the dicts in which each layer keeps its parameters and buffers
     for layer in model.modules():
         if not isinstance(layer, torch.jit.ScriptModule):
             registries += find_tensor_registries(layer)
@@ -274,7 +276,7 @@ def call_with_parameters(model: nn.Module, parameters: Mapping[str, Tensor], x: 
 
     try:
         return functional_call(model, {**buffers, **parameters}, *call_arguments(model, x))
-    finally:  # torch does not put back a buffer that was None, nor the tensors of a layer that has two names
+    finally:  # `functional_call` does not restore a buffer that was None, nor the tensors of a layer with two names
         for registry, original in zip(registries, originals, strict=True):
             registry.clear()
             registry.update(original)

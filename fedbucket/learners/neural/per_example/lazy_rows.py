@@ -1,15 +1,16 @@
 """Sum the clipped gradients of rows that are loaded on demand, and that may differ in shape.
 
 A *slot* is a row's secret, random position in the sum (see `client.privacy.secret_slots`). A *pass* is one batched
-forward and backward pass. The *general path* computes one row at a time instead.
+forward and backward pass. The *general path* computes one row at a time instead. A row's *layout* is its nesting,
+shapes and dtypes. A *span* is the range of slots that one torchrun process (rank) computes at a time.
 
 Slots are processed in blocks of a public size. A pass computes up to one block of rows of one shape, and its other
 positions are padding. A row's position in its pass is its slot modulo the block size. Its gradient therefore depends
 only on the row, its shape and its slot.
 
 If shapes vary, most positions of a pass would be padding. So rows of different blocks may share a pass, each in its own
-position. The pass that a row joins then depends on other rows, but that changes only the order of a float64 sum, which
-`rounding_margin` allows for.
+position. The pass that a row joins then depends on other rows, but that changes only the order of a float64 sum.
+`rounding_margin` covers the resulting rounding error.
 
 A row that `path_choice` does not vectorise is left out of all passes, and `general_path` adds its gradient.
 """
@@ -42,17 +43,21 @@ from fedbucket.learners.neural.snapshots import resume, snapshot
 from fedbucket.protocol.errors import UnsupportedModel
 from fedbucket.protocol.privacy.checks import require_positive
 
-_SHARED_SLOTS = 512  # the most slots whose rows share passes; a checkpoint can be saved only after all of them
-_SHARED_BYTES = 2**24  # the memory for rows that wait for their pass
-_GENERAL_BLOCK = 16  # rows on the general path after which a checkpoint can be saved
-_SPAN_BATCHES = 4  # micro-batches that each rank computes before a checkpoint can be saved
+_SHARED_SLOTS = 512  # the maximum number of slots whose rows share passes; no checkpoint can be saved in between
+_SHARED_BYTES = 2**24  # the memory limit for loaded rows that wait for their pass
+_GENERAL_BLOCK = 16  # the number of rows on the general path between two chances to save a checkpoint
+_SPAN_BATCHES = 4  # the number of micro-batches in a span; a checkpoint can be saved only between spans
 
 _OpenPasses = defaultdict[tuple[Hashable, int], list[dict[int, Any]]]
 """The passes being filled, by layout and block size. Each pass maps a position to its row."""
 
 
 class Pass(NamedTuple):
-    """Rows of one shape that go through the model together, and their positions in the batch."""
+    """Rows of one shape that go through the model together.
+
+    Attributes:
+        slots: for each position of the batch, an index into `inputs` and `targets`, or `PADDING_SLOT`.
+    """
 
     layout: Hashable
     inputs: Any
@@ -75,7 +80,7 @@ class Work(NamedTuple):
 
 @dataclass(frozen=True)
 class LazyRows:
-    """A data set that is never held as a whole.
+    """A data set whose rows are loaded on demand, so that it is never in memory as a whole.
 
     Attributes:
         load: returns (inputs, targets) of one row as a batch of one, on the model's device.
@@ -98,7 +103,7 @@ class LazyRows:
         return replace(self, count=len(rows), load=lambda index: self.load(int(rows[index])))
 
     def plan_work(self, slots: Slots, is_vectorised: Callable[[Row], bool], done: int = 0) -> Iterator[Work]:
-        """Yield the work for the slots after the first `done`."""
+        """Load the rows of the slots after the first `done`, group them into passes, and yield them in portions."""
         waiting: _OpenPasses = defaultdict(list)
         singles: dict[int, Row] = {}
         waiting_bytes = 0
@@ -150,6 +155,7 @@ def _assign_to_pass(passes: list[dict[int, Any]], position: int, row: Row) -> No
 
 
 def _join_passes(waiting: _OpenPasses) -> list[Pass]:
+    """Stack the rows that wait for each pass into one batch."""
     passes = []
     for (layout, block_size), open_passes in waiting.items():
         for rows_by_position in open_passes:
@@ -204,7 +210,8 @@ class LazyClippedGradients:
 
         Args:
             total, sums: the flat sum and its views by parameter, from `allocate_sums`.
-            all_slots: the length of the whole sum, of which `slots` may be a span. It sets the margin for rounding.
+            all_slots: the number of slots in the whole sum, of which `slots` may be only a part. The clip norm is
+                reduced by a margin for rounding errors, which depends on this number.
         """
         clip_norm = self._clip_norm * (1 - rounding_margin(all_slots, len(total)))
         checkpointed = {**sums, SLOTS: torch.from_numpy(slots.copy())}
@@ -235,7 +242,7 @@ class LazyClippedGradients:
 
 def choose_paths(general: GeneralPath, own: OwnModel, rows: LazyRows) -> Callable[[Row], bool]:
     """Return a function that decides whether a row takes the vectorised path."""
-    if rows.block < _GENERAL_BLOCK:  # the rows are computed one at a time anyway
+    if rows.block < _GENERAL_BLOCK:  # `micro_batches` splits so small a block into single rows, so nothing is batched
         return lambda _: False
     return PathChooser(general, own, rows.is_common).is_vectorised
 
@@ -266,10 +273,7 @@ class RowSums:
         return gradients(inputs[selection], targets[selection], slots, saves)
 
     def measure_spans(self) -> tuple[int, int]:
-        """Return the micro-batch size and the maximum span size, in slots. Neither depends on any row.
-
-        A *span* is the part of a sum's slots that one torchrun rank computes at a time.
-        """
+        """Return the micro-batch size and the maximum span size, in slots. Neither depends on any row."""
         requested_size = self.rows.block
         if self.stacked is not None:
             gradients, inputs, targets = self.stacked
@@ -295,7 +299,7 @@ class RowSums:
 
 
 Divide = Callable[[RowSums], Callable[[Slots | None, Slots, Checkpointer], ClippedSum]]
-"""Spreads the sums of one process over the ranks of torchrun."""
+"""Wraps a `RowSums` in a function with the same signature that divides each sum among the ranks of torchrun."""
 
 
 def bind_rows(

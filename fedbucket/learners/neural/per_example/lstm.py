@@ -1,6 +1,8 @@
-"""An LSTM computed step by step, so that its weights can be tapped and `vmap` can batch it.
+"""An LSTM that is computed step by step, so that it supports per-example gradients.
 
-torch's own LSTM is one fused function, whose gradient `vmap` cannot batch.
+torch's own LSTM is one fused function, whose gradient `vmap` cannot batch, so `layer_hooks.Taps` calls this version
+instead. Its linear layers get *taps*: tensors of zeros that are added to a layer's output. A tap's gradient δ and the
+layer's input together give the per-example gradient of the layer's weight.
 """
 
 from collections.abc import Sequence
@@ -64,12 +66,13 @@ def _run_direction(
     taps: "Taps", sequence: Tensor, state: tuple[Tensor, Tensor], weights: Sequence[Tensor], has_biases: bool
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Run one direction of a layer, with time first. Return all outputs, and the last hidden and cell state."""
-    input_weight, hidden_weight, *optional = weights  # then two biases and a projection, if the layer has them
+    input_weight, hidden_weight, *optional = weights  # `optional`: two biases and a projection, if the layer has them
     input_bias, hidden_bias = optional[:2] if has_biases else (None, None)
     has_projection = len(optional) % 2 == 1
     projection = optional[-1] if has_projection else None
 
-    # The recurrent layer's output is added to these terms, so one tap on them gives its δ for all time steps.
+    # Each step adds the output of the hidden-to-hidden layer to `input_terms`, so both have the same gradient δ. One
+    # tap on `input_terms` therefore serves that layer for all time steps.
     input_terms = taps.linear(sequence, input_weight, input_bias)
     detached_weight, detached_bias = taps.cut(hidden_weight, hidden_bias)
     if detached_bias is not None:

@@ -1,4 +1,8 @@
-"""Choose the size of a micro-batch, and refuse one so large that the operating system would kill the process."""
+"""Choose the size of a micro-batch, and refuse one so large that the operating system would kill the process.
+
+A micro-batch is the group of slots (examples or padding) whose gradients `clipped_sum` computes at once. For a *tapped*
+layer (see `layer_hooks`), it holds only the layer's inputs and output gradients, instead of full weight gradients.
+"""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -16,7 +20,7 @@ from fedbucket.protocol.errors import UnsupportedModel
 _memory_bytes = cache(memory_bytes)
 _ADVICE = "set a smaller micro_batch in client.toml (16, or 1 for one at a time), or add memory; nothing was charged"
 _MAX_SLOTS = 1024  # per micro-batch, unless the client asks for more
-_MAX_ACTIVATIONS = 2**20  # elements of a micro-batch's inputs and layer outputs; more would not fit into the cache
+_MAX_ACTIVATIONS = 2**20  # elements of a micro-batch's inputs and layer outputs; more would not fit into the CPU cache
 _MAX_GRADIENT_ELEMENTS = 2**25  # per micro-batch, in case its gradients must be formed in full
 # Up to these sizes, a model gets twice the default micro-batch.
 _MODEST_ACTIVATIONS = 2**18
@@ -26,8 +30,8 @@ _MODEST_WEIGHTS = 2**21
 def usual_micro_batch(model: nn.Module, layers: Mapping[str, Layer], row: int) -> int:
     """Return how many slots to compute together. This depends only on shapes, so no row can affect the others.
 
-    The default is 64. To reduce Python's overhead, a modest model gets 128, and a small model of linear layers up to
-    1024.
+    The default is 64. To reduce Python's overhead, a model within the `_MODEST_*` limits gets 128, and a small model
+    with only linear layers gets up to 1024.
 
     Args:
         layers: the tapped layers, by the name of their weight.
@@ -40,7 +44,8 @@ def usual_micro_batch(model: nn.Module, layers: Mapping[str, Layer], row: int) -
 
     weight_count = sum(weight.numel() for weight in model.parameters() if weight.requires_grad)
     activations = row + sum(layer.shape.numel() for layer in layers.values())
-    attention_scores = sum(layer.shape[:-1].numel() ** 2 for layer in layers.values())  # attention may pair all vectors
+    # A layer with T output vectors per example may feed an attention matrix of T² scores.
+    attention_scores = sum(layer.shape[:-1].numel() ** 2 for layer in layers.values())
     size = DEFAULT_MICRO_BATCH
     if activations + attention_scores <= _MODEST_ACTIVATIONS and weight_count <= _MODEST_WEIGHTS:
         size *= 2
@@ -52,7 +57,7 @@ def usual_micro_batch(model: nn.Module, layers: Mapping[str, Layer], row: int) -
 
 @contextmanager
 def guard_memory(slots: int, parameters: Mapping[str, Tensor], layers: Mapping[str, Layer]) -> Iterator[None]:
-    """Raise UnsupportedModel if the gradients of so many slots exceed all memory, or if torch runs out of it.
+    """Raise UnsupportedModel if the gradients of `slots` examples exceed the machine's memory, or allocation fails.
 
     Args:
         parameters: the trained parameters, by name.

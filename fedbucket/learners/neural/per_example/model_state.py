@@ -1,6 +1,7 @@
 """Undo an example's side effects on a model and its loss: in attributes, containers, hooks, weights and buffers.
 
-Globals, class attributes, closures and the state of compiled code are out of reach.
+Private training does this after every example or micro-batch, so that no example can affect a later one's gradient.
+Globals, class attributes, closures and the state of compiled code cannot be restored.
 """
 
 from collections import OrderedDict, deque
@@ -26,7 +27,7 @@ LoadBase = Callable[[], Mapping[str, Tensor]]
 _CONTAINERS = (OrderedDict, dict, list, set, deque, bytearray)
 # Frozen weights with more elements than this are not copied, but only watched for writes (see `_WatchedBase`).
 _LARGEST_COPIED = 2**14
-_SAMPLE_SIZE = 61  # values of a watched weight that are compared
+_SAMPLE_SIZE = 61  # the number of values of a watched weight that are compared to detect a write
 
 
 class ModelState:
@@ -54,11 +55,11 @@ class ModelState:
         self._base = _WatchedBase(large_weights, load_base)
 
         self._arrays = [(value, value.copy()) for value in objects if _is_writable_array(value)]
-        self._slots = _read_slots(objects)
+        self._special_attributes = _read_special_attributes(objects)
 
     @contextmanager
     def isolate(self) -> Iterator[None]:
-        """Restore this state after the block. Every private pass runs in such a block."""
+        """Restore this state after the block. Private training runs every forward and backward pass in such a block."""
         try:
             yield
         finally:
@@ -67,9 +68,9 @@ class ModelState:
     def restore(self) -> None:
         """Put the model back into this state, without gradients."""
         self._containers.restore()
-        for owner, name, value in self._slots:
+        for owner, name, value in self._special_attributes:
             if getattr(owner, name, MISSING) is not value:
-                _set_slot(owner, name, value)
+                _set_special_attribute(owner, name, value)
         for array, values in self._arrays:
             np.copyto(array, values)
         for tensor in self._tensors:
@@ -190,18 +191,18 @@ def _list_objects(model: nn.Module, loss: object) -> list[Any]:
     return list(by_identity.values())
 
 
-def _read_slots(objects: list[Any]) -> list[tuple[Any, str, Any]]:
+def _read_special_attributes(objects: list[Any]) -> list[tuple[Any, str, Any]]:
     """Return (owner, name, value) for the attributes outside `__dict__`: those in `__slots__`, and a layer's class."""
-    slots: list[tuple[Any, str]] = []
+    attributes: list[tuple[Any, str]] = []
     for owner in objects:
-        slots.extend((owner, name) for name in list_slots(owner.__class__))
+        attributes.extend((owner, name) for name in list_slots(owner.__class__))
     # Parametrising a layer changes its class.
-    slots += [(layer, "__class__") for layer in objects if isinstance(layer, nn.Module)]
-    return [(owner, name, getattr(owner, name, MISSING)) for owner, name in slots]
+    attributes += [(layer, "__class__") for layer in objects if isinstance(layer, nn.Module)]
+    return [(owner, name, getattr(owner, name, MISSING)) for owner, name in attributes]
 
 
 def _is_outside_loss(value: Any) -> bool:
-    """Return whether an object that a loss reaches must not be restored.
+    """Return whether an object that the loss refers to must be left out of the restored state.
 
     The loss may be a method of a user's trainer object. That object may also hold the data and fedbucket's own
     connection, whose view of the privacy ledger must not be rolled back.
@@ -224,14 +225,17 @@ def _is_writable_array(value: Any) -> bool:
 
 
 def _without_repeats(tensor: Tensor) -> Tensor:
-    """Return a view that can be written to: an expanded tensor has one memory location for many elements."""
+    """Return a writable view of a tensor, in which each expanded axis (stride 0) has length 1.
+
+    torch refuses to write to an expanded tensor, because many of its elements share one memory location.
+    """
     if tensor.layout != torch.strided or all(tensor.stride()):
         return tensor
     index = tuple(slice(1) if stride == 0 else slice(None) for stride in tensor.stride())
     return tensor[index]
 
 
-def _set_slot(owner: Any, name: str, value: Any) -> None:
+def _set_special_attribute(owner: Any, name: str, value: Any) -> None:
     if value is MISSING:
         object.__delattr__(owner, name)
     else:
@@ -244,6 +248,7 @@ def _find_base_class(container: Any) -> Any:
 
 
 def _list_views(container: Any) -> list[Any]:
+    """Return live views of a container's contents: a dict's keys and values, or otherwise the container itself."""
     if isinstance(container, OrderedDict):
         return [OrderedDict.keys(container), OrderedDict.values(container)]
     if isinstance(container, dict):
@@ -256,6 +261,7 @@ def _has_items(view: Any, items: list[Any]) -> bool:
 
 
 def _refill(container: Any, contents: list[list[Any]]) -> None:
+    """Replace a container's contents. `contents` is [keys, values] for a dict, and [items] otherwise."""
     base_class = _find_base_class(container)
     base_class.clear(container)
     if isinstance(container, dict):

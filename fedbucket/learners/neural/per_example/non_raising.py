@@ -1,8 +1,8 @@
 """Variants of common torch functions that return NaN where torch would raise an error for a value.
 
-A parent can choose weights that overflow for only one row, or a buffer that sends one row's index out of range. An
-error would stop the client's update, and the missing update would reveal that row. A gradient or an update that is not
-finite counts as 0 instead.
+A malicious coordinator can choose weights that overflow for only one row, or a buffer that sends one row's index out of
+range. An error would stop the client's update, and the missing update would reveal that row. With NaN, training
+continues, because clipping replaces a gradient or an update that is not finite with zeros.
 """
 
 from collections.abc import Callable, Iterator
@@ -19,7 +19,7 @@ from fedbucket.learners.neural.torch_internals import skip_distribution_checks
 
 @contextmanager
 def nan_instead_of_errors() -> Iterator[None]:
-    """Let binary cross entropy, embeddings and the densities of distributions raise no error at any value."""
+    """Within this context, binary cross entropy, embeddings and distributions do not raise for invalid values."""
     with skip_distribution_checks(), _NonRaisingMode():
         yield
 

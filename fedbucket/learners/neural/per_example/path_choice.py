@@ -1,8 +1,10 @@
-"""Chooses between the vectorised and the general path, for each shape of example.
+"""Choose how the gradients of each layout (nesting, shapes and dtypes) of example are computed.
 
-The paths round differently, so a row's path must never depend on any other row. Every trial therefore runs on synthetic
-values of the example's shape, at the task's own weights and with fixed random numbers, and leaves no trace in the
-model.
+The *vectorised path* computes many examples at once under `vmap`. The *general path* computes one at a time with plain
+autograd. The paths round differently, so a row's path must never depend on any other row.
+
+The choice is therefore made by *trials*: runs of the model on synthetic values of the example's layout, at the task's
+own initial weights and with fixed random numbers. A trial leaves no trace in the model.
 """
 
 import warnings
@@ -33,18 +35,18 @@ from fedbucket.learners.neural.per_example.synthetic_rows import make_synthetic_
 _TRIAL_KEY = b"trial"
 _SHORT_AXIS = 16  # axes up to this length never count as rare, because they have few possible lengths
 _TOLERANCE = 0.05  # the allowed relative difference between the paths' gradients; half precision reaches about 0.01
-_REORDERING_TOLERANCE = 1e-5  # relative change of a gradient that another order of summation explains
-_NEGLIGIBLE_SHARE = 1e-3  # below this share of the gradient's norm, a weight's part may be rounding error
+_REORDERING_TOLERANCE = 1e-5  # the relative change of a gradient that a different order of summation can cause
+_NEGLIGIBLE_SHARE = 1e-3  # below this fraction of the whole gradient's norm, a weight's gradient may be rounding error
 
 
 @dataclass(frozen=True)
 class OwnModel:
-    """The model as the task builds it, before a parent's weights are loaded.
+    """The model as the task builds it, before the global model's weights are loaded.
 
     Attributes:
-        tensors: the values that trials run at, by name in `state_dict()`. Other tensors keep their present values.
+        tensors: the weights and buffers for trials, by name in `state_dict()`. Other tensors keep their present values.
         load_base: reloads the frozen weights if an example overwrites them.
-        verdicts: the results of trials, which hold for all rounds of a study.
+        verdicts: the cached results of trials, which hold for all rounds of a study.
     """
 
     tensors: Mapping[str, Tensor] = field(default_factory=dict)
@@ -95,7 +97,10 @@ class PathChooser:
         return self._own_model.verdicts[key]
 
     def passes(self, name: str, trial: Callable[[Row], bool], like: Row) -> bool:
-        """Return whether a named trial succeeds on a synthetic row with the layout of `like`."""
+        """Return whether `trial` succeeds on a synthetic row with the layout of `like`.
+
+        An error counts as failure. The result is cached by `name` and layout.
+        """
         if not _is_dense(like):
             return False
         key = (name, describe_layout(like))
@@ -117,6 +122,7 @@ class PathChooser:
 
     @contextmanager
     def _at_own_weights(self) -> Iterator[None]:
+        """Temporarily give the model the task's initial weights, and fix the random numbers."""
         with keep_generators(), self._general.isolate(_TRIAL_KEY), warnings.catch_warnings(action="ignore"):
             for name, tensor in self._general.model.state_dict(keep_vars=True).items():
                 if name in self._own_model.tensors:
@@ -174,11 +180,12 @@ class PathChooser:
         )
         numpy_python_state = describe_numpy_and_python()
         torch_state = torch.get_rng_state()
-        vectorised.measure_norms(*fill_slots(row, np.array([0, PADDING_SLOT])))
-        if describe_numpy_and_python() != numpy_python_state:  # the examples of a pass would share these draws
+        trial_batch = fill_slots(row, np.array([0, PADDING_SLOT]))  # the row and one empty slot
+        vectorised.measure_norms(*trial_batch)  # shows whether the model runs, and which generators it draws from
+        if describe_numpy_and_python() != numpy_python_state:  # under vmap, all examples would share these draws
             return False
         has_drawn = not torch.equal(torch.get_rng_state(), torch_state)
-        # A GPU has its own generator, whose draws this comparison does not detect.
+        # That comparison misses draws from a GPU's own generator, so assume that a model on a GPU is random.
         may_be_random = has_drawn or not list_tensors(row)[0].is_cpu
         torch.set_rng_state(torch_state)
 
@@ -209,7 +216,10 @@ def _misses_a_weight(actual_parts: Mapping[str, Tensor], expected: Tensor, expec
 
 
 def _list_long_axes(inputs: object) -> list[int]:
-    """Return the lengths of the long axes. Two axes of equal length are skipped, as they suggest a resized image."""
+    """Return the lengths of the axes that are longer than `_SHORT_AXIS`.
+
+    Axes of equal length within a tensor are skipped. They suggest a square image, resized to a common size.
+    """
     lengths = []
     for tensor in list_tensors(inputs):
         shape = tuple(tensor.shape)

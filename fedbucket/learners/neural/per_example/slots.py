@@ -1,4 +1,8 @@
-"""Build PyTorch batches from the secret slots of `client.privacy.secret_slots`."""
+"""Build PyTorch batches in which each row has its *slot*, a secret random position (`client.privacy.secret_slots`).
+
+A row's rounding errors depend on its position, on memory alignment and on the number of threads. This module fixes all
+three, so that adding or removing one row changes no other row's gradient.
+"""
 
 from collections.abc import Iterator
 from typing import Any
@@ -15,14 +19,15 @@ from fedbucket.client.privacy.secret_slots import random_slots as random_slots
 from fedbucket.learners.neural.data.structures import map_tensors
 from fedbucket.protocol.privacy.checks import count
 
-DEFAULT_MICRO_BATCH = 64  # for most networks, more would exceed the cache, and fewer would add Python overhead
+DEFAULT_MICRO_BATCH = 64  # for most networks, more slots would exceed the CPU cache, and fewer add Python overhead
 _ALIGNMENT = 64  # bytes; torch guarantees this alignment for the memory that it allocates
 
 
 def micro_batches(slots: int, micro_batch: int, done: int = 0) -> Iterator[slice]:
     """Yield the slices of slots that are computed together, after the first `done` slots.
 
-    Each slice has `micro_batch` slots, rounded down to a multiple of 16. Below 16, each has one slot.
+    Each slice has `micro_batch` slots, rounded down to a multiple of `LANES` (16). If `micro_batch` is below 16, each
+    slice has a single slot.
     """
     whole_lanes = count("micro_batch", micro_batch) // LANES
     size = max(whole_lanes * LANES, 1)
@@ -32,7 +37,7 @@ def micro_batches(slots: int, micro_batch: int, done: int = 0) -> Iterator[slice
 def fill_slots(examples: Any, slots: Slots) -> Any:
     """Return a batch of shape (slots, …), with each row in its slot and zeros in empty slots. Examples may be nested.
 
-    The batch is in new, aligned memory. The examples may come from a NumPy array, which can start at any address.
+    The batch is in new, aligned memory, even if the examples come from a NumPy array at an arbitrary address.
     """
     return map_tensors(lambda tensor: _fill_tensor_slots(tensor, slots), examples)
 

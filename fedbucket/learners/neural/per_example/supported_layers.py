@@ -1,4 +1,8 @@
-"""Refuse layers and operations that the vectorised path cannot run. The general path refuses only batch statistics."""
+"""Refuse the layers and operations for which per-example gradients cannot be computed independently.
+
+`refuse_batch_statistics` applies to all private training. The other checks apply only to the *vectorised path*, which
+computes many examples at once under `vmap`. A model that fails them can still be computed one example at a time.
+"""
 
 import traceback
 from collections.abc import Callable, Mapping, Sequence
@@ -15,13 +19,14 @@ from fedbucket.protocol.errors import UnsupportedModel
 _UNBATCHABLE_LAYERS = (nn.GRU, nn.RNN, nn.RNNCellBase)  # in torch 2.13, vmap fails on them with an obscure error
 _VARIABLE_DRAW_FUNCTIONS = {"poisson", "binomial", "_standard_gamma", "_sample_dirichlet", "rrelu", "rrelu_"}
 _EMBEDDINGS = {"embedding", "embedding_bag"}
-_DRAWS = "draws as many random numbers as an example needs, so that one example changes what is drawn for others"
+# Reasons that several error messages share.
+_DRAWS = "draws a varying amount of random numbers per example, so one example changes the draws of the others"
 _MIXES = "lets one example change the results of others"
-_SCALES = "scales its weights by the examples that it sees; leave max_norm out"
+_SCALES = "scales the weights that an example looks up, and so affects other examples; leave max_norm out"
 
 
 def start_training(model: nn.Module, private: bool) -> None:
-    """Put a model in training mode. Under privacy, a batch norm whose weights are frozen keeps its statistics too."""
+    """Put a model in training mode. If `private`, a batch norm with frozen weights stays in evaluation mode."""
     enable_random_layers(model.train())
     if not private:
         return
@@ -34,7 +39,7 @@ def start_training(model: nn.Module, private: bool) -> None:
 
 def uses_batch_statistics(layer: nn.Module) -> bool:
     """Return whether a layer, in its present mode, mixes the examples of a batch or keeps statistics of them."""
-    if hasattr(layer, GROUPS):
+    if hasattr(layer, GROUPS):  # the layer has been converted to GroupNorm
         return False
     keeps_statistics = is_instance_norm(layer) and layer.track_running_stats
     if not (keeps_statistics or is_batch_norm(layer)):
@@ -71,7 +76,7 @@ def refuse_unbatchable_layers(model: nn.Module) -> None:
 
 
 def refuse_coupling_call(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-    """Raise UnsupportedModel for a call of torch by which one example changes what is computed for another."""
+    """Raise UnsupportedModel for a torch call through which one example could change another example's result."""
     name = getattr(function, "__name__", "")
     if name == "_pack_padded_sequence":
         raise UnsupportedModel(

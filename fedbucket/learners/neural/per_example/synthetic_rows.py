@@ -1,4 +1,4 @@
-"""Rows with the shapes of a real one, and none of its tensors' values."""
+"""Make synthetic rows with the shapes and dtypes of a real row, to try a model without using private values."""
 
 from collections.abc import Iterator
 
@@ -8,8 +8,8 @@ from torch import Tensor
 from fedbucket.learners.neural.data.object_graph import replace_tensors
 from fedbucket.learners.neural.per_example.general_path import Row
 
-# The arguments (low, high, integer) of `make_synthetic_row`. Both integers are tried: a length or a mask must be 1 to
-# select anything, but 0 is the only valid index into a table with one entry.
+# The arguments (low, high, integer) of `make_synthetic_row`. Integer tensors are tried with both 0 and 1: a length or a
+# mask must be 1 to select anything, but 0 is the only valid index into a table with one entry.
 _VALUES = ((0, 0, 0), (0, 0, 1), (-1, 0, 0), (-1, 0, 1), (0.1, 0.9, 0), (0.1, 0.9, 1), (-100, 1000, 1))
 
 
