@@ -1,7 +1,8 @@
-"""Models and rows for privacy audits, with the weights that a hostile parent would choose.
+"""Test cases (*probes*) for privacy audits: rows, and a model with the weights that a hostile coordinator would choose.
 
-If a layer is orthogonal to all its inputs, its outputs are pure rounding error, which large weights magnify into
-full-size gradients. Other probes overflow, underflow to denormal numbers, or have no active unit.
+If a layer's weights are orthogonal to all its inputs, its outputs are pure rounding error. Large weights magnify that
+error into full-size gradients, so an audit notices if one row affects the rounding of other rows. Other probes
+overflow, underflow to denormal numbers, or have no active neuron.
 """
 
 import copy
@@ -33,9 +34,9 @@ class Probe(NamedTuple):
 
 
 def make_neighbouring_tasks(probe: Probe, adjacency: Adjacency) -> dict[bool, Task]:
-    """Return two tasks with neighbouring data, by whether they contain the first row.
+    """Return two tasks with neighbouring data sets, keyed by whether the data contain the probe's first row.
 
-    The task without that row lacks it or has a copy of the second row instead, depending on `adjacency`.
+    In the task for False, that row is removed or is replaced by a copy of the second row, depending on `adjacency`.
     """
     other_rows: slice | list[int]
     if adjacency == "add-or-remove":
@@ -67,7 +68,7 @@ def one_thread() -> Iterator[None]:
 def make_probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
     """Yield `count` probes of a network whose first layer sees several tokens per row.
 
-    The processor decides for which shapes a row's position affects its rounding, so each probe has different shapes.
+    A row's position affects its rounding only for some shapes, which vary by processor. So each probe draws new shapes.
     """
     generator = torch.Generator().manual_seed(seed)
     for number in range(count):
@@ -78,8 +79,9 @@ def make_probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
         body = nn.Sequential(first_layer, norm, nn.GELU(), nn.Flatten())
         head = nn.Linear(tokens * hidden, 2)
 
-        # The first probes scale the weights, and the next has no active unit. All later probes make a layer orthogonal
-        # to its inputs: every fourth the first layer, if it is wide enough, and otherwise the head.
+        # The first probes scale the weights, and the next has no active neuron. All later probes make one layer's
+        # weights orthogonal to its inputs. Every fourth probe uses the first layer for that, if the layer is wide
+        # enough. The others use the head.
         with torch.no_grad():
             if number < len(_WEIGHT_SCALES):
                 first_layer.weight.mul_(_WEIGHT_SCALES[number])
@@ -106,7 +108,7 @@ def _make_orthogonal(head: nn.Linear, features: Tensor, generator: torch.Generat
 
 
 def stateful_probes(rows: int) -> Iterator[Probe]:
-    """Yield probes of the general path, in which the first row tries to reverse the gradients of all later ones."""
+    """Yield probes in which the first row changes the model's state, to reverse the gradients of all later rows."""
     inputs = -torch.ones(rows, 1)
     inputs[0] = 1.0
     for place in ("attribute", "buffer", "weight", "hook"):
@@ -114,7 +116,11 @@ def stateful_probes(rows: int) -> Iterator[Probe]:
 
 
 class _StatefulModel(nn.Module):
-    """Changes the sign of its outputs after a positive input. It branches on a value, so it is never vectorised."""
+    """Flips the sign of later gradients after a positive input. It branches on a value, so it is never vectorised.
+
+    Args:
+        place: where the model stores that it has seen such an input: "attribute", "buffer", "weight" or "hook".
+    """
 
     def __init__(self, place: str) -> None:
         super().__init__()
@@ -144,7 +150,8 @@ def make_null_space_weights(
     features: Tensor, outputs: int, generator: torch.Generator, scale: float = _MAGNIFICATION
 ) -> Tensor:
     """Return weights (outputs, d) that map all `features` (n, d), n < d, to 0, except for rounding error."""
-    span = torch.linalg.qr(features.double().T).Q
+    basis = torch.linalg.qr(features.double().T).Q  # an orthonormal basis of the space that the features span
     weights = torch.randn(outputs, features.shape[1], dtype=torch.float64, generator=generator)
-    orthogonal: Tensor = scale * (weights - weights @ span @ span.T).float()
+    projection = weights @ basis @ basis.T
+    orthogonal: Tensor = scale * (weights - projection).float()
     return orthogonal

@@ -1,7 +1,8 @@
 """Batch normalisation under differential privacy, where statistics of the rows can be neither used nor shared.
 
-A layer keeps its stored statistics, or becomes a GroupNorm (Wu and He, 2018). The choice is made once, for global model
-0, whose tensors record it. So all sites follow the same choice, as does anyone who loads a model.
+Each layer either keeps its stored statistics or becomes a GroupNorm (Wu and He, 2018), as `train.batch_norm` selects.
+The choice is made once, for the initial global model. A converted layer gets a buffer named `GROUPS` with its number of
+groups. The weight file thus records the choice, and all sites follow it, as does anyone who loads the model.
 """
 
 from collections.abc import Callable, Mapping
@@ -22,7 +23,7 @@ from fedbucket.protocol.errors import InvalidTensorFile, UnsupportedModel
 from fedbucket.protocol.settings.train import BatchNormChoice
 
 _MAX_GROUPS = 32
-_MIN_PER_GROUP = 4
+_MIN_CHANNELS_PER_GROUP = 4
 _MIN_FEATURES = 3  # normalising two numbers together leaves only a sign, and normalising one number leaves nothing
 _UNTRAINED_TOLERANCE = 1e-4  # statistics this close to their initial mean 0 and variance 1 count as untrained
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
@@ -84,6 +85,7 @@ def _find_untreated(model: nn.Module) -> dict[str, Any]:
 
 
 def _needs_groups(layer: Any, choice: BatchNormChoice) -> bool:
+    """Return whether a layer must become a GroupNorm. "auto" converts layers whose statistics were never trained."""
     if not layer.track_running_stats or layer.running_var is None:
         return True
     if choice != "auto":
@@ -107,7 +109,7 @@ def _count_groups(layer: Any) -> int:
         return channels  # in training mode, instance normalisation has one group per channel
     if isinstance(layer, nn.BatchNorm1d):
         return 1  # a channel may hold a single number, so normalise all channels together
-    return gcd(channels, _MAX_GROUPS, max(1, channels // _MIN_PER_GROUP))
+    return gcd(channels, _MAX_GROUPS, max(1, channels // _MIN_CHANNELS_PER_GROUP))
 
 
 def _convert(layer: Any, groups: int) -> None:
@@ -120,7 +122,7 @@ def _convert(layer: Any, groups: int) -> None:
     layer.register_buffer(GROUPS, torch.tensor(groups))
     if type(layer).__module__.startswith("torch.nn."):
         layer.__class__ = nn.GroupNorm
-    elif is_batch_norm(layer):  # a subclass may do more, such as apply an activation
+    elif is_batch_norm(layer):  # keep a subclass's own forward(), which may do more, such as apply an activation
         layer.forward = partial(_forward_with_groups, layer)
 
 

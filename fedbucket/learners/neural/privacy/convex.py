@@ -1,8 +1,9 @@
 """Output perturbation for convex models: several steps, with noise only on the result.
 
 One example moves each step of full-batch gradient descent by a bounded amount, and further steps on a convex, smooth
-loss do not amplify that change (`protocol.privacy.sensitivity.output_perturbation_sensitivity`). Near a saddle point of
-a deep model they do. The only supported model is one linear layer under cross entropy, on rows of norm at most 1.
+loss do not amplify that change (`protocol.privacy.sensitivity.output_perturbation_sensitivity`). A deep model can
+amplify it near a saddle point. So the only supported model is one linear layer under cross entropy, on rows of norm at
+most 1.
 """
 
 import math
@@ -29,7 +30,7 @@ def refuse_unknown_convexity(model: nn.Module, own_loss: bool) -> None:
     Args:
         own_loss: whether the task brings a loss of its own.
     """
-    # Weight_norm, for example, adds parameters.
+    # A Linear layer can have further parameters, for example from `weight_norm`.
     extra_weights = {name for name, _ in model.named_parameters()} - {"weight", "bias"}
     if type(model) is not nn.Linear or extra_weights or own_loss:
         raise UnsupportedModel(
@@ -48,7 +49,7 @@ def full_batch_steps(
     declared: int,
     saves: Checkpointer = NO_CHECKPOINTS,
 ) -> dict[str, NDArray[np.float64]]:
-    """Return the change of the trained weights after `steps` full-batch steps. It is not private before its release.
+    """Return the change of the trained weights after `steps` full-batch steps. The caller must still add noise.
 
     Inputs with an L2 norm above 1 are scaled to norm 1, and inputs that are not finite are replaced by zeros. A step
     divides the summed cross entropy by `declared`. A mean would divide by the number of labelled rows, so one row could
@@ -59,6 +60,7 @@ def full_batch_steps(
         model: a model that passes `refuse_unknown_convexity`.
         inputs: shape (n, d), with n at most `declared`.
         targets: the rows' classes, shape (n,).
+        declared: the site's public, declared number of examples.
         saves: the checkpoints. Resumed training gives the same bytes as uninterrupted training.
 
     Raises:
@@ -110,16 +112,16 @@ def _max_initial_norm(shape: tuple[int, ...], learning_rate: float, steps: int, 
     Take weights of norm R for k classes and d inputs, n gradients of norm at most L, and the unit roundoff u = 2⁻⁵³.
     A step has three rounding errors (Higham, "Accuracy and Stability of Numerical Algorithms", 2002, chapter 3):
 
-    - The weights are rounded by uR.
-    - A row's outputs are rounded by less than 2(d + 8)uR, and the error in its gradient is at most twice that.
-    - The mean of the n gradients is rounded by (n + k + 8)uL.
+    - The error of the updated weights is at most uR.
+    - The error of a row's outputs is less than 2(d + 8)uR, and the error of its gradient is at most twice that.
+    - The error of the mean of the n gradients is at most (n + k + 8)uL.
 
     Two neighbouring data sets may err in opposite directions, and each term is doubled to cover second-order terms.
     """
     classes, width = shape
-    # The three errors are in units of u, for one of the two neighbours.
+    # All errors are per step and in units of u. The divisor 4 is 2 for the two data sets, times 2 for the second order.
     allowed_error = ROUNDING_ALLOWANCE * learning_rate * SOFTMAX_LIPSCHITZ / declared / (4 * _UNIT_ROUNDOFF)
     summation_error = learning_rate * SOFTMAX_LIPSCHITZ * (declared + classes + 8)
-    error_per_norm = 1 + 4 * learning_rate * (width + 8)
-    max_movement = steps * learning_rate * SOFTMAX_LIPSCHITZ
+    error_per_norm = 1 + 4 * learning_rate * (width + 8)  # the first two errors, divided by R
+    max_movement = steps * learning_rate * SOFTMAX_LIPSCHITZ  # how much R can grow during training
     return (allowed_error - summation_error) / error_per_norm - max_movement

@@ -1,4 +1,8 @@
-"""The number of correct answers behind a noised accuracy, which one example moves by at most 1."""
+"""Count a model's correct predictions, so that a site can share its accuracy with differential privacy.
+
+One example must change the count by at most 1. So examples are isolated as in private training: many at once under
+`vmap` (the *vectorised path*) where possible, and otherwise one at a time (the *general path*).
+"""
 
 import logging
 from collections.abc import Mapping
@@ -49,7 +53,7 @@ def count_correct(
 ) -> int:
     """Count the examples whose largest output is the target's class.
 
-    An example with several rows is correct if most of its rows are. Outputs that are not finite are wrong. The model's
+    An example with several rows is correct if most of its rows are. Non-finite outputs count as wrong. The model's
     code sees one example at a time, each in its own slot, so no example can affect the prediction for another.
 
     Args:
@@ -92,7 +96,8 @@ def _try_vectorised(general: GeneralPath, row: Row) -> bool:
     inputs, _ = row
     states_before = describe_numpy_and_python()
     with torch.no_grad():
-        _score_pass(general, Taps({}), fill_slots(inputs, np.array([0, PADDING_SLOT])))
+        trial_batch = fill_slots(inputs, np.array([0, PADDING_SLOT]))  # the row and one empty slot
+        _score_pass(general, Taps({}), trial_batch)
     return not general.has_own_generators and describe_numpy_and_python() == states_before
 
 
@@ -116,8 +121,9 @@ def _count_singly(task: Task, general: GeneralPath, rows: Mapping[int, Row], key
 
 def _count_in_slots(task: Task, general: GeneralPath, inputs: Any, targets: Any, slots: Slots) -> int:
     """Count the correct examples on the vectorised path."""
-    taps = Taps({})
-    # Always try an empty slot. Otherwise a task would fail only if a row is missing, and so reveal that.
+    taps = Taps({})  # watches no weight, but checks and records the torch functions that the model calls
+    # Always try an empty slot. Otherwise a task that fails on zeros would fail only if some slot is empty, and its
+    # failure would reveal that a row is missing.
     with torch.no_grad(), task.blamed("evaluation of an empty slot, which holds zeros,"):
         _score_pass(general, taps, fill_slots(inputs, np.array([PADDING_SLOT])))
 

@@ -1,4 +1,4 @@
-"""Buffers that depend on the weights alone, such as the vectors of spectral normalisation.
+"""Recompute *derived buffers*, which depend only on the weights, such as the vectors of spectral normalisation.
 
 Private training discards writes to buffers, and averaged vectors would not match the averaged weights. So these buffers
 are recomputed whenever the weights have changed. No row is used, and no privacy is spent.
@@ -43,7 +43,10 @@ def list_derived_buffers(model: nn.Module) -> set[str]:
 
 
 def list_spectral_vectors(model: nn.Module) -> set[str]:
-    """Return the derived buffers that a weight file may lack, because their earlier values do not matter."""
+    """Return the names of spectral normalisation's vectors u and v.
+
+    A weight file may omit them, because the power iteration recomputes them without their earlier values.
+    """
     derived = list_derived_buffers(model)
     vectors = set()
     for name in derived:
@@ -63,6 +66,7 @@ def refresh_buffers(model: nn.Module) -> None:
 
 
 def _iterate(derived: _DerivedBuffers) -> None:
+    """Update the buffers until they converge, at most `_MAX_ITERATIONS` times."""
     for _ in range(_MAX_ITERATIONS):
         before = [derived.layer.get_buffer(name).clone() for name in derived.names]
         derived.update()

@@ -1,4 +1,4 @@
-"""The norms of single examples' gradients before clipping. They are exact, and must not leave a local run."""
+"""Measure per-example gradient norms before clipping. They have no noise, so only a local run may report them."""
 
 from collections.abc import Sized
 from typing import Any, cast
@@ -24,7 +24,7 @@ def measure_gradient_norms(
     micro_batch: int | None = None,
     load_base: LoadBase | None = None,
 ) -> list[float]:
-    """Return the L2 norm of the gradient, over all trained weights, of at most `most` examples drawn at random."""
+    """Return each example's L2 gradient norm over all trained weights, for a random sample of up to `most` examples."""
     start_training(module.to(device), private=True)
     generator = torch.Generator().manual_seed(0)
     order = torch.randperm(len(cast(Sized, dataset)), generator=generator)
@@ -34,6 +34,6 @@ def measure_gradient_norms(
     norms = []
     with task.blamed("training"), keep_generators():
         for index in order[:most].tolist():
-            gradient = general.run(general.differentiate, rows.load(index), b"%d" % index)
+            gradient = general.run(general.differentiate, rows.load(index), key=b"%d" % index)
             norms.append(measure_norm(gradient))
     return norms

@@ -106,8 +106,8 @@ def dp_sgd(
 
     Resumed training draws new samples and noise for all steps after its checkpoint, including steps that an earlier
     invocation took and lost. This is sound: the result is the end of one chain of steps, each with its own sample and
-    noise, and the accountant composes such a chain. A lost step is never released, and only clocks and crashes, not the
-    draws, decide which chain continues.
+    noise, and the accountant composes such a chain. A lost step is never released. Which steps are lost depends only on
+    timing and crashes, and not on the random draws.
 
     Args:
         model: any module that treats examples independently. It holds the global model's weights.
@@ -117,11 +117,12 @@ def dp_sgd(
         settings: the hyperparameters.
         normals: standard normals; `client.privacy.noise.system_normals` in production.
         uniforms: uniforms on [0, 1); `client.privacy.noise.system_uniforms` in production. They keep the sample and
-            its slots secret. A step whose sample exceeds the slots uses noise only. That is so rare that
-            `client.privacy.accounting` includes it in δ.
+            its slots secret. If a sample has more examples than there are slots, its step uses noise only.
+            `client.privacy.accounting` includes the tiny probability of that in δ.
         saves: the checkpoints that training resumes from.
-        own: the task's own weights, at which each example's path is chosen. None uses the model's current weights.
-        divide: spreads each sum over ranks. The sample, the noise and the step stay in this process.
+        own: the task's initial weights, at which trials decide whether gradients can be vectorised. None uses the
+            model's current weights.
+        divide: spreads each sum over torchrun's processes. The sample, the noise and the step stay in this process.
 
     Raises:
         UnsupportedModel: a layer keeps statistics of the batch, or nothing is to be trained.
@@ -179,7 +180,7 @@ def one_step(
     own: OwnModel | None = None,
     divide: Divide | None = None,
 ) -> dict[str, NDArray[np.float64]]:
-    """Return the update u = −η(1/n)Σ clip(∇ℓ_i, C) by parameter name, in float64. It is not private before its release.
+    """Return the update u = −η(1/n)Σ clip(∇ℓ_i, C) by parameter name, in float64. The caller must still add noise.
 
     Its sensitivity is `protocol.privacy.sensitivity.one_step_sensitivity`, provided that each example common to two
     neighbouring data sets has the same slot in both. Production draws the slots with `draw_round_slots`. The model is
@@ -193,7 +194,7 @@ def one_step(
     _refuse_undeclared(inputs, declared_examples)
     local_sums = bind_rows(model, loss, clip_norm, micro_batch, inputs, targets, own)
     sum_clipped = divide(local_sums) if divide else local_sums
-    clipped_sums = sum_clipped(None, slots, saves).tensors
+    clipped_sums = sum_clipped(None, slots, saves).tensors  # no sample is given, so `slots` index the rows directly
     return {name: -rate * total.cpu().numpy() for name, total in clipped_sums.items()}
 
 
@@ -215,6 +216,7 @@ def _add_noise(clipped_sum: Tensor, noise_sd: float, normals: NoiseSource) -> ND
 
 
 def _noise_sd(dimension: int, settings: DpSgd) -> float:
+    """Return zC, with C slightly enlarged because `release` rounds the sum to a lattice."""
     return settings.noise_multiplier * padded_sensitivity(settings.clip_norm, settings.noise_multiplier, dimension)
 
 

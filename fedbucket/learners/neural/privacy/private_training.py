@@ -1,6 +1,7 @@
-"""Example-level private training of a PyTorch model: the method that each privacy mechanism's proof assumes.
+"""Train a PyTorch model with example-level privacy, in the way that the study's privacy mechanism requires.
 
-The mechanism supplies the numbers (clip norm, noise multiplier, steps). The method bounds each example's contribution.
+The `Mechanism` supplies the numbers (clip norm, noise multiplier, steps). `METHODS` maps it to the training function
+that bounds each example's contribution as the mechanism's proof assumes.
 """
 
 import random  # noqa: TID251 - only its state is set, for the task's own code
@@ -54,7 +55,7 @@ class Examples:
         saves: the checkpoints that training resumes from.
         round: the round's number, which sets the learning rate.
         own: the model before the global weights are loaded. Trials on it choose how per-example gradients are computed.
-        divide: spreads each clipped sum over ranks; None in a single process.
+        divide: spreads each clipped sum over torchrun's processes (ranks); None in a single process.
         sha256: the result of `digest_rows`, if it is already known.
     """
 
@@ -75,10 +76,10 @@ Method = Callable[[Any, Module, Examples], Difference]
 
 
 def train_privately(mechanism: Mechanism, module: Module, examples: Examples) -> Difference:
-    """Return local − global weights, which `mechanism.release` makes private for one example.
+    """Return local − global weights. The result has example-level privacy once it has passed `mechanism.release`.
 
     Raises:
-        UnsupportedModel: the mechanism has no proof for the model or its data.
+        UnsupportedModel: the mechanism's privacy proof does not cover the model or its data.
         TrainingPaused, RoundClosed: from `examples.saves`.
     """
     method = _find_method(mechanism)
@@ -86,7 +87,7 @@ def train_privately(mechanism: Mechanism, module: Module, examples: Examples) ->
 
 
 def sums_clipped_gradients(settings: FederationSettings) -> bool:
-    """Return whether a federation trains by sums of clipped per-example gradients, which ranks can divide."""
+    """Return whether a federation trains by sums of clipped per-example gradients, which torchrun ranks can share."""
     guarantee = settings.guarantee
     if guarantee is None or guarantee.unit != "example":
         return False
@@ -194,7 +195,10 @@ def _train_ornstein_uhlenbeck(mechanism: OrnsteinUhlenbeckMechanism, module: Mod
 
 
 def _bind_checkpoints_to_rows(examples: Examples, *, is_sampled: bool) -> Checkpointer:
-    """Return checkpoints that resume only on the same rows. Otherwise a row that moved could count twice."""
+    """Return checkpoints that can be resumed only with the same rows in the same order.
+
+    Otherwise a row whose index has changed could be added to the sum both before and after the interruption.
+    """
     if examples.saves is NO_CHECKPOINTS:
         return NO_CHECKPOINTS
     if examples.sha256:
@@ -206,7 +210,7 @@ def _bind_checkpoints_to_rows(examples: Examples, *, is_sampled: bool) -> Checkp
 
 
 def digest_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> str:
-    """Return the SHA-256 of all rows. Random augmentation is fixed meanwhile, or no checkpoint would ever match."""
+    """Return the SHA-256 of all rows. Random augmentation gets a fixed seed, so that the digest is reproducible."""
     with _fixed_randomness():
         return digest(_stream_tensors(inputs, targets))
 
@@ -222,6 +226,7 @@ def _fixed_randomness() -> Iterator[None]:
 
 
 def _stream_tensors(inputs: Tensor | LazyRows, targets: Tensor | None) -> Iterator[Tensor]:
+    """Yield the content of all rows as tensors for hashing. Lazy rows are loaded one at a time."""
     if not isinstance(inputs, LazyRows):
         yield from list_tensors((inputs, targets))
         return
@@ -251,7 +256,7 @@ def _bytes_to_tensor(content: bytes) -> Tensor:
 
 
 def _stack_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> tuple[Tensor, Tensor]:
-    """Return all rows as two tensors, which several full-batch steps need."""
+    """Return all inputs and all targets as two tensors, as `full_batch_steps` needs them."""
     rows: list[Any]
     if isinstance(inputs, LazyRows):
         rows = [inputs.load(index) for index in range(len(inputs))]
@@ -261,7 +266,10 @@ def _stack_rows(inputs: Tensor | LazyRows, targets: Tensor | None) -> tuple[Tens
     layouts = {describe_layout(row) for row in rows}
     is_tensor_pair = all(isinstance(part, Tensor) for part in rows[0])
     if len(layouts) > 1 or not is_tensor_pair:
-        raise UnsupportedModel("train.local_epochs: more than 1 needs rows that are one tensor each, of one shape")
+        raise UnsupportedModel(
+            "train.local_epochs: with more than 1, each input and target must be one tensor, and all rows must have "
+            "one shape"
+        )
     stacked_inputs, stacked_targets = join_rows(rows) if len(rows) > 1 else rows[0]
     return stacked_inputs, stacked_targets
 
