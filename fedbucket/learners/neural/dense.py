@@ -1,4 +1,7 @@
-"""The logistic, linear and mlp table models in NumPy: the forward pass of `learners/neural/table_task.py`."""
+"""Predict with the logistic, linear and mlp table models, without PyTorch.
+
+This is a NumPy version of the forward pass in `learners/neural/table_task.py`, which trains these models.
+"""
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -94,9 +97,9 @@ class DenseTableModel(TableModel):
 
 
 def load_dense(file: TableModelFile, source: str) -> DenseTableModel:
-    """Return the model in a file; raises InvalidTensorFile if it has other tensors."""
+    """Return the model in a file; raises InvalidTensorFile if the file's tensors do not match `dense_shapes`."""
     shapes = dense_shapes(file.table)
-    unexpected = {name: None for name in file.state if name not in shapes}
+    unexpected = {name: None for name in file.state if name not in shapes}  # None makes `check_tensors` reject them
     check_tensors(file, {**shapes, **unexpected}, source)
     return DenseTableModel(DenseModel.from_state(file.table, file.state), file.privacy, file.has_moved)
 
@@ -105,12 +108,12 @@ def _count_inputs(column: Numeric | Category | Date) -> int:
     """Return how many inputs of the first layer encode a column."""
     if isinstance(column, Category):
         return len(column.levels) + 1  # the last input stands for any other text
-    return 2 if column.missing == "column" else 1
+    return 2 if column.missing == "column" else 1  # the value, and possibly a missing-value indicator
 
 
 def _encode(column: Numeric | Category | Date, values: Floats) -> Floats:
     """Scale numbers or dates to [−1, 1], with 0 for a missing value. Add a missing-value indicator if declared."""
-    assert not isinstance(column, Category), "a category selects a row of weights"
+    assert not isinstance(column, Category), "categories are not encoded: they index the weights directly"
     low, high = range_ends(column)
     clipped = within_agreed_range(column, values)
     inputs = [np.nan_to_num((2 * clipped - low - high) / (high - low))]

@@ -1,4 +1,7 @@
-"""Global model 0 of a PyTorch task: from its seed, from a weight file or from a PEFT adapter."""
+"""Build model 0, the initial global model of a PyTorch task, from a seed, a weight file or a PEFT adapter.
+
+Model 0 omits the *base*, the frozen weights that every party loads itself, and records only the base's digest.
+"""
 
 import logging
 from collections.abc import Callable, Mapping
@@ -73,7 +76,8 @@ def initial_model(
     if mechanism is not None:
         convert_batch_norms(module, settings.train.batch_norm)
         refuse_unfit_model(task, module, mechanism)
-        # No round would update these vectors, and stale vectors give a wrong model.
+        # Omit the power-iteration vectors of spectral normalisation. No private round would update them, and stale
+        # vectors give a wrong model.
         omitted_names |= list_spectral_vectors(module)
     refuse_non_finite_weights(module)
 
@@ -85,12 +89,16 @@ def initial_model(
 
 
 def first_model_of(task: Task, settings: FederationSettings, given: Path | None = None) -> bytes:
-    """Return global model 0; raises TaskError if `given` has the weights of another model."""
+    """Return global model 0, and warn if its batch normalisation layers were converted or keep fixed statistics.
+
+    Raises:
+        TaskError: `given` has the weights of another model.
+    """
     model = _build_first_model(task, settings, given)
     treatments = count_treatments(layout.layout_of(model).tensors, keeps_statistics=settings.guarantee is not None)
     if treatments:
         advice = ""
-        if "group" in treatments:
+        if "group" in treatments:  # some layers were converted to GroupNorm
             advice = "Load the result with fedbucket.load, which converts the model."
         notice = Notice("task-remark", describe_treatments(treatments), remedy=advice)
         log.warning("%s", notice.line)

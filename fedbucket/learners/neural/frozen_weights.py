@@ -1,4 +1,6 @@
-"""The base of a model is its frozen weights. It is never uploaded: each party has a copy with the same digest.
+"""Identify and verify a model's *base*: its frozen weights.
+
+The base is never uploaded. Each party has its own copy, and all copies must have the same digest.
 
 A model with a frozen encoder and a small adapter sends only the adapter. The task's `model()` loads the encoder from a
 file or a package.
@@ -81,7 +83,7 @@ def refuse_replaced_base(task: Task, module: Module, model: bytes) -> None:
 def watch_frozen(task: Task, module: Module) -> Iterator[None]:
     """Check that the code in this context leaves the frozen weights unchanged.
 
-    A trainable weight that the code adds is logged as a warning.
+    If the code adds a trainable weight, a warning is logged.
 
     Raises:
         TaskError: a weight that was frozen on entry has changed or has been removed.

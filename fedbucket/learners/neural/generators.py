@@ -1,4 +1,7 @@
-"""The random number generators that a task's code may draw from: those of torch, NumPy and Python."""
+"""Save, restore and seed the random number generators of torch, NumPy and Python, from which a task's code may draw.
+
+In this module, a *word* is a 32-bit integer of a generator's seed or state.
+"""
 
 # ruff: noqa: TID251 - this module sets the generators' states, and draws nothing from them
 

@@ -17,7 +17,7 @@ from torch.nn import Module
 from fedbucket.learners.neural.data.object_graph import walk_objects
 from fedbucket.learners.neural.generators import keep_generators
 
-SEED_NAME = "seed_generator_state"  # ends the name of the frozen weight from which a layer draws its random numbers
+SEED_NAME = "seed_generator_state"  # the name suffix of the frozen weight that holds a Keras layer's random state
 
 _hooked_models: WeakSet[Module] = WeakSet()
 
@@ -34,7 +34,7 @@ def has_keras_layers(model: object) -> bool:
 def new_keras_session(seed: int) -> Iterator[None]:
     """Reset Keras, so that a model's layer names and initial weights depend only on `seed`.
 
-    Keras otherwise numbers layers with a counter of the whole process: a second model gets `dense_1` for `dense`.
+    Otherwise Keras numbers layers with a process-wide counter, so the layer `dense` is `dense_1` in a second model.
     """
     keras = sys.modules["keras"]
     policy = keras.config.dtype_policy()
@@ -54,8 +54,8 @@ def enable_random_layers(model: Module) -> None:
         names = {variable.name for variable in layer.variables}
         # Skip batch normalisation: in training mode it would change its statistics, which are frozen weights.
         if SEED_NAME in names and "moving_mean" not in names:
-            takes_mode = "training" in inspect.signature(layer.call).parameters
-            layer.register_forward_pre_hook(partial(_prepare_call, model, takes_mode), with_kwargs=True)
+            accepts_training = "training" in inspect.signature(layer.call).parameters
+            layer.register_forward_pre_hook(partial(_prepare_call, model, accepts_training), with_kwargs=True)
 
 
 def list_keras_notes(model: Module) -> Iterator[str]:
@@ -78,13 +78,13 @@ def _list_layers(model: Module, class_name: str) -> list[Any]:
     return [part for part in walk_objects(model) if isinstance(part, layer_class)]
 
 
-def _prepare_call(model: Module, takes_mode: bool, layer: Any, args: Any, kwargs: Any) -> tuple[Any, Any]:
+def _prepare_call(model: Module, accepts_training: bool, layer: Any, args: Any, kwargs: Any) -> tuple[Any, Any]:
     """In training mode, reseed a layer from torch's generator, and pass `training=True` if the layer accepts it."""
     if not model.training:
         return args, kwargs
     for variable in layer.variables:
         if variable.name == SEED_NAME:
             variable.value.random_(2**30)  # random integers below this bound fit the state's 32 bits
-    if takes_mode and kwargs.get("training") is None:
+    if accepts_training and kwargs.get("training") is None:
         return args, kwargs | {"training": True}
     return args, kwargs

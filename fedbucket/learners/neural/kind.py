@@ -1,4 +1,7 @@
-"""PyTorch tasks, and the logistic, linear and mlp table models, as a kind of model. torch is imported on demand."""
+"""The `ModelKind` through which the rest of the code uses PyTorch tasks and the logistic, linear and mlp table models.
+
+torch is imported only on demand, because the coordinator must be able to run without it.
+"""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class NeuralKind(TaskKind):
-    """A task with `model()` and `data()`."""
+    """The kind of a PyTorch task, which defines `model()` and `data()`."""
 
     needs_torch = True
     can_personalize = True
@@ -35,9 +38,10 @@ class NeuralKind(TaskKind):
         if self.task is None:
             raise TaskError(f"{self.settings.name} needs a task: name its file, or `table`")
         if self._loaded_task is None:
-            # A task given as functions may use variables that no digest covers. A random version keeps it from resuming
-            # the checkpoint of an earlier call.
-            self._loaded_task = _open_task(self.task, self.settings.table, uuid4().hex, approved_digest(self.settings))
+            # A task that is given as Python functions may read variables that have changed since an earlier run, and no
+            # digest would show that. A random version keeps the task from resuming that run's checkpoint.
+            version = uuid4().hex
+            self._loaded_task = _open_task(self.task, self.settings.table, version, approved_digest(self.settings))
         return self._loaded_task
 
     def open_module(self) -> "Module":
@@ -49,7 +53,7 @@ class NeuralKind(TaskKind):
 
         if self._evaluation_module is not None:
             return self._evaluation_module
-        module = self.load_task().model(0)
+        module = self.load_task().model(seed=0)
         if not has_large_base(module):
             self._evaluation_module = module
         return module
@@ -94,6 +98,7 @@ class NeuralKind(TaskKind):
 
 
 def _open_task(task: TaskCode, table: Table | None, version: str, approved_sha256: str | None = None) -> "Task":
+    """Load a task from a file, checked against `approved_sha256`, or from functions, identified by `version`."""
     from fedbucket.learners.neural.task import load_task, task_of
 
     if isinstance(task, Path):

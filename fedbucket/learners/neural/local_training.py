@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 class LocalTraining:
-    """Trains a client's task on its data. It implements `Learn`.
+    """Trains a client's task on its data. It implements `Learn`, the function that a client calls in each round.
 
     Args:
         settings: the client's settings.
@@ -44,7 +44,7 @@ class LocalTraining:
         uniforms: the draws for DP-SGD's samples and dropout; `client.privacy.noise.system_uniforms` in production.
         cache: the folder for data that are downloaded from a bucket.
         load: returns the task at a path, for the agreed [table].
-        keeps: the largest size in bytes of examples that stay in memory; 0 if the data may change between rounds.
+        keeps: the maximum size in bytes of a data set that is cached between rounds; 0 if the data may change.
         tells: whether to check the data, and log warnings, before the first training for a federation.
         ranks: the other processes under torchrun. Pass them only if the federation sums clipped gradients.
     """
@@ -79,7 +79,7 @@ class LocalTraining:
         Raises:
             TaskError: the task failed.
             InvalidTensorFile: the model holds values that are not finite.
-            UnsupportedModel: the mechanism has no proof for the task's model.
+            UnsupportedModel: the privacy guarantee would not hold for the task's model.
             TrainingPaused, RoundClosed: from `assignment.saves`.
         """
         task = self._get_task(assignment.agreement, assignment.settings)
@@ -121,8 +121,8 @@ class LocalTraining:
         except UnsupportedModel:
             raise
         except TaskError as error:
-            with suppress(RuntimeError):  # a GPU that has failed once fails at everything that follows
-                mismatch = describe_mismatch(task, task.model(0), dataset, self._client.device, failed=True)
+            with suppress(RuntimeError):  # after one GPU error, all GPU calls fail, so the diagnosis may fail too
+                mismatch = describe_mismatch(task, task.model(seed=0), dataset, self._client.device, failed=True)
                 if mismatch:
                     raise TaskError(f"{mismatch}\n({error})") from error
             raise
@@ -132,7 +132,8 @@ class LocalTraining:
         if settings.name not in self._checked_federations:
             for note in list_data_warnings(task, source, examples, settings, settings.declared(self._client.id)):
                 log.warning("%s: %s", self._client.id, note)
-            self._checked_federations.add(settings.name)  # only now, so that a refusal is repeated at every attempt
+            # Record this only after the checks have passed, so that a failing check raises again at every attempt.
+            self._checked_federations.add(settings.name)
         if assignment.is_first:
             for note in check_task(task, examples, settings, self._client.device):
                 log.warning("%s: %s", self._client.id, note)

@@ -21,7 +21,7 @@ def restores_loss(function: Function) -> Function:
 
     @wraps(function)
     def restoring(task: Task, *arguments: Any, **options: Any) -> Any:
-        with ModelState(Module(), loss=task.loss).isolate():
+        with ModelState(Module(), loss=task.loss).isolate():  # an empty module, because only the loss is restored
             return function(task, *arguments, **options)
 
     return cast(Function, restoring)

@@ -1,4 +1,9 @@
-"""Build a task's model for training: with the global weights in a round, or with its initial weights in a check."""
+"""Build a task's model for training: with the global weights in a round, or with its initial weights in a check.
+
+Example-level privacy needs a choice for each shape of example: whether its gradients can be vectorised, or must be
+computed one by one. This choice is called a *verdict*. It is tested at the task's initial weights, which the
+coordinator cannot influence. An `OwnModel` holds those weights and the cached verdicts.
+"""
 
 from collections import defaultdict
 from collections.abc import Hashable
@@ -38,21 +43,20 @@ def build_trial_model(task: Task, settings: FederationSettings, device: str) -> 
 def build_global_model(
     task: Task, model: bytes, verdicts: dict[Hashable, bool] | None = None, checks_base: bool = True
 ) -> tuple[Module, OwnModel | None]:
-    """Return the task's module with the weights of a global model, and the task's initial weights.
+    """Return the task's module with the weights of a global model, and an `OwnModel` with the initial weights.
 
     Args:
-        verdicts: the cached choices between the vectorised and the general way to compute per-example gradients. These
-            choices are tested at the task's initial weights. Without `verdicts`, None is returned in place of those
-            weights.
+        model: the global model's weight file.
+        verdicts: the cache of verdicts. If it is None, the returned `OwnModel` is None too.
         checks_base: whether to verify the digest of the frozen weights.
     """
-    module = task.model(0)
+    module = task.model(seed=0)
     own_model = None
     refuse_replaced_base(task, module, model)
     if verdicts is not None:
         overwritten_names = {*layout.layout_of(model).tensors, *list_derived_buffers(module)}
         tensors = {name: tensor.clone() for name, tensor in module.state_dict().items() if name in overwritten_names}
-        own_model = OwnModel(tensors, bind_base(task, 0, model), verdicts)
+        own_model = OwnModel(tensors, bind_base(task, seed=0, model=model), verdicts)
     load_into(module, model, checks_base)
     refuse_non_finite_weights(module)
     return module, own_model
@@ -69,8 +73,9 @@ class GlobalModels:
     ) -> tuple[Module, OwnModel | None]:
         """Return the module with the global weights and, under example-level privacy, the task's initial weights."""
         is_per_example = settings.guarantee is not None and settings.guarantee.unit == "example"
-        # The global model records which batch norms became group norms, and the cache is keyed by that too. Otherwise a
-        # parent that changed the conversions would make a verdict depend on the round in which it was first needed.
+        # The global model records which batch norms became group norms, and a parent could change that between rounds.
+        # So the conversions are part of the cache key. Otherwise a verdict would depend on the round in which its shape
+        # of example first appeared.
         conversions = [(name, array.tobytes()) for name, array in layout.load(model).items() if name.endswith(GROUPS)]
         verdicts = None
         if is_per_example:

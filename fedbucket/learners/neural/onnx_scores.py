@@ -1,4 +1,4 @@
-"""The logistic, linear and mlp table models in an ONNX graph."""
+"""Export the forward pass of a logistic, linear or mlp table model (`dense.DenseModel`) to an ONNX graph."""
 
 from typing import TYPE_CHECKING
 
@@ -12,7 +12,11 @@ if TYPE_CHECKING:
 
 
 def dense_scores(graph: Graph, model: "DenseModel", parsed: dict[str, str]) -> str:
-    """Return the scores, as `TableModel.add_onnx_scores` specifies them."""
+    """Add the model's layers to `graph`, and return the name of their output: class logits or regression scores.
+
+    Args:
+        parsed: for each column, the name of the graph's tensor with its parsed values.
+    """
     table = model.table
     parts = [
         _add_column_contribution(graph, table.columns[name], parsed[name], weights)
@@ -33,12 +37,18 @@ def dense_scores(graph: Graph, model: "DenseModel", parsed: dict[str, str]) -> s
 
 
 def _add_column_contribution(graph: Graph, column: Numeric | Category | Date, parsed: str, weights: Floats) -> str:
-    """Return a column's contribution to the first layer of a dense model."""
+    """Add a column's contribution to the first layer to `graph`, and return the name of the result.
+
+    Args:
+        weights: one row per category. For a number or date, row 0 multiplies the scaled value, and row 1, if present,
+            belongs to the missing-value indicator.
+    """
     if isinstance(column, Category):
         return graph.op("Gather", weights, parsed)
     low, high = range_ends(column)
-    values, missing = within_agreed_range(graph, column, parsed, (low + high) / 2)
-    scaled = graph.op("Div", graph.op("Sub", values, (low + high) / 2), (high - low) / 2)
+    midpoint = (low + high) / 2
+    values, missing = within_agreed_range(graph, column, parsed, fill=midpoint)
+    scaled = graph.op("Div", graph.op("Sub", values, midpoint), (high - low) / 2)
     weighted = graph.op("Mul", graph.as_column(scaled), weights[0])
     if column.missing != "column":
         return weighted

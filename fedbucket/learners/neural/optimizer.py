@@ -1,6 +1,6 @@
-"""The optimizers of local training: PyTorch's own arithmetic, without its compiler.
+"""The optimizers of local training. They match PyTorch's optimizers, but start faster.
 
-`torch.optim.SGD` and `Adam` import that compiler at their first step, which costs each process seconds of CPU time.
+`torch.optim.SGD` and `Adam` import torch's compiler at their first step, which costs each process seconds of CPU time.
 This module calls the underlying functions `sgd` and `adam`, which skip that import and give identical results.
 """
 
@@ -22,7 +22,7 @@ class LocalOptimizer:
         kind: "sgd", "adam" or "adamw".
         learning_rate: η > 0.
         momentum: the momentum of "sgd", in [0, 1).
-        weight_decay: an L2 penalty in the gradient or, with "adamw", decoupled from it.
+        weight_decay: the factor of an L2 penalty that is added to the gradient. "adamw" decays the weights directly.
 
     Attributes:
         state: the momentum or the moment estimates, by the parameter's index and then by name.

@@ -1,4 +1,7 @@
-"""The three ways to train in a round: with example-level privacy, with the built-in trainer, or with train()."""
+"""Train the global model for one round at a client. `LocalTraining` calls this after it has loaded the task and data.
+
+There are three ways to train: with example-level privacy, with the built-in trainer, or with the task's own train().
+"""
 
 import logging
 from collections.abc import Iterable, Sized
@@ -92,7 +95,9 @@ class RoundTrainer:
                 difference = self._train_per_example(
                     task, module, own_model, dataset, mechanism, saves, assignment.round
                 )
-            return Learned(difference, tied=find_ties(module), unshown=find_unverified_device(self._client.device))
+            ties = find_ties(module)
+            unverified_device = find_unverified_device(self._client.device)
+            return Learned(difference, tied=ties, unshown=unverified_device)
         return self._train_whole_update(task, module, source, dataset, assignment, saves)
 
     def _train_per_example(
@@ -111,7 +116,8 @@ class RoundTrainer:
         _check_private_device(device)
         start_training(module.to(device), private=True)
         # Dropout and augmentation must not depend on a row's position. With a public seed, removing one row would
-        # change the draws of all later rows in a known way. Secret draws behave as if they belonged to the row.
+        # change the draws of all later rows in a known way. With a secret seed, each row gets independent, unknown
+        # draws, whatever its position.
         seed_secretly(self._uniforms)
 
         with task.blamed("training"):
@@ -167,7 +173,7 @@ class RoundTrainer:
         after = views_of({name: state[name] for name in floating_names})
         self._warn_of_divergence(state[name] for name in floating_names)
         if not sends_difference:
-            return Learned({}, weights=after)
+            return Learned({}, weights=after)  # send the weights themselves instead of a difference
         difference = {name: np.subtract(weights, before[name], dtype=np.float64) for name, weights in after.items()}
         if not is_private:
             return Learned(difference)

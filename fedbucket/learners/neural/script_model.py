@@ -1,4 +1,7 @@
-"""Wrap the PyTorch objects of a user's script as a task, so that the trainer of tasks checks and trains them."""
+"""Wrap the PyTorch objects of a user's own script as a `Task`, so that they are checked and trained like any task.
+
+This is the PyTorch side of `new_from_model()`, `round.train()` and `load_into()`.
+"""
 
 import copy
 import logging
@@ -32,7 +35,7 @@ from fedbucket.protocol.weights import layout
 
 log = logging.getLogger(__name__)
 
-_FALLBACK_SD = 0.02  # for a weight whose layer has no known initialisation, as in GPT-2
+_FALLBACK_SD = 0.02  # the standard deviation, as in GPT-2, for a weight whose layer has no known initialisation
 
 
 @dataclass(frozen=True)
@@ -54,7 +57,7 @@ def build_initial_model(model: Any, settings: FederationSettings) -> InitialMode
     task = _build_task({"model": _make_builder(model), "data": lambda *_: None}, "new_from_model()")
     with keep_generators():
         content = initial_model(task, settings)
-        module = task.model(0)
+        module = task.model(seed=0)
     trained = {name for name, weight in module.named_parameters(remove_duplicate=False) if weight.requires_grad}
     floating = {tensor.name for tensor in layout.layout_of(content).floating}
     trained_ties = {name: first_name for name, first_name in find_ties(module).items() if name in trained}
@@ -62,11 +65,11 @@ def build_initial_model(model: Any, settings: FederationSettings) -> InitialMode
 
 
 def load_global_model(model: Any, content: bytes) -> Module:
-    """Return a module with a global model's weights: `model` itself, or a new one from the function `model`."""
+    """Load a global model's weights into `model`, and return the module. If `model` is a function, call it first."""
     if not isinstance(model, Module):
         task = _build_task({"model": _make_builder(model), "data": lambda *_: None}, "load_into()")
         with keep_generators():
-            module = task.model(0)
+            module = task.model(seed=0)
     elif has_keras_layers(model) and not layout.load(content).keys() <= model.state_dict().keys():
         raise TaskError(
             "load_into(): this Keras model has other weight names than the global model. Keras numbers the layers of "
@@ -84,8 +87,8 @@ class ScriptModel:
     Args:
         model: a module, or a function that builds one.
         may_hold_global_weights: whether the script may have loaded the parent's weights into the module. If so, the
-            copy gets new random weights, because the trainer must test a model at weights that the parent cannot
-            choose.
+            copy gets new random weights. The trainer runs trials to choose how to compute per-example gradients, and
+            the parent must not be able to choose the weights for those trials.
     """
 
     def __init__(
@@ -121,7 +124,7 @@ class ScriptModel:
         functions = {"model": self._build, "data": self._read_split, "loss": loss, "collate": collate}
         task = _build_task(functions, "round.train()")
         dataset = task.data(client.data, "train")
-        assert dataset is not None, "the script has passed one"
+        assert dataset is not None, "train() has stored the script's data set"
         notes = check_task(task, dataset, settings, client.device)
         declared = settings.declared(client.id)
         example_count = len(self._dataset)
@@ -138,7 +141,7 @@ class ScriptModel:
 
 
 def _build_task(functions: dict[str, Any], name: str) -> Task:
-    """Return the task of the functions that are not None. Its errors start with `name`."""
+    """Build a task from those `functions` that are not None. Its error messages start with `name`."""
     defined_functions = {role: function for role, function in functions.items() if function is not None}
     return replace(task_of(defined_functions, version=""), path=Path(name))
 
@@ -199,14 +202,15 @@ def _make_builder(model: Any, *, reinitialise: bool = False) -> Callable[[], Any
 
 
 def _copy_module(module: Module) -> Module:
-    # deepcopy refuses a computed tensor in an attribute, such as the weight that torch.nn.utils.weight_norm keeps.
+    # deepcopy refuses a computed tensor in an attribute, such as the weight that torch.nn.utils.weight_norm keeps. So
+    # copy such tensors here, and pass them to deepcopy as already copied.
     copies = {}
     for layer in module.modules():
         for value in vars(layer).values():
             if isinstance(value, torch.Tensor) and not value.is_leaf:
                 copies[id(value)] = value.detach().clone()
     try:
-        return copy.deepcopy(module, copies)
+        return copy.deepcopy(module, memo=copies)
     except (TypeError, RuntimeError) as error:
         raise TaskError(f"the model cannot be copied ({error}): pass the function that builds it instead") from error
 

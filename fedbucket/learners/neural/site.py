@@ -1,4 +1,7 @@
-"""A site of a PyTorch task."""
+"""The operations on one site's data for a PyTorch task: training, checks, scoring, baselines and personalisation.
+
+`learners.site.Site` defines this interface, and documents the methods that have no docstring here.
+"""
 
 import logging
 from collections.abc import Sequence, Sized
@@ -96,7 +99,7 @@ class NeuralSite(Site[Module]):
             return None
         timer = RoundTimer(self._task, self.settings, self.access.client, self.access.clock)
         threads = self._kind.get_threads()
-        self._kind.set_threads(1)  # several threads on a busy machine can be many times slower
+        self._kind.set_threads(1)  # on a busy machine, several threads can be far slower and distort the estimate
         try:
             return timer.estimate(self._training_rows)
         except TaskError:  # for example, an empty table; reporting that is left to `check`
@@ -174,8 +177,8 @@ class NeuralSite(Site[Module]):
     ) -> Module:
         """Train a baseline to convergence on the rows of this site and `others`, with the study's settings.
 
-        For a single site, a second model is trained with Adam, and the model with the lower training loss is returned.
-        Settings that converge over many rounds of many sites may take far longer on the rows of one site.
+        The study's settings may converge slowly on the rows of a single site. So for a single site, a second model is
+        trained with Adam, and the model with the lower training loss is returned.
         """
         sites = (self, *others)
         ids = [site.id for site in sites]
@@ -210,11 +213,11 @@ class NeuralSite(Site[Module]):
         return modules[best]
 
     def measure_gradient_norms(self, data: bytes, most: int) -> list[float]:
-        module = self._task.model(0)
+        module = self._task.model(seed=0)
         load_into(module, data)
         hold_statistics(module, self.settings.train.batch_norm)
         rows = self._training_rows()
-        load_base = bind_base(self._task, 0, data)
+        load_base = bind_base(self._task, seed=0, model=data)
         return measure_gradient_norms(self._task, module, rows, most, self._device, load_base=load_base)
 
     def _training_loss(self, module: Module, rows: Dataset[Any]) -> float:
@@ -223,7 +226,8 @@ class NeuralSite(Site[Module]):
 
     def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, Module]:
         """Adapt the global model in `data` to this site's training rows. Return the result and its module."""
-        module = self._task.model(0)
+        module = self._task.model(seed=0)
+        # Start no new candidate model after half the time, because each takes as long as all earlier ones together.
         half_time = self.access.clock() + seconds / 2
         train = limit_micro_batch(self.settings.train, self.access.client.micro_batch)
         batch_sizes = [size for size in (train.batch_size, train.micro_batch) if size]

@@ -1,4 +1,4 @@
-"""Locate and load a client's training examples, and keep small ones in memory between rounds."""
+"""Locate and load a client's training examples, and keep a small data set in memory between rounds."""
 
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,7 @@ class SiteData:
     Args:
         folder: the folder that the data's path is relative to.
         download_folder: where data from a bucket are stored.
-        cache_bytes: the largest size of examples that stay in memory; 0 if the data may change between rounds.
+        cache_bytes: the maximum size of a data set that is kept in memory; 0 if the data may change between rounds.
     """
 
     def __init__(self, client: ClientSettings, folder: Path, download_folder: Path | None, cache_bytes: int) -> None:
