@@ -1,4 +1,4 @@
-"""The coefficient table and survival curves of a regression, as a summary records them."""
+"""The coefficient table and survival curves of a regression, in the form that a study's summary stores."""
 
 from typing import Annotated, Any, Literal
 
@@ -18,7 +18,7 @@ WEIGHTED_ROWS = Notice(
     "miss these.",
     "Run a new study with version = 3 and rounds = 25.",
 )
-_MAX_NAMES = 8  # terms or columns in a sentence
+_MAX_NAMES = 8  # the maximum number of terms or columns that a sentence lists
 
 
 class Coefficient(Document):
@@ -74,8 +74,9 @@ class Estimates(Document):
     Attributes:
         problem: why there are no coefficients.
         withheld: why no coefficient has a standard error and an interval.
-        rows, cases: the rows used, and their events, positive cases or total count. With privacy both are noised.
-        log_likelihood, deviance, aic, dispersion: the goodness of an exact fit (see `Goodness`).
+        rows: the number of rows used. With differential privacy, this count and `cases` include noise.
+        cases: the number of events or positive cases in those rows, or the sum of a count outcome.
+        log_likelihood, deviance, aic, dispersion: goodness-of-fit statistics, for a fit without noise (see `Goodness`).
         spreads: how far each numeric input typically lies from its centre.
         curve_rows: the number of rows in each survival curve's group.
         by_site: with `table.per_site`, each site's own estimates.

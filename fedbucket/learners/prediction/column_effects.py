@@ -1,4 +1,4 @@
-"""The effects of columns, pairs of columns and sites on a model's scores, as a summary records them."""
+"""The effects of columns, pairs of columns and sites on a model's scores, in the form that a study's summary stores."""
 
 from typing import Literal, Self
 
@@ -12,7 +12,8 @@ class Effect(Document):
 
     Attributes:
         importance: the standard deviation of the effect over the training rows.
-        at: the levels of a category, or the points of a curve that is linear between them (dates in ordinal days).
+        at: the input values at which the effect is given: a category's levels, or the knots of a piecewise linear
+            curve. Dates are ordinal days.
         values: `values[i][k]` is the effect of `at[i]` on score k. With two classes, the only score is the log-odds of
             the second class. With more, each class has its logit. For a numeric target, the score is the target, or
             its logarithm under the log link.

@@ -8,9 +8,9 @@ class Explanation(NamedTuple):
     """The terms of one prediction. The terms and the intercept add up to the row's score.
 
     Attributes:
-        scale: the quantity that the terms change. Terms are added to a "value", and to the logarithm of any other
-            quantity. With two classes, "odds" refers to `TableModel.outcome_class`.
-        compared_with: the value of an input at which its term is 0, as a phrase.
+        scale: the quantity that the terms change. For "value", the score is the prediction itself. Otherwise it is the
+            logarithm of the odds, hazard or rate. With two classes, "odds" refers to `TableModel.outcome_class`.
+        compared_with: a phrase that describes the baseline: the value of an input at which its term is 0.
         terms: each term's effect, keyed by the columns that it reads. The site effect has the empty key. An effect is
             one number or, with more than two classes, one number per class.
     """

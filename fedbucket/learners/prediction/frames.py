@@ -23,7 +23,7 @@ _BLOCK_ROWS = 50_000
 
 
 def frame_blocks(table: Table, frame: Any) -> Iterator[Block]:
-    """Yield the model's input columns of a data frame, or of a mapping from names to columns, some rows at a time.
+    """Yield the model's input columns in blocks of rows. `frame` is a data frame or a mapping from names to columns.
 
     Raises:
         TaskError: the frame has no named columns, lacks an input, or has columns of different lengths.
@@ -95,9 +95,10 @@ def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
 
 
 def _name_columns(table: Table, labels: list[Any]) -> list[str]:
-    """Return the frame's column names, respelled as the model's inputs where both agree after `tidy_names`.
+    """Return the frame's column names, in the model's spelling where possible.
 
-    A column is not respelled if another column already has the input's exact name.
+    A column takes the name of a model input if `tidy_names` normalises both names to the same text, unless another
+    column already has the input's exact name.
     """
     names = [str(label).strip() for label in labels]
     absent = sorted(set(table.inputs) - set(names))
@@ -109,7 +110,8 @@ def _list_values(values: Any) -> Any:
     """Return a column as a sequence of plain values, without a Series' index."""
     values = getattr(values, "array", values)
     is_stream = hasattr(values, "__arrow_c_stream__")
-    if not is_stream and not hasattr(getattr(values, "dtype", None), "pyarrow_dtype"):
+    has_arrow_dtype = hasattr(getattr(values, "dtype", None), "pyarrow_dtype")
+    if not is_stream and not has_arrow_dtype:
         return values
     import pyarrow
 
@@ -117,7 +119,8 @@ def _list_values(values: Any) -> Any:
         column = pyarrow.chunked_array(values)
     else:
         column = pyarrow.array(values)
-    if pyarrow.types.is_float32(column.type):  # as in a study's files, 1.3 stays 1.3 and does not become 1.29999995
+    if pyarrow.types.is_float32(column.type):
+        # Convert through text, as for a study's files, so that 1.3 does not become 1.29999995.
         column = column.cast(pyarrow.string()).cast(pyarrow.float64())
     return column.to_pylist()
 

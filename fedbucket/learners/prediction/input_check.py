@@ -1,4 +1,7 @@
-"""Counts of the cells that a model cannot use as written, over all rows that are scored."""
+"""Count the cells that a model cannot use as written, so that scoring can warn about them or refuse the table.
+
+A column's range is either *agreed*, meaning written in the study's schema, or *learned* from the sites' rows.
+"""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -23,13 +26,14 @@ _RANGE_MARGIN = 0.02
 # Under much noise, a learned range can collapse to the most common value. Values outside so narrow a range are no
 # evidence of a wrong unit.
 _MIN_RANGE_WIDTH = 1e-9
+_MAX_EXAMPLE_CHARACTERS = 40  # a message quotes at most this much of a cell
 
 
 class InputCheck:
     """Counts unknown categories, unreadable cells, missing values and values outside the model's range.
 
     Args:
-        ranges: the least and largest value that the model knows, by numeric or date column.
+        ranges: the lower and upper end of the model's range, for each numeric or date column.
     """
 
     def __init__(self, table: Table, ranges: Mapping[str, tuple[float, float]]) -> None:
@@ -70,7 +74,7 @@ class InputCheck:
             self._counts[name, "missing"] += len(unused) - len(unknown)
             self._counts[name, "unknown"] += len(unknown)
             if unknown:
-                self._unknown_examples.setdefault(name, unknown[0][:40])
+                self._unknown_examples.setdefault(name, unknown[0][:_MAX_EXAMPLE_CHARACTERS])
 
     def add_unscored(self, reasons: list[str]) -> None:
         """Count rows that get no prediction, each with its reason."""
@@ -120,7 +124,8 @@ class InputCheck:
     def _find_later_dates(self, name: str, values: Floats) -> np.ndarray:
         """Return a mask of the dates or calendar years that lie after the model's range.
 
-        They are counted apart from other values out of range, because any model gets later dates once it is in use.
+        They are counted separately from other out-of-range values, because they are expected: a model is usually
+        applied to rows that are newer than its training data.
         """
         _, high = self._ranges[name]
         if isinstance(self._table.columns[name], Date):
@@ -132,10 +137,11 @@ class InputCheck:
     def _count_later_dates(self, name: str, values: Floats) -> int:
         """Count the values after the model's range.
 
-        `_RANGE_MARGIN` is not applied. For a range of ten years, it would suppress the warning for two months.
+        `_RANGE_MARGIN` is not applied: for a range of ten years, it would hide dates up to two months past the end.
         """
         _, high = self._ranges[name]
-        return int(np.count_nonzero(values > high + 0.5))  # the end is noised, and need not be a whole day or year
+        # Allow for rounding: the end of the range includes noise, so it need not be a whole day or year.
+        return int(np.count_nonzero(values > high + 0.5))
 
     def _count_outside(self, name: str, values: Floats) -> int:
         low, high = self._ranges[name]
@@ -178,6 +184,7 @@ class InputCheck:
 def format_value(column: Numeric | Category | Date, value: float) -> str:
     """Return a parsed value as people write it: six significant digits, or a date."""
     if isinstance(column, Date):
-        return date.fromordinal(round(min(max(value, 1), date.max.toordinal()))).isoformat()
+        ordinal = min(max(value, 1), date.max.toordinal())
+        return date.fromordinal(round(ordinal)).isoformat()
     rounded = float(f"{value:.6g}")
-    return f"{rounded:.12g}"
+    return f"{rounded:.12g}"  # writes 1234570 instead of 1.23457e+06

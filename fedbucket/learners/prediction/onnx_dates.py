@@ -1,7 +1,7 @@
 """Parse dates inside an ONNX graph, as `tables.formats.cells.cell_to_day` does.
 
-A tensor is passed by its name in the graph, so its type is `str`. A *field* is a run of directives without a separator,
-such as %Y%m%d.
+A tensor is passed by its name in the graph, so its type is `str`. A *field* is a run of `strptime` directives without a
+separator, such as %Y%m%d. An *ordinal day* is the number that `date.toordinal` returns.
 """
 
 import calendar
@@ -50,7 +50,7 @@ def can_parse(date_format: str | None) -> bool:
     """Return whether the graph can read dates of a `strptime` format."""
     if date_format is None:
         return True
-    if "%" not in date_format:  # "excel"
+    if "%" not in date_format:  # the special format "excel", for Excel's day numbers
         return False
     for field in _FIELDS.findall(date_format):
         directives = re.findall("%.", field)
@@ -66,10 +66,10 @@ def parse_dates(graph: Graph, texts: str, date_format: str | None) -> str:
     texts = graph.strip(texts)
     if date_format is not None:
         return _parse(graph, texts, date_format)
-    extended = parse_iso_dates(graph, texts)
-    is_unparsed = graph.op("IsNaN", extended)
-    compact = _parse(graph, _drop_time(graph, texts), "%Y%m%d")
-    return graph.op("Where", is_unparsed, compact, extended)
+    with_hyphens = parse_iso_dates(graph, texts)
+    is_unparsed = graph.op("IsNaN", with_hyphens)
+    without_hyphens = _parse(graph, _drop_time(graph, texts), "%Y%m%d")
+    return graph.op("Where", is_unparsed, without_hyphens, with_hyphens)
 
 
 def parse_iso_dates(graph: Graph, texts: str) -> str:
@@ -93,7 +93,9 @@ def _parse(graph: Graph, texts: str, date_format: str, is_padded: bool = False) 
         _, rest = graph.partition(rest, pieces[0])
 
     numbers: dict[str, str] = {}
-    for field, separator in zip(pieces[1::2], pieces[2::2], strict=True):
+    fields = pieces[1::2]
+    separators = pieces[2::2]  # the literal after each field
+    for field, separator in zip(fields, separators, strict=True):
         text = rest
         if separator:
             text, rest = graph.partition(rest, separator)
@@ -110,6 +112,7 @@ def _parse(graph: Graph, texts: str, date_format: str, is_padded: bool = False) 
 
 
 def _build_regex(piece: str, is_padded: bool) -> str:
+    """Return the regular expression for one piece of a format: a field, or the literal text between fields."""
     directives = re.findall("%.", piece)
     if not directives:
         return " +".join(map(re.escape, piece.split(" ")))
@@ -137,17 +140,18 @@ def _count_months(graph: Graph, numbers: dict[str, str]) -> str:
     """Return the months since March of year 0. Counting from March puts the leap day at the end of a year."""
     year = numbers.get("%Y", 1900)  # the default year of `strptime`
     if "%y" in numbers:  # 69 is 1969, and 68 is 2068
-        since_1969 = graph.op("Mod", graph.op("Add", numbers["%y"], 31), 100)
+        since_1969 = graph.op("Mod", graph.op("Add", numbers["%y"], 100 - 69), 100)
         year = graph.op("Add", since_1969, 1969)
     months = graph.op("Add", graph.op("Mul", year, 12), numbers.get("%m", 1))
     return graph.op("Sub", months, 3)
 
 
 def _days_before(graph: Graph, months: str) -> str:
-    """Return the ordinal of the day before each month begins."""
+    """Return the ordinal of the day before each month begins. `months` is a result of `_count_months`."""
     year = graph.op("Div", months, 12)
+    month_lengths = [31, 30, 31, 30, 31, 31, 30, 31, 30, 31, 31]  # March to January
     # 1 March of year 0 lies 306 days before 1 January of year 1, whose ordinal is 1.
-    starts = np.cumsum([0, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31, 31]) - 306
+    starts = np.cumsum([0, *month_lengths]) - 306
     year_start = graph.op("Mul", year, 365)
     month_start = graph.op("Gather", starts, graph.op("Mod", months, 12))
     days = graph.op("Add", year_start, month_start)

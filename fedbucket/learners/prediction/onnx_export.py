@@ -1,7 +1,9 @@
-"""A table model as ONNX, with its encoding: the inputs are the raw columns.
+"""Export a table model to ONNX. The graph includes the preprocessing, so its inputs are the raw columns.
 
 Each column is one input of shape (n,): float64 for a number, with NaN for a missing one, and strings for a category or
 a date. The outputs are `prediction`, shape (n,), and for a classification `probabilities`, shape (n, classes).
+
+The functions here pass a tensor by its name in the graph, so its type is `str`.
 """
 
 import json
@@ -26,8 +28,9 @@ from fedbucket.tables.rows.encoding import parse_level_indices, range_ends
 from fedbucket.tables.rows.parsing import index_levels, parse_raw
 
 _OPSET = 20  # the first version with StringSplit and RegexFullMatch
-_IR_VERSIONS = {2: 9, 5: 10}  # keyed by the opset version of ai.onnx.ml
-_OLDEST_RUNTIMES = {2: "1.17", 5: "1.21"}  # the oldest version of onnxruntime, by the same opset
+# Both are keyed by the opset version of ai.onnx.ml that the graph needs.
+_IR_VERSIONS = {2: 9, 5: 10}  # the version of the ONNX file format
+_OLDEST_RUNTIMES = {2: "1.17", 5: "1.21"}  # the oldest version of onnxruntime that runs the file
 # The texts that `cell_to_level` recognises in any mixture of lower and upper case.
 _CASELESS = ("true", "false", "", "na", "n/a", "nan", "null", "<na>", "#n/a", "?")
 
@@ -67,13 +70,13 @@ def to_onnx(model: TableModel, declared: FileFormat | None = None) -> bytes:
 
 
 def oldest_runtime(content: bytes) -> str:
-    """Return the oldest version of onnxruntime that runs a file of `to_onnx`."""
+    """Return the oldest version of onnxruntime that can run a file written by `to_onnx`."""
     opsets = {opset.domain: opset.version for opset in load_from_string(content).opset_import}
     return _OLDEST_RUNTIMES[opsets["ai.onnx.ml"]]
 
 
 def describe_inputs(model: TableModel, declared: FileFormat | None = None) -> Iterator[str]:
-    """Yield one line per input of the graph: what it accepts, and what becomes of anything else."""
+    """Yield one line per input of the graph, which describes the accepted values and the handling of other values."""
     declared = _effective_declaration(model, declared)
     version = model.table.version
     for name, column in model.table.features.items():
@@ -118,7 +121,7 @@ def _date_format(declared: FileFormat, name: str, column: Date) -> str | None:
 def _parse_column(
     graph: Graph, name: str, column: Numeric | Category | Date, version: int, declared: FileFormat
 ) -> str:
-    """Return a column in the form of `Parsed`: level indices, numbers or ordinal days."""
+    """Add the nodes that parse an input. They give level indices, numbers or ordinal days, by the column's kind."""
     if isinstance(column, Category):
         spellings = _list_spellings(name, column, version, declared)
         return graph.look_up(graph.strip(name), spellings, default=len(column.levels))
@@ -183,7 +186,7 @@ def _list_spellings(name: str, column: Category, version: int, declared: FileFor
 
 
 def within_agreed_range(graph: Graph, column: Numeric | Date, values: str, fill: float) -> tuple[str, str]:
-    """Fill in missing values and clip to the agreed range. Returns the values and a mask of the missing values.
+    """Fill in missing values and clip to the schema's range. Returns the values and a mask of the missing values.
 
     If the schema has a substitute for missing values, they no longer count as missing. Otherwise they become `fill`.
     """
@@ -210,7 +213,8 @@ def _add_outputs(graph: Graph, model: TableModel, scores: str) -> list[ValueInfo
         return helper.make_tensor_value_info(name, kind, ["rows", *shape])
 
     if not model.classes:
-        reports_coefficients = model.table.is_regression  # such as a GLM; a numeric target alone does not make it true
+        # `is_regression` means a GLM or a survival model, and not every model with a numeric target.
+        reports_coefficients = model.table.is_regression
         if model.table.never_negative and not reports_coefficients:
             scores = graph.op("Where", graph.op("Less", scores, 0.0), 0.0, scores)
         return [output("prediction", graph.op("Squeeze", scores, [1]), TensorProto.DOUBLE)]

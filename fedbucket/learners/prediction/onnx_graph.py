@@ -36,11 +36,11 @@ class Graph:
         return name
 
     def as_column(self, values: str) -> str:
-        """Return values of shape (n,) with shape (n, 1)."""
+        """Reshape values from (n,) to (n, 1)."""
         return self.op("Unsqueeze", values, [1])
 
     def look_up(self, texts: str, numbers: Mapping[str, int], default: int) -> str:
-        """Return the int64 that `numbers` gives each text."""
+        """Map each text to its int64 value in `numbers`, or to `default` if the text is not a key."""
         keys = list(numbers)
         values = list(numbers.values())
         return self.op(
@@ -53,9 +53,10 @@ class Graph:
         return self._part(parts, 0)
 
     def partition(self, texts: str, separator: str) -> tuple[str, str]:
-        """Return what precedes and what follows the first `separator` in each text. Runs of spaces count as one."""
+        """Return the parts of each text before and after the first `separator`. A run of spaces counts as one space."""
         delimiter = {} if separator == " " else {"delimiter": separator}
-        parts = self._split(texts, widest=f"\x01{separator}\x01", maxsplit=1, **delimiter)
+        two_part_text = f"\x01{separator}\x01"  # \x01 is an arbitrary filler
+        parts = self._split(texts, widest=two_part_text, maxsplit=1, **delimiter)
         return self._part(parts, 0), self._part(parts, 1)
 
     def _split(self, texts: str, widest: str, **attributes: Any) -> str:
@@ -67,5 +68,5 @@ class Graph:
         return self.op("StringSplit", self.op("Concat", texts, [widest], axis=0), **attributes)
 
     def _part(self, parts: str, index: int) -> str:
-        """Return one column of the output of `_split`, without the extra row."""
+        """Return one column of the output of `_split`, without the last row, which belongs to the dummy text."""
         return self.op("Slice", self.op("Gather", parts, index, axis=1), [0], [-1])

@@ -47,15 +47,15 @@ def write_predictions(model: TableModel, path: str | Path, keep: Sequence[str], 
     writer = csv.writer(_LineFeedStream(out))
     check = InputCheck(model.table, model.ranges)
     writer.writerow(escape_formulas([*keep, *names]))
-    for block, copied in read_blocks_to_score(path, model.table, keep):
+    for block, kept_columns in read_blocks_to_score(path, model.table, keep):
         outputs = model.score_block(block, check)
-        columns = [escape_formulas(cells) for cells in copied.values()]
+        columns = [escape_formulas(cells) for cells in kept_columns.values()]
         if model.classes:
             columns.append(escape_formulas(model.decide(outputs)))
         if model.table.encoder:  # a row that could not be embedded gets empty cells instead of "nan"
-            figures = np.where(np.isnan(outputs), "", outputs.astype(object))
+            output_cells = np.where(np.isnan(outputs), "", outputs.astype(object))
         else:
-            figures = outputs
-        columns += figures.T.tolist()
+            output_cells = outputs
+        columns += output_cells.T.tolist()
         writer.writerows(zip(*columns, strict=True))
     return check

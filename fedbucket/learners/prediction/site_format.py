@@ -1,4 +1,8 @@
-"""Choose the `[file]` section that applies when a model is used."""
+"""Decide how a site's file is read when a trained model scores it.
+
+The `[file]` section of a client.toml declares the format of the site's file, such as its date formats, units and
+missing-value codes. Schemas of version 1 ignore that section.
+"""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -23,7 +27,7 @@ def list_unapplied(
     """Return a warning if the user names a client.toml whose `[file]` section is not applied.
 
     Args:
-        model: where the model is, which may be a client.toml.
+        model: the model's location as the user gave it. This can be the path of a client.toml.
         client: the value of `--client`.
         read_settings: reads a client.toml, and selects the table of the model's study.
     """
@@ -39,7 +43,7 @@ def list_unapplied(
         return []
     if table.version == 1:
         return [f"[file] of {path} is not applied: it needs `version = 2` in [table]"]
-    return [f"[file] of {path} is not applied: pass it as --client if the rows are written as it declares"]
+    return [f"[file] of {path} is not applied: pass it as --client if the rows have the format that it declares"]
 
 
 def complete_declaration(source: Source, table: Table) -> tuple[Source, str | None]:
@@ -57,7 +61,7 @@ def complete_declaration(source: Source, table: Table) -> tuple[Source, str | No
         if name != table.target:
             raise FedbucketError(
                 f"{source}: {name!r} {reason}: pass --client with a client.toml that declares "
-                f"`{setting} = {toml_value(guess)}`, or the other reading, in {column_heading(name)}"
+                f"`{setting} = {toml_value(guess)}` (or the alternative, if that is wrong) in {column_heading(name)}"
             )
     note = None
     if detection.is_needed:

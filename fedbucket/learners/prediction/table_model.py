@@ -38,7 +38,7 @@ class Predictor(Protocol):
 
 @dataclass(frozen=True, eq=False, repr=False)
 class TableModel:
-    """A model of a table, with its encoding. Each kind of model may extend it.
+    """A model of a table, together with the preprocessing of its inputs. Each kind of model may subclass it.
 
     Attributes:
         predictor: computes the outputs of parsed rows.
@@ -63,7 +63,7 @@ class TableModel:
     federation: str | None = field(default=None, kw_only=True)
     notices: tuple[Notice, ...] = field(default=(), kw_only=True)
     is_row_independent: ClassVar[bool] = False
-    _warned_codes: ClassVar[tuple[str, ...]] = ()  # the notices that `predict` repeats as warnings
+    _warned_codes: ClassVar[tuple[str, ...]] = ()  # the codes of the notices that `predict` issues as Python warnings
 
     def __post_init__(self) -> None:
         notices = without_repeats([*self.notices, *(Notice("recorded", text) for text in self.warnings)])
@@ -98,7 +98,7 @@ class TableModel:
         return None
 
     def explain_row(self, row: Parsed) -> Explanation | None:
-        """Return what each input adds to the prediction of one parsed row; None unless the model is additive."""
+        """Return each input's contribution to the prediction for one parsed row; None unless the model is additive."""
         return None
 
     @property
@@ -126,7 +126,10 @@ class TableModel:
 
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:
-        """The learned or agreed range of each numeric and date input; unbounded if none. Dates are ordinal days."""
+        """The range of each numeric and date input, learned in the study or taken from the schema.
+
+        An input without a range gets (-inf, inf). Dates are ordinal days.
+        """
         ranges = {}
         for name, column in self.table.features.items():
             if not isinstance(column, Category):
@@ -135,7 +138,7 @@ class TableModel:
 
     @property
     def required_inputs(self) -> tuple[str, ...]:
-        """The inputs in which a missing value excluded a row from the fit."""
+        """The inputs that must have a value. A row that lacked any of them was left out of the fit."""
         return ()
 
     @property
@@ -147,7 +150,8 @@ class TableModel:
         """Return the survival model that predicts the risk of an event up to `horizon`, instead of hazard ratios.
 
         Args:
-            own_rows: your site's table: a path or a frame. An exact Cox model takes its baseline hazard from it.
+            own_rows: your site's table: a path or a frame. A Cox model that was fitted without differential privacy
+                estimates its baseline hazard from these rows.
 
         Raises:
             TaskError: this is not a survival model, the horizon lies beyond the data, or `own_rows` is needed.
@@ -208,7 +212,8 @@ class TableModel:
         """Add the nodes for logits, shape (n, classes), or values, shape (n, 1), and return their output's name.
 
         Args:
-            parsed: the name of each input column's tensor in the graph. The tensors hold values as `Parsed` does.
+            parsed: the name of each input column's tensor in the graph. The tensors hold numbers, ordinal days or
+                level indices, like the arrays of `Parsed`.
         """
         raise TaskError(f'a "{self.table.model}" model has no ONNX form: use `fedbucket predict` or `fedbucket.load`')
 
@@ -276,7 +281,7 @@ class TableModel:
         if not self.is_fitted:
             raise TaskError(
                 f"{source} has no fitted round, so its predictions would mean nothing. "
-                "`fedbucket status` shows how far the study is"
+                "`fedbucket status` shows the study's progress"
             )
 
     def _score_frame(self, frame: Any, allow_out_of_range: bool) -> Floats:
@@ -300,7 +305,7 @@ def reword_commands(text: str) -> str:
 
 
 def list_site_warnings(model: TableModel, how: str) -> list[str]:
-    """Return the warnings that the model predicts for the average site.
+    """Return the model's warnings that no site was chosen, so that its predictions are for the average site.
 
     Args:
         how: the flag or method with which the user can choose a site, such as "at_site".
@@ -331,5 +336,5 @@ def check_tensors(file: TableModelFile, shapes: Mapping[str, tuple[int, ...] | N
             )
         if not np.isfinite(file.state[name]).all():
             raise InvalidTensorFile(
-                f"{source}: {name!r} has NaN or infinite values: training diverged, or it is damaged"
+                f"{source}: {name!r} has NaN or infinite values: training diverged, or the file is damaged"
             )
