@@ -1,1 +1,1 @@
-"""How a kind of model proposes its study: typed requests, and the options that commands and forms fill them from."""
+"""Propose a new study's settings. Commands and forms fill in a typed request, which then builds the `[table]`."""

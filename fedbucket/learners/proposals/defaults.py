@@ -1,4 +1,7 @@
-"""The defaults of a new study, for `new`, `start` and the console. Each kind's own ε is in its entry of `MODELS`."""
+"""The defaults of a new study, for `fedbucket new`, `fedbucket start` and the console.
+
+The default ε depends on the kind of model, and is defined in `MODELS`.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -12,7 +15,7 @@ CLIP_NORM = 1.0
 DEADLINE = "2h"
 MIN_MASKED_CLIENTS = 3  # with only two clients, each could subtract its own update from the sum
 ADDITIONS: Mapping[str, Any] = {"pairs": "auto", "site_effects": True}
-"""The settings of `[table]` that only the default model reads, with their values in a new study."""
+"""The settings of `[table]` that only the default (additive) model reads, with their values in a new study."""
 TARGET_SETTINGS = ("link", "exposure_column", "never_negative", "solver")
 """The settings of `[table]` that describe one target. They are dropped when the target or the model changes."""
 
@@ -20,8 +23,9 @@ TARGET_SETTINGS = ("link", "exposure_column", "never_negative", "solver")
 def choose_epsilon(model: str, source_model: str | None = None, inherited: float | None = None) -> float:
     """Return the default ε of a study.
 
-    A model that is derived from another model inherits its ε. A "counts" study takes the smaller of the inherited ε and
-    its own default. Other reports (studies that fit no model), and studies derived from one, take their own default.
+    A study that is derived from a draft or an earlier study inherits its ε, if both fit a model. A "counts" study takes
+    the smaller of the inherited ε and its own default. Any other study takes its own default if it, or its source, is
+    a *report*: a study that fits no model.
 
     Args:
         source_model, inherited: the `table.model` and the ε of the draft or the earlier study.
@@ -49,7 +53,11 @@ def propose_privacy(epsilon: float, unit: str) -> dict[str, Any]:
 
 
 def choose_methods(model: str, version: int) -> dict[str, Any]:
-    """Return the `method` of a `[table]` that is fitted from sums, and its `holdout` if it is evaluated."""
+    """Return the values of `table.method` and `table.holdout` for a new study, where they apply.
+
+    `method` applies to studies that are computed from sums. `holdout` applies if such a study also holds out rows for
+    evaluation, and its schema has `version` 2.
+    """
     entry = MODELS[model]
     if not entry.uses_sums:
         return {}

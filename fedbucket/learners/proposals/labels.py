@@ -1,4 +1,8 @@
-"""Apply the event, labels, units and noun of a request's scope to a proposed table."""
+"""Apply the user's choices about the presentation of results to a proposed `[table]`.
+
+The choices come in a `Scope`: the target's level that counts as the event, the columns' labels and units, and the noun
+for one row, such as "patient".
+"""
 
 from collections.abc import Collection
 from typing import Any
@@ -10,7 +14,7 @@ from fedbucket.protocol.settings import Numeric, Table
 from fedbucket.tables.formats.normalising import match_name
 from fedbucket.wording import join_first_few
 
-_MAX_LISTED_COLUMNS = 10  # columns in an error
+_MAX_LISTED_COLUMNS = 10  # the maximum number of columns that an error lists
 
 
 def add_labels(table: Table, scope: Scope, available: Collection[str]) -> Table:
@@ -47,7 +51,10 @@ def _check_unit(name: str, column: dict[str, Any], unit: str) -> None:
 
 
 def describe_changed_units(before: Table, after: Table) -> dict[str, str]:
-    """Return a remark on each column whose unit has changed, as when a validation overrides its model's unit."""
+    """Return a remark on each column whose unit has changed.
+
+    This happens, for example, if a validation study gives a column another unit than the model that it validates.
+    """
     remarks = {}
     for name, column in before.columns.items():
         changed = after.columns[name]

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 @dataclass(frozen=True)
 class Option:
-    """One option, and the field of the request that it sets. Kinds that share a flag must give it the same type.
+    """One option, and the field of a `ModelRequest` that it sets. Kinds that share a flag must give it the same type.
 
     Attributes:
         flag: such as "--ridge". A switch with an opposite has both: "--per-site/--no-per-site".

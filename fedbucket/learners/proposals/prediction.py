@@ -1,4 +1,9 @@
-"""The request for a model that predicts one column from the others. Kinds without a request of their own share it."""
+"""Propose the `[table]` of a study that predicts one column from the others.
+
+`PredictionRequest` serves every kind of model that has no request class of its own. In this module, a table's *content*
+is its settings as a dict, before validation. *Codes* are the levels of a category with very many distinct values, such
+as diagnosis codes.
+"""
 
 from bisect import bisect_left
 from collections.abc import Collection, Mapping, Sequence
@@ -30,6 +35,7 @@ from fedbucket.tables.schema.value_counts import count_numbers
 from fedbucket.wording import join_first_few
 
 DEFAULT_MODEL = "additive"
+_MAX_LISTED_COLUMNS = 10  # the maximum number of columns that an error lists
 
 
 @dataclass(frozen=True)
@@ -37,7 +43,8 @@ class PredictionRequest(ModelRequest):
     """A classification or a regression. A kind with settings of its own adds fields, and returns them as `section`.
 
     Attributes:
-        model: the value of `table.model`. None takes `DEFAULT_MODEL`, or a linear model for files that are too wide.
+        model: the value of `table.model`. None selects `DEFAULT_MODEL`, or a linear model if the files have too many
+            columns and levels for the default.
         pairs: whether the default model has pairwise interactions. With None, the number of rows and the noise decide.
         site_effects: whether the default model has an effect per site. None means True.
         link: "log" or "identity". With None, the link is chosen from the target's values, or taken from the schema.
@@ -135,7 +142,7 @@ class PredictionRequest(ModelRequest):
     @classmethod
     def complete_draft(cls, content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
         """Give a private model of three classes or more the newest solver, unless the draft sets `solver`."""
-        with suppress(LookupError, TypeError, AttributeError):  # validation will name what is malformed
+        with suppress(LookupError, TypeError, AttributeError):  # a malformed draft is reported later, by validation
             _choose_solver(content["table"], is_private=content["privacy"]["mechanism"] != "none")
 
     def _propose_link(self, content: dict[str, Any], sites: Sites) -> list[Notice]:
@@ -200,7 +207,8 @@ class PredictionRequest(ModelRequest):
 def _find_name(sites: Sites, field: str, name: str) -> str:
     matched = match_name(name, sites.names)
     if matched not in sites.names:
-        raise RequestError(field, f"expected one of the columns {join_first_few(sites.names, 10)}, got {name!r}")
+        examples = join_first_few(sites.names, _MAX_LISTED_COLUMNS)
+        raise RequestError(field, f"expected one of the columns {examples}, got {name!r}")
     return matched
 
 
@@ -223,7 +231,10 @@ def _check_takes_exposure(content: dict[str, Any]) -> None:
 
 
 def _keep_exposure(proposal: SchemaProposal, content: dict[str, Any], sites: Sites, name: str) -> SchemaProposal:
-    """Make the exposure a number in a table's content, even if it has only one or two values."""
+    """Make the exposure a numeric column in `content`, even if it has only one or two distinct values.
+
+    Changes `content` in place, and returns the proposal without the exposure among its ignored columns.
+    """
     if not any(count_numbers(sites, name)):
         raise RequestError("exposure_column", f"expected a column of numbers, got {name!r}")
     if content["columns"].get(name, {}).get("kind") != "numeric":
@@ -247,7 +258,7 @@ def _limit_codes(proposal: SchemaProposal) -> SchemaProposal:
         return proposal.table.model_copy(update={"columns": columns})
 
     counts = range(max(map(len, proposal.codes.values())))
-    # Bisect for the smallest number of codes that makes the table too wide.
+    # Bisect for the smallest number of codes per column that makes the table too wide. `lo=2` keeps at least one code.
     too_many = bisect_left(counts, x=True, lo=2, key=lambda count: _is_too_wide(with_top_codes(count)))
     return replace(proposal, table=with_top_codes(too_many - 1))
 

@@ -1,4 +1,8 @@
-"""The notices that `new` prints about the target and the inputs of a prediction."""
+"""The notices that `fedbucket new` prints about the target and the inputs of a prediction.
+
+*Codes* are category labels such as diagnosis codes, which may be very numerous or look like numbers. An *amount* is a
+target such as a cost, which is skewed and normally not negative.
+"""
 
 import shlex
 from collections.abc import Collection, Iterator
@@ -30,7 +34,7 @@ def explain_target(proposal: SchemaProposal, scope: Scope) -> Iterator[Notice]:
     if proposal.has_rare_event and scope.event_level is None:
         other, event = classes
         argument = shlex.quote(f"{target}={other}")
-        remedy = f"For the other, pass --target {argument}."
+        remedy = f"To make the other class the event, pass --target {argument}."
         yield Notice("proposed-target", f"The event is {event!r}, the rarer class of {target!r}.", remedy=remedy)
 
 
@@ -39,7 +43,7 @@ def warn_of_negative_amounts(target: str) -> Notice:
     return Notice(
         "doubtful-column",
         f"{target!r} looks like an amount, but has a few negative values, so it gets no log link.",
-        "Predictions can then be negative, and a private total far too low.",
+        "Predictions can then be negative, and with differential privacy their total can be far too low.",
         "To count negative values as 0, pass --link log.",
     )
 
@@ -47,7 +51,7 @@ def warn_of_negative_amounts(target: str) -> Notice:
 def warn_of_outliers(table: Table, sites: Sites, scope: Scope) -> Iterator[Notice]:
     """Warn if a few outliers dominate the target's total.
 
-    This reads the raw files, because the privacy noise would hide so few rows in the study's own evaluation.
+    This reads the raw files. The study's own evaluation cannot detect a few rows, because the privacy noise hides them.
     """
     if scope.is_private and table.has_log_link and has_dominant_outliers(count_numbers(sites, table.target)):
         yield Notice(
@@ -65,7 +69,7 @@ def warn_of_inputs(proposal: SchemaProposal, sites: Sites, requested: Collection
         if name in requested:
             yield Notice("doubtful-column", f"{name!r} is left out: it {reason}.")
         elif reason.endswith(MANY_CODES):
-            remedy = f"To use and publish its frequent ones, pass --category {shlex.quote(name)}."
+            remedy = f"To use and publish its frequent codes, pass --category {shlex.quote(name)}."
             yield Notice("unused-codes", f"{name!r} may hold codes.", remedy=remedy)
     for name in proposal.surplus_levels:
         remedy = f"To use and publish them, pass --category {shlex.quote(name)}."
@@ -76,7 +80,7 @@ def warn_of_inputs(proposal: SchemaProposal, sites: Sites, requested: Collection
         if name in proposal.codes and isinstance(column, Category):
             yield Notice(
                 "published-levels",
-                f"{len(column.levels):,} levels of {name!r} are published to every party, outside ε.",
+                f"{len(column.levels):,} levels of {name!r} are published to every party, and ε does not cover them.",
                 f"Each level occurs for at least {MIN_PERSONS} {unit}. Rarer levels are merged.",
                 "Check that none identifies a person.",
             )

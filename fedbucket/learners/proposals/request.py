@@ -1,6 +1,7 @@
 """The interface by which a kind of model proposes a study, from data files or from an agreed schema.
 
-A request that cannot be met raises `RequestError`. The error names the request's fields, not command-line flags.
+A *request* holds the user's choices for a new study, and turns them into the `[table]` section of its settings. A
+request that cannot be met raises `RequestError`. The error names the request's fields, not command-line flags.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -67,7 +68,7 @@ class Scope:
 
 
 class ModelRequest:
-    """A request for one kind of study. A subclass is a frozen dataclass, and has a row in `kinds.REQUESTS`.
+    """A request for one kind of study. A subclass is a frozen dataclass, and is registered in `kinds.REQUESTS`.
 
     Attributes:
         title: the heading of its options in a command's help.
@@ -105,7 +106,7 @@ class ModelRequest:
 
     @property
     def only_inputs(self) -> Sequence[str] | None:
-        """The columns to which the files are narrowed before the proposal, as by `Scope.columns`; None for all."""
+        """The only input columns to take from the files, like `Scope.columns`; None for all."""
         return None
 
     def check(self, scope: Scope) -> None:
@@ -116,7 +117,7 @@ class ModelRequest:
 
         Raises:
             RequestError: a field does not fit the files.
-            TaskError: a file is no table, or there is nothing to learn from it.
+            TaskError: a file is not a table, or there is nothing to learn from it.
         """
         raise RequestError("model", "this kind of study is derived from an agreed schema, not from files")
 
@@ -158,7 +159,7 @@ class ModelRequest:
 
     @classmethod
     def complete_draft(cls, content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
-        """Give the unvalidated settings of a consortium's study this kind's defaults, in place.
+        """Add this kind's defaults to `content`, the unvalidated settings of a consortium's study, in place.
 
         Args:
             examples: the number of rows that each client declares.

@@ -1,4 +1,8 @@
-"""Build the `[table]` of a request, and attribute its conflicts to the request's fields."""
+"""Build and validate the `[table]` that a `ModelRequest` proposes.
+
+A table's *content* is its settings as a dict, before validation. If a setting is invalid, the error names the request's
+field that set it, so that a command or a form can point to the user's own input.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -90,7 +94,7 @@ def retarget(schema: Table, model: str, target: str, kept: set[str]) -> dict[str
         kept: columns that must not be moved to `ignore`.
     """
     content = change_model(schema.model_dump(mode="json", exclude={"baseline"}), model)
-    outcomes = {schema.target, *schema.non_negative}
+    outcomes = {schema.target, *schema.non_negative}  # `non_negative` lists survival times, exposures and counts
     if schema.validation is not None:
         outcomes |= {name for name in (schema.validation.time, schema.validation.column) if name}
     dropped = sorted(outcomes - {target, *kept, *schema.include})
@@ -111,7 +115,7 @@ def retarget(schema: Table, model: str, target: str, kept: set[str]) -> dict[str
 
 
 def _remove_missing_levels(columns: Mapping[str, Any]) -> None:
-    """Remove the last level "", which a baseline table without noise adds for missing values.
+    """Remove each category's last level if it is "". A "statistics" study without noise adds it for missing values.
 
     That level may have no rows, and a regression could then not estimate its coefficient.
     """
@@ -121,11 +125,12 @@ def _remove_missing_levels(columns: Mapping[str, Any]) -> None:
 
 
 def with_event(table: Table, level: str | None) -> Table:
-    """Return the table whose models give the risk or the odds of this level of the target; raises RequestError."""
+    """Return the table with `level` as the event: the class whose risk or odds are reported. Raises RequestError."""
     if level is None:
         return table
     if len(table.classes) != 2:
-        raise RequestError("target", f"only a target with two classes has an event, so give {table.target!r} alone")
+        problem = f"only a target with two classes has an event, so give {table.target!r} without a level"
+        raise RequestError("target", problem)
     matches = [name for name in table.classes if level_key(name) == level_key(level)]
     if not matches:
         first, second = table.classes

@@ -19,8 +19,8 @@ NO_WEIGHTS = (
     "and for several rows of one person use --person"
 )
 NO_OFFSET = "an offset is given as the column of the time or size at risk, without a logarithm: use --exposure"
-_SPLINE = re.compile(r"\b(s|bs|ns|cr|cc|te|rcs|p?splines?|poly)\(|(\^|\*\*) ?\d")
-_FORMULA = re.compile(r"[~+*]|\b(C|I|factor)\(")
+_SPLINE = re.compile(r"\b(s|bs|ns|cr|cc|te|rcs|p?splines?|poly)\(|(\^|\*\*) ?\d")  # such as "bs(age)" or "age^2"
+_FORMULA = re.compile(r"[~+*]|\b(C|I|factor)\(")  # such as "y ~ age + sex" or "factor(stage)"
 
 
 def refuse_formula(field: str, text: str, names: Collection[str]) -> None:
