@@ -1,4 +1,4 @@
-"""Cox's partial likelihood of one site, which is one stratum.
+"""Cox's partial likelihood of one site's rows. The model is stratified by site, with a baseline hazard per site.
 
 The likelihood sums over risk sets, so one row's effect on it has no useful bound. It is therefore used only without
 differential privacy. Ties are handled as in Efron (1977) or Breslow (1974). Score residuals follow Therneau and
@@ -40,7 +40,8 @@ def partial_likelihood(
     event_rows = event_rows[np.argsort(times[event_rows], kind="stable")]
     event_times, group, ties = np.unique(times[event_rows], return_inverse=True, return_counts=True)
     group_starts = np.cumsum(ties) - ties
-    departed = np.zeros(len(event_rows))  # the share of the tied events that have left the risk set
+    # Efron's correction: the share of each event's tied group that has already left the risk set. Breslow uses 0.
+    departed = np.zeros(len(event_rows))
     if efron:
         departed = (np.arange(len(event_rows)) - group_starts[group]) / ties[group]
     times_at_risk = np.searchsorted(event_times, times, "right")  # how many event times a row was at risk for
@@ -50,6 +51,7 @@ def partial_likelihood(
 
     # Sum the hazard (S₀, column 0) and the hazard times the inputs (S₁) over each event's risk set.
     weighted = np.column_stack([hazards, hazards[:, None] * matrix])
+    # The slice drops the rows that were censored before the first event.
     by_last_time = _sum_by(times_at_risk, weighted, len(event_times) + 1)[1:]
     at_risk = np.cumsum(by_last_time[::-1], axis=0)[::-1]
     totals = at_risk[group] - departed[:, None] * sum_ties(weighted[event_rows])[group]
@@ -63,6 +65,7 @@ def partial_likelihood(
     cumulative[event_rows] -= sum_ties(departed[:, None] * increments)[group]
     expected_events, expected_means = np.hsplit(hazards[:, None] * cumulative, [1])
 
+    # A row's score residual is x − x̄ at its own event, if any, minus Σ (x − x̄)·hazard·dΛ over its time at risk.
     scores = expected_means - expected_events * matrix
     group_means = sum_ties(means) / ties[:, None]
     scores[event_rows] += matrix[event_rows] - group_means[group]
@@ -81,10 +84,14 @@ def baseline_hazard(linear: Floats, times: Floats, events: Floats, horizon: floa
 
 
 def concordance(risks: Floats, times: Floats, events: Floats) -> float:
-    """Return Harrell's C: how often the earlier event of two rows has the higher risk; NaN without such pairs."""
+    """Return Harrell's C: the share of comparable pairs in which the row with the earlier event has the higher risk.
+
+    Returns NaN if no pair of rows is comparable.
+    """
     concordant_pairs, pairs, _ = count_concordant(risks, times, events)
     return concordant_pairs / pairs if pairs else float("nan")
 
 
 def _sum_by(groups: NDArray[np.intp], values: Floats, count: int) -> Floats:
-    return np.column_stack([np.bincount(groups, column, count) for column in values.T])
+    """Sum the rows of `values` within each of `count` groups, giving shape (count, columns)."""
+    return np.column_stack([np.bincount(groups, weights=column, minlength=count) for column in values.T])

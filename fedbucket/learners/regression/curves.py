@@ -17,7 +17,7 @@ from fedbucket.tables.rows.encoding import Floats
 class CurveLearner(SumLearner):
     """Estimates survival curves without a regression, with or without differential privacy."""
 
-    adds_up = True
+    adds_up = True  # a large table can be summed block by block
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:

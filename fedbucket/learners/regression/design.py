@@ -1,4 +1,8 @@
-"""The design matrix of a regression, and the conversion of its coefficients to the columns' own units."""
+"""The design matrix of a regression, and the conversion of its coefficients to the columns' own units.
+
+A *term* is one column of the design matrix, and has one coefficient. A *number* is a numeric or date column. An
+*agreed* value is written in the study's schema. The *state* is the global model's tensors, by name.
+"""
 
 import math
 from collections.abc import Callable, Mapping
@@ -66,7 +70,7 @@ class Design:
 
     @cached_property
     def inputs(self) -> dict[str, Numeric | Category | Date]:
-        """The inputs that have coefficients, by name. A logarithm is a number of its own, named log(COLUMN)."""
+        """The inputs that have coefficients, by name. A column's logarithm is a separate input, named log(COLUMN)."""
         names = self.table.regression.inputs
         if names is None:
             return {name: column for name, column in self.table.features.items() if name != self.table.exposure}
@@ -85,7 +89,7 @@ class Design:
     def sites(self) -> tuple[str, ...]:
         """The clients that have an intercept of their own. The first is the reference."""
         sites = self.table.regression.site_effects
-        return () if isinstance(sites, str) else sites  # a draft has no roster yet
+        return () if isinstance(sites, str) else sites  # a draft has no roster yet, so it holds a placeholder string
 
     @property
     def main_input(self) -> str | None:
@@ -103,7 +107,8 @@ class Design:
         for name, column in self.inputs.items():
             terms += [(factor,) for factor in self.factors_of(name)]
             missing_term = (Factor(self.source(name), _IS_MISSING),)
-            if not isinstance(column, Category) and column.missing == "column" and missing_term not in terms:
+            has_missing_indicator = not isinstance(column, Category) and column.missing == "column"
+            if has_missing_indicator and missing_term not in terms:
                 terms.append(missing_term)
         for first, second in self.table.regression.interactions:
             terms += product(self.factors_of(first), self.factors_of(second))
@@ -115,7 +120,7 @@ class Design:
 
     @cached_property
     def is_intercept(self) -> NDArray[np.bool_]:
-        """Which terms are the intercept or a site's effect."""
+        """A mask of the terms that are the intercept or a site's effect."""
         return np.array([all(factor.column == SITE for factor in term) for term in self.terms])
 
     @cached_property
@@ -143,11 +148,11 @@ class Design:
         return {
             "design.centres": np.array([getattr(column, "centre", None) or 0.0 for column in columns]),
             "design.scales": np.array([getattr(column, "scale", None) or 1.0 for column in columns]),
-            "design.target": np.array([0.0, 1.0]),
+            "design.target": np.array([0.0, 1.0]),  # the target's centre and scale
         }
 
     def name_term(self, term: Term) -> str:
-        """Return a term as a coefficient table names it."""
+        """Return a term's name for the coefficient table, such as "age × sex: male"."""
         return " × ".join(map(self._name_factor, term)) or "(intercept)"
 
     def reference_of(self, name: str) -> int:
@@ -163,7 +168,10 @@ class Design:
         return included[0]
 
     def values_of(self, name: str, parsed: Parsed) -> Floats:
-        """Return a number or date column within its agreed range, with the agreed substitute for missing values."""
+        """Return a numeric input's values, clipped to the agreed range and with any agreed substitute for missing ones.
+
+        For the input log(COLUMN), return the logarithms of those values, with NaN where a value is not positive.
+        """
         source = self.source(name)
         column = self.table.columns[source]
         assert not isinstance(column, Category), "a category has no values"
@@ -173,7 +181,7 @@ class Design:
         return np.log(np.where(values > 0, values, np.nan))
 
     def lacks_logarithm(self, parsed: Parsed) -> NDArray[np.bool_]:
-        """Return which rows have a number of 0 or less where a term takes its logarithm."""
+        """Return a mask of the rows in which an input log(COLUMN) is undefined, because the value is 0 or less."""
         is_undefined = np.zeros(count_parsed_rows(parsed), np.bool_)
         logarithms = self.inputs.keys() - self.table.columns.keys()
         for name in logarithms:
@@ -197,7 +205,7 @@ class Design:
         keep = ~self.lacks_logarithm(rows.values)
         for name, column in self.inputs.items():
             if isinstance(column, Category):
-                keep &= rows.values[name] < len(column.levels)
+                keep &= rows.values[name] < len(column.levels)  # an unlisted value has the index len(levels)
             elif column.missing is None:
                 keep &= ~np.isnan(rows.values[self.source(name)])
         if self.table.exposure is not None:
@@ -258,7 +266,10 @@ class Design:
         return matrix
 
     def _expand_in_plain_terms(self, standardise: Standardise) -> Floats:
-        """Return the matrix whose columns write each standardised term as a combination of the plain terms."""
+        """Return the matrix whose columns write each standardised term as a linear combination of the plain terms.
+
+        The *plain* terms are the terms before `standardise` is applied to their factors.
+        """
         term_indices = {term: index for index, term in enumerate(self.terms)}
         transform = np.zeros((len(self.terms), len(self.terms)))
         for index, term in enumerate(self.terms):
@@ -302,7 +313,7 @@ class Design:
         return {name: (centre, scale) for name, centre, scale in zip(self.numbers, fit.centres, scales, strict=True)}
 
     def factors_of(self, name: str) -> list[Factor]:
-        """Return an input's value, or the indicator of each level but the reference."""
+        """Return an input's factors: a number's value, or an indicator for each level except the reference."""
         column = self.inputs[name]
         if not isinstance(column, Category):
             return [Factor(name, _VALUE)]
@@ -310,7 +321,7 @@ class Design:
 
     def _name_factor(self, factor: Factor) -> str:
         if factor.column == SITE:
-            noun = "client" if "site" in self.inputs else "site"  # avoids a clash with the levels of that input
+            noun = "client" if "site" in self.inputs else "site"  # avoids a clash with an input that is named "site"
             return f"{noun}: {self.sites[factor.level]}"
         column = self.inputs.get(factor.column)
         if isinstance(column, Category):

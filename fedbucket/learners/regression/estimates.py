@@ -14,9 +14,10 @@ from fedbucket.learners.regression.state import RegressionState
 from fedbucket.learners.regression.status import USABLE, FitStatus, Withheld
 from fedbucket.learners.sums.row_flow import read_flow
 
-# By family. A survival model has the family None.
+# The name of an exponentiated coefficient, by family. A survival model has the family None.
 _RATIOS: dict[str | None, Ratio] = {"binomial": "odds ratio", "poisson": "rate ratio", None: "hazard ratio"}
 
+# Why a confidence interval is withheld. The fit's status applies to all terms, and a `Withheld` code to one term.
 _REASONS_BY_STATUS = {
     FitStatus.TOO_NOISY: (
         "the noise is too large for these rows and terms, or a term is rare, collinear or separates the outcome. The "
@@ -44,9 +45,10 @@ def estimate(model: RegressionModel) -> Estimates:
     fit = RegressionState(model.state)
     rows = max(0, round(float(fit.counts.rows)))
     cases = max(0, round(float(fit.counts.responses)))
-    flow = read_flow(model.state) if model.is_noised else None
-    if flow:  # the flow's row count is less noisy than the fit's, and both are printed together
-        rows = round(flow["used"].value)
+    row_flow = read_flow(model.state) if model.is_noised else None  # the counts of used and of excluded rows
+    if row_flow:
+        # Prefer this count to the fit's own. It is less noisy, and the results are printed together with the row flow.
+        rows = round(row_flow["used"].value)
 
     curve_points = []
     curve_rows = {}
@@ -88,7 +90,7 @@ def describe_problem(model: RegressionModel) -> str | None:
         return None
     flags = RegressionState(model.state).flagged
     flagged_terms = [term for term, flag in zip(model.design.terms, flags, strict=True) if flag]
-    term_names = [model.design.name_term(term) for term in flagged_terms if term]
+    term_names = [model.design.name_term(term) for term in flagged_terms if term]  # the empty term is the intercept
     culprits = list_some(term_names or ["the intercept"])
     noun = "round" if model.fitted_rounds == 1 else "rounds"
     problems = {
@@ -136,7 +138,7 @@ def _make_coefficient(term: str, value: float, error: float, withheld: str | Non
         low = value - Z95 * error
         high = value + Z95 * error
         if error:
-            p_value = math.erfc(abs(value) / error / math.sqrt(2))
+            p_value = math.erfc(abs(value) / error / math.sqrt(2))  # two-sided, from the normal distribution
     return Coefficient(
         term=term,
         estimate=value,

@@ -1,9 +1,13 @@
 """The maximum likelihood fit without noise, by Newton's method: it equals the fit on the pooled rows.
 
-    moments × 2 → fit × rounds (→ curves)
+The study has two "moments" rounds, which give the means and standard deviations that standardise the numeric columns.
+Each fitting round then takes one Newton step. A survival study ends with a "curves" round.
 
-The two rounds of moments give the means and standard deviations that standardise the numbers. A term is *aliased* if it
-is a linear combination of other terms. The sums are exact and not bounded, so they can disclose individuals.
+The sums are exact and not bounded, so they can disclose individuals. To keep secure aggregation from rounding them,
+`widen` encodes each value as several fixed-point *digits*, and `narrow` decodes the total.
+
+A term is *aliased* if it is a linear combination of other terms. A *version* is the setting `version` of the
+regression's section in `[table]`.
 """
 
 from collections.abc import Iterable
@@ -28,9 +32,10 @@ from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.encoding import Floats
 
 OUTCOME_VARIES = "\0varies"
-"""The name of a marker column that is added to each block if the site's whole table has more than one outcome.
+"""The name of a marker column that is added to each block of rows if the outcome varies in the site's whole table.
 
-Without it, a block with a single outcome would be skipped as if the whole site had only that outcome.
+A large table is summed block by block, and `_list_chunks` can skip rows whose outcome is constant. The marker keeps it
+from skipping a block in which the outcome just happens to be constant.
 """
 
 _HEAD_SIZE = 5  # a fitting round's sum starts with the `FitCounts` and the log-likelihood
@@ -87,13 +92,14 @@ class ExactLearner(SumLearner):
 
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
-        matrices = 2 if self._has_meat else 1
+        matrices = 2 if self._has_meat else 1  # the information, and optionally the sandwich's meat
         fit_size = _HEAD_SIZE + self._terms + matrices * packed_size(self._terms) + self._goodness_size
-        sizes = [("moments", 2 * len(self._standardised_columns) + 1)] * MOMENT_ROUNDS
+        moments_size = 2 * len(self._standardised_columns) + 1  # see `_sum_moments`
+        sizes = [("moments", moments_size)] * MOMENT_ROUNDS
         sizes += [(FIT, fit_size)] * self.study.rounds
         if self._table.survival:
             sizes.append(("curves", LifeTable(self._table).size))
-        return tuple(SumRound(kind, DIGITS * size, 1 / len(sizes)) for kind, size in sizes)
+        return tuple(SumRound(kind, DIGITS * size, share=1 / len(sizes)) for kind, size in sizes)
 
     def initial_state(self) -> State:
         return model_tensors(self._design, is_noised=False) | {
@@ -113,7 +119,7 @@ class ExactLearner(SumLearner):
         if total is None:
             return state
         values = narrow(np.clip(total.values, -_LARGEST_DIGIT, _LARGEST_DIGIT))
-        with np.errstate(all="ignore"):  # a client may send any numbers
+        with np.errstate(all="ignore"):  # the totals are not trusted, and may overflow or give NaN
             updates = self.step(round_, state, Total(values, noise_sd=0.0, coverage=total.coverage))
             return self.sanitize({**state, **updates})
 
@@ -123,7 +129,7 @@ class ExactLearner(SumLearner):
         if kind == "curves":
             return LifeTable(self._table).sum_rows(rows)
         complete = self._design.complete_rows(rows)
-        with np.errstate(over="ignore", invalid="ignore"):  # `widen` refuses the result
+        with np.errstate(over="ignore", invalid="ignore"):  # `widen` raises an error if the sum is not finite
             if kind == "moments":
                 return self._sum_moments(state, complete)
             return self._sum_likelihood(state, complete, incomplete=len(rows) - len(complete))
@@ -161,7 +167,7 @@ class ExactLearner(SumLearner):
     def _standardise(self, state: State, total: Floats) -> State:
         """Return the centres after the first round of moments, and the scales after the second."""
         fit = ExactState(state)
-        counts, sums = total[:-1].reshape(-1, 2).T
+        counts, sums = total[:-1].reshape(-1, 2).T  # one pair per column; the last element is the number of rows
         means = sums / np.maximum(counts, 1)
         inputs = len(self._design.numbers)
         has_target = self._table.family == "gaussian"  # its moments follow those of the inputs
@@ -176,7 +182,11 @@ class ExactLearner(SumLearner):
         return {"design.scales": scales[:inputs], "design.target": np.array([fit.target_centre, target_scale])}
 
     def _sum_likelihood(self, state: State, rows: Columns, incomplete: int) -> Floats:
-        """Return the counts, the log-likelihood, its gradient, the information, Σ score·scoreᵀ and the goodness."""
+        """Return a site's sum for a fitting round: the fields of `_LikelihoodSums`, as one vector.
+
+        Args:
+            incomplete: the number of rows that were left out for a missing or invalid value.
+        """
         if rows.persons is not None:
             _, persons = np.unique(rows.persons, return_inverse=True)
         else:
@@ -192,15 +202,15 @@ class ExactLearner(SumLearner):
         meat = np.zeros((self._terms, self._terms))
         start = 0
         for chunk in self._list_chunks(rows, responses):
-            span = slice(start, start + len(chunk))
-            start = span.stop
-            chunk_likelihood, chunk_information, scores = self._likelihood(state, chunk, responses[span])
+            chunk_rows = slice(start, start + len(chunk))
+            start = chunk_rows.stop
+            chunk_likelihood, chunk_information, scores = self._likelihood(state, chunk, responses[chunk_rows])
             log_likelihood += chunk_likelihood
             gradient += scores.sum(axis=0)
             information += chunk_information
-            goodness += self._sum_goodness(state, chunk, responses[span], chunk_likelihood)
+            goodness += self._sum_goodness(state, chunk, responses[chunk_rows], chunk_likelihood)
             if self._table.person:
-                np.add.at(person_scores, persons[span], scores)
+                np.add.at(person_scores, persons[chunk_rows], scores)
             elif self._has_meat:
                 meat += scores.T @ scores
 
@@ -227,6 +237,7 @@ class ExactLearner(SumLearner):
         return rows.chunks()
 
     def _sum_goodness(self, state: State, rows: Columns, response: Floats, log_likelihood: float) -> Floats:
+        """Return the log-likelihood, the deviance and Pearson's χ². The last two are 0 where they are not measured."""
         fit = ExactState(state)
         if self._table.family is None or not self._goodness_size or not fit.fitted_rounds:
             return np.array([log_likelihood, 0.0, 0.0])
@@ -255,7 +266,8 @@ class ExactLearner(SumLearner):
             starting_means = {"binomial": (response + 0.5) / 2, "poisson": response + 0.1, "gaussian": response}
             mean = starting_means[family]
             linear = families.link_of(family, mean)
-            unexplained = linear - offset  # the coefficients are still 0, so the step must also cover this part
+            # The coefficients are still 0, so the first step must also fit this starting value of the linear predictor.
+            unexplained = linear - offset
 
         variance = families.variance_of(family, mean)
         scores = matrix * (response - mean + variance * unexplained)[:, None]
@@ -307,7 +319,12 @@ class ExactLearner(SumLearner):
     def _newton_step(
         self, fit: ExactState, sums: _LikelihoodSums, inverse: Floats, aliased: NDArray[np.bool_], parameters: int
     ) -> dict[str, Floats]:
-        """Return the next coefficients and the status. A previous step that lowered the likelihood is halved."""
+        """Return the next coefficients and the status. A previous step that lowered the likelihood is halved.
+
+        Args:
+            inverse: the pseudo-inverse of the penalised information matrix.
+            parameters: the number of parameters, for the residual degrees of freedom.
+        """
         is_first = not fit.fitted_rounds
         last = fit.last_step
         objective = sums.log_likelihood - self._ridge @ np.square(fit.coefficients) / 2
@@ -341,7 +358,7 @@ class ExactLearner(SumLearner):
         }
 
     def _withhold(self, fit: ExactState, aliased: NDArray[np.bool_], counts: FitCounts) -> Floats:
-        """Return each term's `Withheld` code.
+        """Return each term's `Withheld` code: why it gets no confidence interval, or `GIVEN` if it gets one.
 
         The codes are kept while the number of rows stays the same. If a term loses its information in a later round,
         the cause is separation, which `_newton_step` reports.
@@ -356,22 +373,22 @@ class ExactLearner(SumLearner):
 
     def _invert(self, information: Floats) -> tuple[Floats, NDArray[np.bool_], int]:
         """Return the pseudo-inverse over `_fitted_terms`, a mask of the aliased terms, and the rank."""
-        free = information[self._fitted_terms, self._fitted_terms]
-        diagonal = np.diag(free)
+        fitted_block = information[self._fitted_terms, self._fitted_terms]
+        diagonal = np.diag(fitted_block)
         has_information = diagonal > _SINGULAR_EIGENVALUE * max(diagonal.max(), 1.0)
         scales = np.where(has_information, np.abs(diagonal) ** -0.5, 0.0)
-        unit_diagonal = np.nan_to_num(scales[:, None] * free * scales, posinf=0.0, neginf=0.0)
+        unit_diagonal = np.nan_to_num(scales[:, None] * fitted_block * scales, posinf=0.0, neginf=0.0)
         eigenvalues, eigenvectors = np.linalg.eigh(unit_diagonal)
-        is_regular = eigenvalues > _SINGULAR_EIGENVALUE
+        is_nonzero = eigenvalues > _SINGULAR_EIGENVALUE
 
-        directions = scales[:, None] * eigenvectors[:, is_regular]
+        directions = scales[:, None] * eigenvectors[:, is_nonzero]
         inverse = np.zeros_like(information)
-        inverse[self._fitted_terms, self._fitted_terms] = (directions / eigenvalues[is_regular]) @ directions.T
+        inverse[self._fitted_terms, self._fitted_terms] = (directions / eigenvalues[is_nonzero]) @ directions.T
 
-        null_space = eigenvectors[:, ~is_regular]
+        null_space = eigenvectors[:, ~is_nonzero]
         aliased = np.zeros(self._terms, np.bool_)
         aliased[self._fitted_terms] = np.square(null_space).sum(axis=1) > _ALIASED_SHARE
-        return inverse, aliased, int(is_regular.sum())
+        return inverse, aliased, int(is_nonzero.sum())
 
     def _covariance(self, inverse: Floats, sums: _LikelihoodSums, parameters: int) -> Floats:
         """Return the covariance of the coefficients.
@@ -386,7 +403,8 @@ class ExactLearner(SumLearner):
                 factor = persons / max(persons - 1, 1) * (rows - 1) / (rows - parameters)
             return np.asarray(factor * inverse @ sums.meat @ inverse)
         if self._table.family == "gaussian":
-            dispersion = -2 * sums.log_likelihood / (rows - parameters)
+            residual_sum_of_squares = -2 * sums.log_likelihood
+            dispersion = residual_sum_of_squares / (rows - parameters)
             return inverse * dispersion
         return inverse
 

@@ -37,16 +37,16 @@ def offset_of(design: Design, parsed: Parsed) -> Floats | float:
 
 
 def mean_of(family: Family, linear: Floats) -> Floats:
-    """Return the inverse link of linear predictors."""
+    """Apply the inverse link function, which converts linear predictors to means."""
     if family == "binomial":
-        return np.asarray(np.exp(-np.logaddexp(0, -linear)))
+        return np.asarray(np.exp(-np.logaddexp(0, -linear)))  # the logistic function, without overflow
     if family == "poisson":
         return np.exp(np.minimum(linear, LARGEST_LOG))
     return linear
 
 
 def link_of(family: Family, mean: Floats) -> Floats:
-    """Return the linear predictors of means."""
+    """Apply the link function, which converts means to linear predictors."""
     if family == "binomial":
         return np.log(mean / (1 - mean))
     return np.log(mean) if family == "poisson" else mean
@@ -73,7 +73,8 @@ def log_likelihood(family: Family, response: Floats, linear: Floats) -> float:
 def sum_goodness(family: Family, response: Floats, linear: Floats) -> Floats:
     """Return the log-likelihood, the deviance and Pearson's χ².
 
-    The Gaussian log-likelihood still lacks the residual variance. `RegressionModel.goodness` computes it in full.
+    For "gaussian", the first element is only −½ of the residual sum of squares. The full log-likelihood needs the
+    residual variance of all sites, so `RegressionModel.goodness` computes it later.
     """
     mean = mean_of(family, linear)
     likelihood = log_likelihood(family, response, linear)

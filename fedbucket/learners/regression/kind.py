@@ -1,4 +1,4 @@
-"""Generalised linear models and survival models as a kind of model."""
+"""`RegressionKind`, through which the rest of the code fits, loads and presents GLMs and survival models."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 
 class RegressionKind(SumKind):
-    """A table of coefficients with standard errors, from all complete rows."""
+    """A study whose result is a table of coefficients with standard errors. It uses all rows with complete values."""
 
     holds_out_rows = False
     needs_complete_rows = True
@@ -73,6 +73,7 @@ class RegressionKind(SumKind):
         return Description(f"{model} of {table.target!r}, on all complete rows", notices=tuple(notices))
 
     def list_splits(self) -> list[SplitBy]:
+        """Return the categories by which the sums are split, so that a site can check for groups with too few rows."""
         table = self.table
         splits = []
         if table.survival and table.survival.group:
@@ -100,6 +101,7 @@ class RegressionKind(SumKind):
         own: Mapping[str, Estimate],
         used: Mapping[str, Estimate | None] | None = None,
     ) -> dict[str, Any]:
+        """Return the counts of used and excluded rows for summary.json, with each site's count if it is published."""
         used_by_site = {}
         for site, site_state in read_sites(state, self.settings.roster).items():
             flow = read_flow(site_state or {})
@@ -111,16 +113,24 @@ class RegressionKind(SumKind):
         return Design(self.table).at_site(rows, client)
 
     def summarize_block(self, rows: Columns) -> Floats:
-        """Count the complete rows with a zero and with a non-zero response, if exact site effects need these counts."""
+        """Count a block's complete rows with a zero and with a non-zero response, for `mark_block`.
+
+        Only a logistic or Poisson fit with site effects and without differential privacy needs these counts. For any
+        other study the result is empty.
+        """
         design = Design(self.table)
         if self.settings.guarantee or not design.sites or self.table.family not in ("binomial", "poisson"):
             return np.zeros(0)
-        responses = response_of(design, {}, design.complete_rows(rows).values)
+        responses = response_of(design, state={}, parsed=design.complete_rows(rows).values)
         non_zero = np.count_nonzero(responses)
         return np.array([len(responses) - non_zero, non_zero], np.float64)
 
     def mark_block(self, rows: Columns, summary: Floats) -> Columns:
-        """Add the marker `OUTCOME_VARIES` if the site has both zero and non-zero responses."""
+        """Add the marker `OUTCOME_VARIES` if the site has both zero and non-zero responses.
+
+        Args:
+            summary: the sum of `summarize_block` over all blocks of the site's table.
+        """
         if not len(summary) or not summary.all():
             return rows
         return replace(rows, values={**rows.values, OUTCOME_VARIES: np.ones(len(rows), np.bool_)})

@@ -1,7 +1,8 @@
 """Survival curves on the agreed time grid, by the life-table method, from one histogram.
 
-A row with an event adds 1 to the events of its interval. A censored row is divided between the two ends of its interval
-by how much of it was observed. So each row adds a vector of norm at most 1.
+A row with an event adds 1 to the events of its interval. A censored row is an *exit*, which is divided between the two
+ends of its interval: a row that was observed for 30 % of the interval adds 0.7 at the start and 0.3 at the end. So each
+row adds a vector of norm at most 1.
 """
 
 from dataclasses import dataclass
@@ -32,13 +33,13 @@ class SurvivalPoint(NamedTuple):
 
 @dataclass(frozen=True)
 class LifeTable:
-    """The round that counts events and censored rows, by group and interval."""
+    """Counts events and censored rows by group and interval, in one round, and computes curves from the counts."""
 
     table: Table
 
     @property
     def grid(self) -> Floats:
-        """The ends of the intervals, from 0."""
+        """The boundaries of the intervals, starting with 0."""
         assert self.table.survival is not None, "only a survival model has curves"
         return np.array([0.0, *self.table.survival.grid])
 
@@ -54,7 +55,7 @@ class LifeTable:
 
     @property
     def size(self) -> int:
-        """The number of counts: per group, the events of each interval and the rows that leave at each end."""
+        """The number of counts. Each group has the events of each interval, and the exits at each time of `grid`."""
         return len(self.groups) * (2 * len(self.grid) - 1)
 
     def initial_state(self) -> dict[str, Floats]:
@@ -94,12 +95,12 @@ class LifeTable:
         return {"curves.counts": total.values, "curves.noise_sd": np.array([total.noise_sd])}
 
     def count(self, counts: Floats) -> tuple[float, float]:
-        """Return the rows, and the events up to the end of the grid, in a total of `sum_rows`."""
+        """Return the numbers of rows and of events in a total of `sum_rows`. Events after the grid are not counted."""
         events = counts.reshape(len(self.groups), -1)[:, : len(self.grid) - 1]
         return float(counts.sum()), float(events.sum())
 
     def count_groups(self, state: State) -> dict[str, float]:
-        """Return the rows of each group at time 0."""
+        """Return the number of rows in each group at time 0."""
         totals = RegressionState(state).curve_counts.reshape(len(self.groups), -1).sum(axis=1)
         return dict(zip(self.groups, totals.tolist(), strict=True))
 

@@ -8,7 +8,10 @@ from fedbucket.learners.superseded.weighted_regression import PrivateLearner
 
 
 def choose_method(study: StudyParameters) -> SumLearner:
-    """Return the learner of a "glm" or "survival" study. A study keeps the method of its section's `version`."""
+    """Return the learner of a "glm" or "survival" study.
+
+    The `version` in `[table.glm]` or `[table.survival]` selects the private method, so an older study keeps its method.
+    """
     if study.table.has_only_curves:
         return CurveLearner(study)
     if not study.is_private:

@@ -1,4 +1,8 @@
-"""A fitted regression: its predictions for parsed rows."""
+"""A fitted regression: its status, its goodness of fit, and its predictions for parsed rows.
+
+An *exact* fit is one without differential privacy. A term's confidence interval is *withheld* if it would be
+unreliable. A term is *inseparable* if it is collinear with the site effects or with other inputs.
+"""
 
 import math
 from collections import defaultdict
@@ -24,7 +28,7 @@ from fedbucket.tables.rows.encoding import Floats, range_ends
 _INSEPARABLE_SHARE = 0.99  # above it, the interval is withheld
 _NEARLY_INSEPARABLE = 0.95  # above it, an interval that is already withheld is attributed to the site effects
 
-_MIN_INFORMATION = 0.1  # the floor of an eigenvalue, relative to the information that the whitening expects
+_MIN_INFORMATION = 0.1  # the floor for the eigenvalues of the whitened information per row, which should be near 1
 _PLAUSIBLE_SCALES = 6  # a value is reported as unusual if |value − centre| / scale exceeds this
 _LARGEST_LOG = 700  # its exponential is still a finite float
 
@@ -50,7 +54,7 @@ class RegressionModel:
         state: the tensors of `status.model_tensors`.
         cumulative_hazard: the baseline hazard up to a horizon, for standardised inputs of 0. None predicts hazard
             ratios instead of risks.
-        site: the client whose intercept predictions use; None takes the mean of the sites' intercepts.
+        site: the client whose intercept is used for predictions; None takes the mean of the sites' intercepts.
     """
 
     table: Table
@@ -85,9 +89,9 @@ class RegressionModel:
 
     @property
     def withheld(self) -> list[Withheld]:
-        """Why each term has no interval although the fit converged."""
+        """For each term, why it has no interval although the fit converged, or `Withheld.GIVEN` if it has one."""
         codes = self.state.get("model.withheld", np.zeros(len(self.design.terms)))
-        is_clipped_fit = "late.information" in self.state
+        is_clipped_fit = "late.information" in self.state  # only the private `ClippedLearner` stores this tensor
         if is_clipped_fit and len(self.design.sites) > 1 and self.status == FitStatus.CONVERGED:
             limits = np.where(codes == Withheld.GIVEN, _INSEPARABLE_SHARE, _NEARLY_INSEPARABLE)
             codes = np.where(self._measure_site_collinearity() > limits, Withheld.INSEPARABLE, codes)
@@ -101,13 +105,15 @@ class RegressionModel:
         return [Withheld(int(code)) for code in codes]
 
     def _measure_site_collinearity(self) -> Floats:
-        """Return the share of each term's variance that the errors of the site effects explain; 0 for intercepts.
+        """Return the share of each term's error variance that the site effects' errors explain; 0 for intercepts.
 
         An input that is constant within each site makes the information matrix singular, but noise hides the
-        singularity. What remains visible is that the term's error is almost a combination of the site effects' errors.
+        singularity. It can still be detected, because the term's estimation error is then almost a linear combination
+        of the errors of the site effects.
         """
         fit = ClippedState(self.state)
-        is_site = self.design.is_intercept[1:]
+        is_site = self.design.is_intercept[1:]  # a mask over the slopes: all terms after the overall intercept
+        # `late_information` is the whitened information, summed over all rows in each of the fit's last rounds.
         expected_information = fit.tally.rounds * fit.scale.rows
         eigenvalues, eigenvectors = np.linalg.eigh(fit.late_information / max(expected_information, 1.0))
         # Each row writes one slope's error as a combination of independent errors.
@@ -146,7 +152,7 @@ class RegressionModel:
 
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:
-        """The agreed range of each number and date, or else the span around its centre in which values are usual."""
+        """The range of each numeric or date column: the schema's range, or else centre ± `_PLAUSIBLE_SCALES` scales."""
         columns = zip(self.design.numbers.items(), self.tensors.centres, self.tensors.scales, strict=True)
         ranges = {}
         for (name, column), centre, scale in columns:
@@ -192,7 +198,7 @@ class RegressionModel:
         family = self.table.family
         if family is None:  # a survival model
             intercept = self.tensors.coefficients[0]
-            ratios = families.mean_of("poisson", linear - intercept)
+            ratios = families.mean_of("poisson", linear - intercept)  # the exponential, capped against overflow
             if self.cumulative_hazard is None:
                 return ratios[:, None]
             risks = -np.expm1(-self.cumulative_hazard * ratios)

@@ -1,4 +1,8 @@
-"""The sentence with which the result of a regression leads."""
+"""Write the *answer* of a regression: the headline sentence that opens its results.
+
+An `Answer` has three parts: the text before the key phrase, the key phrase, and the text after it. The *main input* is
+the input of primary interest, such as a treatment.
+"""
 
 from fedbucket.learners.regression.design import Term
 from fedbucket.learners.regression.output.curve_exhibits import Curves
@@ -86,6 +90,7 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
     adjusted = _describe_adjustment(terms, len(design.inputs) - 1)
     terms_by_effect = sorted(effects, key=lambda term: effects[term].value)
     if len(terms_by_effect) > 1:
+        # A main effect is a term with a single factor, which `[0]` selects.
         lowest, *_, highest = terms_by_effect
         first = f"{terms.format_effect(effects[lowest], CI)} for {terms.level(lowest[0])}"
         last = f"{terms.format_effect(effects[highest])} for {terms.level(highest[0])}"
@@ -106,6 +111,7 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
 
 
 def _describe_contrast(terms: TermTable, term: Term, subject: str) -> str:
+    """Return the phrase that says what is compared, such as "Per 10 years of age"."""
     (factor,) = term
     if factor.is_value:
         return f"{capitalize_first(terms.step(factor.column).words)} of {subject}"

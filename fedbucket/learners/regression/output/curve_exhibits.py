@@ -1,4 +1,8 @@
-"""Survival curves as a figure with numbers at risk, as a table, and in one sentence."""
+"""Present survival curves as a figure, as a table, and as the result's headline sentence (its *answer*).
+
+The *grid* is the list of times at which the study estimates survival. The *horizon* is the time of primary interest, if
+the settings name one. A curve's *band* is its pointwise confidence interval.
+"""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -19,9 +23,10 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings.tables.regression import Survival
 from fedbucket.wording import SPACE, capitalize_first, format_compact, shorten_name
 
-_MAX_ROWS = 12  # the most grid times that the table lists
+_MAX_ROWS = 12  # the maximum number of regularly chosen grid times in the table
 _STRIDES = (1, 2, 4, 6)  # the table lists every k-th time; these values of k divide a year's months evenly
-_MAX_AT_RISK = 8  # the most numbers at risk that are printed below a curve
+_MAX_AT_RISK = 8  # the maximum number of at-risk counts below a curve
+_MAX_LABEL_CHARACTERS = 24  # for a group's name beside its at-risk counts
 _MIN_SHARE_AT_RISK = 0.1  # the share of a group that must still be at risk at the time that the answer names
 _MEDIAN_NOTE = (
     "The median is interpolated within its interval. Its confidence interval spans the intervals in which the band "
@@ -31,7 +36,7 @@ _MEDIAN_NOTE = (
 
 @dataclass(frozen=True)
 class Curves:
-    """The survival curves of one study, which has at least one point."""
+    """The survival curves of one study. `estimates.curves` must not be empty."""
 
     survival: Survival
     estimates: Estimates
@@ -39,7 +44,7 @@ class Curves:
 
     @cached_property
     def groups(self) -> dict[str, list[CurvePoint]]:
-        """The points of each group that has any."""
+        """Each group's curve. Groups without a curve are omitted."""
         groups: dict[str, list[CurvePoint]] = {}
         for point in self.estimates.curves:
             groups.setdefault(point.group, []).append(point)
@@ -52,7 +57,7 @@ class Curves:
 
     @property
     def time_label(self) -> str:
-        """What the time axis is called."""
+        """The label of the time axis."""
         if self.unit:
             return f"Follow-up, {self.unit}"
         return f"Follow-up ({self.names.label(self.survival.time)})"
@@ -147,7 +152,7 @@ class Curves:
 
     @property
     def median_data(self) -> DataTable:
-        """Each group's median time, with every digit."""
+        """Each group's median survival time, unrounded."""
         columns = ["group", "median", "low", "high"]
         rows = [[group, *find_median(curve)] for group, curve in self.groups.items()]
         return DataTable("median-survival", columns, rows)
@@ -165,6 +170,7 @@ class Curves:
 
     @property
     def _regular_times(self) -> tuple[float, ...]:
+        """Every k-th time of the grid, with k chosen from `_STRIDES` so that there are at most `_MAX_ROWS` times."""
         grid = self.survival.grid
         stride = min(stride for stride in _STRIDES if len(grid) <= stride * _MAX_ROWS)
         return grid[stride - 1 :: stride]
@@ -174,6 +180,10 @@ class Curves:
         return sorted({point.time for point in self.estimates.curves if point.time in listed_times})
 
     def _choose_answer_time(self) -> float:
+        """Return the horizon if every curve reaches it, or else the latest time with enough of each group at risk.
+
+        In the second case, one of `_regular_times` is preferred.
+        """
         common_times = [point.time for point in min(self.groups.values(), key=len)]
         if self.survival.horizon is not None and self.survival.horizon in common_times:
             return self.survival.horizon
@@ -187,7 +197,7 @@ class Curves:
         if group not in self.estimates.curve_rows:
             return self.name_group(group)
         sign = "≈" if self.names.settings.guarantee else "="
-        label = shorten_name(self.name_group(group), 24)
+        label = shorten_name(self.name_group(group), _MAX_LABEL_CHARACTERS)
         size = self._format_count(self.estimates.curve_rows[group])
         return f"{label} (n {sign} {size})"
 
@@ -244,7 +254,7 @@ def find_median(points: Sequence[CurvePoint]) -> MedianSurvival:
 def _format_median(median: MedianSurvival) -> str:
     if median.time is None:
         return "NR"
-    decimals = max(decimals_for(median.time, 3), 0)
+    decimals = max(decimals_for(median.time, 3), 0)  # three significant digits, but never coarser than whole numbers
     time = format_compact(round(median.time, decimals))
     high = "NR" if median.high is None else format_compact(median.high)
     return f"{time} ({format_compact(median.low)} to {high})"

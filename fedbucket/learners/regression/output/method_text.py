@@ -1,4 +1,4 @@
-"""The sentences of the methods paragraph that describe a regression, from the settings that ran."""
+"""Write the sentences about a regression for a report's methods paragraph, from the study's settings."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,8 @@
-"""The notes below a regression's results: warnings first, then how the rows and terms were treated."""
+"""The notes below a regression's results: warnings first, then how the rows and terms were treated.
+
+An *exact* fit is one without differential privacy. A *version* is the setting in `[table.glm]` or `[table.survival]`
+that selects the fitting method.
+"""
 
 import math
 from collections.abc import Iterator
@@ -27,7 +31,7 @@ SITE_DISCLOSURE = Notice(
     "model learns each site's rate.",
     "A study created with --no-site-effects avoids this.",
 )
-_DISPERSION_THRESHOLD = 1.2  # from this dispersion on, standard errors are about 10 % too small
+_DISPERSION_THRESHOLD = 1.2  # at this dispersion, standard errors are about 10 % too small
 
 
 def describe_own_fits(table: Table) -> Notice:
@@ -43,7 +47,7 @@ def describe_own_fits(table: Table) -> Notice:
 
 
 def list_warnings(model: RegressionModel) -> Iterator[Notice]:
-    """Yield why the estimates or their intervals may mislead."""
+    """Yield a warning for each reason why the estimates or their intervals may mislead."""
     section = model.table.regression
     if model.is_noised and section.version == 1:
         yield WEIGHTED_ROWS
@@ -80,7 +84,7 @@ def _warn_of_overdispersion(model: RegressionModel) -> Iterator[Notice]:
 
 
 def _warn_of_counts(model: RegressionModel) -> Iterator[Notice]:
-    """Warn that a private fit counted the outcome on a different number of rows or persons than it fitted."""
+    """Warn that the round that counted the outcome saw another number of rows or persons than the fitting rounds."""
     if not model.table.person:
         yield CHANGED_ROWS
     elif model.table.family != "gaussian":
@@ -115,9 +119,9 @@ def _describe_terms(model: RegressionModel) -> Iterator[str]:
     if references:
         yield f"Reference levels: {'; '.join(references)}."
     yield from _describe_missing(model)
-    logged = [design.source(name) for name in design.inputs if name not in table.columns]
-    if logged:
-        yield f"Logarithms are natural. Rows with 0 or less in {list_some(logged)} are left out."
+    log_columns = [design.source(name) for name in design.inputs if name not in table.columns]
+    if log_columns:
+        yield f"Logarithms are natural. Rows with 0 or less in {list_some(log_columns)} are left out."
     clipped = [name for name, column in table.columns.items() if getattr(column, "range", None)]
     if clipped:
         yield f"Values outside the agreed range count as its nearer end, in {list_some(clipped)}."
@@ -152,7 +156,7 @@ def _describe_sites(model: RegressionModel) -> Iterator[str]:
     design = model.design
     if design.sites:
         yield f"Each site has an intercept of its own, and is compared with {design.sites[0]}."
-    elif model.is_noised or model.table.survival is None:  # Cox's model is stratified
+    elif model.is_noised or model.table.survival is None:  # an exact Cox model adjusts for site by stratification
         yield "Sites are not adjusted for, so differences between them can confound the estimates."
     reasons = zip(design.terms, model.withheld, strict=True)
     lacking = [design.name_term(term) for term, reason in reasons if reason == Withheld.NOT_ESTIMABLE]
@@ -164,7 +168,7 @@ def _describe_sites(model: RegressionModel) -> Iterator[str]:
 
 
 def _describe_exact(model: RegressionModel) -> Iterator[str]:
-    """Yield the notes on an exact fit: its goodness, its standard errors and what its sums disclose."""
+    """Yield the notes on an exact fit: its goodness of fit, its standard errors and what its sums disclose."""
     table = model.table
     goodness = model.goodness
     if goodness is not None:

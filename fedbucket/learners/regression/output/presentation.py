@@ -1,4 +1,8 @@
-"""The result of a regression or a survival study: its answer, its exhibits and its methods."""
+"""Assemble the result of a regression or a survival study from its stored summary.
+
+A result has an *answer* (the headline sentence), *exhibits* (tables and figures), notices and a methods paragraph. A
+term is *withheld* if the study gives no confidence interval for it.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -30,7 +34,7 @@ _UNRELIABLE = "An estimate without an interval serves only for predictions: do n
 
 
 def present_regression(settings: FederationSettings, summary: Mapping[str, Any]) -> StudyResult:
-    """Return the result in the field `regression` of a summary."""
+    """Build the study's result from the field `regression` of its summary."""
     table = settings.table
     names = Names(settings)
     assert table is not None, "a regression has a schema"
@@ -135,11 +139,11 @@ def _describe_uninformative_sites(terms: TermTable) -> Iterator[str]:
 
 
 def _format_cases(cases: float, settings: FederationSettings) -> str:
-    """Return the number of events, or the total of a count, with the margin of its noise."""
+    """Format the number of events, or the total of a count outcome, with the margin of error from any privacy noise."""
     if settings.guarantee is None:
         return format_count(estimate_from_sd(cases, 0.0))
     study = study_of(settings)
-    # These studies count the events in rounds whose noise `noise_in_cases` does not describe, so they get no margin.
+    # `noise_in_cases` does not apply to the method of version 1 or to curves alone, so these counts get no margin.
     if study.table.regression.version == 1 or study.table.has_only_curves:
         rounded_cases = float(f"{cases:.2g}")
         return f"about {format_significant(rounded_cases, 1)}"
@@ -151,7 +155,8 @@ def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:
     estimates = terms.estimates
     table = terms.design.table
     names = terms.names
-    if names.settings.guarantee is not None and table.regression.version == 1:  # early summaries lack this note
+    # Add this warning here, because summaries from early releases do not record it.
+    if names.settings.guarantee is not None and table.regression.version == 1:
         yield WEIGHTED_ROWS
     if estimates.problem:
         yield Notice("not-converged", estimates.problem)
@@ -176,8 +181,8 @@ def _group_withheld_terms(terms: TermTable) -> dict[str, list[str]]:
         if coefficient.withheld and coefficient.term not in site_terms:
             withheld[coefficient.withheld].append(coefficient.term)
 
-    # Any withheld term also withholds the intercept, which the main table omits. A reason that concerns only the
-    # intercept is therefore dropped if another term may be its cause: a term listed here, or any site effect.
+    # If any term is withheld, the intercept is withheld too. The main table does not show the intercept, so skip a
+    # warning about the intercept alone if another term may have caused it: a term in `withheld`, or any site effect.
     other_term_may_be_cause = len(withheld) > 1 or bool(site_terms)
     if other_term_may_be_cause:
         return {reason: names for reason, names in withheld.items() if names != [_INTERCEPT]}
@@ -222,7 +227,8 @@ def _list_exhibits(terms: TermTable, curves: Curves | None, remarks: tuple[str, 
         yield terms.tabulate(capitalize_first(caption), tuple(_list_notes(terms)), table.regression.main_input)
     yield from SiteForest(terms).list_tables()
     if curves is not None:
-        yield curves.table(() if terms.coefficients else remarks)
+        # If there are coefficients, the remarks appear below the coefficient table instead.
+        yield curves.table(notes=() if terms.coefficients else remarks)
 
 
 def _list_notes(terms: TermTable) -> Iterator[str]:

@@ -1,4 +1,7 @@
-"""The sites' own estimates of the main input as a forest plot, with their random-effects summary."""
+"""Present each site's own estimate of the main input's effect as a forest plot, with a random-effects summary.
+
+The *main input* is the input of primary interest. The *joint model* is the study's fit to the rows of all sites.
+"""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -70,7 +73,7 @@ class SiteForest:
             yield f"Random-effects summary of {summary.sites} sites: {effect}, I² = {heterogeneity}."
 
     def list_notices(self) -> Iterator[Notice]:
-        """Yield which sites have no estimate."""
+        """Yield a warning that names the sites without an estimate, if there are any."""
         unfitted = {}
         for estimate in self.terms.estimates.by_site:
             if estimate.problem:

@@ -1,6 +1,9 @@
 """A regression's terms as a journal prints them, with grouped levels and a forest plot.
 
-A numeric input's effect is stated per *step*: a round change of the input, such as 10 years.
+A *term* has one coefficient, and is a tuple of *factors*: one for a main effect, and two for an interaction. A factor
+is a numeric input's value, or the indicator of a level, a site or a missing value.
+
+A numeric input's effect is stated per *step*: a change of the input by a round amount, such as 10 years.
 """
 
 import math
@@ -61,7 +64,7 @@ class TermTable:
 
     @property
     def is_stratified(self) -> bool:
-        """Whether this is an exact Cox model, in which each site has its own baseline hazard."""
+        """Whether this is a Cox model without differential privacy, in which each site has its own baseline hazard."""
         return self.design.table.survival is not None and self.names.settings.guarantee is None
 
     @cached_property
@@ -114,8 +117,10 @@ class TermTable:
             if spread > _DAYS_PER_QUARTER:
                 return EffectUnit(_DAYS_PER_YEAR, "per year")
             return EffectUnit(7.0, "per week")
-        # Report per unit, unless the input's spread calls for another power of ten.
-        size = 1.0 if 0.1 <= spread < 5 else 10.0 ** -decimals_for(2 * spread)
+        if 0.1 <= spread < 5:
+            size = 1.0
+        else:  # the power of ten of the leading digit of twice the spread
+            size = 10.0 ** -decimals_for(2 * spread)
         amount = format_number(size, decimals_for(size))
         unit = self.names.unit(name)
         if unit is None:
@@ -156,6 +161,7 @@ class TermTable:
         return Table(table_name, caption, head, tuple(rows), notes, self.axis)
 
     def _list_rows(self, name: str, terms: list[Term], is_main: bool) -> Iterator[Row]:
+        """Yield an input's rows: one row for a single term, or else a heading, the reference and a row per level."""
         if len(terms) == 1:
             (term,) = terms
             yield self._make_row(self.name_factor(term[0]), term, is_strong=is_main)
@@ -208,6 +214,8 @@ def tabulate_coefficients(estimates: Estimates, notes: tuple[str, ...]) -> Table
 
 
 def _format_coefficient(row: Coefficient) -> tuple[str, ...]:
+    """Return the cells for the estimate, the standard error, the interval, the p-value and the ratio."""
+
     def write(value: float | None) -> str:
         if value is None:
             return NOT_GIVEN

@@ -1,4 +1,8 @@
-"""Complete the draft of a consortium's regression study from its roster and the current defaults."""
+"""Complete the draft of a consortium's regression study from its roster and the current defaults.
+
+A *draft* is a study's settings as a dict, before validation. It may be inherited from an earlier study. Its *section*
+is `[table.glm]` or `[table.survival]`, whose `version` selects the fitting method.
+"""
 
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -14,7 +18,7 @@ from fedbucket.protocol.settings.tables.regression import (
 
 
 def complete_study(content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
-    """Give the unvalidated content of a study's settings the newest method, and site effects for its own roster.
+    """Update the draft `content` in place: select the newest method, and match its site effects to the roster.
 
     Args:
         examples: the number of rows that each client declares.
@@ -29,7 +33,8 @@ def complete_study(content: dict[str, Any], examples: Mapping[str, Any], changed
     is_stratified = content["table"]["model"] == "survival" and is_exact(content)
     has_other_roster = isinstance(sites, list) and bool(sites) and sorted(map(str, sites)) != sorted(examples)
     if is_stratified and isinstance(sites, list) and "table.survival.site_effects" not in changed:
-        del section["site_effects"]  # inherited from a private study
+        # The setting was inherited from a private study. A model that is stratified by site needs no site effects.
+        del section["site_effects"]
     elif sites is True or has_other_roster:
         counts = {}
         for client, count in examples.items():
@@ -59,7 +64,7 @@ def _update_version(content: dict[str, Any], section: dict[str, Any], changed: C
 
 
 def is_exact(content: Mapping[str, Any]) -> bool:
-    """Return whether the content of some settings describes a regression without noise."""
+    """Return whether a draft describes a regression without differential privacy."""
     privacy = content.get("privacy")
     return _find_section(content) is not None and isinstance(privacy, dict) and privacy.get("mechanism") == "none"
 

@@ -19,8 +19,9 @@ from fedbucket.tables.rows.parsing import ParsedCells, parse_raw
 from fedbucket.tables.schema.sites import Sites
 
 _MAX_CODES = 12  # a numeric column with at most this many distinct integers may hold category codes
+_MAX_LISTED_CODES = 8  # the maximum number of codes that an error lists
 _MIN_FILLED_SHARE = 0.25  # a target that spans a smaller share of its bounds gets a remark
-_INTERVALS = 5  # the intervals of a private study's grid. Each costs a parameter and its noise
+_INTERVALS = 5  # the intended number of intervals in a private study's grid. Each adds a parameter, and so more noise
 
 
 def is_flag(sites: Sites, name: str) -> bool:
@@ -35,7 +36,7 @@ def require_numbers(sites: Sites, name: str, expected: str, lowest: float = 0.0)
         invalid = [text for text in cells if not cell_to_number(text) >= lowest]  # includes NaN
         example = invalid[0] if invalid else ""
         rows = sum(cells[text] for text in invalid)
-        if sites.is_large and sites.is_sampled(name):
+        if sites.is_large and sites.is_sampled(name):  # `cells` is only a sample, so scan the whole file
             column = Numeric.model_validate(sites.describe_number(name))
             example, rows = _find_invalid(source, name, column, lowest)
         if rows:
@@ -62,7 +63,7 @@ def read_event_levels(sites: Sites, name: str) -> list[str]:
     """Return the two codes of an event column; raises RequestError if it has more or fewer."""
     levels = sorted({cell_to_level(text) for cells in _count_cells(sites, name) for text in cells})
     if len(levels) != 2:
-        codes = ", ".join(map(repr, levels[:8])) or "none"
+        codes = ", ".join(map(repr, levels[:_MAX_LISTED_CODES])) or "none"
         expected = f"two codes in {name!r}, one for an event and one for censoring"
         raise RequestError("event", f"expected {expected}, got {codes}: recode the column")
     return levels
@@ -80,14 +81,16 @@ def propose_grid(sites: Sites, time: str) -> list[float]:
         raise RequestError("time", f"expected times above 0 in {time!r}, got none")
     # A round step that gives about `_INTERVALS` intervals.
     step = round_between(0.7 * end / _INTERVALS, 1.4 * end / _INTERVALS)
-    return [float(f"{step * index:.12g}") for index in range(1, round(end / step) + 1)]
+    times_in_grid = [step * index for index in range(1, round(end / step) + 1)]
+    return [float(f"{value:.12g}") for value in times_in_grid]  # turns 0.30000000000000004 into 0.3
 
 
 def find_possible_codes(sites: Sites, table: Table) -> dict[str, list[float]]:
-    """Return the values of each numeric input whose few whole numbers may be the codes of a category."""
+    """Return the distinct values of each numeric input that may be a category, because it has only a few integers."""
     codes = {}
     design = Design(table)
-    for name in sorted(design.numbers.keys() & design.inputs.keys() & table.columns.keys()):
+    plain_numeric_inputs = design.numbers.keys() & design.inputs.keys() & table.columns.keys()  # not log(COLUMN)
+    for name in sorted(plain_numeric_inputs):
         numbers: set[float] = set()
         for cells in sites.values(name):
             # A limited number of distinct texts is enough to see whether there are too many codes.
@@ -142,7 +145,8 @@ def _describe_left_out(design: Design, missing: Counter[str], not_positive: Coun
             remarks[source] = (
                 f"is missing or rare in {missing[name]} rows, which are left out: {remedy}, or leave it out"
             )
-        if source != name and not_positive[name]:
+        is_logarithm = source != name
+        if is_logarithm and not_positive[name]:
             remark = f"is 0 or less in {not_positive[name]} rows, which have no logarithm and are left out"
             if source in remarks:
                 remark = f"{remarks[source]}; it also {remark}"
@@ -164,7 +168,7 @@ def describe_loose_bounds(table: Table, parts: Iterable[Columns]) -> dict[str, s
 
 
 def _count_cells(sites: Sites, name: str) -> list[Counter[str]]:
-    """Return each site's cells that are not empty, in their standard spelling."""
+    """Count each value of a column at each site, after normalising its spelling. Missing cells are not counted."""
     by_site = []
     for counts, standard in zip(sites.values(name), sites.standardise(name, is_target=False), strict=True):
         cells = Counter[str]()

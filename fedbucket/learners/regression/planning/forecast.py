@@ -1,4 +1,8 @@
-"""Forecast a private regression's precision from its declared rows, its terms and its event rate."""
+"""Forecast a private regression's precision from its declared rows, its terms and its event rate.
+
+The forecast compares the width of the confidence intervals with an *exact* study, which has no differential privacy.
+It warns if the noise is so large that the study would probably *withhold* its intervals, and report none.
+"""
 
 import math
 from collections.abc import Iterable, Iterator
@@ -21,17 +25,16 @@ from fedbucket.wording import SPACE, count
 
 ASSUMED_RATE = 0.2
 _MIN_RATE = 1e-6
-# The standard error of a level that one row in eight has, as a multiple of a standardised input's standard error.
+# The standard error of a category level that occurs in one row in eight, relative to a standardised numeric input's.
 _LEVEL_ERROR_FACTOR = 3.0
 # Intervals need rows ≥ _ROWS_PER_NOISE × noise_sd × parameters^1.5, so that the information matrix exceeds its noise.
 _ROWS_PER_NOISE = 8.0
 _MAX_SUGGESTED_ROWS = 1e15
-# The smallest relative width, and a factor on the expected noise for each type of outcome. They were fitted to the
-# median widths of `benchmarks.tables.regression_coverage`.
-_MIN_WIDTH = 1.4
-_EVENT_NOISE = 1.4
-_SURVIVAL_NOISE = 2.2
-_NUMBER_NOISE = 4.0
+# The constants of `PlannedFit.width`. They were fitted to the median widths of `benchmarks.tables.regression_coverage`.
+_MIN_WIDTH = 1.4  # the relative width if the noise is negligible
+_EVENT_NOISE = 1.4  # multiplies the expected noise for a binary outcome
+_SURVIVAL_NOISE = 2.2  # the same for a survival outcome
+_NUMBER_NOISE = 4.0  # the same for a continuous outcome or a count
 
 
 @dataclass(frozen=True)
@@ -39,7 +42,8 @@ class PlannedFit:
     """A private fit before it runs.
 
     Attributes:
-        noise_sd: the standard deviation of the noise in a total that spent the fit's whole budget.
+        sums: describes the model's parameters. `sums.may_have_tail` means that the outcome is continuous or a count.
+        noise_sd: the standard deviation that the noise would have if a single round spent the fit's whole budget.
         event_rate: the share of the rows with an event. It is ignored if the outcome is a number or a count.
     """
 
@@ -51,14 +55,14 @@ class PlannedFit:
     @property
     def expects_intervals(self) -> bool:
         """Whether a typical term gets an interval."""
-        size = self.sums.parameters
-        min_rows = _ROWS_PER_NOISE * self.noise_sd * size**1.5
+        parameters = self.sums.parameters
+        min_rows = _ROWS_PER_NOISE * self.noise_sd * parameters**1.5
         if self.rows < min_rows:
             return False
         if self.sums.design.table.family == "gaussian":
             return True
         error = _LEVEL_ERROR_FACTOR * math.hypot(self._noise_error, self._sampling_error)
-        return error < LARGEST_ERROR and self._noise_error * math.sqrt(size) < LARGEST_NOISE
+        return error < LARGEST_ERROR and self._noise_error * math.sqrt(parameters) < LARGEST_NOISE
 
     @property
     def width(self) -> float:
@@ -82,10 +86,12 @@ class PlannedFit:
 
     @property
     def _noise_error(self) -> float:
+        """The standard error that the privacy noise alone causes in a standardised input's coefficient."""
         return expected_error(self.sums.parameters, self.rows, self._response_variance, self.noise_sd)
 
     @property
     def _sampling_error(self) -> float:
+        """The standard error of a standardised input's coefficient without privacy noise."""
         return 1 / math.sqrt(self.rows * self._response_variance)
 
 

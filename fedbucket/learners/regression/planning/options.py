@@ -23,11 +23,11 @@ OPTIONS = (
     ),
     Option("--event", "event", "Survival: the column and level of an event.", "COLUMN[=LEVEL]", selects="survival"),
     Option("--group", "group", "Survival: the category whose levels get separate curves.", "COLUMN"),
-    Option("--horizon", "horizon", "Survival: the time at which the answer states survival.", "TIME", float, above=0),
+    Option("--horizon", "horizon", "Survival: the time at which to report survival.", "TIME", float, above=0),
     Option(
         "--steps",
         "steps",
-        "Survival: the most steps of a curve, up to 50. Single patients' event times can then show.",
+        "Survival: a curve's maximum number of steps, up to 50. Many steps can reveal patients' event times.",
         "N",
         int,
     ),
@@ -64,7 +64,7 @@ OPTIONS = (
     Option(
         "--event-rate",
         "event_rate",
-        "The share of rows with the outcome, only for the forecast of a private fit.  [default: that of the tables]",
+        "The share of rows with the outcome, only for the forecast of a private fit.  [default: from the tables]",
         "SHARE",
         float,
         above=0,

@@ -1,4 +1,8 @@
-"""The request for a generalised linear model or a survival model."""
+"""Propose the `[table]` of a generalised linear model or a survival model, from data files or from an agreed schema.
+
+An *exact* study has no differential privacy. *Site effects* give each site its own intercept. The *grid* lists the
+times at which survival is estimated. A table's *content* is its settings as a dict, before validation.
+"""
 
 import math
 import shlex
@@ -39,6 +43,7 @@ from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import count
 
 _EXACT_ROUNDS = 10
+_MAX_LISTED_COLUMNS = 10  # the maximum number of columns that an error lists
 _ANY_SITE = "site"  # a placeholder for the client ids in `site_effects`, until the roster is known
 
 
@@ -51,7 +56,7 @@ class RegressionProposal(SchemaProposal):
 
 @dataclass(frozen=True)
 class RegressionRequest(RegressionSpecification, ModelRequest):
-    """Odds ratios, rate ratios, mean differences or a survival analysis.
+    """A request for a study that estimates odds ratios, rate ratios, mean differences or survival.
 
     `RegressionSpecification` describes most fields.
 
@@ -130,8 +135,8 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
 
         adjusts_for_site = table.survival is not None or self.site_effects is not False
         if not request.private and not table.has_only_curves and adjusts_for_site:
-            # Without data, an input that is constant within sites cannot be detected. This version withholds such a
-            # term instead of failing.
+            # Without data, an input that is constant within sites cannot be detected. So select the version of the
+            # method that gives no estimate for such a term, instead of failing.
             table = change_section(table, version=WITHHOLDING_VERSION)
         table = _propose_site_effects(table, request)
         return self.adapt_to_roster(table, {_ANY_SITE: 1}, request.private)
@@ -191,7 +196,7 @@ def propose_regression(
     event_level: str | None = None,
     time_unit: str | None = None,
 ) -> SchemaProposal:
-    """Return the proposal; raises TaskError or SettingsError for data or options that such a model cannot have.
+    """Propose a regression from the sites' files. Raises TaskError or SettingsError for unsuitable data or options.
 
     Args:
         include: inclusion criteria, such as `age >= 18`. Their columns need not be inputs.
@@ -203,7 +208,8 @@ def propose_regression(
         event, _ = split_level(request.event, sites.names)
     for field, name in {"time": request.time, "event": event, "exposure": request.exposure}.items():
         if name and name not in sites.names:
-            raise RequestError(field, f"expected a column of every table, got {name!r}: {', '.join(sites.names[:10])}")
+            columns = ", ".join(sites.names[:_MAX_LISTED_COLUMNS])
+            raise RequestError(field, f"expected a column of every table, got {name!r}: {columns}")
 
     levels = None
     has_grid = bool(request.grid)
@@ -218,6 +224,7 @@ def propose_regression(
         categories.append(column)
     if request.group:
         categories.append(request.group)
+    # Start from the columns that a prediction model would get, and adapt them to a regression.
     proposal = propose(sites, event or target, DEFAULT_MODEL, person, categories)
     content = _adapt_files(sites, proposal.table, request, levels)
     ignored = {name: reason for name, reason in proposal.ignored.items() if name not in content["columns"]}
@@ -245,7 +252,7 @@ def propose_regression(
 def _find_doubts(sites: Sites, table: Table, rows: PooledRows, request: RegressionSpecification) -> dict[str, str]:
     """Return a remark on each column that the user should check."""
     doubtful = _describe_codes(sites, table) | file_survey.describe_incomplete_rows(table, rows)
-    # The underlying proposal for a prediction may have ignored the time and exposure columns, and so not checked them.
+    # Check the time, exposure and count columns here. The generic `propose` may have ignored them without a check.
     for name in table.non_negative:
         for doubt in sites.list_time_doubts(name):
             doubtful[name] = doubt
@@ -262,7 +269,7 @@ def with_site_effects(table: Table, examples: Mapping[str, int]) -> Table:
 
 
 def count_rounds(table: Table, is_private: bool) -> int:
-    """Return the setting `rounds`."""
+    """Return the number of rounds for a new study's setting `rounds`."""
     default_rounds = PRIVATE_ROUNDS if is_private else _EXACT_ROUNDS
     return table.entry.fixed_rounds(table) or default_rounds
 
@@ -297,7 +304,10 @@ def _propose_site_effects(table: Table, request: RegressionSpecification) -> Tab
 def _adjust_for_site(
     table: Table, sites: list[StoredRows], request: RegressionSpecification
 ) -> tuple[Table, list[Notice]]:
-    """Return the table with the default site effects, unless the files show that an input is inseparable from site."""
+    """Return the table with the default site effects, and any warning.
+
+    The default is not applied if an input is *inseparable* from site, for example because it is constant within sites.
+    """
     is_stratified = table.survival is not None and not request.private  # Cox's model
     is_required = bool(request.site_effects) or is_stratified
     if request.site_effects is False and not is_required:
@@ -330,7 +340,11 @@ def _adapt_grid(
 
 
 def _set_grid(table: Table, grid: Sequence[float], request: RegressionSpecification, is_chosen: bool) -> Table:
-    """Store the grid with the horizon in it. `is_chosen` means that it comes from the user or from a schema."""
+    """Return the table with this grid, after inserting the requested horizon into it.
+
+    Args:
+        is_chosen: whether the grid comes from the user or from a schema, and was not derived from the data.
+    """
     asks_for_fine_grid = request.steps is not None or (is_chosen and time_grid.is_fine(grid))
     is_fine = not request.private and asks_for_fine_grid
     grid = time_grid.add_horizon(grid, request.horizon, request.steps)
@@ -346,7 +360,7 @@ def _find_unit(table: Table, requested_unit: str | None) -> str | None:
 def _adapt_files(
     sites: Sites, proposed: Table, request: RegressionSpecification, events: list[str] | None
 ) -> dict[str, Any]:
-    """Adapt the columns of a table that was proposed for a prediction to a regression, and return its content.
+    """Return the content of `proposed`, a table for a prediction model, with its columns adapted to a regression.
 
     Args:
         events: the two levels of a survival model's target.
@@ -357,8 +371,7 @@ def _adapt_files(
     numeric_outcomes = {name for name in (request.time, request.exposure) if name and name != target}
     for name, column in columns.items():
         column.pop("missing", None)
-        # A 0/1 column with a rare value is proposed as a number. Its scale is known, so no range rounds are needed for
-        # it.
+        # A 0/1 column with a rare value is proposed as a number. Fix its scale, so that it needs no range rounds.
         if column["kind"] == "numeric" and name != target and file_survey.is_flag(sites, name):
             column |= {"centre": 0, "scale": 1}
     columns |= {name: sites.describe_number(name) for name in numeric_outcomes}
@@ -404,6 +417,7 @@ def _find_agreed_grid(schema: Table, time: str) -> Sequence[float]:
 
 
 def _describe_codes(sites: Sites, table: Table) -> dict[str, str]:
+    """Return a remark on each numeric input whose values may really be the codes of a category."""
     remarks = {}
     for name, code in find_numeric_codes(sites, table).items():
         option = shlex.quote(f"{name}={code}")

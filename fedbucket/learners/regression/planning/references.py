@@ -23,8 +23,8 @@ def choose_references(table: Table, rows: Columns | None = None, ordered: Collec
     """Give each category a natural reference level, such as "no" or the lowest stage, or else a frequent level.
 
     Args:
-        rows: pilot rows. Without them, only the names of the levels decide.
-        ordered: the categories whose order a file declares.
+        rows: sample rows, which show how frequent each level is. Without them, only the names of the levels decide.
+        ordered: the categories for which a data file declares an order of the levels.
     """
     design = Design(table)
     columns = dict(table.columns)
@@ -62,7 +62,10 @@ def _choose_level(sizes: Mapping[str, int], is_ordered: bool) -> str:
 
 
 def _find_lowest_grade(levels: Sequence[str]) -> str | None:
-    """Return the lowest of levels such as 2 and 10, "<40" and "40-59", or "stage I" and "stage II"."""
+    """Return the lowest level if the names imply an order; otherwise None.
+
+    Examples of such names are "2" and "10", "<40" and "40-59", or "stage I" and "stage II".
+    """
     if not any(math.isnan(cell_to_number(level)) for level in levels):
         return min(levels, key=cell_to_number)
     if all(map(_GRADED.fullmatch, levels)):
@@ -75,5 +78,6 @@ def _rank_grade(level: str) -> tuple[int, list[float]]:
     priority = 0 if level.startswith(("<", "≤")) else 1
     numbers = [float(text) for text in re.findall(r"\d+\.?\d*", level)]
     if not numbers:
-        numbers = [1.0]  # Roman numerals come after "stage 0", in the order of the levels
+        # Roman numerals all get the same key. They come after "stage 0", and keep the order in which they are listed.
+        numbers = [1.0]
     return priority, numbers

@@ -1,4 +1,8 @@
-"""Decide whether a new regression can have the site effects that it gets by default."""
+"""Decide whether a new regression can keep its default site effects, which give each site its own intercept.
+
+They are dropped if an input would be collinear with them, or if they cause too many terms or too much noise. A term is
+*aliased* if it is constant, or a linear combination of other terms.
+"""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -34,30 +38,32 @@ def find_inseparable_inputs(table: Table, sites: Sequence[StoredRows]) -> list[s
     if len(sites) < 2 or not design.inputs:
         return []
 
-    sizes = Counter[StoredRows]()
-    sums = np.zeros(len(design.numbers))
+    rows_by_site = Counter[StoredRows]()
+    input_sums = np.zeros(len(design.numbers))
     for site in sites:
         for chunk in _read_chunks(design, [site]):
-            sizes[site] += len(chunk)
-            sums += [np.nan_to_num(design.values_of(name, chunk.values)).sum() for name in design.numbers]
-    if len(sizes) < 2:
+            rows_by_site[site] += len(chunk)
+            input_sums += [np.nan_to_num(design.values_of(name, chunk.values)).sum() for name in design.numbers]
+    if len(rows_by_site) < 2:
         return []
 
     state = design.initial_state()
-    state["design.centres"] = sums / sizes.total()
-    totals = {}
-    for site in sizes:
-        totals[site] = sum(design.matrix(state, chunk.values).sum(axis=0) for chunk in _read_chunks(design, [site]))
+    state["design.centres"] = input_sums / rows_by_site.total()
+    term_sums_by_site = {}
+    for site in rows_by_site:
+        term_sums_by_site[site] = sum(
+            design.matrix(state, chunk.values).sum(axis=0) for chunk in _read_chunks(design, [site])
+        )
 
     def scatter(group: Sequence[StoredRows]) -> Floats:
         """Return Σ (x − mean)·(x − mean)ᵀ over the rows of a group of sites."""
-        means = sum(totals[site] for site in group) / sum(sizes[site] for site in group)
+        means = sum(term_sums_by_site[site] for site in group) / sum(rows_by_site[site] for site in group)
         centred = (design.matrix(state, chunk.values) - means for chunk in _read_chunks(design, group))
         return np.asarray(sum(matrix.T @ matrix for matrix in centred))
 
-    pooled_scatter = scatter(list(sizes))
+    pooled_scatter = scatter(list(rows_by_site))
     within_scatter = np.zeros_like(pooled_scatter)
-    for site, rows in sizes.items():
+    for site, rows in rows_by_site.items():
         if _has_varying_outcome(design, state, site, rows):
             within_scatter += scatter([site])
 
@@ -96,7 +102,11 @@ def _find_aliased(scatter: Floats, variances: Floats) -> NDArray[np.bool_]:
 
 
 def warn_of_inseparable(inputs: Sequence[str], is_adjusted: bool) -> Notice:
-    """Return the warning of inputs that cannot be separated from site."""
+    """Return the warning about inputs that are collinear with site.
+
+    Args:
+        is_adjusted: whether the model adjusts for site nevertheless.
+    """
     names = list_some([repr(name) for name in inputs])
     cause = f"{names} cannot be separated from site, as when an input is constant within sites."
     if is_adjusted:

@@ -1,4 +1,7 @@
-"""The specification of a regression, and its translation into a `[table]`. No data are read."""
+"""The user's specification of a regression, and its translation into a `[table]`. No data are read.
+
+A table's *content* is its settings as a dict, before validation. Its *section* is `[table.glm]` or `[table.survival]`.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -20,7 +23,7 @@ from fedbucket.tables.rows.inclusion import parse_criteria, with_criteria
 from fedbucket.tables.schema.column_options import match_leading_name, match_term, split_level
 from fedbucket.tables.schema.levels import find_event
 
-_TERMLESS = "has only one listed level, so there is nothing to compare it with"
+_SINGLE_LEVEL_REASON = "has only one listed level, so there is nothing to compare it with"
 FIELDS = {name: name for name in (*Glm.model_fields, *Survival.model_fields) if name not in ("version", "ties")}
 FIELDS |= {"reference": "references", "range": "bounds"}
 """Maps each setting of `[table]` to the request's field that sets it, so that errors can name that field."""
@@ -31,19 +34,20 @@ class RegressionSpecification:
     """A generalised linear model or, with `time` and `event`, a survival model.
 
     Attributes:
-        event: COLUMN, or COLUMN=LEVEL.
-        interactions: each as FIRST:SECOND.
-        references: each as COLUMN=LEVEL.
+        event: a survival model's event column, as COLUMN, or as COLUMN=LEVEL to name the level that is the event.
+        interactions: the pairs of inputs whose product is a term, each as FIRST:SECOND.
+        references: the reference levels of categories, each as COLUMN=LEVEL.
         inputs: the inputs that get coefficients, each as COLUMN or log(COLUMN). An empty sequence selects all columns,
             and [""] selects none.
         bounds: the agreed range of a numeric response.
         private: False turns differential privacy off, even if `Scope.is_private` is True.
         site_effects: whether each site gets an intercept. None means yes, if the data and the privacy budget allow it.
-        per_site: whether an exact study also gives each site's own estimate of the main input.
+        per_site: whether to also report each site's own estimate for the main input. It needs a study without
+            differential privacy.
         horizon: the time at which the main result reports the probability of survival.
         steps: the maximum number of time points in `grid`. It overrides the choice based on the number of events.
         grid: the times at which survival curves are estimated; empty takes them from the files or the schema.
-        main_input: the input that results lead with. It does not affect the fit.
+        main_input: the input of primary interest, which the results report first. It does not affect the fit.
         chooses_references: whether to choose a reference level for each category that has none: a natural baseline,
             such as "no", or else a frequent level.
     """
@@ -94,11 +98,11 @@ class RegressionSpecification:
 def specify_table(
     content: dict[str, Any], ignored: Mapping[str, str], asked: RegressionSpecification, include: Sequence[str] | None
 ) -> tuple[Table, dict[str, str]]:
-    """Return the regression's table, and the columns that it does not use with the reason; raises RequestError.
+    """Return the regression's table, and the reason why each unused column is left out; raises RequestError.
 
     Args:
         content: the settings of a table with the outcome's columns and every possible input. It is changed in place.
-        ignored: why each of the other columns cannot be an input.
+        ignored: the columns that are not in `content`, each with the reason why it cannot be an input.
         include: inclusion criteria, whose columns need not be inputs. None keeps the criteria in `content`.
     """
     columns = content["columns"]
@@ -112,7 +116,8 @@ def specify_table(
     else:
         section = _specify_glm(content, asked)
     section["version"] = choose_version(section.get("family"), asked.private)
-    section |= {"ridge": asked.ridge, "robust": asked.robust and not asked.private}
+    section["ridge"] = asked.ridge
+    section["robust"] = asked.robust and not asked.private  # a private fit has robust errors without this setting
     content["per_site"] = asked.per_site
     if asked.per_site:
         content["method"] = NEWEST_METHOD
@@ -166,7 +171,9 @@ def _specify_glm(content: dict[str, Any], request: RegressionSpecification) -> d
     if family != "binomial" and target["kind"] == "numeric":
         target["range"] = request.bounds or target.get("range")
         if request.private and target["range"] is None:
-            problem = f"differential privacy needs public bounds on {content['target']!r}: give them, or turn it off"
+            problem = (
+                f"differential privacy needs public bounds on {content['target']!r}: give them, or turn privacy off"
+            )
             raise RequestError("bounds", problem, related=["bounds", "is_private"])
     return {"family": family, "exposure": request.exposure}
 
@@ -176,7 +183,8 @@ def _select_inputs(
 ) -> dict[str, str]:
     """Move the columns that neither an input nor a criterion needs to `ignore`, and return them with the reason.
 
-    The model's section gets the setting `inputs` only if the inputs differ from all remaining non-outcome columns.
+    By default, every column except the outcomes is an input. The section's setting `inputs` is written only if the
+    chosen inputs differ from that default, or if there are none.
     """
     columns = content["columns"]
     section = content[content["model"]]
@@ -190,9 +198,9 @@ def _select_inputs(
     sources = {source_column(name, {*columns, *ignored}) for name in inputs}
     _require_inputs("inputs", sorted(sources), columns, ignored)
     inputs -= outcomes
-    termless = {name for name in inputs if len(columns.get(name, {}).get("levels", ())) == 1}
-    inputs = inputs - termless
-    sources = sources - termless
+    single_level_inputs = {name for name in inputs if len(columns.get(name, {}).get("levels", ())) == 1}
+    inputs = inputs - single_level_inputs
+    sources = sources - single_level_inputs
 
     if include is None:
         criteria = content.get("include", {})
@@ -208,13 +216,13 @@ def _select_inputs(
         section["inputs"] = sorted(inputs)
 
     reasons = dict.fromkeys(unused, "is not among the chosen inputs")
-    return reasons | {name: _TERMLESS for name in unused if name in termless}
+    return reasons | {name: _SINGLE_LEVEL_REASON for name in unused if name in single_level_inputs}
 
 
 def _parse_criteria(content: Mapping[str, Any], include: Sequence[str]) -> Collection[str]:
-    """Return the columns that some criteria name, before the model's own section is complete."""
-    columns_alone = {name: value for name, value in content.items() if name != content["model"]}
-    return parse_criteria(validate(Table, columns_alone, "the proposed [table]"), include)
+    """Return the columns that the inclusion criteria name. The section is still incomplete, so it is not validated."""
+    without_section = {name: value for name, value in content.items() if name != content["model"]}
+    return parse_criteria(validate(Table, without_section, "the proposed [table]"), include)
 
 
 def _find_main_input(name: str | None, inputs: Collection[str]) -> str | None:

@@ -1,4 +1,9 @@
-"""The times at which a new survival study estimates its curves."""
+"""Choose a new survival study's *grid*: the times at which it estimates its curves.
+
+A *step* is one interval of the grid. A *fine* grid has more than `_COARSE_STEPS` steps. It shows more detail, but
+without differential privacy, a step with very few events can reveal a patient's event time. The *horizon* is the time
+for which the main result reports survival.
+"""
 
 import math
 import re
@@ -19,6 +24,7 @@ _EVENTS_PER_STEP = 10  # a fine grid needs this many events per step on average,
 _COARSE_STEPS = 7  # a grid may always have this many steps, however few the events
 _DAYS_PER_MONTH = 365.25 / 12
 _MONTHS = (1, 2, 3, 6, 12, 24, 60, 120)
+# The step lengths that people would choose, for each unit of time.
 _CALENDAR_STEPS: dict[str, Sequence[float]] = {
     "seconds": (),
     "minutes": (1, 2, 5, 10, 15, 30, 60, 120),
@@ -64,7 +70,7 @@ def choose_grid(table: Table, rows: Columns, unit: str | None, steps: int | None
 
 
 def divide_grid(grid: Sequence[float], unit: str | None, steps: int) -> list[float]:
-    """Return at most `steps` calendar steps up to about the end of `grid`."""
+    """Return a new grid that ends near the end of `grid`, and has at most `steps` steps of a round length."""
     candidates = _list_grids(grid[-1], unit, is_whole=False)
     return next(candidate for candidate in candidates if len(candidate) <= steps)
 
@@ -74,7 +80,7 @@ def add_horizon(grid: Sequence[float], horizon: float | None, steps: int | None 
     if horizon is None:
         return list(grid)
     nearest = min(grid, key=lambda time: abs(time - horizon))
-    is_near = abs(nearest - horizon) < grid[0] / 2
+    is_near = abs(nearest - horizon) < grid[0] / 2  # within half the length of the first step
     is_full = len(grid) >= (steps or MAX_STEPS)
     if is_near or is_full:
         grid = [time for time in grid if time != nearest]
@@ -89,7 +95,7 @@ def check_horizon(times: Floats, horizon: float | None) -> None:
 
 
 def warn_of_event_times(settings: FederationSettings) -> Iterator[Notice]:
-    """Warn of exact curves whose grid is fine, either by request or in relation to the declared rows."""
+    """Warn that curves without noise may reveal event times, if the grid is fine by request or for so few rows."""
     table = settings.table
     if table is None or table.survival is None or settings.guarantee is not None:
         return
@@ -100,7 +106,7 @@ def warn_of_event_times(settings: FederationSettings) -> Iterator[Notice]:
         yield Notice(
             "event-times",
             f"With {steps} exact steps, the curves can show single patients' event times.",
-            "min_rows does not cover that.",
+            "The setting min_rows does not cover that risk.",
         )
 
 
@@ -127,15 +133,15 @@ def _list_grids(end: float, unit: str | None, is_whole: bool) -> Iterator[list[f
         is_whole: whether all follow-up times are whole numbers. Steps below 1 are then skipped.
     """
     power = math.floor(math.log10(end))
-    steps = []
+    step_lengths = []
     for exponent in range(power - 2, power + 2):
-        steps += [factor * 10.0**exponent for factor in (1, 2, 5)]
+        step_lengths += [factor * 10.0**exponent for factor in (1, 2, 5)]
     calendar = _CALENDAR_STEPS.get(unit or "")
     if calendar:
-        beyond_calendar = [step for step in steps if not calendar[0] <= step <= calendar[-1]]
-        steps = sorted([*calendar, *beyond_calendar])
+        beyond_calendar = [step for step in step_lengths if not calendar[0] <= step <= calendar[-1]]
+        step_lengths = sorted([*calendar, *beyond_calendar])
 
-    for step in steps:
+    for step in step_lengths:
         count = max(round(end / step), 1)
         if count > MAX_STEPS:
             continue
@@ -143,4 +149,4 @@ def _list_grids(end: float, unit: str | None, is_whole: bool) -> Iterator[list[f
         if step >= 1:
             yield [float(round(time)) for time in times]
         elif not is_whole:
-            yield [float(f"{time:.12g}") for time in times]
+            yield [float(f"{time:.12g}") for time in times]  # turns 0.30000000000000004 into 0.3

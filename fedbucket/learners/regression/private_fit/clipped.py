@@ -1,11 +1,19 @@
-"""A regression under differential privacy whose intervals are for the maximum likelihood fit of the pooled rows.
+"""Fit a regression under differential privacy, by Newton's method on clipped scores.
 
-    (ranges × 3 →) totals → (histogram, step) × 7 → histogram → measurement × 10 (→ curves)
+The estimates and their confidence intervals target the maximum likelihood fit of the pooled rows. A row's *score* is
+the gradient of its log-likelihood. Scores are clipped at a threshold that nearly all rows stay below, so most rows keep
+their full weight.
 
-These are the numbers for `rounds = 25`. A row's *score* is the gradient of its log-likelihood. Scores are not weighted.
-They are clipped at a threshold, which the histograms of their norms place beyond nearly all rows. The steps approach
-the solution, and learn a *whitening*: a linear map that decorrelates the scores. The measurements, also called the
-*late* rounds, spend most of the budget. The estimate is one Newton step from their mean point, with their mean score.
+With `rounds = 25`, a study has these stages:
+
+1. "ranges" (3 rounds, if needed) finds a centre and a scale for each numeric input.
+2. "totals" (1 round) sums the rows, the responses and the exposures, which give the starting point.
+3. "histogram" and "step" alternate (7 times). A histogram of the scores' norms sets the clipping thresholds, or *caps*.
+   A step moves towards the solution, and learns a *whitening*: a linear map that decorrelates the scores.
+4. "last histogram" (1 round) sets the caps for the measurements.
+5. "measurement" (10 rounds, also called the *late* rounds) spends most of the budget. These rounds also sum the *meat*
+   of the sandwich covariance. The estimate is one Newton step from their mean parameters, with their mean score.
+6. "curves" (1 round, for a survival model) counts the events for the survival curves.
 """
 
 from collections.abc import Iterator
@@ -41,10 +49,11 @@ _HISTOGRAMS_SHARE = 0.09
 _STEPS_SHARE = 0.235
 _LAST_HISTOGRAM_SHARE = 0.035
 
-_STEPS_PER_ROUND = 0.3  # the share of the fitting rounds that are steps; as many are histograms
+_STEPS_PER_ROUND = 0.3  # the share of the fitting rounds that are steps. Each step also needs a histogram round
 _QUANTILES = np.array([0.025, 0.16, 0.5, 0.84, 0.975])  # the median, and about ±1 and ±2 SD of a normal
 _MIN_SPREAD = 1e-3  # the smallest scale of a column, relative to its median
 _NO_SPREAD = 1e-11  # a smaller spread means that the range rounds saw only zeros
+_TOTALS_PARTS = 3  # rows, responses and exposures share the budget of the totals round
 _DISAGREEMENT_SDS = 6  # two row counts disagree if they differ by this many standard deviations of noise
 
 
@@ -61,33 +70,34 @@ def fit_share(table: Table) -> float:
 def noise_in_cases(study: StudyParameters) -> float:
     """Return the standard deviation of the noise in the number of events, or in the total of a count."""
     sums = ClippedSums(Design(study.table))
-    share_per_total = fit_share(study.table) * _TOTALS_SHARE / 3  # rows, responses and exposures share the round
-    per_total = study.noise_at(share_per_total)
-    return float(sums.largest_response * np.sqrt(sums.pieces) * per_total)
+    share_per_total = fit_share(study.table) * _TOTALS_SHARE / _TOTALS_PARTS
+    noise_per_total = study.noise_at(share_per_total)
+    # A survival model adds up one noised total per interval of its grid (`pieces`). Other models have a single total.
+    return float(sums.largest_response * np.sqrt(sums.pieces) * noise_per_total)
 
 
 def counts_disagree(table: Table, state: State) -> bool:
-    """Return whether the totals and the fitting rounds counted different numbers of rows, far beyond their noise.
+    """Return whether the row counts of the totals round and the fitting rounds differ by far more than their noise.
 
     Counts of persons can differ even if no table has changed. The totals count a person only by the share of their rows
     that is complete, whereas the fitting rounds count each person once.
     """
     if table.has_only_curves or table.regression.version == 1:
         return False
-    flow = read_flow(state)
+    flow = read_flow(state)  # the fitting rounds' counts of used and of excluded rows
     first_count = float(ClippedState(state).counts.rows)
     if flow is None or not first_count:  # the round of the totals was void
         return False
-    # The state does not record the noise of the totals. Bound it by scaling up the noise in the count of incomplete
-    # rows, which spends at most the fit's whole budget.
-    first_sd = flow["incomplete"].error * np.sqrt(3 / _TOTALS_SHARE)
+    # The state does not record the noise of the totals round, so derive an upper bound. Noise scales with 1/√budget.
+    # The count of incomplete rows spent at most the fit's whole budget, and `first_count` spent a known share of it.
+    first_sd = flow["incomplete"].error * np.sqrt(_TOTALS_PARTS / _TOTALS_SHARE)
     return bool(abs(first_count - flow["used"].value) > _DISAGREEMENT_SDS * np.hypot(first_sd, flow["used"].error))
 
 
 class ClippedLearner(SumLearner):
-    """Fits a generalised linear model, or proportional hazards that are constant between the times of the grid."""
+    """Fits a generalised linear model, or a proportional hazards model with a piecewise constant baseline hazard."""
 
-    adds_up = True
+    adds_up = True  # a large table can be summed block by block
 
     def __init__(self, study: StudyParameters) -> None:
         super().__init__(study)
@@ -98,6 +108,7 @@ class ClippedLearner(SumLearner):
         self._sums = ClippedSums(self._design)
         self._fit_share = fit_share(study.table)
         self._newton = ClippedNewton(self._sums, study.noise_at(self._fit_share))
+        # Of `study.rounds`, one is the last histogram, each step takes two, and the rest are measurements.
         self._steps = max(1, round(_STEPS_PER_ROUND * (study.rounds - 1)))
         self._measurements = study.rounds - 1 - 2 * self._steps
         self._stages = list(self._list_stages())
@@ -117,7 +128,8 @@ class ClippedLearner(SumLearner):
             return
         chunk_count = len(list(rows.chunks()))
         groups = rows.persons % chunk_count
-        order = np.argsort(groups.astype(np.min_scalar_type(groups.max())), kind="stable")  # a radix sort
+        compact_groups = groups.astype(np.min_scalar_type(groups.max()))  # NumPy radix-sorts small integer types
+        order = np.argsort(compact_groups, kind="stable")
         group_ends = np.cumsum(np.bincount(groups))
         for members in np.split(order, group_ends[:-1]):
             if len(members):
@@ -145,7 +157,7 @@ class ClippedLearner(SumLearner):
         if stage == "curves":
             return LifeTable(self._table).step(total)
         try:
-            with np.errstate(all="ignore"):  # a client may send any numbers
+            with np.errstate(all="ignore"):  # the totals are not trusted, and may overflow or give NaN
                 return self._fit(round_, state, total)
         except np.linalg.LinAlgError:  # the totals caused an overflow, so the round counts as void
             return {}
@@ -171,7 +183,7 @@ class ClippedLearner(SumLearner):
             yield "curves", SumRound("curves", LifeTable(self._table).size, _CURVES_SHARE)
 
     def _standardise(self, state: State) -> State:
-        """Return the state with each learned input's median as its centre, and a spread as its scale."""
+        """Return the state with a centre (the median) and a scale for each input that the range rounds measured."""
         fit = ClippedState(state)
         centres = fit.centres.copy()
         scales = fit.scales.copy()
@@ -199,6 +211,7 @@ class ClippedLearner(SumLearner):
             return self._newton.start(state, full_total)
         if stage in ("histogram", "last histogram"):
             is_late = stage == "last histogram"
+            # The caps depend on the noise of the rounds that will use them: the next step, or all measurements.
             rounds_with_caps = self._measurements if is_late else 1
             share = self.plan[round_ + 1].share * rounds_with_caps
             return self._newton.choose_caps(state, full_total, self.study.noise_at(share), is_late)
@@ -215,6 +228,11 @@ class ClippedLearner(SumLearner):
         return updates
 
     def _take_measurement(self, state: State, total: Total, coverage: float) -> tuple[dict[str, Floats], FitStatus]:
+        """Add a measurement to the earlier ones, and return the updated tensors and the fit's status.
+
+        Args:
+            coverage: the share of the declared rows whose sites answered in this round.
+        """
         updates = self._newton.measure(state, total, coverage)
         solution = self._newton.solve({**state, **updates})
         if self._newton.is_too_noisy(state):
