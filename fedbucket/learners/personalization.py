@@ -1,4 +1,8 @@
-"""Shared parts of personalising a global model: the folds, the loss, the choice of a strength, and the file."""
+"""Helpers for personalisation, in which a site adapts the global model to its own rows.
+
+A site chooses the *strength* of the adaptation, meaning how far to move from the global model, by validation on its
+training rows. The kinds of model share this module's folds, loss, selection rule and file format.
+"""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -70,8 +74,8 @@ def choose_candidate(global_loss: float, losses: Iterable[float]) -> int | None:
     """Return the index of the lowest validation loss; None if none is lower than the global model's.
 
     Args:
-        losses: the validation losses of candidates that move further and further from the global model. They are
-            consumed until two in a row improve on the best candidate by less than 1 %.
+        losses: the validation losses of candidates that move further and further from the global model. The search
+            stops once two consecutive candidates fail to improve on the best loss so far by 1 %.
 
     Raises:
         TaskError: the global model's loss is not finite.
@@ -79,7 +83,7 @@ def choose_candidate(global_loss: float, losses: Iterable[float]) -> int | None:
     if not isfinite(global_loss):
         raise TaskError(
             f"expected a finite loss of the global model on the training rows, got {global_loss}: "
-            "check the rows for NaN, and the run for divergence"
+            "check whether the rows contain NaN, and whether training diverged"
         )
     best_index = None
     best_loss = float("inf")
@@ -129,4 +133,4 @@ def measure_loss(scores: Floats, targets: NDArray[Any]) -> tuple[float, Floats]:
     loss = -float(log_probabilities[true_class].sum())
     residuals = np.exp(log_probabilities)
     residuals[true_class] -= 1
-    return loss, residuals[:, -outputs:]
+    return loss, residuals[:, -outputs:]  # without the first class's column, if it was added above

@@ -1,4 +1,7 @@
-"""The interface between the processes, or ranks, that torchrun starts for one client. Only rank 0 is the client."""
+"""The interface between the processes, or ranks, that torchrun starts for one client.
+
+Only rank 0 takes part in the study's protocol. The other ranks compute on its request.
+"""
 
 from collections.abc import Sequence
 from typing import Any, Protocol

@@ -1,4 +1,7 @@
-"""Digests and checksums of tensors, computed piece by piece so that memory does not grow with their size."""
+"""Digests and checksums of tensors, computed piece by piece so that memory does not grow with their size.
+
+Their main use is to detect a change in a model's *base*: its frozen weights, which no site trains.
+"""
 
 import hashlib
 import zlib
@@ -13,7 +16,7 @@ from torch import Tensor
 from fedbucket.protocol.weights import layout
 
 _PIECE_ELEMENTS = 2**18  # one megabyte of float32
-_STORED_AS = {
+_STORED_AS = {  # each dtype's name in a safetensors file
     torch.float64: "F64",
     torch.float32: "F32",
     torch.bfloat16: "F32",  # float32 holds every bfloat16 value exactly
@@ -54,7 +57,7 @@ def digest_of(base: Mapping[str, Tensor]) -> str:
 
 
 def checksum_of(tensor: Tensor) -> tuple[object, ...]:
-    """Return a tensor's dtype, shape and CRC-32. It detects accidental changes in a fraction of a digest's time."""
+    """Return a tensor's dtype, shape and CRC-32, which detect accidental changes much faster than a digest does."""
     checksum = 0
     for piece in _split_into_pieces(tensor):
         checksum = zlib.crc32(piece.view(torch.uint8).numpy().data, checksum)
@@ -79,7 +82,10 @@ def _split_into_pieces(tensor: Tensor) -> Iterator[Tensor]:
     tensor = tensor.detach()
     if tensor.numel() > _PIECE_ELEMENTS:
         rows_per_piece = _PIECE_ELEMENTS // tensor[0].numel()
-        parts = torch.split(tensor, rows_per_piece) if rows_per_piece else tensor.unbind()
+        if rows_per_piece:
+            parts = torch.split(tensor, rows_per_piece)
+        else:  # even one row is too large, so the recursion splits each row
+            parts = tensor.unbind()
         for part in parts:
             yield from _split_into_pieces(part)
     elif tensor.numel():

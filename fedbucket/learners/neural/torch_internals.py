@@ -39,10 +39,10 @@ def find_tensor_hooks(tensor: Tensor) -> list[dict[int, Any]]:
     The list is empty if there are no hooks, or if torch no longer exposes them. In the second case, detecting new hooks
     is left to the preflight checks.
     """
-    on_gradient = getattr(tensor, "_backward_hooks", None)
-    on_sum = getattr(tensor, "_post_accumulate_grad_hooks", None)
-    if on_gradient or on_sum:
-        return [on_gradient or {}, on_sum or {}]
+    backward_hooks = getattr(tensor, "_backward_hooks", None)
+    post_accumulate_hooks = getattr(tensor, "_post_accumulate_grad_hooks", None)
+    if backward_hooks or post_accumulate_hooks:
+        return [backward_hooks or {}, post_accumulate_hooks or {}]
     return []
 
 
@@ -75,10 +75,13 @@ def pretend_to_compile() -> Iterator[None]:
 
 @contextmanager
 def skip_distribution_checks() -> Iterator[None]:
-    """Turn off the argument checks of `torch.distributions`. The fallback restores torch's default afterwards."""
-    before = getattr(Distribution, "_validate_args", __debug__)
+    """Turn off the argument checks of `torch.distributions` within the block.
+
+    If torch no longer exposes the current setting, its default (`__debug__`) is restored afterwards.
+    """
+    was_validating = getattr(Distribution, "_validate_args", __debug__)
     Distribution.set_default_validate_args(value=False)
     try:
         yield
     finally:
-        Distribution.set_default_validate_args(before)
+        Distribution.set_default_validate_args(was_validating)

@@ -44,12 +44,14 @@ def fit(
 ) -> list[float]:
     """Train `module` in place by mini-batch gradient descent; return the mean loss of each epoch.
 
-    With proximal_mu > 0, μ/2·‖w − w₀‖² is added to the loss, w₀ the weights at the call (FedProx, Li et al. 2020).
+    With proximal_mu > 0, μ/2·‖w − w₀‖² is added to the loss, where w₀ are the weights before this training (FedProx,
+    Li et al. 2020).
 
     Args:
         seed: fixes the order of the examples and whatever randomness the model has.
         device: where to compute; `module` is moved there.
-        saves: the checkpoints. Resumed training gives the same bytes, and does not reload finished batches.
+        saves: stores the checkpoints. Resumed training gives bit-identical weights, and does not reload finished
+            batches.
         private: whether the study uses differential privacy. If so, frozen batch normalisation keeps its statistics.
 
     Raises:
@@ -104,7 +106,7 @@ def _checkpoint(module: Module, optimizer: LocalOptimizer, progress: Mapping[str
 
 
 def digest(tensors: Iterable[torch.Tensor]) -> str:
-    """Return the SHA-256 of the contents of all `tensors`, 64 hexadecimal digits; shapes do not count."""
+    """Return the hexadecimal SHA-256 of the contents of all `tensors`. Their shapes are not hashed."""
     sha256 = hashlib.sha256()
     for tensor in tensors:
         sha256.update(tensor.cpu().contiguous().view(torch.uint8).numpy().data)
@@ -112,9 +114,10 @@ def digest(tensors: Iterable[torch.Tensor]) -> str:
 
 
 def seed_secretly(uniforms: NoiseSource) -> None:
-    """Let torch, NumPy and Python draw from states that nobody can guess.
+    """Seed the random generators of torch, NumPy and Python so that nobody can guess their states.
 
-    torch's CPU generator uses 32 bits of a seed, few enough to try them all. So all 624 words of its state are set.
+    torch's CPU generator uses only 32 bits of a seed, few enough for an attacker to try every seed. This function
+    therefore sets the whole state of that Mersenne Twister, which has 624 words.
     """
     # This seed matters only for GPUs, whose generators use all 53 random bits of a float64.
     seed_torch(int(uniforms(1)[0] * 2.0**53))
@@ -160,8 +163,8 @@ def _differentiate_batches(
             torch.autograd.backward(loss + _proximal_penalty(module, initial_weights, settings.proximal_mu))
             yield loss.item(), sum(part.rows for part in parts)
         return
-    # Draw the indices through a DataLoader too. It draws from the generator itself, so the batches would otherwise
-    # differ from those without `micro_batch`.
+    # Draw the indices through a DataLoader here too. A DataLoader consumes random numbers from the generator, so
+    # without it the batches would differ from the batches of a run without `micro_batch`.
     indices: Any = range(len(cast(Sized, dataset)))
     for rows in DataLoader(indices, batch_sampler=sampler, generator=sampler.order, collate_fn=list):
         module.zero_grad()

@@ -1,4 +1,8 @@
-"""Copy weights between a torch module and a weight file."""
+"""Copy weights between a torch module and a weight file.
+
+A model's *base* is its frozen weights. A weight file can omit the base and record only its digest, because each site
+gets the base from the task's `model()`. A *tied* weight is one parameter with several names.
+"""
 
 import warnings
 from collections.abc import Collection, Mapping
@@ -19,10 +23,11 @@ from fedbucket.protocol.public import BASE
 from fedbucket.protocol.visible import escape_invisible
 from fedbucket.protocol.weights import layout
 
-_MAX_NAMED = 4  # the most tensors that one message names
+_MAX_NAMED = 4  # the maximum number of tensor names in a message
 
 with warnings.catch_warnings(action="ignore", category=UserWarning):
-    # torch warns once per process about read-only arrays. Ours are never written to, so use up that warning here.
+    # torch warns once per process about read-only arrays. This module never writes to such arrays, so trigger the
+    # warning here, where it is suppressed.
     torch.from_numpy(np.frombuffer(b"\0", np.uint8))
 
 
@@ -77,7 +82,7 @@ def load_given_weights(
             differences = [f"only in the file: {extra}", f"only in the model: {missing}"]
         lines = "\n".join(f"  {line}" for line in differences)
         raise TaskError(
-            f"the given weights are not those of model() in {task}:\n{lines}\n"
+            f"the given weights do not match model() in {task}:\n{lines}\n"
             "expected a file with the names and shapes of model().state_dict()"
         )
     # Return the weights in the module's dtypes. If the file's float16 were kept, rounding would erase small updates.
@@ -105,7 +110,7 @@ def _with_tied_names(
 
 
 def refuse_changed_base(task: Path, changed: Collection[str]) -> None:
-    """Raise TaskError if initial weights differ from the task's base in the tensors that `changed` names."""
+    """Raise TaskError if `changed` is not empty. It names the given weights that differ from the task's base."""
     if changed:
         raise TaskError(
             f"the given weights are for another base: {task} freezes different values for "
@@ -116,15 +121,16 @@ def refuse_changed_base(task: Path, changed: Collection[str]) -> None:
 def load_into(module: Module, data: bytes, checks_base: bool = True) -> None:
     """Copy the weight file `data` into `module`, name by name.
 
-    The module keeps the frozen weights that the file lacks. Batch normalisation is converted as the
-    file records it, and buffers that depend only on the weights are recomputed.
+    The module keeps the frozen weights that the file lacks. If the file records that batch norm layers were replaced
+    by GroupNorm, the module is converted in the same way. Buffers that depend only on the weights are recomputed.
 
     Args:
-        checks_base: False if the caller compares the base's digest on another module of the same task.
+        checks_base: whether to compare the module's base with the digest in the file. Pass False if the caller checks
+            another module of the same task.
 
     Raises:
-        TaskError: the task's model has changed. Its tensors' names, shapes or kinds of number, or its frozen weights,
-            do not match the file.
+        TaskError: the task's model has changed. Its frozen weights, or its tensors' names, shapes or types
+            (floating-point or not), do not match the file.
         InvalidTensorFile: the file is damaged.
     """
     arrays = layout.load(data)
