@@ -16,11 +16,12 @@ from fedbucket.learners.validation.predictions import (
     section_of,
 )
 from fedbucket.learners.validation.results import MAX_UNFAMILIAR
-from fedbucket.protocol.settings import Table
+from fedbucket.protocol.settings import Numeric, Table
 from fedbucket.tables.checks.fitness import FREQUENT
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.wording import count, join_first_few
 
+_MAX_ZERO_SHARE = 0.85  # a validation scales errors by the outcome's deciles, which are all 0 from a share of 0.9
 _IMPLAUSIBLE_RATIO = 10.0  # if expected and observed events differ by this factor, a column may have the wrong unit
 
 
@@ -48,6 +49,7 @@ class ExclusionCounts:
         self.rows = 0
         self.complete = 0
         self._invalid_risks = 0
+        self._zero_outcomes = 0
         self._observed_events = 0
         self._expected_events = 0.0
         self._invalid = Counter[str]()
@@ -65,6 +67,7 @@ class ExclusionCounts:
         self.rows += len(rows)
         self.complete += len(complete)
         self._invalid_risks += int(np.count_nonzero(has_cells & ~is_complete))
+        self._zero_outcomes += int(np.count_nonzero(complete.values[table.target] == 0))
 
         if self._model is not None:
             for name, is_unfamiliar in find_unfamiliar(self._model, complete).items():
@@ -85,6 +88,17 @@ class ExclusionCounts:
                 where = f"{unfamiliar:,} of {count(self.complete, 'row')}"
                 yield Remark(name, f"is missing, unlisted or far outside the model's range in {where}: check its unit")
         yield from _compare_events(self._table, self._observed_events, self._expected_events)
+        yield from self._check_outcome_scale()
+
+    def _check_outcome_scale(self) -> Iterator[Remark]:
+        """Yield a remark if a numeric outcome without a range is 0 too often for its scale to be learned."""
+        outcome = self._table.columns[self._table.target]
+        if not isinstance(outcome, Numeric) or outcome.range is not None:
+            return
+        if self._zero_outcomes > _MAX_ZERO_SHARE * self.complete:
+            where = f"{self._zero_outcomes:,} of {count(self.complete, 'row')}"
+            remedy = "give it a `range` in the study's settings, or every figure may be withheld"
+            yield Remark(self._table.target, f"is 0 in {where}: {remedy}")
 
     def _describe_left_out(self, rows: int) -> str:
         return f"{rows:,} of {count(self.rows, 'row')}, which are left out"

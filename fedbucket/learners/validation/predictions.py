@@ -19,7 +19,7 @@ from fedbucket.learners.sums.softmax import exp_nonpositive
 from fedbucket.protocol.documents import sha256
 from fedbucket.protocol.errors import InvalidTensorFile, TaskError
 from fedbucket.protocol.model_file import read_model_file
-from fedbucket.protocol.settings import Category, Table
+from fedbucket.protocol.settings import Category, Numeric, Table
 from fedbucket.protocol.settings.tables.validation import Score, Steps, Validation
 from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.columns import Columns
@@ -105,7 +105,12 @@ def check_model(table: Table, model: TableModel, is_private: bool) -> None:
     if section.model is None or section.model.kind != model_table.model:
         raise TaskError(f'the model to validate is of the kind "{model_table.model}", which the study does not name')
     agreed_columns = table.without_labels().columns
-    fitted_columns = model_table.without_labels().columns
+    fitted_columns = dict(model_table.without_labels().columns)
+    agreed_outcome = agreed_columns.get(model_table.target)
+    fitted_outcome = fitted_columns[model_table.target]
+    if isinstance(agreed_outcome, Numeric) and isinstance(fitted_outcome, Numeric):
+        # The study may choose the outcome's range. It sets the scale of the errors, and affects no prediction.
+        fitted_columns[model_table.target] = fitted_outcome.model_copy(update={"range": agreed_outcome.range})
     differing = [
         name for name in (*model_table.features, model_table.target) if agreed_columns.get(name) != fitted_columns[name]
     ]

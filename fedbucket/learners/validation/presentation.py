@@ -18,6 +18,7 @@ from fedbucket.learners.results.rounding import (
     format_percent,
     format_ratio,
     format_share,
+    format_significant,
 )
 from fedbucket.learners.results.stored_tables import parse_field, tables_in, tabulate_estimates
 from fedbucket.learners.results.study import Answer, StudyResult
@@ -80,13 +81,14 @@ def present_validation(settings: FederationSettings, summary: Mapping[str, Any])
     notes = {table.name: table.notes for table in tables_in(summary)}
     view = _ValidationView(parse_field(Validated, summary["validation"], "validation"), names, notes)
     clipping = [note for note in notes.get("validation", ()) if " clipped at " in note]
+    clipping_warnings = [Notice("clipped-errors", note) for note in clipping]
     overall = view.findings.overall
     main_figures = overall.metrics | dict.fromkeys(overall.withheld)
     return StudyResult(
         title="Validation",
         answer=view.answer(),
         context=tuple(view.describe_sites()),
-        notices=(*view.list_miscalibrated(), *view.list_withheld()),
+        notices=(*view.list_miscalibrated(), *view.list_withheld(), *clipping_warnings),
         exhibits=tuple(view.list_exhibits()),
         details=tuple(view.list_details()),
         methods=(*methods, *clipping),
@@ -138,8 +140,7 @@ class _ValidationView:
             estimates = self._estimates_by_site(name)
             if len(estimates) > 1:
                 lowest, *_, highest = sorted(estimates, key=lambda site: estimates[site].value)
-                low, _, _ = _format(name, estimates[lowest]).partition(" ")  # without the interval
-                high, _, _ = _format(name, estimates[highest]).partition(" ")
+                low, high = _format_extremes(name, estimates[lowest], estimates[highest])
                 yield f"{capitalize_first(_phrase(name))} ranged from {low} at {lowest} to {high} at {highest}."
 
     def list_miscalibrated(self) -> Iterator[Notice]:
@@ -297,6 +298,15 @@ def _format(name: str, estimate: Estimate, interval_name: str = "") -> str:
     if name.startswith(("sensitivity", "specificity")) or name.endswith("_risk"):
         return format_share(estimate, interval_name)
     return format_estimate(estimate, interval_name)
+
+
+def _format_extremes(name: str, lowest: Estimate, highest: Estimate) -> tuple[str, str]:
+    """Format two estimates without their intervals, so that rounding does not reverse their order."""
+    if name in _RATIOS:
+        low, _, _ = format_ratio(lowest).partition(" ")
+        high, _, _ = format_ratio(highest).partition(" ")
+        return low, high
+    return format_significant(lowest.value, 2), format_significant(highest.value, 2)
 
 
 def _format_cell(name: str, part: Part | None) -> str:

@@ -15,6 +15,7 @@ from fedbucket.learners.evaluation.error_sums import (
 from fedbucket.learners.evaluation.figures import CLIPPED, TOO_FEW, TOO_WIDE
 from fedbucket.learners.evaluation.state import EvaluationState
 from fedbucket.learners.results.intervals import Estimate, divide_sums, estimate_from_bounds, estimate_from_sd
+from fedbucket.learners.results.rounding import format_significant
 from fedbucket.learners.validation.outcomes import Figure, Findings, OutcomeSums
 from fedbucket.protocol.settings import Table
 from fedbucket.protocol.sums import State, Total
@@ -32,6 +33,7 @@ _ABSOLUTE_WEIGHT = math.sqrt(0.15)
 
 _EXTRA_SUMS = 3  # after the `ErrorSums`: the signed errors, the absolute errors and their fourth powers
 _MAX_CLIPPED = 0.05  # the mean errors are withheld if a significantly larger share of the rows is clipped
+_MAX_CLIPPED_SQUARES = 0.15  # the RMSE is withheld if clipped rows make up more of the sum of squares
 _SKEW = 2.0  # how far `_allow_for_skew` widens an interval; chosen for its coverage on counts with long tails
 
 
@@ -89,6 +91,8 @@ class ValueSums(OutcomeSums):
             mean_square = _estimate_mean(squared, squares, moments, excess=3.0)
         else:
             mean_square = _allow_for_skew(_estimate_mean(squared, fourth_powers, moments, excess=3.0))
+        if isinstance(mean_square, Estimate) and _has_heavy_tail(moments):
+            mean_square = CLIPPED
         mean_signed = _estimate_mean(signed, squares, moments, excess=1.0, widest=math.inf)
         mean_absolute = _estimate_mean(absolute, squares, moments, excess=1.0)
 
@@ -101,8 +105,8 @@ class ValueSums(OutcomeSums):
         notes = []
         if evaluation.clipping or self.is_noised:
             notes.append(
-                f"Errors and deviations were clipped at {limit:.3g}. If a few errors are far larger, the true mean "
-                "errors lie outside their intervals."
+                f"Prediction errors were clipped at {format_significant(limit)}. If a few errors are far larger, the "
+                "true mean errors lie outside their intervals."
             )
         return Findings(moments.rows, figures, notes=tuple(notes))
 
@@ -142,6 +146,15 @@ def _estimate_mean(
     if mean.width <= widest:
         return mean
     return TOO_WIDE
+
+
+def _has_heavy_tail(moments: ErrorMoments) -> bool:
+    """Return whether clipped errors make up so much of the sum of squares that its true value is unknown.
+
+    In units of the limit, each clipped row adds 1 to that sum.
+    """
+    fewest_clipped, _ = moments.clipped_rows.ends
+    return fewest_clipped > max(_MAX_CLIPPED_SQUARES * moments.squared_errors.value, 0.5)
 
 
 def _allow_for_skew(mean: Figure) -> Figure:

@@ -146,3 +146,13 @@ def test_a_site_without_error_is_pooled_like_a_very_precise_one():
     exact = pool([estimate_from_sd(0.5, 0.0), *others], "logit")
     precise = pool([estimate_from_sd(0.5, 1e-4), *others], "logit")
     assert exact.tau_squared == pytest.approx(precise.tau_squared, rel=1e-2)
+
+
+@pytest.mark.parametrize(("sigma", "is_withheld"), [(0.1, False), (1.5, True)])
+def test_private_rmse_is_withheld_for_a_long_tail(sigma, is_withheld, generator):
+    costs = generator.lognormal(5, sigma, 10_000)
+    predictions = np.full(len(costs), costs.mean())
+    sites = {"insurer": columns_of(y=costs, p=predictions, t=0 * costs, g=np.zeros(len(costs), int))}
+    figures = run_study(TABLES["values"](), sites, 2.0, generator)[ALL].figures
+    assert isinstance(figures["rmse"], str) == is_withheld
+    assert figures["mae"].low < np.abs(costs - predictions).mean() < figures["mae"].high

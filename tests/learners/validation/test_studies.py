@@ -187,3 +187,24 @@ def test_inclusion_criteria_carry_over_unless_replaced(frames):
     for name, (options, is_included) in expected.items():
         _, summary = run_exact_study(name, "--validate", "fitted", *options)
         assert summary["validation"]["overall"]["rows"]["value"] == pytest.approx(is_included.sum())
+
+
+@pytest.mark.lengthy
+def test_a_model_of_mostly_zero_costs_is_validated_with_a_range(frames, tmp_path):
+    for site, frame in frames.items():
+        frame["cost"] = np.where(frame.index % 20 == 0, 10 * frame.days, 0)
+        frame[["age", "cost"]].to_csv(f"{site}.csv", index=False)
+    run_exact_study("fit", "--model", "glm", "--family", "gaussian", "--target", "cost", "--no-site-effects")
+    proposed = run("new", "check", "--no-privacy", "--validate", "fit", "--from", "east.csv", "north.csv", "west.csv")
+    assert "give it a `range`" in text(proposed)
+
+    summary = read_json("run", "check/federation.toml", "--simulate", "--set", "table.columns.cost.range=[0,20000]")
+    pooled = pd.concat(frames.values())
+    errors = np.polyval(np.polyfit(pooled.age, pooled.cost, 1), pooled.age) - pooled.cost
+    assert summary["validation"]["overall"]["metrics"]["mae"]["value"] == pytest.approx(errors.abs().mean(), rel=0.01)
+
+
+@pytest.mark.lengthy
+def test_a_private_validation_warns_of_clipped_errors(frames):
+    run("new", "check", "--validate-column", "age", "--target", "days", "--from", "east.csv", "north.csv", "west.csv")
+    assert "errors were clipped at" in text(run("run", "check/federation.toml", "--simulate"))
