@@ -1,4 +1,8 @@
-"""Inclusion criteria: which rows meet them, and how they are written on the command line."""
+"""Parse a study's inclusion criteria, and find the rows that meet them.
+
+A user writes conditions such as `age >= 18`. All conditions on one column become one `Criterion` in `table.include`,
+which every site applies when it reads its rows.
+"""
 
 import csv
 import math
@@ -14,6 +18,7 @@ from fedbucket.protocol.errors import RequestError
 from fedbucket.protocol.settings import Category, Date, Numeric, Table
 from fedbucket.protocol.settings.tables.cohort import COMPARISONS, Criterion, bound_value
 
+# The fields of `Criterion` that each operator sets.
 _BOUNDS = {
     ">=": ("at_least",),
     ">": ("above",),
@@ -22,7 +27,7 @@ _BOUNDS = {
     "=": ("at_least", "at_most"),
 }
 _SPELLINGS = {"≥": ">=", "≤": "<=", "==": "=", "≠": "!="}
-# What follows a column's name in a condition: the sign, and the value or values.
+# The part of a condition after the column's name. Its two groups are the operator, and the value or values.
 _CONDITION = re.compile(r"\s*(>=|<=|==|!=|[<>=≥≤≠]|(?<=\s)(?:not in|in)(?=[\s(\[]))\s*(\S.*)", re.DOTALL)
 _EXAMPLES = "'age >= 18', 'admitted < 2026-01-01' or 'ward in a, b'"
 
@@ -30,7 +35,7 @@ _EXAMPLES = "'age >= 18', 'admitted < 2026-01-01' or 'ward in a, b'"
 def meets_criteria(table: Table, parsed: Mapping[str, NDArray[Any]], rows: int) -> NDArray[np.bool_]:
     """Return which rows meet the criteria on the columns in `parsed`.
 
-    Each row is judged by its own cells, before they are clipped or substituted. A missing value meets no bound.
+    Each row is judged by its own cells, before they are clipped or substituted. A missing value fails every comparison.
     """
     meets = np.ones(rows, np.bool_)
     for name in table.include.keys() & parsed.keys():
@@ -40,7 +45,7 @@ def meets_criteria(table: Table, parsed: Mapping[str, NDArray[Any]], rows: int) 
             meets &= np.isin(cells, table.included_levels(name))
             continue
         if isinstance(column, Date):
-            cells = np.floor(cells)
+            cells = np.floor(cells)  # dates are in days, so this drops the time of day
         for comparison, bound in table.include[name].bounds.items():
             meets &= COMPARISONS[comparison](cells, bound_value(bound))
     return meets
@@ -73,42 +78,45 @@ def parse_criteria(table: Table, conditions: Sequence[str]) -> dict[str, Criteri
 
 
 def _parse_condition(table: Table, condition: str) -> tuple[str, dict[str, Any]]:
-    """Return a condition's column and settings. Names are tried longest first, since they may contain signs."""
+    """Return the name of a condition's column, and the fields of `Criterion` that the condition sets.
+
+    The longest column name is tried first, because a name may itself contain an operator.
+    """
     for name in sorted([*table.columns, *table.ignore], key=len, reverse=True):
         match = _CONDITION.fullmatch(condition, pos=len(name))
         if not condition.startswith(name) or match is None:
             continue
         if name in table.ignore:
             raise ValueError(f"{name!r} is not an agreed column: add it to [table.columns] by hand")
-        written_sign, value = match.groups()
-        sign = _SPELLINGS.get(written_sign, written_sign)
+        written_operator, value = match.groups()
+        operator = _SPELLINGS.get(written_operator, written_operator)
         column = table.columns[name]
         if isinstance(column, Category):
-            return name, {"one_of": _parse_levels(column, sign, value)}
-        if sign not in _BOUNDS:
+            return name, {"one_of": _parse_levels(column, operator, value)}
+        if operator not in _BOUNDS:
             raise ValueError(f"{name!r} is a {column.kind} column: expected one of {' '.join(_BOUNDS)}")
-        return name, dict.fromkeys(_BOUNDS[sign], _parse_bound(column, value))
+        return name, dict.fromkeys(_BOUNDS[operator], _parse_bound(column, value))
     raise ValueError(f"expected a condition such as {_EXAMPLES}, on one of {', '.join(map(repr, table.columns))}")
 
 
-def _parse_levels(column: Category, sign: str, text: str) -> tuple[str, ...]:
-    """Return the levels that a condition admits. A negated condition never admits the empty level."""
-    if sign not in ("=", "!=", "in", "not in"):
+def _parse_levels(column: Category, operator: str, text: str) -> tuple[str, ...]:
+    """Return the category's levels that meet a condition. `!=` and `not in` also exclude "", the missing value."""
+    if operator not in ("=", "!=", "in", "not in"):
         raise ValueError("the column is a category: expected =, !=, in or not in")
     entries = [text]
-    if sign.endswith("in") and text not in column.levels:
+    if operator.endswith("in") and text not in column.levels:
         entries = _split_list(text)
-    named = []
+    named_levels = []
     for entry in entries:
         if entry not in column.levels:
             entry = entry.strip().strip("'\"")
-        named.append(entry)
-    unknown = [level for level in named if level not in column.levels]
+        named_levels.append(entry)
+    unknown = [level for level in named_levels if level not in column.levels]
     if unknown:
         raise ValueError(f"expected levels among {', '.join(map(repr, column.levels))}, got {unknown[0]!r}")
-    if sign in ("=", "in"):
-        return tuple(level for level in column.levels if level in named)
-    return tuple(level for level in column.levels if level and level not in named)
+    if operator in ("=", "in"):
+        return tuple(level for level in column.levels if level in named_levels)
+    return tuple(level for level in column.levels if level and level not in named_levels)
 
 
 def _split_list(text: str) -> list[str]:

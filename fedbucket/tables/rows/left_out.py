@@ -1,4 +1,4 @@
-"""How many rows of a file a study leaves out, and why."""
+"""Count the rows or persons that a study leaves out, by reason, while a site reads its table."""
 
 from typing import NamedTuple
 
@@ -12,7 +12,16 @@ from fedbucket.tables.rows.parsing import ParsedCells
 
 
 class LeftOut(NamedTuple):
-    """How many protected units are neither trained on nor held out. Each counts under the first reason that applies."""
+    """The numbers of rows, or of persons, that are neither trained on nor held out.
+
+    Each row is counted under the first reason that applies.
+
+    Attributes:
+        malformed: the reader skipped the line.
+        excluded: the row does not meet the inclusion criteria.
+        without_person: the study has a person column, and the row has no identifier in it.
+        without_outcome: the row has no usable target.
+    """
 
     malformed: int = 0
     excluded: int = 0
@@ -28,7 +37,7 @@ USED = 4
 
 
 def count_left_out(statuses: NDArray[np.int64]) -> LeftOut:
-    """Return how many of these statuses give each reason."""
+    """Return the count of each reason among `statuses`, which have the values that `find_statuses` returns."""
     counts = np.bincount(statuses, minlength=USED)
     return LeftOut(*counts[:USED].tolist())
 
@@ -44,10 +53,10 @@ def find_statuses(table: Table, block: Block) -> NDArray[np.int64]:
 
 
 class LeftOutCounter:
-    """Counts rows or, with `per_person`, the persons none of whose rows is used.
+    """Counts the rows that are left out or, with `per_person`, the persons whose rows are all left out.
 
-    A person is counted under the reason of the row that passed most checks. Rows without an identifier are then not
-    counted, because any number of them may belong to one person.
+    A person is counted under the reason of their row that passed the most checks. With `per_person`, rows without an
+    identifier are not counted, because any number of them may belong to one person.
     """
 
     def __init__(self, table: Table, per_person: bool) -> None:

@@ -1,6 +1,9 @@
-"""The agreed columns of a table, parsed by the rules of its version.
+"""Read a site's table in blocks of rows, and parse its cells into numbers, dates, categories and identifiers.
 
-In version 2, a cell's value depends on the cell, the header, the agreed schema and the site's declaration only.
+The setting `table.version` selects the rules. Version 1 yields the cells as text, and version 2 as `ParsedCells`.
+
+In version 2, a cell's value never depends on other rows. It depends only on the cell, the header, the columns that the
+study has agreed on, and the site's *declaration*: its `[file]` section, which describes how its file is written.
 """
 
 import math
@@ -29,8 +32,8 @@ class ParsedCells(Sequence[str]):
     """Consecutive cells of a column: a sequence of their texts, with their values.
 
     Attributes:
-        values: numbers or ordinal days, with NaN where a cell has none. For a category, the indices of the levels,
-            with the number of levels for any other text.
+        values: numbers, or dates as ordinal days, with NaN for a missing or unreadable cell. For a category, the index
+            of each cell's level, or `len(levels)` if the cell matches no level.
         missing: which cells are empty or a missing-value code.
         keys: the distinct normalised texts of a category or an identifier.
         key_indices: each cell's index among `keys`.
@@ -70,13 +73,15 @@ def read_blocks(
 
     Args:
         source: a file or, in version 2, a folder of shards. A `Source` carries the site's declaration.
-        skipped: receives the malformed lines that were left out.
-        observe: receives each block of version 2 before it is parsed.
-        is_streamed: whether the caller discards each block after use. Then `MAX_ROWS` applies, but not `MAX_VALUES`.
+        skipped: a list to which the skipped malformed lines are appended.
+        observe: a function that is called with each block before it is parsed, in version 2 only.
+        is_streamed: whether the caller discards each block after use. Then only the number of rows is limited
+            (`MAX_ROWS`), and not the number of cells (`MAX_VALUES`).
     """
     if table.version == 1:
         yield from read_text_blocks(Path(source), wanted)
         return
+    # Once more than `recount_from` rows are read, a separate pass checks the whole file against `max_rows`.
     rows = 0
     if is_streamed:
         max_rows = limits.MAX_ROWS
@@ -85,9 +90,9 @@ def read_blocks(
         max_rows = count_rows_in_memory(len(set(wanted)))
         recount_from = max_rows // 8  # count the whole file early, before the caller has stored gigabytes
     for raw in read_raw(source, wanted, skipped):
-        previous = rows
+        rows_before = rows
         rows += max(map(len, raw.columns.values()), default=0)
-        if previous <= recount_from < rows:
+        if rows_before <= recount_from < rows:
             refuse_too_many_rows(source, wanted[0], max_rows)
         if observe is not None:
             observe(raw)
@@ -95,12 +100,12 @@ def read_blocks(
 
 
 def count_rows_in_memory(columns: int) -> int:
-    """Return the most rows of a table that is held in memory."""
+    """Return the maximum number of rows that may be held in memory, for a table with this many columns."""
     return min(limits.MAX_ROWS, MAX_VALUES // max(columns, 1))
 
 
 def refuse_too_many_rows(source: str | Path, column: str, most: int, remedy: str = "export fewer") -> None:
-    """Count the rows in a pass that keeps nothing; raises LimitExceeded as soon as they are more than `most`."""
+    """Count the rows without storing them; raises LimitExceeded as soon as there are more than `most`."""
     rows = 0
     for raw in read_raw(source, [column]):
         rows += len(raw.columns[column])
@@ -152,12 +157,12 @@ def _convert_unit(numbers: ParsedCells, column: Numeric, factor: float, offset: 
             converted = numbers.values * factor + offset
         numbers.values = np.where(np.isfinite(converted), converted, np.nan)
     days = numbers.raw.durations() if column.duration else None
-    if days is not None:  # typed durations carry their unit, so no declared factor applies
+    if days is not None:  # a duration type, as in Parquet, has its own unit, so `factor` and `offset` do not apply
         numbers.values = np.where(np.isnan(days) | numbers.missing, numbers.values, days)
 
 
 def parse_identifiers(raw: RawColumn, codes: Set[str] = frozenset()) -> ParsedCells:
-    """Parse a column of identifiers into keys. A cell that is empty or one of the missing-value `codes` gets ""."""
+    """Normalise a column of identifiers into keys. Empty cells and missing-value `codes` get the empty key."""
     texts, indices = raw.distinct()
     keys = ["" if key in codes else key for key in map(level_key, texts)]
     is_missing_key = np.array([not key for key in keys], np.bool_)
@@ -171,7 +176,8 @@ def _parse_numbers(raw: RawColumn, thousands: str, written_codes: Sequence[str])
     """Parse the plain numbers all at once, and the other texts one by one.
 
     Args:
-        written_codes: the missing-value codes, which are spelled like the file's cells.
+        thousands: the thousands separator of the column's numbers.
+        written_codes: the missing-value codes, as they are written in the file.
     """
     codes = {level_key(code) for code in written_codes}
     values, unparsed_rows = raw.plain_numbers(thousands)
@@ -193,10 +199,10 @@ def _parse_numbers(raw: RawColumn, thousands: str, written_codes: Sequence[str])
     return ParsedCells(raw, values, missing)
 
 
-def _parse_dates(raw: RawColumn, form: str | None, codes: set[str]) -> ParsedCells:
+def _parse_dates(raw: RawColumn, date_format: str | None, codes: set[str]) -> ParsedCells:
     texts, indices = raw.without_times().distinct()
-    days = np.array([_cached_day(text, form) for text in texts], np.float64)
-    missing = np.isin(days, [parse_day(code, form) for code in codes])
+    days = np.array([_cached_day(text, date_format) for text in texts], np.float64)
+    missing = np.isin(days, [parse_day(code, date_format) for code in codes])
     for index in np.flatnonzero(np.isnan(days)):
         missing[index] = _is_absent(texts[index], codes)
     return ParsedCells(raw, np.where(missing, np.nan, days)[indices], missing[indices])
@@ -208,8 +214,8 @@ def _is_absent(text: str, codes: set[str]) -> bool:
 
 def _parse_levels(raw: RawColumn, column: Category, renamed: Mapping[str, str], codes: set[str]) -> ParsedCells:
     """Match each cell with an agreed level, after applying the site's `renamed` levels and missing-value `codes`."""
-    exact, folded = index_levels(column.levels)
-    unlisted = len(column.levels)
+    index_by_text, index_by_key = index_levels(column.levels)
+    unlisted = len(column.levels)  # the index of every text that matches no level
     replacement_by_key = dict.fromkeys(codes - {""}, "")
     replacement_by_key |= {level_key(text): level for text, level in renamed.items()}
 
@@ -222,14 +228,14 @@ def _parse_levels(raw: RawColumn, column: Category, renamed: Mapping[str, str], 
             text = renamed[text]
         else:
             text = replacement_by_key.get(level_key(text), text)
-        index = exact.get(tidy_text(text))
+        index = index_by_text.get(tidy_text(text))
         if index is None:
-            index = folded.get(level_key(text), unlisted)
+            index = index_by_key.get(level_key(text), unlisted)
         level_indices.append(index)
         if index == unlisted:
             keys.append(level_key(text))
             is_empty.append(keys[-1] == "")
-        else:  # an agreed level such as "NA" is a value, although its key is empty
+        else:  # an agreed level such as "NA" is not missing, although `level_key` normalises it to ""
             keys.append(level_key(column.levels[index]))
             is_empty.append(column.levels[index] == "")
     cells = ParsedCells(raw, np.array(level_indices, np.int64)[indices], np.array(is_empty, np.bool_)[indices])
@@ -244,11 +250,15 @@ def index_levels(levels: tuple[str, ...]) -> tuple[dict[str, int], dict[str, int
 
     If the levels are Boolean, such as yes and no, the second map also has spellings such as "t", "y" and "1".
     """
-    exact = {tidy_text(level): index for index, level in enumerate(levels)}
+    index_by_text = {tidy_text(level): index for index, level in enumerate(levels)}
+    index_by_key = {}
     # In reverse, so that the first of several levels with the same key wins.
-    folded = {level_key(level): index for level, index in reversed(exact.items()) if level_key(level) or not level}
-    named = {key: index for key, index in folded.items() if key}
-    if named.keys() in ({"true", "false"}, {"yes", "no"}, {"0", "1"}):
-        index_by_truth = {_BOOLEANS[key]: index for key, index in named.items()}
-        folded |= {text: index_by_truth[truth] for text, truth in _BOOLEANS.items()}
-    return exact, folded
+    for level, index in reversed(index_by_text.items()):
+        key = level_key(level)
+        if key or not level:  # a level such as "NA" also has the empty key, but must not match empty cells
+            index_by_key[key] = index
+    non_empty = {key: index for key, index in index_by_key.items() if key}
+    if non_empty.keys() in ({"true", "false"}, {"yes", "no"}, {"0", "1"}):
+        index_by_truth = {_BOOLEANS[key]: index for key, index in non_empty.items()}
+        index_by_key |= {text: index_by_truth[truth] for text, truth in _BOOLEANS.items()}
+    return index_by_text, index_by_key

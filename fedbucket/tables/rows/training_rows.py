@@ -21,8 +21,11 @@ def read_training_rows(
 ) -> tuple[Columns, NDArray[np.int64]]:
     """Return the training rows in the file's order, each with weight 1, and the index of each row's person.
 
-    If the table has no person column, the site's own column `own_person` is used. A row without an identifier counts as
-    a separate person. With `with_held_out`, the held-out rows follow the training rows.
+    Args:
+        holdout_key: the secret that decides which rows are held out.
+        own_person: the person column in the site's own settings. It is used only if the study names no person column.
+            A row without an identifier in it counts as a separate person.
+        with_held_out: whether to append the held-out rows to the training rows.
     """
     own_person = None if table.person else own_person
     split = read_split(path, table, with_persons=True, holdout_key=holdout_key, own_person=own_person)

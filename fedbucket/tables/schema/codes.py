@@ -1,4 +1,4 @@
-"""Recognise codes of digits, such as postcodes, among the columns that are read as numbers."""
+"""Recognise numeric columns that hold codes, such as postcodes, so that a study's proposal can warn about them."""
 
 import math
 import re
@@ -15,7 +15,7 @@ _CODE_NAME = re.compile(
 _MIN_CODES = 8  # fewer distinct values are taken for codes only if the column's name says so
 _MIN_DIGITS = 3
 _ROWS_PER_CODE = 10  # unless the column's name suggests codes, each value needs this many rows on average
-_MAX_DENSITY = 0.25  # codes use less than this share of the values in their span, and a measurement uses most
+_MAX_DENSITY = 0.25  # codes use less than this share of the possible values in their range; measurements use most
 _MAX_ROUND_SHARE = 0.7  # if a larger share of the values ends in 0, 5 or 9, they are probably prices or doses
 
 
@@ -25,23 +25,23 @@ def find_numeric_codes(sites: Sites, table: Table) -> dict[str, int]:
     for name, column in table.features.items():
         if not isinstance(column, Numeric) or column.duration or name in (table.exposure, table.exposure_column):
             continue
-        is_named = _CODE_NAME.search(name) is not None
+        has_code_name = _CODE_NAME.search(name) is not None
         texts_by_site = sites.values(name)
         distinct = max(len(texts) for texts in texts_by_site)
         cells = sum(texts.total() for texts in texts_by_site)
-        if not is_named and _ROWS_PER_CODE * distinct > cells:
-            continue  # saves parsing a measurement's many values
+        if not has_code_name and _ROWS_PER_CODE * distinct > cells:
+            continue  # the values repeat too rarely for codes, so they need not be parsed
         rows_by_value = sum(count_numbers(sites, name), Counter[float]())
         if len(rows_by_value) <= 2:
             continue
-        if is_named or _are_scattered(rows_by_value):
+        if has_code_name or _are_scattered(rows_by_value):
             most_frequent, _ = rows_by_value.most_common(1)[0]
             codes[name] = int(most_frequent)
     return codes
 
 
 def _are_scattered(rows_by_value: Counter[float]) -> bool:
-    """Return whether the values are integers of one length that repeat often, with irregular gaps between them."""
+    """Return whether the values are integers with equally many digits that repeat often and have irregular gaps."""
     if not _MIN_CODES <= len(rows_by_value) <= rows_by_value.total() / _ROWS_PER_CODE:
         return False
     if not all(value > 0 and value.is_integer() for value in rows_by_value):
@@ -53,6 +53,6 @@ def _are_scattered(rows_by_value: Counter[float]) -> bool:
     if sum(value % 10 in (0, 5, 9) for value in values) > _MAX_ROUND_SHARE * len(values):
         return False
     tenth = len(values) // 10
-    central = values[tenth : len(values) - tenth]  # an outlier must not widen the span
+    central = values[tenth : len(values) - tenth]  # an outlier must not widen the range
     step = math.gcd(*(value - central[0] for value in central))  # a measurement may use only every k-th integer
     return len(central) < _MAX_DENSITY * (central[-1] - central[0]) / step

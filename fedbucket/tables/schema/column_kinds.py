@@ -1,4 +1,11 @@
-"""Propose one column's kind, with its range or levels, from the counts of its values."""
+"""Decide whether a column is a number, a date or a category, or should be ignored, for example as an identifier.
+
+`proposal.py` calls this module for each column of the sample files. The evidence is the column's name and its
+`ValueCounts`, in which `words` maps each distinct value to its number of rows.
+
+A category's values, its *levels*, are published in the study's settings. A rare level could identify a person, so a
+level normally has to be *common*: at least `MIN_PERSONS` persons have it.
+"""
 
 import math
 import re
@@ -29,22 +36,23 @@ from fedbucket.tables.schema.value_counts import (
     propose_date,
 )
 
+# Reasons to ignore a column. Other code recognises a reason by these texts.
 ROW_NUMBER = "is an identifier: it counts the rows"
 MANY_CODES = "different values, more than a category has by default"
 _MAX_INTEGER_CLASSES = 10  # a target with at most this many distinct integers is a category
 _DATE_EXAMPLES = 200  # distinct texts of each file on which a shared date format is tried
-# Integers without any repeat are taken for row numbers if random integers in the same span would have this many repeats
-# on average. Random ones then have no repeat with a probability of only e⁻²⁰.
+# Integers that never repeat are taken for row numbers if random integers in the same range would have this many repeats
+# on average. The probability that such random integers have no repeat is only e⁻²⁰.
 _UNLIKELY_REPEATS = 20
-# Row numbers with gaps are assumed to span at most this many integers per row. If random integers were that sparse, one
-# in 200 would still be a repeat.
+# The range of row numbers with gaps is assumed to be at most this many times the number of rows. Among random integers
+# in such a range, one in 200 would still be a repeat.
 _MAX_SPAN_PER_ROW = 100
 _MIN_PHONE_NUMBER = 10**8
 _MAX_UNNAMED_COUNT = 10_000  # larger values are a count only if the column's name says what is counted
 # Values count as clustered if their interquartile range is below this share of their range. Evenly spread numbers, such
 # as identifiers, give about 0.5.
-_CROWDED_SHARE = 0.4
-_CALLED_NUMBER = re.compile(r"(?i)(number|nr)$")
+_CLUSTERED_SHARE = 0.4
+_ENDS_IN_NUMBER = re.compile(r"(?i)(number|nr)$")
 # Things that are counted, as in "platelet number".
 COUNTED = re.compile(r"(?i)platelet|cyte|phil|cell|node|lesion|copy|follicle|colony|vessel|child")
 # Things that are identified by a number, as in "record number".
@@ -59,17 +67,17 @@ def propose_target(file: Path, name: str, counts: ValueCounts, task: str | None 
     distinct = len(counts.words)
     if distinct < 2:
         if distinct:
-            only = f"{next(iter(counts.words))!r} in every row"
+            content = f"{next(iter(counts.words))!r} in every row"
         else:
-            only = "nothing but empty cells"
+            content = "nothing but empty cells"
         raise RequestError(
-            "target", f"{file}: expected a target with two values or more, {name!r} has {only}: name another"
+            "target", f"{file}: expected a target with two values or more, {name!r} has {content}: name another"
         )
-    numbers = find_number_range(counts)
+    number_range = find_number_range(counts)
     is_continuous = distinct > _MAX_INTEGER_CLASSES or any(cell_to_number(text) % 1 for text in counts.words)
     is_regression = task == "regression" or (task is None and is_continuous)
-    if numbers and is_regression:
-        return {"kind": "numeric", "range": numbers}
+    if number_range and is_regression:
+        return {"kind": "numeric", "range": number_range}
     if distinct > MAX_CLASSES:
         raise RequestError(
             "target",
@@ -100,8 +108,8 @@ def propose_input(
 
     Args:
         files: the number of files that `counts` cover.
-        sampled_from: the number of rows of which `counts` are a sample; 0 if they cover all. Integers that never
-            repeat within a span of this size are taken for row numbers.
+        sampled_from: if `counts` come from a sample, the total number of rows; otherwise 0. Integers that never
+            repeat are taken for row numbers if their range is at most this wide.
         is_coded: whether the column is a category even if its cells are numbers or dates.
         is_requested: whether the user has named the column. A category then keeps all its common levels.
     """
@@ -109,14 +117,14 @@ def propose_input(
     if distinct < 2:
         return "has one value only" if distinct else "is empty"
     is_measured = are_measurements(counts.words) or is_measurement(name, counts, files)
-    is_unnamed_first_column = name == default_column_name(1)  # as an exported index is
+    is_unnamed_first_column = name == default_column_name(1)  # typical of a data frame's exported index
     has_identifier_name = is_identifier_name(name) and not is_measured
     has_many_values = distinct > counts.present / 10 and distinct > MIN_EVIDENCE
     if has_many_values and (has_identifier_name or is_unnamed_first_column):
         return "is an identifier, by its name"
     if not is_measured and holds_identifiers(name, list(counts.words)):
         return "is an identifier"
-    missing = {"missing": "column"} if counts.absent else {}
+    missing = {"missing": "column"} if counts.absent else {}  # adds an indicator column for missing values
     if _is_row_number(counts, files, sampled_from):
         return ROW_NUMBER
     if not is_coded:
@@ -133,7 +141,7 @@ def _propose_category(counts: ValueCounts, *, is_requested: bool) -> dict[str, A
     """Return a category's settings with the levels that may be published, or the reason to ignore the column."""
     distinct = len(counts.words)
     if distinct == counts.present and distinct > MIN_EVIDENCE:
-        return "is an identifier, or free text: it has another value in each row"
+        return "is an identifier, or free text: it has a different value in each row"
     if distinct > MAX_LEVELS and not has_common_codes(counts):
         if len(set(counts.common()) - {""}) < 2:
             return f"is an identifier, or free text: it has {distinct:,} different values"
@@ -142,8 +150,8 @@ def _propose_category(counts: ValueCounts, *, is_requested: bool) -> dict[str, A
     max_levels = None if is_requested else MAX_LEVELS
     frequent = dict(counts.words.most_common(max_levels))
     common = [text for text in counts.common() if not text or text in frequent]
-    other_holders = sum(counts.holders(text) for text in counts.words.keys() - common)
-    is_nearly_constant = len(common) == 1 and other_holders < MIN_PERSONS
+    persons_with_other_values = sum(counts.holders(text) for text in counts.words.keys() - common)
+    is_nearly_constant = len(common) == 1 and persons_with_other_values < MIN_PERSONS
     if not any(common) or is_nearly_constant:
         return f"has fewer than two values that {MIN_PERSONS} persons share"
     return {"kind": "category", "levels": common}
@@ -152,12 +160,13 @@ def _propose_category(counts: ValueCounts, *, is_requested: bool) -> dict[str, A
 def propose_sampled_input(
     sites: Sites, name: str, counts: ValueCounts, is_coded: bool, is_requested: bool = False
 ) -> dict[str, Any] | str:
-    """Return the settings of an input of which only some rows were counted, or the reason to ignore it."""
+    """Return an input's settings, or the reason to ignore it, when `counts` cover only a sample of the rows."""
     files = len(sites.files)
     rows = sum(detection.survey.rows for detection in sites.detections)
     if not sites.is_large:
         return propose_input(name, counts, files, sampled_from=rows, is_coded=is_coded, is_requested=is_requested)
-    # A thin sample of integer amounts has no repeats, and so looks like row numbers. Confirm that verdict on all rows.
+    # In a small sample of a large file, even integers such as prices may never repeat, and so look like row numbers.
+    # If they do, check for repeats in all rows.
     max_span = rows * _MAX_SPAN_PER_ROW
     proposed = propose_input(name, counts, files, sampled_from=max_span, is_coded=is_coded, is_requested=is_requested)
     if proposed == ROW_NUMBER:
@@ -169,11 +178,11 @@ def propose_sampled_input(
 
 
 def propose_duration(sites: Sites, name: str, counts: ValueCounts) -> dict[str, Any] | None:
-    """Return the settings of a column of typed durations, which are never codes or identifiers; None for any other."""
-    days = find_number_range(counts) if sites.is_duration(name) else None
-    if days is None:
+    """Return the settings of a column that the files store with a duration type; None for any other column."""
+    range_in_days = find_number_range(counts) if sites.is_duration(name) else None
+    if range_in_days is None:
         return None
-    settings = {**sites.describe_number(name), "range": days}
+    settings = {**sites.describe_number(name), "range": range_in_days}
     if counts.absent:
         settings["missing"] = "column"
     return settings
@@ -184,14 +193,16 @@ def find_shared_format(sites: Sites, name: str) -> dict[str, str]:
     examples = []
     for iso_by_text in sites.standardise(name, is_target=False):
         examples += [(text, iso) for text, iso in islice(iso_by_text.items(), _DATE_EXAMPLES) if iso]
-    for form in FORMATS:
-        if all(cell_to_day(text, form) == cell_to_day(iso, None) for text, iso in examples):
-            return {"format": form} if form else {}
+    for date_format in FORMATS:
+        if all(cell_to_day(text, date_format) == cell_to_day(iso, None) for text, iso in examples):
+            return {"format": date_format} if date_format else {}
     return {}
 
 
 def adapt_to_sums(column: dict[str, Any], counts: ValueCounts) -> dict[str, Any]:
-    """Adapt a column's settings to a sum model, which estimates ranges itself and so needs no `range`.
+    """Adapt a column's settings to a model that is fitted from the sites' sums (`SUM_MODELS`).
+
+    Such a model estimates any ranges that it needs during the study, so the `range` setting is removed.
 
     A numeric column with only two values becomes a category if both are common enough to publish. The values 0 and 1
     always do, even if one of them is rare, because these level names identify nobody.
@@ -211,15 +222,15 @@ def without_range(column: dict[str, Any]) -> dict[str, Any]:
 
 def describe_doubt(counts: ValueCounts) -> str | None:
     """Return why a column that is proposed as a category may be numeric; None if nothing suggests that."""
-    others = sorted(text for text in counts.words if math.isnan(cell_to_number(text)))
-    numbers = counts.words.total() - sum(counts.words[text] for text in others)
-    if others and 2 * numbers > counts.words.total() and not find_number_range(counts):
-        return f"is read as a category, though most cells are numbers: others are such as {others[0]!r}"
+    non_numeric_texts = sorted(text for text in counts.words if math.isnan(cell_to_number(text)))
+    numeric_cells = counts.words.total() - sum(counts.words[text] for text in non_numeric_texts)
+    if non_numeric_texts and 2 * numeric_cells > counts.words.total() and not find_number_range(counts):
+        return f"is read as a category, though most cells are numbers: one exception is {non_numeric_texts[0]!r}"
     return None
 
 
 def _is_row_number(counts: ValueCounts, files: int, sampled_from: int) -> bool:
-    """Return whether the cells are consecutive integers, each once per file, or a part of such integers.
+    """Return whether the cells look like row numbers: consecutive integers, each once per file, possibly with gaps.
 
     Measurements repeat by chance, so integers that lie close together and never repeat are row numbers with gaps.
     """
@@ -239,7 +250,7 @@ def is_measurement(name: str, counts: ValueCounts, files: int) -> bool:
 
     The evidence is its name, or small values that repeat or cluster.
     """
-    if not _CALLED_NUMBER.search(name) or names_person(name) or _NUMBERED.search(name):
+    if not _ENDS_IN_NUMBER.search(name) or names_person(name) or _NUMBERED.search(name):
         return False
     if not find_number_range(counts):
         return False
@@ -249,5 +260,5 @@ def is_measurement(name: str, counts: ValueCounts, files: int) -> bool:
     if COUNTED.search(name):
         return bool(high < _MIN_PHONE_NUMBER)  # a "cell number" may be a telephone number
     repeats = max(counts.words.values()) > files  # each file may number its rows from 1
-    is_crowded = upper_quartile - lower_quartile < _CROWDED_SHARE * (high - low)
-    return bool(high < _MAX_UNNAMED_COUNT and (repeats or is_crowded))
+    is_clustered = upper_quartile - lower_quartile < _CLUSTERED_SHARE * (high - low)
+    return bool(high < _MAX_UNNAMED_COUNT and (repeats or is_clustered))

@@ -1,17 +1,17 @@
-"""Match the column names in the options of `new` with the files' headers, ignoring case and punctuation."""
+"""Match column names in the options of `fedbucket new` with the files' headers, ignoring case and punctuation."""
 
 from collections.abc import Collection
 
 from fedbucket.tables.formats.normalising import match_name
 
-_AFTER_NAME = "=<>!≤≥≠: "
+_AFTER_NAME = "=<>!≤≥≠: "  # the characters that can follow a column's name in an option
 
 
 def match_leading_name(text: str, names: Collection[str]) -> str:
     """Return an option such as `AGE >= 18` or `Sex=f` with the header's spelling of its column."""
     possible_ends = [index for index in range(1, len(text)) if text[index] in _AFTER_NAME]
     possible_ends.append(len(text))
-    for end in reversed(possible_ends):  # the longest name first, because a name may contain these signs
+    for end in reversed(possible_ends):  # the longest name first, because a name may contain these characters
         written = text[:end].rstrip()
         name = match_name(written, names)
         if name in names:

@@ -1,4 +1,4 @@
-"""A data frame of pandas, Polars or Arrow as the content of a Parquet file, with its types."""
+"""Convert a pandas, Polars or Arrow data frame to Parquet, so that the Python API can read it like a site's file."""
 
 import sys
 from collections import Counter
@@ -14,7 +14,14 @@ from fedbucket.tables.schema.site_split import format_parquet
 
 
 def format_frame(frame: Any, argument: str) -> bytes:
-    """Return a data frame as Parquet; raises RequestError, naming `argument`, unless it is a frame with rows."""
+    """Return a data frame as the bytes of a Parquet file, keeping the columns' types.
+
+    Args:
+        argument: the name of the caller's argument that held the frame, for error messages.
+
+    Raises:
+        RequestError: `frame` is not a data frame, has no rows, or repeats a column name.
+    """
     pandas = sys.modules.get("pandas")
     if pandas is not None and isinstance(frame, pandas.DataFrame):
         require_readable_width(argument, len(frame.columns))
@@ -41,7 +48,7 @@ def _refuse_repeated_names(names: list[str], argument: str) -> None:
 
 
 def _order_enums(table: Any, frame: Any) -> Any:
-    """Mark the Enum columns of a Polars frame as ordered, which older versions of Polars do not export."""
+    """Mark the Enum columns of a Polars frame as ordered, because older versions of Polars export them as unordered."""
     polars = sys.modules.get("polars")
     if polars is None or not isinstance(frame, polars.DataFrame):
         return table
@@ -55,14 +62,14 @@ def _order_enums(table: Any, frame: Any) -> Any:
 
 def _convert_pandas(frame: Any, argument: str) -> Any:
     """Return the Arrow table. A named index becomes a column, since it often holds the site or the person."""
-    named = [name for name in frame.index.names if name is not None and name not in frame.columns]
-    frame = frame.reset_index(named).reset_index(drop=True)
+    index_names = [name for name in frame.index.names if name is not None and name not in frame.columns]
+    frame = frame.reset_index(index_names).reset_index(drop=True)
     frame.columns = [str(name) for name in frame.columns]
     _refuse_repeated_names(list(frame.columns), argument)
     for name in frame.columns:
         column = frame[name]
         convertible = _make_convertible(column)
-        if convertible is not column:  # each assignment takes time in proportion to all columns
+        if convertible is not column:  # assign only if needed: the time of an assignment grows with the frame's width
             frame[name] = convertible
     return pa.Table.from_pandas(frame, preserve_index=False)
 
@@ -82,25 +89,28 @@ def _make_convertible(column: Any) -> Any:
 
 
 def _make_storable(column: Any) -> Any:
-    """Return a column without the view types of Polars, for which Arrow lacks some functions."""
-    kind = column.type
-    if pa.types.is_dictionary(kind):
+    """Return a column with categories and times of day as strings, and with plain types instead of view types.
+
+    Polars exports `string_view` and `binary_view` columns, which some Arrow functions do not support.
+    """
+    arrow_type = column.type
+    if pa.types.is_dictionary(arrow_type):
         whole = column.combine_chunks()
         levels = pa.array([_name_level(level) for level in whole.dictionary.to_pylist()], pa.string())
-        return pa.DictionaryArray.from_arrays(whole.indices.cast(pa.int32()), levels, ordered=kind.ordered)
-    if pa.types.is_time(kind):
+        return pa.DictionaryArray.from_arrays(whole.indices.cast(pa.int32()), levels, ordered=arrow_type.ordered)
+    if pa.types.is_time(arrow_type):
         return pa.array([typed_text(value) for value in column.to_pylist()], pa.string())
-    if pa.types.is_binary_view(kind):
+    if pa.types.is_binary_view(arrow_type):
         return column.cast(pa.binary())
-    if pa.types.is_string_view(kind):
+    if pa.types.is_string_view(arrow_type):
         return column.cast(pa.string())
     return column
 
 
 def _name_level(level: Any) -> str:
-    """Return a category's level as a model spells it when it scores a frame."""
+    """Return a category's level as text, in the spelling that is also used when a trained model scores a frame."""
     if isinstance(level, bytes):
         return level.decode(errors="replace")
-    if isinstance(level, datetime) and level.time() == time():
+    if isinstance(level, datetime) and level.time() == time():  # midnight
         return str(level.date())
     return "" if level is None else str(level)

@@ -1,4 +1,8 @@
-"""Refuse a file without a header. Its first row would become the column names, which are published to all parties."""
+"""Refuse a file without a header. Its first row would become the column names, which are published to all parties.
+
+`proposal.py` runs this check on the sample files. Each column's name is compared with the column's distinct values,
+which are the keys of `ValueCounts.words`.
+"""
 
 import math
 import re
@@ -13,35 +17,38 @@ from fedbucket.tables.schema.value_counts import MIN_EVIDENCE, ValueCounts
 
 
 def refuse_data_as_header(file: Path, counts: Mapping[str, ValueCounts]) -> None:
-    """Raise TaskError if half of the column names look like cells of their columns. The names would be published."""
+    """Raise TaskError if at least half of the column names look like cells of their columns."""
     numbers = [int(name) for name in counts if name.isdecimal()]
     is_numbered = len(numbers) > 1 and all(second == first + 1 for first, second in pairwise(numbers))
     names = list(counts)
-    if is_numbered:  # as pandas numbers its columns
+    if is_numbered:  # 0, 1, 2, … is a real header: pandas writes it for unnamed columns
         names = [name for name in names if not name.isdecimal()]
-    cells = [name for name in names if _looks_like_cell(name, counts[name])]
-    if 2 * len(cells) >= len(counts) and not _are_named_after_levels(cells, counts):
+    suspicious_names = [name for name in names if _looks_like_cell(name, counts[name])]
+    if 2 * len(suspicious_names) >= len(counts) and not _are_named_after_levels(suspicious_names, counts):
         raise TaskError(
             f"{file}: expected column names in the first line, but it looks like a row of data: add a header line, "
             "or rename each column that is named after one of its values. Column names are published to all parties"
         )
 
 
-def _are_named_after_levels(cells: Sequence[str], counts: Mapping[str, ValueCounts]) -> bool:
-    """Return whether the suspicious names `cells` are real headings that equal one of their column's levels.
+def _are_named_after_levels(suspicious_names: Sequence[str], counts: Mapping[str, ValueCounts]) -> bool:
+    """Return whether the suspicious names are real headings that happen to equal a value of their column.
 
     An example is a column `dead` with the levels alive and dead. At least half of the other names must clearly be
     headings.
     """
-    if any(name[:1].isdigit() or not _is_frequent_level(name, counts[name]) for name in cells):
+    if any(name[:1].isdigit() or not _is_frequent_level(name, counts[name]) for name in suspicious_names):
         return False
-    others = [name for name in counts if name not in cells]
+    others = [name for name in counts if name not in suspicious_names]
     headings = sum(_looks_like_heading(name, counts[name]) for name in others)
     return headings > 0 and 2 * headings >= len(others)
 
 
 def _looks_like_heading(name: str, counts: ValueCounts) -> bool:
-    """Return whether a name cannot be a cell: it is a word above numbers, or above a few frequent levels."""
+    """Return whether a name is clearly a heading.
+
+    It must start with a letter and not occur in its column, and the column must hold only numbers or frequent values.
+    """
     if not name[:1].isalpha() or is_absent(name) or counts.words[cell_to_level(name)]:
         return False
     holds_numbers = not any(math.isnan(cell_to_number(text)) for text in counts.words)

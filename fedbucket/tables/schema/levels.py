@@ -1,4 +1,8 @@
-"""What the names of a category's levels mean: which is the event, which is the baseline, and how they are ordered."""
+"""Infer from the names of a category's values (its levels) which is the event and which the baseline, and order them.
+
+The *event* is the class whose risk a two-class model predicts, such as "dead". The *baseline* is the reference level
+with which the other levels are compared, such as "placebo". Both are chosen when a study's settings are proposed.
+"""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -52,7 +56,7 @@ def find_event(levels: Sequence[str]) -> str | None:
 
 
 def find_baseline(levels: Sequence[str]) -> str | None:
-    """Return the level whose name says that others are compared with it, such as "placebo" or "never"."""
+    """Return the level whose name marks it as the reference, such as "placebo" or "never"; None if there is none."""
     event = find_event(levels)
     if event is not None:
         first, second = levels
@@ -73,6 +77,9 @@ def arrange_levels(levels: Sequence[str], orders: Iterable[Sequence[str]]) -> li
     """Return the levels in the order that files declare; None if they declare none, or contradict each other.
 
     A declared level that is not among `levels` is never added. Levels that no file declares come last.
+
+    Args:
+        orders: the levels in the order that each file stores with the column, for example in an ordered factor.
     """
     sorter = TopologicalSorter[str]()
     for order in orders:
@@ -90,10 +97,12 @@ def arrange_levels(levels: Sequence[str], orders: Iterable[Sequence[str]]) -> li
 
 
 def _simplify(level: str) -> str:
+    """Return a level in lower case, with one space in place of the hyphens and underscores between its words."""
     return re.sub(r"(?<=\w)[ _-]+", " ", fold_text(level))
 
 
 def _negates(negated: str, level: str) -> bool:
+    """Return whether `negated` is `level` with a negating prefix, as in "non-smoker" and "smoker"."""
     whole = _simplify(negated)
     stem = _simplify(level)
     return whole.endswith(stem) and _NEGATION.fullmatch(whole.removesuffix(stem)) is not None

@@ -1,4 +1,7 @@
-"""Find the column that identifies persons. This runs where the files are, and nothing is uploaded."""
+"""Find the column that identifies persons, so that a study can protect all rows of a person together.
+
+This runs on the machine that has the files, and nothing is uploaded.
+"""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -25,11 +28,11 @@ _PERSON_WORD = (
 _ID_WORD = "id|uid|uuid|guid|no|nr|nbr|num|number|nummer|key|code|ref|hash"
 _KNOWN_ID_NAME = "mrn|usubjid|ssn|pid|empi|nhs|nhsno|nhsnumber|medicalrecordnumber|eid|rid"
 _PERSON_COLUMN = re.compile(f"({_PERSON_WORD})({_ID_WORD})?|({_ID_WORD})({_PERSON_WORD})|{_KNOWN_ID_NAME}")
-_CODE = re.compile(r"(?=.*[A-Za-z])(?=(.*\d){4})[\w-]+")  # such as P-00417
-_BARE_ID = re.compile(r"(?i)u?id|nr|id[\W_]?(nr|no|num|number|code)")  # names an identifier, but not whose
-_MIN_PERSONS = 10
-_LEVEL_ROWS = 12  # a few values that each have this many rows are the levels of a category
-_MIN_CODES = 30  # a column of codes counts as identifiers from this many distinct values
+_CODE = re.compile(r"(?=.*[A-Za-z])(?=(.*\d){4})[\w-]+")  # at least one letter and four digits, such as P-00417
+_BARE_ID = re.compile(r"(?i)u?id|nr|id[\W_]?(nr|no|num|number|code)")  # does not say what is identified
+_MIN_PERSONS = 10  # the minimum number of distinct values in a person column
+_LEVEL_ROWS = 12  # a column with few values, and this many rows per value on average, is taken for a category
+_MIN_CODES = 30  # the minimum number of distinct identifiers if the column's name does not mention a person
 _SAMPLED_VALUES = 1000  # distinct values that are inspected per column
 _MAX_MEASUREMENT = 1e6  # a number of larger magnitude may be a signed hash
 _MIN_MEASUREMENTS = 3  # fewer negative or fractional values may be missing-value codes, such as -1
@@ -56,7 +59,7 @@ def names_person(column: str) -> bool:
     """Return whether a column's name suggests a person's identifier: MRN, USUBJID, patient_nbr, customerID."""
     letters = re.sub(r"[^a-z]", "", column.lower())
     letters = re.sub(r"^(unique|anon|hashed|pseudo)", "", letters)
-    if letters in ("pt", "pat"):  # also prothrombin time and pulse arrival time
+    if letters in ("pt", "pat"):  # ambiguous: these also abbreviate prothrombin time and pulse arrival time
         return False
     return _PERSON_COLUMN.fullmatch(letters) is not None
 
@@ -67,8 +70,8 @@ def holds_identifiers(column: str, values: Sequence[str]) -> bool:
         return False
     if names_person(column):
         return len(values) >= _MIN_PERSONS
-    is_named = is_identifier_name(column) and not column.lower().endswith(("number", "nummer", "key"))
-    return len(values) >= _MIN_CODES and (is_named or _are_codes(values))
+    has_identifier_name = is_identifier_name(column) and not column.lower().endswith(("number", "nummer", "key"))
+    return len(values) >= _MIN_CODES and (has_identifier_name or _are_codes(values))
 
 
 def are_measurements(values: Iterable[str]) -> bool:
@@ -101,21 +104,23 @@ def find_persons(sites: Sites, names: Sequence[str], wanted: str | None = None) 
         if names_person(name):
             by_name.append(name)
         values = {text.strip() for text in first_site_texts} - {"", "NA"}
-        if _is_coded(name, sorted(values)):
+        if _looks_like_person_ids(name, sorted(values)):
             by_values.append(name)
 
     for candidates in (by_name, by_values):
         counted = [count_persons(files, name) for name in candidates]
         plausible = [persons for persons in counted if _are_persons(sites, persons)]
         if plausible:
-            return min(plausible, key=lambda persons: persons.count)  # prefers patients to their visits
+            # Take the column with the fewest values, so that a patient's identifier wins over a visit's.
+            return min(plausible, key=lambda persons: persons.count)
     return None
 
 
 def _are_persons(sites: Sites, persons: Persons) -> bool:
     """Return whether a column has too many distinct values to be a category.
 
-    It needs `_MIN_PERSONS` values in one file. If each value has few rows, that many in all files together suffice.
+    One file must have `_MIN_PERSONS` distinct values. If there are few rows per value, it is enough that all files
+    together have `_MIN_PERSONS`.
     """
     if persons.count < _MIN_PERSONS:
         return False
@@ -129,19 +134,19 @@ def count_persons(files: Sequence[str | Path], column: str) -> Persons:
     by_file = [_tally_persons(file, column).summarise() for file in files]
     return Persons(
         column,
-        count=sum(groups.distinct for groups in by_file),
-        rows=sum(groups.total for groups in by_file),
-        most_rows=max((groups.largest for groups in by_file), default=0),
+        count=sum(summary.distinct for summary in by_file),
+        rows=sum(summary.total for summary in by_file),
+        most_rows=max((summary.largest for summary in by_file), default=0),
     )
 
 
 def count_sites_per_person(files: Sequence[str | Path], column: str) -> int:
     """Return the largest number of files that have the same identifier."""
-    sites = Tally()
+    files_per_person = Tally()
     for file in files:
-        for persons, _ in _tally_persons(file, column):
-            sites.add(persons)
-    return max(sites.summarise().largest, 1)
+        for identifier_hashes, _ in _tally_persons(file, column):
+            files_per_person.add(identifier_hashes)
+    return max(files_per_person.summarise().largest, 1)
 
 
 def hash_identifiers(cells: Sequence[str]) -> NDArray[np.int64]:
@@ -152,6 +157,7 @@ def hash_identifiers(cells: Sequence[str]) -> NDArray[np.int64]:
 
 
 def _tally_persons(file: str | Path, column: str) -> Tally:
+    """Return the number of rows of each person in a file, by the hash of the identifier."""
     tally = Tally(file)
     for block in read_raw(file, [column]):
         tally.add(hash_identifiers(parse_identifiers(block.columns[column])))
@@ -173,7 +179,7 @@ def describe_repeated_identifiers(sites: Sites, names: Sequence[str]) -> dict[st
     return warnings
 
 
-def _is_coded(column: str, values: Sequence[str]) -> bool:
+def _looks_like_person_ids(column: str, values: Sequence[str]) -> bool:
     """Return whether a column whose name does not mention a person looks like persons' identifiers."""
     return len(values) >= _MIN_CODES and (_BARE_ID.fullmatch(column) is not None or _are_codes(values))
 

@@ -1,4 +1,9 @@
-"""Propose a `[table]` section from an organisation's own files, on its own machine."""
+"""Propose the `[table]` section of a new study's settings: the target, the inputs, and each column's type.
+
+`fedbucket new` runs this on an organisation's own files and machine. The evidence is each column's `ValueCounts`, in
+which `words` maps each distinct value to its number of rows. A category's values are called its *levels*, and the
+*event* is the class whose risk a two-class model predicts.
+"""
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
@@ -51,21 +56,22 @@ _MAX_LISTED_COLUMNS = 5  # in an error message
 
 @dataclass(frozen=True)
 class SchemaProposal:
-    """A proposed section.
+    """A proposed `[table]` section, with the findings that the user should review.
 
     Attributes:
         table: the section.
         ignored: the columns that the model does not use, each with the reason.
-        rare: the classes whose few rows could be identified. Their rows are left out.
+        rare: the target's classes that are so rare that their names could identify persons. Their rows are left out.
         unknown: the number of rows without a target. They are left out.
         doubtful: for each column whose proposed type may be wrong, the reason.
-        rare_levels: for each input, the number of levels left out because fewer than `MIN_PERSONS` have them.
+        rare_levels: for each input, the number of levels left out because fewer than `MIN_PERSONS` persons have them.
         persons: the counts of persons, if a column identifies them.
-        without_rows: the clients that have no usable row.
-        notices: what else the files show about the study.
-        codes: for each requested category of more than `MAX_LEVELS` values, its levels from the most frequent down.
+        without_rows: the sites that have no usable row.
+        notices: further warnings and remarks for the user.
+        codes: for each input that the user named and that is a category of more than `MAX_LEVELS` values, its levels,
+            the most frequent first.
         surplus_levels: for each input, the number of frequent levels left out because it has more than `MAX_LEVELS`.
-        is_count: whether a target of a few small integers was taken for a number.
+        is_count: whether the target's few small integers are treated as a numeric count instead of as classes.
         has_rare_event: whether the event was chosen for being the rarer class.
     """
 
@@ -98,10 +104,10 @@ def propose(
     """Return a schema for the columns that all `files` have.
 
     Args:
-        target: the column to predict; None takes one with a name such as "target", or else the last one.
+        target: the column to predict; None takes a column with a name such as "target", or else the last column.
         model: the value of `table.model`; None takes "logistic" or "linear", whichever fits the target.
-        person: the column that identifies a person; None searches for one, and "" takes none.
-        categories: inputs whose values are codes, even if they look like numbers or dates.
+        person: the column that identifies a person; None searches for such a column, and "" means that there is none.
+        categories: inputs to treat as categories, even if their values look like numbers or dates.
         task: "classification" or "regression"; None lets the target's values decide.
         requested: inputs that the user has named. As categories, they may have any number of levels.
         is_prediction: whether the study predicts its target. A target of small counts is then numeric, and a rare class
@@ -192,7 +198,7 @@ def _build_section(
     features: dict[str, dict[str, Any]],
     counts: Mapping[str, ValueCounts],
 ) -> dict[str, Any]:
-    """Return the content of `[table]`. Its `learned` lists the columns whose range or levels come from the data."""
+    """Return the content of `[table]`. The key `learned` lists the columns whose range or levels come from the data."""
     if target_column["kind"] == "category":
         task = "classification"
         default_model = "logistic"
@@ -201,7 +207,7 @@ def _build_section(
         task = "regression"
         default_model = "linear"
         learned = [target, *features]
-    if model in SUM_MODELS:
+    if model in SUM_MODELS:  # these models estimate the ranges during the study
         learned = []
         target_column = without_range(target_column)
         features = {name: adapt_to_sums(column, counts[name]) for name, column in features.items()}
@@ -263,8 +269,8 @@ def _propose_inputs(
     categories: Collection[str],
     requested: Collection[str],
 ) -> tuple[dict[str, dict[str, Any]], dict[str, str]]:
-    """Return the settings of each input, and why the other columns are ignored; raises TaskError without any input."""
-    first = Path(sites.files[0])
+    """Return the settings of each input, and why each other column is ignored; raises TaskError if no input is left."""
+    first_file = Path(sites.files[0])
     features = {}
     ignored = {}
     for name, value_counts in counts.items():
@@ -279,14 +285,14 @@ def _propose_inputs(
             features[name] = proposed
     if not features:
         reasons = "; ".join(f"{name!r} {reason}" for name, reason in list(ignored.items())[:_MAX_LISTED_COLUMNS])
-        raise TaskError(f"{first}: expected a column that a model can learn {target!r} from, got none: {reasons}")
+        raise TaskError(f"{first_file}: expected a column that a model can learn {target!r} from, got none: {reasons}")
     return features, ignored
 
 
 def _list_doubts(
     sites: Sites, counts: Mapping[str, ValueCounts], columns: Mapping[str, dict[str, Any]]
 ) -> dict[str, str]:
-    """Return, by column, why it may be misread. `counts` has the value counts of the candidate inputs."""
+    """Return a warning for each column that may be misread. `counts` has the value counts of the candidate inputs."""
     doubts_by_column = {name: describe_doubt(value_counts) for name, value_counts in counts.items()}
     doubtful = {name: doubt for name, doubt in doubts_by_column.items() if doubt}
     inputs = [name for name in columns if name in counts]
@@ -316,7 +322,7 @@ def _propose_input(
 
 
 def _order_levels(sites: Sites, columns: Mapping[str, dict[str, Any]], target: str) -> None:
-    """Put each category's levels in the order that typed files declare, and a target's event last."""
+    """Reorder each category's levels in place: in the order that the files store, if any, and the event last."""
     for name, column in columns.items():
         if column["kind"] == "category":
             levels = arrange_levels(column["levels"], sites.list_orders(name)) or column["levels"]
@@ -326,16 +332,18 @@ def _order_levels(sites: Sites, columns: Mapping[str, dict[str, Any]], target: s
 
 
 def _require_common_columns(sites: Sites) -> list[str]:
-    """Return the columns that all files have, in the order of the first."""
-    first = sites.files[0]
-    refuse_wide_table(first, len(sites.names))
+    """Return the columns that all files have, in the first file's order. Too few or too many columns are an error."""
+    first_file = sites.files[0]
+    refuse_wide_table(first_file, len(sites.names))
     if len(sites.names) < 2 and len(sites.files) == 1:
         raise TaskError(
-            f"{first}: expected a table: names in the first line, with one of , ; | or a tab between them, got "
+            f"{first_file}: expected a table: names in the first line, with one of , ; | or a tab between them, got "
             f"{[name[:80] for name in sites.names]}"
         )
     if len(sites.names) < 2:
-        raise TaskError(f"{first}: expected tables with the same columns; all files have only {sites.names} in common")
+        raise TaskError(
+            f"{first_file}: expected tables with the same columns; all files have only {sites.names} in common"
+        )
     return sites.names
 
 

@@ -1,4 +1,4 @@
-"""Write one site's share of a large table, block by block."""
+"""Write one site's rows block by block, when `site_split.py` divides a large table among simulated sites."""
 
 import io
 from pathlib import Path
@@ -40,7 +40,10 @@ class CsvFile:
 
 
 class ParquetFolder:
-    """A folder of Parquet files that receives Arrow tables. Their types may differ, as those of shards do."""
+    """A folder of Parquet files that receives Arrow tables.
+
+    The tables may come from several input files with different column types. A change of types starts a new file.
+    """
 
     def __init__(self, path: Path) -> None:
         path.mkdir(0o700)

@@ -1,6 +1,7 @@
-"""Divide one table among sites for a local trial: by a column that names them, or at random.
+"""Divide one table among simulated sites for a local trial: by a column with the sites' names, or at random.
 
-The argument `whole` is that table, as a `Sites` with a single file.
+The argument `whole` is the undivided table, as a `Sites` with a single file. A text file is divided into CSV files. Any
+other format has an empty `separator`, and is divided into Parquet files, which keep the columns' types.
 """
 
 import csv
@@ -38,8 +39,8 @@ from fedbucket.wording import join_first_few, make_id
 MAX_SITES = 100
 _DOTTED_CODE = re.compile(r"\d+\.0*[1-9]\d*")  # 1.1 and 1.10 may be two sites, unlike 1 and 1.0
 _MICROSECONDS_PER_DAY = 86_400e6
-_NO_SITE = -1  # the site index of a row that names none
-# The settings that still hold for a rewritten file.
+_NO_SITE = -1  # the site index of a row whose site is missing
+# The settings of `FileFormat` that describe how cells are written. They also apply to the sites' new files.
 _CELL_FORMAT = {"decimal", "thousands", "date_format", "missing", "columns"}
 
 
@@ -49,7 +50,8 @@ class Division:
 
     Attributes:
         contents: each site's rows, by its name.
-        suffix, declared: the format of all files.
+        suffix: the extension of all sites' files, ".csv" or ".parquet".
+        declared: the `[file]` settings with which these files are read.
         rows_without_site: the number of rows that belong to no site.
     """
 
@@ -60,7 +62,7 @@ class Division:
 
 
 def divide_by_column(whole: Sites, column: str) -> Division:
-    """Return one site for each value of a column. Case and surrounding spaces do not tell sites apart."""
+    """Divide a table into one site for each value of a column, ignoring case and surrounding spaces."""
     column = match_name(column, whole.names)
     if column not in whole.names:
         raise RequestError("site", f"expected one of the columns {join_first_few(whole.names, 10)}, got {column!r}")
@@ -70,15 +72,17 @@ def divide_by_column(whole: Sites, column: str) -> Division:
         if not level_key(text):
             continue
         name = tidy_text(text)
-        first = spellings.setdefault(level_key(text), name)
-        if first != name and _DOTTED_CODE.fullmatch(name):
-            problem = f"{first!r} and {name!r} in {column!r} are the same number: spell them alike, or add a letter"
+        first_spelling = spellings.setdefault(level_key(text), name)
+        if first_spelling != name and _DOTTED_CODE.fullmatch(name):
+            problem = (
+                f"{first_spelling!r} and {name!r} in {column!r} are the same number: spell them alike, or add a letter"
+            )
             raise RequestError("site", problem)
     if not 2 <= len(spellings) <= MAX_SITES:
         if len(spellings) > 1:
             remedy = "group them, or name another column"
         else:
-            remedy = "deal the rows out at random"
+            remedy = "divide the rows among sites at random"
         problem = f"expected 2 to {MAX_SITES} sites in {column!r}, got {len(spellings):,}: {remedy}"
         raise RequestError("site", problem, related=["sites"])
     keys = sorted(spellings, key=lambda key: (make_id(key), key))
@@ -109,7 +113,8 @@ def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callab
     """Divide a table at random into sites with equally many rows or persons.
 
     Args:
-        person: the column whose rows stay together. With "" there is no such column, and None searches for one.
+        person: the column that identifies persons, whose rows go to the same site. With "" there is no such column,
+            and None searches for one.
         permute: returns a random permutation of range(n).
     """
     if person:
@@ -123,7 +128,7 @@ def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callab
         deal = partial(_deal_block, sites=sites, permute=permute, has_persons=persons is not None)
         return _divide_on_disk(whole, names, column, deal)
 
-    # A unit is a person, or a single row without an identifier.
+    # A unit is a person, or a single row without an identifier. Such rows are numbered above all persons.
     units = np.arange(whole.detections[0].survey.rows)
     if persons is not None:
         cells = parse_identifiers(_read_column(whole.sources[0], persons.column))
@@ -137,8 +142,12 @@ def deal_at_random(whole: Sites, sites: int, person: str | None, permute: Callab
 
 
 def _deal_block(cells: RawColumn, *, sites: int, permute: Callable[[int], Indices], has_persons: bool) -> Indices:
-    """Return each row's site. A person's site follows from the identifier, so sites are only about equally large."""
-    site_order = permute(sites)  # if the rows do not divide evenly, this varies which sites get an extra one
+    """Return the site index of each row in a block.
+
+    A person's site is a hash of the identifier, so it is the same in every block. The sites' sizes are therefore only
+    roughly equal.
+    """
+    site_order = permute(sites)  # if the rows do not divide evenly, this varies which sites get an extra row
     site_of_row = site_order[permute(len(cells)) % sites]
     if not has_persons:
         return site_of_row
@@ -148,6 +157,7 @@ def _deal_block(cells: RawColumn, *, sites: int, permute: Callable[[int], Indice
 
 
 def _number_sites(sites: int, units: int) -> list[str]:
+    """Return the names site-1, site-2, …; raises RequestError unless `units` rows or persons allow so many sites."""
     max_sites = min(MAX_SITES, units)
     if not 2 <= sites <= max_sites:
         raise RequestError("sites", f"expected 2 to {max_sites} sites for this table, got {sites}")
@@ -178,7 +188,7 @@ def _divide(whole: Sites, names: Sequence[str], site_of_row: Indices) -> Divisio
     for site, name in enumerate(names):
         rows = table.filter(site_of_row == site)
         contents[name] = _format_csv(rows, separator) if separator else format_parquet(rows)
-    return _describe_division(detection, contents, rows_without_site=int((site_of_row == _NO_SITE).sum()))
+    return _build_division(detection, contents, rows_without_site=int((site_of_row == _NO_SITE).sum()))
 
 
 def _divide_on_disk(
@@ -205,7 +215,7 @@ def _divide_on_disk(
     if not sizes.all():
         raise RequestError("sites", f"this table has too few persons for {len(names)} sites: choose fewer")
     contents = {name: ScratchTable(path, lease) for name, path in zip(names, paths, strict=True)}
-    return _describe_division(detection, contents, detection.survey.rows - int(sizes.sum()))
+    return _build_division(detection, contents, detection.survey.rows - int(sizes.sum()))
 
 
 def _open_site_file(path: Path, separator: str) -> CsvFile | ParquetFolder:
@@ -215,6 +225,7 @@ def _open_site_file(path: Path, separator: str) -> CsvFile | ParquetFolder:
 
 
 def _to_array(cells: RawColumn, is_text: bool) -> Any:
+    """Return cells as an Arrow array: of strings for a CSV file (`is_text`), or with their type for Parquet."""
     if is_text:
         if isinstance(cells, ArrowText):
             return cells.array
@@ -224,7 +235,7 @@ def _to_array(cells: RawColumn, is_text: bool) -> Any:
     return _join_cells([cells])
 
 
-def _describe_division(
+def _build_division(
     detection: Detection, contents: Mapping[str, bytes | ScratchTable], rows_without_site: int
 ) -> Division:
     settings = {name: getattr(detection.declared, name) for name in _CELL_FORMAT}
@@ -260,12 +271,13 @@ def _join_cells(parts: Sequence[RawColumn]) -> Any:
         filled = []
         for part, days in zip(parts, durations, strict=True):
             filled.append(np.full(len(part), np.nan) if days is None else days)
-        ticks = np.round(np.concatenate(filled) * _MICROSECONDS_PER_DAY)
-        return pa.array(ticks, from_pandas=True).cast(pa.int64(), safe=False).cast(pa.duration("us"))
+        microseconds = np.round(np.concatenate(filled) * _MICROSECONDS_PER_DAY)
+        return pa.array(microseconds, from_pandas=True).cast(pa.int64(), safe=False).cast(pa.duration("us"))
     texts: list[str] = []
     for part in parts:
         distinct, indices = part.distinct()
-        # `distinct` normalises typed numbers, but it also empties long texts, which an encoder needs.
+        # `distinct` normalises numbers, but it also replaces texts longer than `MAX_CELL` by "". Keep such texts as
+        # written, because a text encoder needs them.
         for index, written in zip(indices.tolist(), part.texts(), strict=True):
             texts.append(written if len(written) > MAX_CELL else distinct[index])
     if not (parts[0].is_category or _is_mostly_labelled(texts, parts[0].level_order)):
@@ -278,7 +290,8 @@ def _join_cells(parts: Sequence[RawColumn]) -> Any:
 def _is_mostly_labelled(texts: Sequence[str], labels: Sequence[str]) -> bool:
     """Return whether most of a column's distinct values have a value label, which makes it a category.
 
-    A numeric column can have labels too, but only for a few codes, such as 999 = "unknown".
+    Value labels are the names that SPSS and Stata files attach to numeric codes. A truly numeric column can have them
+    too, but only for a few codes, such as 999 = "unknown".
     """
     if not labels:
         return False

@@ -1,4 +1,12 @@
-"""The files of `fedbucket new --from`, each read by its detected format and converted to common spellings."""
+"""The sample files of `fedbucket new --from`, one per site, from which a study's columns are proposed.
+
+Sites write names, numbers, dates and categories differently. `Sites` detects each file's format, matches the columns
+across the files, and converts the values to common spellings.
+
+A file's `survey` holds the counts of each column's distinct texts. A *typed file*, such as Parquet, stores its columns'
+types. A *level* is a value of a category, and its *key* is its normalised spelling. A *doubt* is a warning that a
+column may be misread, worded to follow the column's name.
+"""
 
 import math
 import re
@@ -24,12 +32,12 @@ from fedbucket.tables.formats.sources import Source, declaration_of, read_names
 from fedbucket.tables.rows.parsing import index_levels
 
 _MAX_CODES = 10  # a numeric column with at most this many distinct values may hold classes or codes
-_DIGITS = {"0", "1"}
+_ZERO_ONE = {"0", "1"}
 _YES_NO = {"yes", "y", "no", "n"}
-_PLAIN = re.compile(r"-?\d+([.,]\d+)?")
+_PLAIN_NUMBER = re.compile(r"-?\d+([.,]\d+)?")
 
 
-class _Span(NamedTuple):
+class _CentralRange(NamedTuple):
     """The 10th and the 90th percentile of a column in one file."""
 
     low: float
@@ -41,7 +49,7 @@ class Sites:
     """The files of several sites.
 
     Attributes:
-        detections: the detected format of each file. An ambiguous column gets its likelier reading.
+        detections: the detected format of each file. If a column's format is ambiguous, the likelier format is used.
         names: the columns that occur exactly once in every file, as the first file spells them.
         partial: the other columns, each with the reason why it cannot be used.
     """
@@ -72,7 +80,7 @@ class Sites:
 
     @property
     def sources(self) -> list[Source]:
-        """The files with their declarations, whose columns are named as in `names`."""
+        """The files with their detected `[file]` settings, in which the columns are spelled as in `names`."""
         sources = []
         for detection, local_names in zip(self.detections, self._local_names, strict=True):
             declared = detection.declared.columns
@@ -133,23 +141,25 @@ class Sites:
         """Map each file's texts of a column to a common form: plain numbers, ISO dates, or one spelling per level."""
         files = self._locate(name)
         pooled = Counter[str]()
-        filled_files = []
+        files_with_values = []
         for detection, local_name in files:
             texts = detection.survey.present(local_name)
             pooled += texts
             if texts:
-                filled_files.append((detection, local_name))
+                files_with_values.append((detection, local_name))
 
-        if not is_target and all(_holds_dates(detection, local_name) for detection, local_name in filled_files):
+        if not is_target and all(_holds_dates(detection, local_name) for detection, local_name in files_with_values):
             return [_standardise_dates(detection, local_name) for detection, local_name in files]
-        is_number = all(detection.survey.holds_numbers(local_name, MOSTLY) for detection, local_name in filled_files)
+        is_number = all(
+            detection.survey.holds_numbers(local_name, MOSTLY) for detection, local_name in files_with_values
+        )
         if is_number and not _may_be_levels(pooled, is_target=is_target):
             return [_standardise_numbers(detection, local_name) for detection, local_name in files]
         spellings = _choose_spellings(pooled)
         return [_standardise_levels(texts, spellings) for texts in self.values(name)]
 
     def list_doubts(self, name: str, kind: str) -> Iterator[str]:
-        """Yield why a column that is proposed as `kind` may be misread."""
+        """Yield the doubts about a column that is proposed as `kind`: "numeric", "date" or "category"."""
         for detection, local_name in self._locate(name):
             where = f"in {column_heading(name)} of the client.toml of {self._label(detection)}"
             if local_name in detection.ambiguous:
@@ -164,7 +174,7 @@ class Sites:
             yield from self._compare_levels(name)
 
     def list_time_doubts(self, name: str) -> Iterator[str]:
-        """Yield why a column's numbers may be dates, or may differ in unit from another file's durations."""
+        """Yield a doubt if a column's numbers may be dates, or may differ in unit from another file's durations."""
         for detection, local_name in self._locate(name):
             if local_name in detection.survey.durations or not detection.survey.present(local_name):
                 continue
@@ -187,16 +197,16 @@ class Sites:
             yield f'is read as numbers, but {zero_padded[0]!r} looks like a code: if so, make it a kind = "category"'
         if len(self.files) == 1:
             return
-        spans = []
+        ranges = []
         for detection, local_name in self._locate(name):
             numbers = read_numbers(detection, local_name)
             if len(numbers) > _MAX_CODES:
                 low, high = _find_central_range(numbers)
-                spans.append(_Span(low, high, self._label(detection)))
-        if not spans:
+                ranges.append(_CentralRange(low, high, self._label(detection)))
+        if not ranges:
             return
-        lowest = min(spans, key=lambda span: span.high)
-        highest = max(spans)
+        lowest = min(ranges, key=lambda central_range: central_range.high)
+        highest = max(ranges)
         if lowest.high < highest.low:
             yield (
                 f"is mostly {lowest.low:g} to {lowest.high:g} in {lowest.file}, and {highest.low:g} to "
@@ -207,7 +217,7 @@ class Sites:
         """Yield a doubt if a column mixes 0/1 with yes/no, or if two files have no level in common."""
         keys_by_file = [set(map(level_key, texts)) - {""} for texts in self.values(name)]
         merged = _merge_booleans(sorted(set().union(*keys_by_file)))
-        if merged.keys() & _DIGITS and merged.keys() & _YES_NO:  # a questionnaire may use 1 for no
+        if merged.keys() & _ZERO_ONE and merged.keys() & _YES_NO:  # a questionnaire may use 1 for no
             yield (
                 "has both digits and yes/no, and 1 is read as yes: if a file's 1 means no, declare `levels` in "
                 f"{column_heading(name)}"
@@ -246,16 +256,16 @@ def _detect_all(sources: Sequence[Source]) -> list[Detection]:
     detections: list[Detection] = []
     for source in sources:
         detections.append(detect(source))
-        most_rows = rows_within(limits.LARGE_VALUES, len(detections[0].survey.values))
+        max_rows = rows_within(limits.LARGE_VALUES, len(detections[0].survey.values))
         rows = sum(detection.survey.rows for detection in detections)
-        if len(sources) > 1 and rows > most_rows:
+        if len(sources) > 1 and rows > max_rows:
             sampled_evenly = {detection.source: detection for detection in detections if detection.survey.is_large}
             return [sampled_evenly.get(file) or detect(file, files=len(sources)) for file in sources]
     return detections
 
 
 def _may_be_levels(texts: Counter[str], *, is_target: bool) -> bool:
-    """Return whether a few numbers are better kept as written: classes, two codes, or bands such as "<65"."""
+    """Return whether a column of a few distinct numbers may be a category: classes, two codes, or bands like "<65"."""
     if len(texts) > _MAX_CODES:
         return False
     return is_target or len(texts) <= 2 or any(re.search("[<>≤≥]", text) for text in texts)
@@ -267,7 +277,7 @@ def _choose_spellings(counts: Counter[str]) -> dict[str, str]:
     for text, _ in counts.most_common():
         key = level_key(text)
         tidy = tidy_text(text)
-        spellings.setdefault(key, key if _PLAIN.fullmatch(tidy) else cell_to_level(tidy))
+        spellings.setdefault(key, key if _PLAIN_NUMBER.fullmatch(tidy) else cell_to_level(tidy))
     merged = _merge_booleans(list(spellings))
     return spellings | {key: spellings.get(level, level) for key, level in merged.items()}
 
@@ -276,12 +286,12 @@ def _merge_booleans(keys: Sequence[str]) -> dict[str, str]:
     """Map spellings of a Boolean to two levels: for example, {"1": "yes", "yes": "yes", "no": "no"}.
 
     The result is empty unless all keys are such spellings. If the keys mix words with 0 and 1, the words become the
-    levels, because digits would make the column numeric. Among digits, a single letter counts only together with its
-    opposite: "t" or "n" alone may be a third level.
+    levels, because digits would make the column numeric. In a column with 0 or 1, a letter is merged only if its
+    opposite occurs too: "t" without "f", or "n" without "y", may be a third level.
     """
     present = set(keys) - {""}
     with_implied_words = set(present)
-    if present & _DIGITS:
+    if present & _ZERO_ONE:
         has_lone_letter = len(present & {"y", "n"}) == 1 or len(present & {"t", "f"}) == 1
         if len(present) <= 2 or has_lone_letter:
             return {}
@@ -308,10 +318,10 @@ def _match_names(names: Sequence[str], header: Sequence[str]) -> dict[str, str]:
 
 def _holds_dates(detection: Detection, name: str) -> bool:
     texts = detection.survey.present(name)
-    form = detection.date_format(name)
-    if not count_dates(dict(texts.most_common(20)), form):  # saves parsing all texts
+    date_format = detection.date_format(name)
+    if not count_dates(dict(texts.most_common(20)), date_format):  # a quick check, before parsing all texts
         return False
-    return count_dates(texts, form) >= MOSTLY * texts.total()
+    return count_dates(texts, date_format) >= MOSTLY * texts.total()
 
 
 def _standardise_numbers(detection: Detection, name: str) -> dict[str, str]:
@@ -340,7 +350,7 @@ def _standardise_levels(texts: Counter[str], spellings: Mapping[str, str]) -> di
 
 
 def _find_central_range(numbers: Mapping[float, int]) -> tuple[float, float]:
-    """Return the 10th and the 90th percentile."""
+    """Return the 10th and the 90th percentile, given the number of rows with each value."""
     values = sorted(numbers)
     totals = np.cumsum([numbers[value] for value in values])
     low, high = np.searchsorted(totals, [0.1 * totals[-1], 0.9 * totals[-1]]).tolist()

@@ -1,4 +1,10 @@
-"""What the values of a prediction's target suggest: a count, an amount, or which class is the event."""
+"""Choose defaults for a new prediction study from the distribution of its target in the sample files.
+
+Small integers may be a count instead of classes. The rarer of two classes is probably the *event*, whose risk the model
+predicts. An *amount* is a non-negative target such as a cost, and may suit the log link, with which effects multiply.
+
+The argument `by_site` has each site's number of rows with each value of the target.
+"""
 
 import math
 import re
@@ -12,17 +18,17 @@ from fedbucket.tables.formats.cells import cell_to_number
 from fedbucket.tables.schema.value_counts import ValueCounts
 
 _CLASS_NAME = re.compile(r"(?i)(^|[\W_])(stage|grade|class|digit|category|type|ecog)$")
-_LARGEST_COUNT = 50  # beside a few small integers, a larger one is a code such as 99
-_TAIL_SHARE = 0.04  # at most this share of the rows has the last of a count's consecutive values
-_MIN_TAIL_VALUES = 3  # a count has at least this many values from its peak on
-_STRAY_SHARE = 0.01  # at most this share of the rows lies beyond a gap in a count's values
-_MAX_PLATEAU = 0.6  # a count's second-last value has at most this share of the peak's frequency
-_RARE_EVENT = 1 / 3  # of two classes, one with a smaller share of the rows is taken as the event
+_LARGEST_COUNT = 50  # among a few small integers, a value above this limit is taken for a code, such as 99
+_TAIL_SHARE = 0.04  # if a count has the values 0 to k, at most this share of the rows has the value k
+_MIN_TAIL_VALUES = 3  # the minimum number of values from a count's mode up to k, inclusive
+_STRAY_SHARE = 0.01  # at most this share of the rows lies above the first gap in a count's values
+_MAX_PLATEAU = 0.6  # the frequency of k - 1 is at most this fraction of the mode's frequency
+_RARE_EVENT = 1 / 3  # of two classes, a class with less than this share of the rows is taken as the event
 _SKEWNESS_THRESHOLD = 1.0  # the least skewness that suggests the log link; an exponential distribution has 2
 _VARIATION_THRESHOLD = 0.6  # standard deviation over mean; below it, multiplicative and additive effects hardly differ
 _REFUND_SHARE = 0.05  # negative amounts may make up this share of the rows, and of the positive total
-# An amount above this multiple of the mean positive amount is an outlier. It is far above any cap that a private sum
-# can afford.
+# An amount above this multiple of the mean positive amount is an outlier. With DP, amounts are clipped far below that,
+# because the noise grows with the clipping bound.
 _OUTLIER_FACTOR = 50
 _OUTLIER_SHARE = 0.1  # outliers get a warning if they hold more than this share of the total
 _SITE_FACTOR = 1.7  # a larger ratio between two sites' means suggests the log link
@@ -30,30 +36,32 @@ _MIN_SITE_ROWS = 30
 
 
 def is_count(name: str, counts: ValueCounts) -> bool:
-    """Return whether a column has consecutive integers from 0, whose frequencies fall away in a tail."""
-    rows = {cell_to_number(text): count for text, count in counts.words.items()}
-    if _CLASS_NAME.search(name) or not all(0 <= value <= _LARGEST_COUNT and value.is_integer() for value in rows):
+    """Return whether a column looks like a count: integers 0 to k, whose frequencies decline after their mode."""
+    rows_by_value = {cell_to_number(text): count for text, count in counts.words.items()}
+    if _CLASS_NAME.search(name):
+        return False
+    if not all(0 <= value <= _LARGEST_COUNT and value.is_integer() for value in rows_by_value):
         return False
     frequencies = []
     for value in range(_LARGEST_COUNT + 1):
-        if value not in rows:
+        if value not in rows_by_value:
             break
-        frequencies.append(rows[value])
+        frequencies.append(rows_by_value[value])
     total = counts.words.total()
     if sum(frequencies) < (1 - _STRAY_SHARE) * total:
         return False
     # A count with excess zeros has a second peak, so also test the frequencies without the zeros.
-    return _falls_away(frequencies, total) or _falls_away([0, *frequencies[1:]], total)
+    return _has_declining_tail(frequencies, total) or _has_declining_tail([0, *frequencies[1:]], total)
 
 
-def _falls_away(frequencies: Sequence[int], total: int) -> bool:
+def _has_declining_tail(frequencies: Sequence[int], total: int) -> bool:
     """Return whether the frequencies fall from their peak to a small share of `total` rows."""
     tail = frequencies[int(np.argmax(frequencies)) :]
     if len(tail) < _MIN_TAIL_VALUES or tail[-1] > _TAIL_SHARE * total:
         return False
     if tail[-2] > _MAX_PLATEAU * tail[0]:  # not a tail, but classes of similar size followed by one rare class
         return False
-    # A rise within three Poisson standard errors is chance. The last value is exempt, as it may stand for "or more".
+    # Allow a rise of up to three Poisson standard errors. The last value is exempt, as it may stand for "k or more".
     return all(later <= earlier + 3 * math.sqrt(earlier + later) for earlier, later in pairwise(tail[:-1]))
 
 
@@ -69,11 +77,7 @@ def find_rare_class(levels: Sequence[str], counts: ValueCounts) -> str | None:
 
 
 def explain_log_link(by_site: Sequence[Counter[float]]) -> str | None:
-    """Return why a target that is never negative suits the log link, as a phrase; None if it does not.
-
-    Args:
-        by_site: each site's number of rows with each value.
-    """
+    """Return why a target that is never negative suits the log link, as a phrase; None if it does not."""
     pooled = sum(by_site, Counter[float]())
     values = np.array(list(pooled)) / max(pooled)
     rows = np.array(list(pooled.values()))
@@ -92,7 +96,7 @@ def explain_log_link(by_site: Sequence[Counter[float]]) -> str | None:
 
 
 def is_amount_with_refunds(by_site: Sequence[Counter[float]]) -> bool:
-    """Return whether a target would suit the log link but for a few negative values, which change its total little."""
+    """Return whether a target suits the log link, except for a few negative values that hardly change its total."""
     pooled = sum(by_site, Counter[float]())
     negative = Counter({value: rows for value, rows in pooled.items() if value < 0})
     if not 0 < negative.total() <= _REFUND_SHARE * pooled.total():

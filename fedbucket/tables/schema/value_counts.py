@@ -1,4 +1,8 @@
-"""Count the values of each column over all sites, and the persons who have them."""
+"""Count the rows and the persons that have each value of each column, over the sample files of a new study.
+
+`proposal.py` chooses each column's type from these counts. Persons are counted because a category's values, its
+*levels*, are published in the study's settings, and a rare level could identify the persons who have it.
+"""
 
 import math
 from bisect import bisect_left, bisect_right
@@ -17,13 +21,15 @@ from fedbucket.tables.formats.sources import read_raw
 from fedbucket.tables.rows.parsing import ParsedCells, parse_identifiers
 from fedbucket.tables.schema.sites import Sites
 
-MAX_CLASSES = 50
-MAX_LEVELS = 100
-MIN_PERSONS = 20  # a level is published only if this many persons share it, since its name could identify fewer
-# The most identifiers that are recorded per text and block. It exceeds `MIN_PERSONS`, because several spellings of an
-# identifier can be one person.
+MAX_CLASSES = 50  # per target
+MAX_LEVELS = 100  # per input, unless the user names the input
+MIN_PERSONS = 20  # a level is published only if at least this many persons have it
+# The maximum number of identifiers that are recorded per text and block. It exceeds `MIN_PERSONS`, because several
+# spellings of an identifier can be one person.
 _SAMPLED_IDENTIFIERS = 4 * MIN_PERSONS
-MIN_EVIDENCE = 5  # the number of values that establish a pattern, and of persons in each of the two largest classes
+# A pattern, such as "all values differ", needs more than this many values. It is also the minimum number of persons in
+# each of a target's two largest classes.
+MIN_EVIDENCE = 5
 _DATE_FORMATS = ("%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%Y/%m/%d", "%d-%m-%Y")
 _TIME_FORMATS = ("%d.%m.%Y %H:%M", "%d.%m.%Y %H:%M:%S", "%m/%d/%Y %H:%M", "%m/%d/%Y %H:%M:%S")
 FORMATS = (None, *_DATE_FORMATS, *_TIME_FORMATS)  # None stands for ISO dates
@@ -39,8 +45,8 @@ class ValueCounts:
         words: the number of rows with each value.
         present, absent: the numbers of cells with and without a value.
         markers: texts such as "none", which are missing values among numbers, but levels in a category.
-        persons: by text, some of the persons who have it. Recording stops once there are `MIN_PERSONS`. It is empty if
-            each row is a person.
+        persons: for each value, some of the persons who have it. Recording stops once a value has `MIN_PERSONS`. The
+            dictionary is empty if there is no person column, and then each row counts as a person.
     """
 
     words: Counter[str] = field(default_factory=Counter)
@@ -89,21 +95,23 @@ class ValueCounts:
 
 
 def count_values(sites: Sites, target: str, person: str | None, coded: Collection[str] = ()) -> dict[str, ValueCounts]:
-    """Return the value counts of each common column, over all files.
+    """Return the value counts of each column that all files have, added up over the files.
 
     Args:
-        coded: columns that may become categories with any number of levels, and so need the persons of each value.
+        person: the column that identifies persons, if any.
+        coded: columns that may become categories with any number of levels. The persons with each value are counted
+            for these columns even if they have more than `MAX_LEVELS` values.
     """
     counts = {}
     spellings = {}
     for name in sites.names:
         counts[name] = ValueCounts()
         spellings[name] = sites.standardise(name, is_target=name == target)
-        for file_counts, texts in zip(sites.values(name), spellings[name], strict=True):
-            standard: Counter[str] = Counter()
+        for file_counts, standard_by_text in zip(sites.values(name), spellings[name], strict=True):
+            standard_counts: Counter[str] = Counter()
             for text, rows in file_counts.items():
-                standard[texts[text]] += rows
-            counts[name].add(standard)
+                standard_counts[standard_by_text[text]] += rows
+            counts[name].add(standard_counts)
 
     if person:
         categories = {
@@ -125,7 +133,7 @@ def _record_persons(
     """Read the files again, and add to `counts` the persons who have each value.
 
     Args:
-        spellings: for each column and file, the standard form of each surveyed text.
+        spellings: for each column and file, a map from each text that was counted to its standard spelling.
     """
     for file_index, source in enumerate(sites.sources):
         for block in read_raw(source, [person, *counts]):
@@ -191,15 +199,19 @@ def propose_date(counts: ValueCounts) -> dict[str, Any] | None:
 
 
 def _find_range(values: Mapping[str, float], counts: ValueCounts) -> list[float] | None:
-    """Return the range of the values without their tails; None if too few of them parse, or all are equal."""
-    known = sorted((value, counts.words[text]) for text, value in values.items() if not math.isnan(value))
-    rows = sum(count for _, count in known)
+    """Return a column's range without its tails; None if too few cells parse, or if all values are equal.
+
+    Args:
+        values: the parsed number of each distinct text, or NaN if the text does not parse.
+    """
+    parsed = sorted((value, counts.words[text]) for text, value in values.items() if not math.isnan(value))
+    rows = sum(count for _, count in parsed)
     if not rows or rows < _MIN_PARSED_SHARE * counts.words.total():
         return None
-    shares = [total / rows for total in accumulate(count for _, count in known)]
-    ascending = [value for value, _ in known]
-    low = ascending[bisect_right(shares, _TAIL_SHARE)]
-    high = ascending[bisect_left(shares, 1 - _TAIL_SHARE)]
+    cumulative_shares = [total / rows for total in accumulate(count for _, count in parsed)]
+    ascending = [value for value, _ in parsed]
+    low = ascending[bisect_right(cumulative_shares, _TAIL_SHARE)]
+    high = ascending[bisect_left(cumulative_shares, 1 - _TAIL_SHARE)]
     if low >= high:  # nearly all rows have one value
         low = ascending[0]
         high = ascending[-1]

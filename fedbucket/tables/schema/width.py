@@ -1,4 +1,4 @@
-"""The limit on the columns of a proposal, which the files' headers can show before any row is read."""
+"""Limit the number of columns from which a study is proposed. The headers can be checked before any row is read."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -9,7 +9,8 @@ from fedbucket.tables.formats.normalising import name_key
 from fedbucket.tables.formats.sources import Source, declaration_of, read_names
 
 MAX_COLUMNS = 2000  # noise grows with √columns, and a longer schema cannot be reviewed
-# Columns that only name the site do not count towards the limit. A header cannot identify them, hence this margin.
+# A column that only holds the site's name does not count towards the limit. Only the rows reveal such columns, so the
+# check of the headers allows this many extra columns.
 _SITE_COLUMNS = 20
 
 

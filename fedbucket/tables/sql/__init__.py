@@ -1,1 +1,1 @@
-"""Make a member's table from its own database: `fedbucket extract`. No round imports this package."""
+"""Export a site's table from its own database, for `fedbucket extract`. This package is not used during a round."""

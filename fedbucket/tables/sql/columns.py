@@ -1,7 +1,8 @@
-"""Convert a query's result to Arrow, so that a cell's value depends on no other row and not on the host.
+"""Convert a query's result to Arrow for `fedbucket extract`.
 
-A column's type comes from the database's description of the result, never from its values. Where that gives no exact
-type, as always in SQLite, the column is text, and each cell is written by its own type.
+A cell's value must not depend on other rows, or on the machine that runs the query. A column's type therefore comes
+from the database's description of the result, never from its values. If the description gives no exact type, as always
+in SQLite, the column is text, and each cell is formatted according to its own Python type.
 """
 
 import json
@@ -19,15 +20,15 @@ from fedbucket.tables.formats.raw import typed_text
 from fedbucket.tables.sql.special_values import choose_cleaner, is_calendar_interval
 
 _POSTGRESQL_TYPES: Mapping[int, Any] = {  # by the type's object identifier in pg_type
-    16: pa.bool_(),
-    20: pa.int64(),
-    21: pa.int64(),
-    23: pa.int64(),
-    700: pa.float64(),
-    701: pa.float64(),
-    1082: pa.date32(),
-    1114: pa.timestamp("us"),
-    1184: pa.timestamp("us", "UTC"),
+    16: pa.bool_(),  # boolean
+    20: pa.int64(),  # bigint
+    21: pa.int64(),  # smallint
+    23: pa.int64(),  # integer
+    700: pa.float64(),  # real
+    701: pa.float64(),  # double precision
+    1082: pa.date32(),  # date
+    1114: pa.timestamp("us"),  # timestamp
+    1184: pa.timestamp("us", "UTC"),  # timestamp with time zone
 }
 _POSTGRESQL_NUMERIC = 1700
 _MONTH = timedelta(days=30)  # drivers convert each month of an interval to this many days
@@ -58,11 +59,12 @@ def _choose_postgresql_type(column: Sequence[Any]) -> Any:
 
 
 class RowConverter:
-    """Converts the rows of a result with this PEP 249 description.
+    """Converts a result's rows batch by batch, given the cursor's PEP 249 `description`.
 
     Attributes:
-        dropped: by column, the number of dates so far that became missing values.
-        long_intervals: the columns so far with an interval that may have had months or years.
+        dropped: for each column, how many infinite or invalid dates have been replaced by missing values.
+        long_intervals: the columns in which an interval of 30 days or more has occurred. It may have been stored as
+            months or years, which convert to days only approximately.
     """
 
     def __init__(self, dialect: str, description: Sequence[Sequence[Any]]) -> None:
@@ -97,16 +99,16 @@ def _may_have_months(value: Any) -> bool:
     return isinstance(value, timedelta) and abs(value) >= _MONTH
 
 
-def _convert_column(values: Sequence[Any], kind: Any) -> Any:
-    if kind != pa.string():
-        return pa.array(values, kind, from_pandas=True)  # NaN becomes null, which a decimal column needs
+def _convert_column(values: Sequence[Any], arrow_type: Any) -> Any:
+    if arrow_type != pa.string():
+        return pa.array(values, arrow_type, from_pandas=True)  # NaN becomes null, which a decimal column needs
     if set(map(type, values)) <= {str, type(None)}:  # nothing needs formatting
-        return pa.array(values, kind)
-    return pa.array([None if value is None else format_cell(value) for value in values], kind)
+        return pa.array(values, arrow_type)
+    return pa.array([None if value is None else format_cell(value) for value in values], arrow_type)
 
 
 def format_cell(value: Any) -> str:
-    """Return a value as text that reads the same under every `[file]` declaration.
+    """Return a value as text that is parsed the same way whatever formats a site declares in its `[file]` section.
 
     Times with a zone are converted to UTC, and an interval is a number of days.
     """
@@ -135,5 +137,5 @@ def _format_decimal(value: Decimal) -> str:
     whole, _, fraction = format(value, "f").partition(".")
     fraction = fraction.rstrip("0")
     if len(fraction) == 3:
-        fraction += "0"  # 1.234 could be read as 1234
+        fraction += "0"  # with "." as the thousands separator, 1.234 would be read as 1234
     return f"{whole}.{fraction}" if fraction else whole

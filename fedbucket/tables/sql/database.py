@@ -1,4 +1,4 @@
-"""A read-only connection to a member's database, whose errors never show the password."""
+"""A read-only connection to a site's database, for `fedbucket extract`. Error messages never show the password."""
 
 import re
 from collections.abc import Iterator
@@ -19,6 +19,7 @@ _EXAMPLES = "such as postgresql+psycopg://USER@HOST/DATABASE or sqlite:///FILE"
 _SECRET_NAME = r"pwd|pass|secret|token|key"
 # Captures the value of an option such as PWD={a;b} or PWD=ab in an ODBC connection string.
 _SECRET_IN_OPTIONS = re.compile(rf"(?:{_SECRET_NAME})\w*\s*=\s*(?:\{{((?:[^}}]|\}}\}})*)\}}|([^;]*))", re.IGNORECASE)
+# The line of a query that a PostgreSQL error quotes, and below it the caret that points at the mistake.
 _CURSOR_EXCERPT = re.compile(r'(LINE 1: )(DECLARE "\w+" CURSOR FOR )(.*\n)( *)\^')
 _PASSWORD_REFUSED = re.compile(r"no password supplied|password authentication failed")
 
@@ -34,7 +35,7 @@ class Database:
         """Return the database of a SQLAlchemy URL; raises FedbucketError, which never quotes the URL.
 
         Args:
-            password: replaces the URL's own, and needs no escaping. A plain database file ignores it.
+            password: replaces any password in the URL, and needs no escaping. It is ignored for SQLite and DuckDB.
         """
         try:
             url = make_url(text.strip())
@@ -44,7 +45,7 @@ class Database:
         _, _, after_user = after_scheme.partition(":")
         if url.password is not None and after_user.count("@") > 1:  # the rest of the password would become the host
             raise FedbucketError("the database URL has an @ after its password: write it as %40")
-        if url.drivername == "postgres":  # libpq accepts this spelling, and hosted databases hand it out
+        if url.drivername == "postgres":  # hosting providers use this spelling, which SQLAlchemy does not accept
             url = url.set(drivername="postgresql+psycopg")
         is_plain_file = url.drivername in ("sqlite", "sqlite+pysqlite", "duckdb")
         if password and not is_plain_file:
@@ -71,9 +72,9 @@ class Database:
         engine = self._create_engine()
         stage = "cannot connect to the database"
         try:
-            with ExitStack() as folders, engine.connect() as connection, read_only_session(connection):
+            with ExitStack() as cleanup, engine.connect() as connection, read_only_session(connection):
                 if connection.dialect.name == "duckdb":
-                    confine_duckdb(connection, folders.enter_context(private_scratch()))
+                    confine_duckdb(connection, cleanup.enter_context(private_scratch()))
                 stage = "the query failed"
                 yield connection
         except SQLAlchemyError as error:
@@ -129,8 +130,8 @@ class Database:
 def _clarify(message: str) -> str:
     """Make an error of PostgreSQL easier to act on.
 
-    A refused password gets a remedy. An excerpt of the query loses the DECLARE … CURSOR FOR that the driver put before
-    the user's text.
+    If the password was refused, add a remedy. If the error quotes the query, remove the DECLARE … CURSOR FOR that the
+    driver put before the user's text.
     """
     if _PASSWORD_REFUSED.search(message):
         return f"{message}\nCheck the user in the URL, and set FEDBUCKET_DATABASE_PASSWORD to its password"
@@ -138,5 +139,6 @@ def _clarify(message: str) -> str:
 
 
 def _remove_cursor(match: re.Match[str]) -> str:
+    """Return a quoted line without the cursor's declaration, and with the caret moved left to match."""
     label, cursor, excerpt, indent = match.groups()
     return f"{label}{excerpt}{indent[len(cursor) :]}^"

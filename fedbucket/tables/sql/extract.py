@@ -1,4 +1,4 @@
-"""Stream a query's result into one Parquet file, which is published only when it is complete."""
+"""Stream a query's result into one Parquet file, for `fedbucket extract`. The file appears only when it is complete."""
 
 import os
 from collections.abc import Callable, Iterator
@@ -33,7 +33,7 @@ _GROUP_BYTES = 2**24  # the size of a row group, which a reader decodes at once
 
 @dataclass(frozen=True)
 class Extract:
-    """The size of a written table, and what its user should check."""
+    """The number of rows and the columns of a written table, and warnings for the user."""
 
     rows: int
     columns: tuple[str, ...]
@@ -86,19 +86,20 @@ def _warn_of_conversions(converter: RowConverter, rows: int) -> Iterator[str]:
 
 
 def _check_quoted_names(connection: Connection, query: Query) -> None:
-    """Raise FedbucketError for an unknown column in double quotes, which SQLite would silently read as a text."""
-    strict = query.quote_with_backticks()
-    if strict == query.text:
+    """Raise FedbucketError for an unknown column in double quotes, which SQLite would silently read as a string."""
+    with_backticks = query.quote_with_backticks()
+    if with_backticks == query.text:
         return
     try:
-        connection.exec_driver_sql(f"EXPLAIN {strict}", execution_options={"no_parameters": True}).close()
+        connection.exec_driver_sql(f"EXPLAIN {with_backticks}", execution_options={"no_parameters": True}).close()
     except OperationalError as error:  # ignore other faults: the real query will report them, with the user's quotes
         if "no such column" in str(error.orig):
-            advice = "Correct the name, or put a text in single quotes"
+            advice = "Correct the name, or use single quotes if it is a string"
             raise FedbucketError(f"the query failed: {error.orig}. {advice}") from None
 
 
 def _fetch_batches(result: CursorResult[Any], converter: RowConverter) -> Iterator[Any]:
+    """Yield the result as Arrow batches, doubling their number of rows until a batch has about `_BATCH_BYTES`."""
     size = _FIRST_ROWS
     while rows := result.fetchmany(size):
         batch = converter.convert(rows)
@@ -108,6 +109,7 @@ def _fetch_batches(result: CursorResult[Any], converter: RowConverter) -> Iterat
 
 
 def _write_batches(path: Path, schema: Any, batches: Iterator[Any], on_rows: Callable[[int], None]) -> int:
+    """Write the batches in row groups of about `_GROUP_BYTES`, and return the number of rows."""
     rows = 0
     group = []
     with parquet.ParquetWriter(path, schema) as writer:

@@ -12,7 +12,9 @@ _FILES = "create files on the server"
 _REMEDY = "Use an account that may only read: no check of a query can rule out every write"
 _UNCHECKED = f"this account's privileges could not be checked. {_REMEDY}"
 
-# This considers every role that the account can assume. A superuser is a member of all roles.
+# Returns two Booleans: whether the account may write, and whether it may create files. It considers every role that
+# the account can assume, and a superuser is a member of all roles. The values of `relkind` are tables, partitioned
+# tables, views and foreign tables.
 _POSTGRESQL = """
 WITH roles AS (SELECT oid, rolname, rolsuper FROM pg_roles WHERE pg_has_role(session_user, oid, 'MEMBER')),
 schemas AS (SELECT oid FROM pg_namespace WHERE nspname !~ '^pg_' AND nspname <> 'information_schema')
@@ -33,7 +35,10 @@ _MYSQL_WRITES = {"ALL PRIVILEGES", "ALTER", "CREATE", "DELETE", "DROP", "INSERT"
 
 
 def warn_of_privileges(connection: Connection) -> list[str]:
-    """Return a warning if the account may write or create files. A failure here can abort the transaction."""
+    """Return a warning if the account may write or create files.
+
+    Call this after the user's query, because a failed check can abort the transaction.
+    """
     dialect = connection.dialect.name
     try:
         if dialect == "postgresql":

@@ -1,4 +1,7 @@
-"""A member's SQL file. It is sent as it is written: there are no parameters, and nothing of a study reaches it."""
+"""Read the SQL file with which a site exports its table in `fedbucket extract`.
+
+The query goes to the database as it is written. It has no parameters, so no study's settings can influence it.
+"""
 
 import codecs
 import re
@@ -11,6 +14,7 @@ from fedbucket.protocol.errors import FedbucketError
 _COMMENT_OR_QUOTED = re.compile(r"""--[^\n]*|/\*.*?\*/|'[^']*'|"[^"]*"|`[^`]*`""", re.DOTALL)
 _SQLITE_QUOTED = re.compile(r"""--[^\n]*|/\*.*?\*/|'[^']*'|`[^`]*`|\[[^\]]*\]|"(?P<name>(?:[^"]|"")*)\"""", re.DOTALL)
 _PARENTHESES = re.compile(r"\([^()]*\)")
+# In the searched text, "#" stands for an expression in parentheses, as in TOP (10).
 _ROW_LIMIT = re.compile(r"\b(limit|offset|top|fetch\s+(?:first|next))\b\s*(?:\d|#|rows?\b)", re.IGNORECASE)
 _SAMPLE = re.compile(r"\b(tablesample|using\s+sample)\b(?![\s\d.%(]*(?:percent[\s(]*)?bernoulli)", re.IGNORECASE)
 

@@ -1,4 +1,8 @@
-"""Each database's session: read-only, without silent limits, and with values that do not depend on the host."""
+"""Set up the database session of `fedbucket extract`, for each SQL dialect.
+
+The session is read-only, does not silently truncate results, and returns the same values whatever the server's time
+zone and date style.
+"""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -11,9 +15,10 @@ from fedbucket.protocol.errors import FedbucketError
 
 MYSQL_DIALECTS = ("mysql", "mariadb")
 _MYSQL = (
-    "SET SESSION TRANSACTION READ ONLY",  # TRUNCATE and DROP would end a single read-only transaction, and succeed
+    "SET SESSION TRANSACTION READ ONLY",  # TRUNCATE and DROP commit implicitly, and so escape a read-only transaction
+    # Lift the limits on the number of rows (to 2⁶⁴ - 1), and on the length of a GROUP_CONCAT (to 1 GiB).
     "SET time_zone = '+00:00', sql_select_limit = 18446744073709551615, group_concat_max_len = 1073741824",
-    "SET max_error_count = 65535, sql_notes = 0",
+    "SET max_error_count = 65535, sql_notes = 0",  # keep as many warnings as possible for `read_warnings`
     "START TRANSACTION READ ONLY",
 )
 SETUP: Mapping[str, tuple[str, ...]] = {
@@ -24,7 +29,7 @@ SETUP: Mapping[str, tuple[str, ...]] = {
         "SET LOCAL TimeZone = 'UTC'",
         "SET LOCAL DateStyle = 'ISO'",
         "SET LOCAL IntervalStyle = 'postgres'",
-        "SET LOCAL extra_float_digits = 3",
+        "SET LOCAL extra_float_digits = 3",  # send floats with full precision
         "SET LOCAL cursor_tuple_fraction = 1",  # plan for all rows, and not for the first ones
     ),
     "sqlite": ("PRAGMA query_only = ON",),
@@ -35,7 +40,8 @@ SETUP: Mapping[str, tuple[str, ...]] = {
 }
 """The first statements of a session, for each dialect that can refuse writes."""
 
-# The warnings of MySQL and MariaDB for a cut GROUP_CONCAT, a value beyond max_allowed_packet, and missing rows.
+# The warning codes of MySQL and MariaDB for a truncated GROUP_CONCAT, a value larger than max_allowed_packet, and
+# missing rows.
 _INCOMPLETE = {1260, 1301, 1931}
 
 
@@ -60,7 +66,7 @@ def confine_duckdb(connection: Connection, scratch: Path) -> None:
 
 
 def read_quoting(connection: Connection) -> dict[str, list[str]]:
-    """Return the tokenizer's settings for a session that reads backslashes or double quotes in an unusual way."""
+    """Return overrides for sqlglot's tokenizer if the session reads backslashes or double quotes in an unusual way."""
     quoting: dict[str, list[str]] = {}
     if connection.dialect.name == "postgresql":
         if connection.exec_driver_sql("SHOW standard_conforming_strings").scalar() == "off":

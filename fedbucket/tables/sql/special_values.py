@@ -1,4 +1,8 @@
-"""Values that a driver would fail on or misread: infinite and zero dates, and MySQL's bit columns."""
+"""Correct the values that a database driver would fail on or misread, such as infinite dates and MySQL's BIT columns.
+
+`fedbucket extract` applies these corrections before it converts a query's result to Arrow. To *drop* a value is to
+replace it by None, a missing value. The row is kept.
+"""
 
 import math
 import re
@@ -17,6 +21,7 @@ _INFINITE = ("infinity", "-infinity")
 _POSTGRESQL_INTERVAL = "1186"
 _MYSQL_DATES = (7, 10, 12, 14)  # the protocol's codes of TIMESTAMP, DATE, DATETIME and NEWDATE
 _MYSQL_BIT = 16
+# PostgreSQL's dates and times that Python cannot represent: infinity, 24:00, years after 9999, and years BC.
 _BEYOND_PYTHON = re.compile(r"-?infinity|24:00:00.*|\d{5,}-.*|.* BC")
 
 
@@ -46,7 +51,7 @@ def is_calendar_interval(dialect: str, column: Sequence[Any]) -> bool:
 
 
 def _shorten_float32(value: float | None) -> float | None:
-    """Return 0.1 for 0.10000000149, as the database shows it."""
+    """Return a float32 with the digits that the database shows: 0.1 instead of 0.10000000149."""
     if value is None:
         return None
     return float(str(np.float32(value)))
@@ -64,7 +69,10 @@ def _drop_invalid_date(value: Any) -> Any:
 
 
 def _read_bits(width: int, value: Any) -> Any:
-    """Read a BIT value. MariaDB sends a stored one as bytes, and a computed one, such as MAX(flag), as digits."""
+    """Return a BIT value of `width` bits as an integer; raises ValueError if its encoding is ambiguous.
+
+    MariaDB sends a stored value in binary, but a computed value, such as MAX(flag), as decimal digits.
+    """
     if not isinstance(value, bytes):
         return value
     stored = int.from_bytes(value, "big")
@@ -104,11 +112,13 @@ def _register_with_psycopg(connection: Any, oid: int) -> None:
     """Make psycopg 3 return the text of a value of the type `oid`, if it is infinite or cannot be loaded."""
     from psycopg import DataError, adapt, pq
 
-    standard = connection.adapters.get_loader(oid, pq.Format.TEXT)(oid, connection)
+    loader_class = connection.adapters.get_loader(oid, pq.Format.TEXT)
+    standard = loader_class(oid, connection)
 
     class TolerantLoader(adapt.Loader):
         def load(self, data: Any) -> Any:
-            # An infinite interval would be read as zero. Testing the last byte first saves decoding every cell.
+            # psycopg would read an infinite interval as zero. Testing for the "y" of "infinity" first avoids decoding
+            # every cell.
             if data[-1:] == b"y" and bytes(data).decode() in _INFINITE:
                 return bytes(data).decode()
             try:

@@ -1,7 +1,8 @@
-"""Refuse any SQL but one query, before it is sent.
+"""Check that the SQL of `fedbucket extract` is a single query that only reads, before it is sent to the database.
 
-The text is tokenized by SQLGlot, and not parsed, so that syntax which only the database knows keeps working. What a
-function does cannot be seen here, so the real protection is an account that may only read.
+SQLGlot only tokenizes the text and does not parse it, so syntax that SQLGlot does not know keeps working. A *word* is
+any token, including punctuation. The check cannot see whether a called function writes, so the real protection is a
+database account that may only read.
 """
 
 import re
@@ -16,14 +17,14 @@ from sqlglot.errors import TokenError
 from fedbucket.protocol.errors import FedbucketError
 
 _SQLGLOT_NAMES = {"postgresql": "postgres", "mariadb": "mysql", "mssql": "tsql", "awsathena": "trino"}
-_QUERIES = {"SELECT", "WITH", "VALUES", "TABLE"}
+_QUERIES = {"SELECT", "WITH", "VALUES", "TABLE"}  # the keywords that can start a query
 _DUCKDB_QUERIES = {"FROM", "PIVOT", "UNPIVOT"}
 _WRITES = {"INSERT", "UPDATE", "DELETE", "MERGE", "REPLACE"}
 _SET_OPERATORS = {"UNION", "ALL", "EXCEPT", "INTERSECT"}
 _DESCRIPTIONS = {"DESCRIBE", "DESC", "SHOW", "SUMMARIZE"}  # DuckDB takes them as subqueries
 _SUBQUERIES = _QUERIES | _DUCKDB_QUERIES | _DESCRIPTIONS | {"PIVOT_WIDER", "PIVOT_LONGER"}
-_BEFORE_STATEMENT = {"", ";", "("}
-_BEFORE_NAME = {".", "@", "AS", ",", "WITH", "RECURSIVE"}
+_BEFORE_STATEMENT = {"", ";", "("}  # a statement can start after these tokens; "" is the start of the text
+_BEFORE_NAME = {".", "@", "AS", ",", "WITH", "RECURSIVE"}  # after these tokens, a word is a name and not a keyword
 # These change the session, write a file, or run a statement that this check cannot read.
 _REFUSED_FUNCTIONS = {
     "SET_CONFIG",
@@ -38,14 +39,15 @@ _REFUSED_FUNCTIONS = {
     "POSTGRES_EXECUTE",
     "MYSQL_EXECUTE",
 }
-# SQL Server needs no semicolon between statements. These words start one, and are reserved, so they name no column.
+# SQL Server needs no semicolon between statements. These keywords start a statement. They are reserved, so they cannot
+# be a column's name.
 _TSQL_STATEMENTS = re.compile(
     "ALTER|BACKUP|BEGIN|CHECKPOINT|COMMIT|CREATE|DBCC|DECLARE|DELETE|DENY|DROP|EXEC|EXECUTE|GRANT|IF|INSERT|KILL|"
     "RECONFIGURE|RESTORE|REVOKE|ROLLBACK|SET|SHUTDOWN|TRIGGER|TRUNCATE|UPDATE|UPDATETEXT|WHILE|WRITETEXT"
 )
 _PLAIN_STRING = re.compile(r"'(?P<quotes>.*)'|\$\$(?P<dollars>.+)\$\$", re.DOTALL)
 _DUCKDB_SPACES = re.compile(r"[\u200b-\u200f\u2060\ufeff]")  # invisible; SQLGlot takes them for letters
-_EXECUTABLE_COMMENT = re.compile(r"/\*M?!")
+_EXECUTABLE_COMMENT = re.compile(r"/\*M?!")  # MySQL and MariaDB run the SQL in such a comment
 _ATTACHED_NUMBER = re.compile(r"^\d[\d.]*(?:E[+-]?\d+)?(?=[A-Z])")  # servers read `1.0INTO` as two tokens
 
 
@@ -69,7 +71,7 @@ def require_one_query(text: str, backend: str, quoting: Mapping[str, list[str]])
 
     Args:
         backend: SQLAlchemy's name of the database.
-        quoting: the settings of the tokenizer in which the session differs from its database's default.
+        quoting: overrides of the tokenizer's settings, if the session has unusual quoting rules. See `read_quoting`.
 
     Example:
         `require_one_query("SELECT 1; COMMIT", "postgresql", {})` raises an error that names COMMIT and its line.
@@ -91,11 +93,11 @@ def require_one_query(text: str, backend: str, quoting: Mapping[str, list[str]])
 
 
 def _require_reading_statement(words: Sequence[_Word], backend: str) -> None:
-    queries = _QUERIES | _DUCKDB_QUERIES if backend == "duckdb" else _QUERIES
+    query_keywords = _QUERIES | _DUCKDB_QUERIES if backend == "duckdb" else _QUERIES
     first = _skip_parentheses(words, 0)
-    if first.text not in queries:
+    if first.text not in query_keywords:
         _refuse(first.line, first.text[:30])
-    writes = [*_find_writes(words, queries, backend), *_find_output_files(words), *_find_refused_calls(words)]
+    writes = [*_find_writes(words, query_keywords, backend), *_find_output_files(words), *_find_refused_calls(words)]
     if writes:
         _refuse(writes[0].line, writes[0].text)
     for word in _list_statements_in_withs(words):
@@ -104,7 +106,7 @@ def _require_reading_statement(words: Sequence[_Word], backend: str) -> None:
 
 
 def _skip_parentheses(words: Sequence[_Word], start: int) -> _Word:
-    """Return the first word from `start` on that opens no parenthesis; the word at `start` if all do."""
+    """Return the first word from `start` on that is not "("; if there is none, the word at `start`."""
     for word in islice(words, start, None):
         if word.text != "(":
             return word
@@ -120,15 +122,15 @@ def _refuse(line: int, actual: str) -> NoReturn:
 
 def _tokenize(text: str, backend: str, quoting: Mapping[str, list[str]]) -> Iterator[_Word]:
     """Yield a query's tokens; raise FedbucketError for an unclosed quote or comment, or an executable comment."""
-    name = _SQLGLOT_NAMES.get(backend, backend)
-    dialect = Dialect.get(name) or Dialect
-    # With COMMANDS, the rest of a statement that SQLGlot cannot parse would become one token.
-    tokenizer = type("SessionTokenizer", (dialect.tokenizer_class,), {"COMMANDS": set(), **quoting})
+    dialect_name = _SQLGLOT_NAMES.get(backend, backend)
+    dialect = Dialect.get(dialect_name) or Dialect
+    # Clear COMMANDS, because SQLGlot would make the whole rest of a statement after such a keyword one token.
+    tokenizer_class = type("SessionTokenizer", (dialect.tokenizer_class,), {"COMMANDS": set(), **quoting})
     if backend == "duckdb":
         text = _DUCKDB_SPACES.sub(" ", text)
-    text += "\n;"  # so that every comment precedes a token
+    text += "\n;"  # comments are searched for in the gap before each token, so a final comment needs a token after it
     try:
-        tokens = tokenizer(dialect=dialect()).tokenize(text)
+        tokens = tokenizer_class(dialect=dialect()).tokenize(text)
     except TokenError as error:
         raise FedbucketError(
             f"the query was not sent: check that its quotes and comments are closed ({error})"
@@ -138,7 +140,7 @@ def _tokenize(text: str, backend: str, quoting: Mapping[str, list[str]]) -> Iter
     end = 0
     for token in tokens:
         comment = _EXECUTABLE_COMMENT.search(text, end, token.start)
-        if comment and name == "mysql":
+        if comment and dialect_name == "mysql":
             _refuse(text.count("\n", 0, comment.start()) + 1, f"a comment that the server executes ({comment[0]})")
         end = token.end + 1
         word = text[token.start : end].upper()
@@ -155,8 +157,8 @@ def _tokenize(text: str, backend: str, quoting: Mapping[str, list[str]]) -> Iter
         previous = word
 
 
-def _find_writes(words: Sequence[_Word], queries: set[str], backend: str) -> Iterator[_Word]:
-    """Yield the keywords by which a statement writes although it starts like a query.
+def _find_writes(words: Sequence[_Word], query_keywords: set[str], backend: str) -> Iterator[_Word]:
+    """Yield the keywords that write in a statement that starts like a query, as in SELECT … INTO or WITH … DELETE.
 
     A keyword counts only in certain positions, since UPDATE can also name a column, and REPLACE a function.
     """
@@ -169,11 +171,12 @@ def _find_writes(words: Sequence[_Word], queries: set[str], backend: str) -> Ite
             open_withs.discard(word.depth + 1)
         elif is_name:
             continue
-        elif word.text in queries or word.text == "ORDER BY":
+        elif word.text in query_keywords or word.text == "ORDER BY":
             open_withs.discard(word.depth)
         elif word.text == "INTO" and backend != "duckdb":  # DuckDB has UNPIVOT … INTO, and no SELECT … INTO
             yield word
         elif word.text in _WRITES:
+            # For example, the DELETE in `WITH name AS (DELETE …)`.
             starts_body = word.previous == "(" and words[index - 1].previous in ("AS", "MATERIALIZED", "TABLE")
             if starts_body or word.depth in open_withs:
                 yield word
@@ -182,7 +185,7 @@ def _find_writes(words: Sequence[_Word], queries: set[str], backend: str) -> Ite
 def _find_output_files(words: Sequence[_Word]) -> Iterator[_Word]:
     """Yield each word that ends in INTO and precedes MySQL's OUTFILE or DUMPFILE.
 
-    The ending is enough, because the server splits some texts that SQLGlot reads as one token.
+    A word need not equal INTO, because the server splits some texts that SQLGlot reads as one token.
     """
     for word, following in pairwise(words):
         if word.text.endswith("INTO") and following.text in ("OUTFILE", "DUMPFILE"):
@@ -200,7 +203,7 @@ def _find_refused_calls(words: Sequence[_Word]) -> Iterator[_Word]:
 
 
 def _list_statements_in_withs(words: Sequence[_Word]) -> Iterator[_Word]:
-    """Yield the first word of each statement that a WITH clause names or precedes."""
+    """Yield the first word of each subquery in a WITH clause, and of the main statement after the clause."""
     for index, word in enumerate(words):
         if word.text == "WITH" and word.previous in _BEFORE_STATEMENT | _DESCRIPTIONS:
             for start in _locate_statements(words, index):
