@@ -1,1 +1,1 @@
-"""What a report says, in any format: the run's summary, its rounds, privacy and warnings."""
+"""The content of a report, independent of its format: the run's summary, rounds, privacy and warnings."""

@@ -1,4 +1,11 @@
-"""The tables and plots that compare a local run's model with its baselines."""
+"""The tables and plots (exhibits) that compare a local run's federated model with its baselines.
+
+`baselines.py` arranges them in the report. The baselines are a constant prediction, each site's local-only model
+("alone"), and the pooled model. Some runs also fit gradient-boosted trees ("boosting"), both locally and pooled.
+`BEST_ALONE` is then the better of a site's two local-only models.
+
+A *gain* is the federated model's improvement over a baseline. The argument `name` is always a metric's name.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 
@@ -26,13 +33,13 @@ _BASELINES_WITH_BOOSTING = ("constant", "alone", "alone_boosting", "pooled", "po
 _MEAN_MODELS = tuple(model for model in MODEL_ORDER if model != "personalized")
 _MEAN_MODELS_WITH_BOOSTING = ("federated", "personalized", BEST_ALONE, *reversed(_BASELINES_WITH_BOOSTING))
 
-_BOOSTING = (
+_BOOSTING_NOTE = (
     "Local-only and pooled models are of the federated model's kind; additive ones have no interactions. "
     "Boosting is gradient-boosted trees. The better local model is a site's additive model or its boosting, "
     "chosen by cross-validation on its training rows."
 )
-_OUTSIDE_EPSILON = "The figures in this table have no noise, and are outside the privacy guarantee."
-_POINTS = "Differences in accuracy are in percentage points."
+_NO_PRIVACY_NOTE = "The figures in this table have no noise, and are outside the privacy guarantee."
+_PERCENTAGE_POINTS_NOTE = "Differences in accuracy are in percentage points."
 
 
 def tabulate_means(run: RunFacts, name: str) -> Table:
@@ -52,7 +59,7 @@ def tabulate_means(run: RunFacts, name: str) -> Table:
         for model in _list_models(results.values(), _MEAN_MODELS_WITH_BOOSTING):
             cells = tuple(_format_value(result, model) for result in results.values())
             rows.append(Row(capitalize_first(model_label(model, "constant prediction")), cells))
-        notes.append(_BOOSTING)
+        notes.append(_BOOSTING_NOTE)
     else:
         models = _list_models(results.values(), _MEAN_MODELS)
         head = (_metric_heading(name), *_model_headings(run, models))
@@ -60,7 +67,7 @@ def tabulate_means(run: RunFacts, name: str) -> Table:
             rows.append(Row(evaluation_set, _format_values(result, models)))
 
     if run.private:
-        notes.append(_OUTSIDE_EPSILON)
+        notes.append(_NO_PRIVACY_NOTE)
     return Table("means", f"Mean {label(name)} of each model", head, tuple(rows), tuple(notes))
 
 
@@ -78,9 +85,9 @@ def list_test_tables(run: RunFacts) -> Iterator[Table]:
     if "alone" in models:
         notes.append(BASELINE_TRAINING)
     if BEST_ALONE in models:
-        notes.append(_BOOSTING)
+        notes.append(_BOOSTING_NOTE)
         if run.private:
-            notes.append(_OUTSIDE_EPSILON)
+            notes.append(_NO_PRIVACY_NOTE)
     caption = f"Performance on {describe_test_set(run)}"
     yield Table("test-set", caption, ("Measure", *headings.values()), rows, tuple(notes))
     yield from _tabulate_test_gains(run, headings)
@@ -109,7 +116,7 @@ def _tabulate_test_gains(run: RunFacts, headings: Mapping[str, str]) -> Iterator
 
     notes = ["A positive gain favours the federated model."]
     if "accuracy" in run.results:
-        notes.append(_POINTS)
+        notes.append(_PERCENTAGE_POINTS_NOTE)
     columns = [f"Over {headings[baseline].lower()}" for baseline in baselines]
     yield Table("gains", f"Gain of the federated model ({CI})", ("Measure", *columns), tuple(rows), tuple(notes))
 
@@ -163,15 +170,15 @@ def _list_site_notes(run: RunFacts, name: str, models: list[str], *, has_gains: 
     if has_gains:
         yield "A positive gain favours the federated model, and the smallest comes first."
         if name == "accuracy":
-            yield _POINTS
+            yield _PERCENTAGE_POINTS_NOTE
     if "personalized" in models:
         yield PERSONALIZED_NOTE.replace("`", "")
     if run.private:
-        yield _OUTSIDE_EPSILON
+        yield _NO_PRIVACY_NOTE
 
 
 def tabulate_baselines(run: RunFacts) -> Table:
-    """Return the leading metric of every baseline at each site, with the local model that was chosen."""
+    """Return a table of every baseline's main metric at each site, and of the site's better local model."""
     leading_metric = list_site_metrics(run)[0]
     rows = []
     for client in run.by_client:
@@ -180,9 +187,9 @@ def tabulate_baselines(run: RunFacts) -> Table:
             choice = client.best_alone_model or "too few rows to choose"
             rows.append(Row(client.client, (*values, choice)))
     head = ("Site", *_model_headings(run, [*_BASELINES_WITH_BOOSTING, BEST_ALONE]))
-    notes = [_BOOSTING]
+    notes = [_BOOSTING_NOTE]
     if run.private:
-        notes.append(_OUTSIDE_EPSILON)
+        notes.append(_NO_PRIVACY_NOTE)
     caption = f"{_metric_heading(leading_metric)} of the baselines at each site"
     return Table("baselines-by-site", caption, head, tuple(rows), tuple(notes))
 
@@ -198,7 +205,7 @@ def plot_rounds(run: RunFacts) -> list[Figure]:
 
     notes = ["Measured on the common test set."]
     if not run.tested:
-        caption += ", as sites shared it"
+        caption += ", as reported by the sites"
         notes = ["Measured by the sites on their own rows. The mean is weighted by their declared examples."]
     elif any(_has_interval(result) for result in run.results.values()):
         notes.append(
@@ -227,6 +234,7 @@ def _plot_metric(run: RunFacts, name: str) -> RoundsPlot:
 
 
 def tabulate_gradients(gradients: GradientNorms) -> Table:
+    """Return a table with the percentiles of the per-example gradient norms, and the share that is clipped."""
     rows = []
     for model, norms in gradients.models.items():
         cells = (f"{norms.p10:.3g}", f"{norms.median:.3g}", f"{norms.p90:.3g}", f"{100 * norms.clipped:.0f}{SPACE}%")

@@ -1,4 +1,10 @@
-"""A local run's comparison with its baselines: the answer in words, the choice of exhibits, and the methods."""
+"""The part of a local run's report that compares the federated model with local-only, pooled and constant baselines.
+
+It consists of the *answer* (the report's opening sentence, with its key figure), the *exhibits* (tables and plots), and
+sentences for the methods paragraph. Models are scored on a common test set, on each site's *own* held-out rows, or on
+both. A *gain* is the federated model's improvement over a baseline. The argument `name` is always a metric's name, and
+the *leading* metric is the first in the report's order.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -39,8 +45,8 @@ _NOISE_REMEDY = "Train fewer weights, or tune {section}.learning_rate and privac
 
 
 def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult:
-    """Return a local run's own measurements: on the common test set, at each site, and after each round."""
-    if run.rounds and not run.trained:  # an untrained model's figures say nothing
+    """Return the report's content on the models' metrics: on the common test set, at each site, and by round."""
+    if run.rounds and not run.trained:  # an untrained model's metrics are meaningless
         return StudyResult("")
     fields = parse_run_summary(summary)
     metrics = list_site_metrics(run)
@@ -50,14 +56,14 @@ def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult
     if _leads_with_own_rows(run):
         leading = metrics[0]
         exhibits, details = _arrange_for_own_rows(run, leading, site_tables[0])
-        context = [*_count_ties(run, leading), *_count_clear_gains(run, leading)]
+        context = [*_describe_ties(run, leading), *_describe_significant_gains(run, leading)]
         if run.results:
             context.append(str(answer))  # the result on the test set comes second
         answer = _answer_for_own_rows(run, leading)
     else:
         exhibits = [*plot_rounds(run), *list_test_tables(run), *site_tables[:1]]
         details = []
-        context = list(_count_gains(run))
+        context = list(_describe_wins_and_losses(run))
 
     if has_boosting(run):
         details.append(tabulate_baselines(run))
@@ -107,8 +113,8 @@ def _warn_of_constant(summary: RunSummary) -> Notice:
 def _leads_with_own_rows(run: RunFacts) -> bool:
     """Return whether the answer should compare the models on the sites' own held-out rows, instead of the test set.
 
-    That comparison shows each site whether joining pays. It leads if every site has it, and if the held-out rows
-    are at least as many as the test rows. The choice does not depend on which comparison is more favourable.
+    That comparison shows each site whether it benefits from joining. It is used if it exists for every site, and if
+    there are at least as many held-out rows as test rows. The choice ignores which comparison is more favourable.
     """
     names = list_site_metrics(run)
     if not names or len(run.by_client) < max(2, len(run.clients)):
@@ -136,7 +142,7 @@ def _describe_local_baseline(name: str, values: Mapping[str, float]) -> str:
     return f"{metric(name, values['alone'])} for local-only models"
 
 
-def _count_ties(run: RunFacts, name: str) -> Iterator[str]:
+def _describe_ties(run: RunFacts, name: str) -> Iterator[str]:
     """Yield a sentence on the sites where the federated and the local model tie.
 
     AUCs tie if both models rank the rows alike, which is common with a few categorical inputs.
@@ -146,7 +152,7 @@ def _count_ties(run: RunFacts, name: str) -> Iterator[str]:
         yield f"At {count(ties, 'site')}, both scored the same."
 
 
-def _count_clear_gains(run: RunFacts, name: str) -> Iterator[str]:
+def _describe_significant_gains(run: RunFacts, name: str) -> Iterator[str]:
     """Yield a sentence that counts the significant gains and losses, provided that every site has an interval."""
     gains = gains_of(run.by_client, name).values()
     if all(gain.low is not None and gain.high is not None for gain in gains):
@@ -156,7 +162,7 @@ def _count_clear_gains(run: RunFacts, name: str) -> Iterator[str]:
 
 
 def _answer_from_leading_metric(run: RunFacts) -> Answer | None:
-    """Return the leading metric on the test set, or else on the sites' rows, or else as the sites shared it."""
+    """Return the answer from the first available source: the test set, the sites' rows, or the sites' own reports."""
     if run.results:
         name, result = next(iter(run.results.items()))
         return _compare_with_baselines(f"On {describe_test_set(run)}", name, result.values, run)
@@ -172,6 +178,7 @@ def _answer_from_leading_metric(run: RunFacts) -> Answer | None:
 
 
 def _compare_with_baselines(where: str, name: str, values: Mapping[str, float], run: RunFacts) -> Answer:
+    """Return a sentence with the federated model's metric and those of the baselines. It starts with `where`."""
     others = []
     if "alone" in values:
         others.append(_describe_local_baseline(name, values))
@@ -186,7 +193,7 @@ def _compare_with_baselines(where: str, name: str, values: Mapping[str, float], 
     return Answer(f"{where}, the federated model's ", f"{label(name)} was {metric(name, values['federated'])}", after)
 
 
-def _count_gains(run: RunFacts) -> Iterator[str]:
+def _describe_wins_and_losses(run: RunFacts) -> Iterator[str]:
     """Yield a sentence on how many sites do better with the federated model, and how many with their local model."""
     names = list_site_metrics(run)
     if not names:
@@ -198,12 +205,12 @@ def _count_gains(run: RunFacts) -> Iterator[str]:
     losses = [gain for gain in gains if gain.gain < 0]
     baseline = "better local" if has_boosting(run) else "local-only"
     yield (
-        f"Of {len(gains)} sites, {len(wins)} did better with the federated model{_count_significant(wins)}, "
-        f"and {len(losses)} with their {baseline} model{_count_significant(losses)}."
+        f"Of {len(gains)} sites, {len(wins)} did better with the federated model{_format_significant(wins)}, "
+        f"and {len(losses)} with their {baseline} model{_format_significant(losses)}."
     )
 
 
-def _count_significant(gains: Iterable[Difference]) -> str:
+def _format_significant(gains: Iterable[Difference]) -> str:
     """Return a phrase such as " (2 significantly)"; empty if no gain has an interval."""
     intervals = [(gain.low, gain.high) for gain in gains if gain.low is not None and gain.high is not None]
     if not intervals:

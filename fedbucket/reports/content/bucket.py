@@ -1,8 +1,11 @@
-"""Read a federation from its parent bucket, in the format of summary.json and rounds.jsonl.
+"""Read a study from the coordinator's bucket for a report, in the format of summary.json and rounds.jsonl.
 
-A bucket has no test set, baselines or privacy ledgers. Times are the objects' creation times, by the store's clock, so
-a client's answer lasts from the round's opening to its upload, including any wait. A copied bucket has the times of
-the copy.
+A bucket has no test set, baselines or privacy ledgers. Times are the objects' creation times, by the store's clock. A
+site's "answer" step therefore lasts from the round's opening to the upload, including any wait. In a copied bucket, the
+times show only when the objects were copied.
+
+`settings.study` is set only for a consortium's study. A report is *limited* if its reader may not read the rounds'
+records, as with a site's credentials.
 """
 
 import json
@@ -75,7 +78,7 @@ def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dic
 
 
 def read_assessment(store: Store, settings: FederationSettings, round_: int) -> dict[str, Any]:
-    """Return the results that global model `round_` records. Only models that are fitted from sums are read."""
+    """Return the results stored in global model `round_`. Only models that are fitted from sums are read."""
     if settings.study:
         has_trained_model = round_ > 0 and exists(store, str(keys.Model(settings.name, round_)))
         if not has_trained_model:
@@ -109,6 +112,7 @@ def _add_times(summary: RunSummary, federation: str, newest: int, objects: _Obje
 
 
 def _describe_model_noise(store: Store, settings: FederationSettings, newest: int, objects: _Objects) -> str | None:
+    """Describe the DP noise in relation to the number of weights in model `newest`, if that model exists."""
     if keys.Model(settings.name, newest) not in objects:
         return None
     tensors = open_model(store, settings.name, newest).layout.floating
@@ -116,6 +120,7 @@ def _describe_model_noise(store: Store, settings: FederationSettings, newest: in
 
 
 def _add_outcome(summary: RunSummary, store: Store, settings: FederationSettings, finished: Finished) -> None:
+    """Add how a finished study ended, from the records that the reader may see."""
     if summary.limited:
         readable = readable_clients(store, settings)
         ending = public_outcome(store, settings, finished.round, finished.reason, readable)
@@ -125,6 +130,7 @@ def _add_outcome(summary: RunSummary, store: Store, settings: FederationSettings
 
 
 def _add_study_status(summary: RunSummary, settings: FederationSettings, study: Status) -> None:
+    """Add the outcome, the purpose and the members' decisions of a consortium's study."""
     if study.outcome:
         summary.update(study.outcome.in_json)
     if study.copied:
@@ -136,7 +142,7 @@ def _add_study_status(summary: RunSummary, settings: FederationSettings, study: 
 
 
 def _list_unverified_devices(store: Store, settings: FederationSettings, objects: _Objects) -> dict[str, str]:
-    """Return the device of each client whose newest update reports that per-example clipping is unverified on it."""
+    """Return, by client, any device on which per-example clipping is unverified, according to the newest update."""
     if settings.guarantee is None or settings.guarantee.unit != "example":
         return {}
     all_updates = [key for key in objects if isinstance(key, keys.Answer) and not key.withdrawn]
@@ -156,7 +162,7 @@ def _read_unverified_device(store: Store, update: str) -> str | None:
     try:
         metadata = open_weights(store, update).layout.metadata
         statement = json.loads(metadata.get("privacy", "{}"))
-    except (InvalidTensorFile, Refused, ValueError):  # a rejected or unreadable update, which its round reports
+    except (InvalidTensorFile, Refused, ValueError):  # a rejected or unreadable update is reported with its round
         return None
     if not isinstance(statement, dict):
         return None
@@ -200,7 +206,7 @@ def _list_update_sizes(store: Store, settings: FederationSettings, round_: int, 
 
 
 def _list_spans(summary: Summary, objects: _Objects) -> list[Span]:
-    """Return the round's spans, in seconds since model 0 was created."""
+    """Return each step of the round as (step, client, start, end), in seconds since model 0 was created."""
     name = summary.federation
     round_ = summary.round
     started = objects[keys.Model(name, 0)].created
@@ -212,8 +218,8 @@ def _list_spans(summary: Summary, objects: _Objects) -> list[Span]:
 
     next_model = keys.Model(name, round_ + 1)
     opened = time_of(keys.Model(name, round_))
-    frozen = time_of(keys.Cohort(name, round_), next_model)
-    spans: list[Span] = [("aggregate", None, frozen, time_of(next_model))]
+    closed = time_of(keys.Cohort(name, round_), next_model)
+    spans: list[Span] = [("aggregate", None, closed, time_of(next_model))]
     for client in (*summary.averaged, *summary.left_out, *summary.rejected, *summary.withdrawn):
         update = keys.Answer(name, client, round_)
         skip = keys.Answer(name, client, round_, withdrawn=True)

@@ -24,9 +24,10 @@ class ComparedRun:
     """One run of a comparison.
 
     Attributes:
-        metrics: the last model's metrics on the test set, on the clients' held-out rows, or as the clients shared them.
-        gains: the gain over the first run, by metric. Empty unless both were evaluated on the same rows.
-        errors: the standard error of each metric, for a model with its own private evaluation.
+        metrics: the last model's metrics on the test set, on the sites' held-out rows, or as the sites reported them.
+        gains: the improvement over the first run, by metric. Empty unless both were evaluated on the same rows.
+        spent: the privacy cost; None without DP.
+        errors: the standard error of each metric, if the metrics come from the study's own evaluation round.
     """
 
     run: RunFacts
@@ -209,7 +210,7 @@ def notes(found: Compared) -> Sequence[str]:
     for run_name, entry in found.runs.items():
         lines += [f"{run_name}: {notice}" for notice in entry.notices]
     for run_name, entry in found.runs.items():
-        if entry.run.purpose and not entry.run.finished:
+        if entry.run.purpose and not entry.run.finished:  # only a consortium's study has a purpose
             lines.append(f"{run_name}: has not finished")
     if any(entry.errors for entry in found.runs.values()):
         lines.append("± is one standard error of a model's own evaluation on the sites' held-out rows.")
@@ -219,13 +220,13 @@ def notes(found: Compared) -> Sequence[str]:
         lines.append("Without a common test set, metrics are means over the sites' held-out rows.")
     if any(entry.gains for entry in found.runs.values()):
         lines.append(
-            "Gains have 95 % intervals over the test rows, which are the same (accuracy: in points). They do not "
-            "include variation from seeds or noise."
+            "Gains have 95 % intervals, from scoring the runs on the same test rows. Gains in accuracy are in "
+            "percentage points. The intervals do not include variation from seeds or noise."
         )
     elif found.metrics:
         lines.append("No gains: the runs were not evaluated on the same test rows.")
     if any(entry.spent and not entry.spent.agreed for entry in found.runs.values()):
-        lines.append("ε is that of the site which spent most.")
+        lines.append("ε is the largest that any site spent.")
     return lines
 
 

@@ -1,4 +1,4 @@
-"""The clients' decisions on a study, in words."""
+"""Describe which members of a consortium take part in a study. A `Standing` is one member's current decision."""
 
 from collections.abc import Sequence
 
@@ -9,7 +9,7 @@ _STATES = {"undecided": "has not answered", "expired": "approval expired", "inva
 
 
 def describe_standing(standing: Standing) -> str:
-    """Return a client's decision, with the code of a refusal."""
+    """Return a client's decision as a phrase. A refusal includes the code of its reason, if it has a specific one."""
     if standing.code not in {None, "declined"}:
         return f"declined ({standing.code})"
     if standing.rounds is not None:
@@ -21,7 +21,7 @@ def list_exceptions(decisions: Sequence[Standing], missing: Sequence[str] = ()) 
     """Return a phrase for each group of clients that are not taking part, such as "approval expired: lyon".
 
     Args:
-        missing: the clients without which the study was abandoned.
+        missing: the clients whose withdrawal or absence caused the study to be abandoned.
     """
     groups: dict[str, list[str]] = {}
     for standing in decisions:

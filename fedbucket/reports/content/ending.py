@@ -1,4 +1,4 @@
-"""How a run ended, in words."""
+"""The report's phrases for how and when a run ended, and for why it has no result."""
 
 from datetime import date
 
@@ -49,7 +49,7 @@ def format_date(run: RunFacts) -> str:
 
 
 def explain_no_answer(run: RunFacts) -> str:
-    """Return why the run has no answer."""
+    """Return the sentence that a report shows when it has no main result (its "answer") to state."""
     if run.hidden_rounds:
         return "Per-round results are not shown: the credentials that made this page cannot read rounds/."
     if not run.rounds:
@@ -57,7 +57,7 @@ def explain_no_answer(run: RunFacts) -> str:
             return "No round was run."
         return "No round has closed yet."
     if not run.trained:
-        return "No round averaged an update: the last model is the first one, untrained."
+        return "No round averaged an update: the final model is the untrained initial model."
     if run.finished:
         return "There is no result."
     return "The answer and the baselines follow once the run has finished."

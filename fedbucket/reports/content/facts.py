@@ -1,4 +1,7 @@
-"""The typed rounds and protocol facts of a run. Missing fields are tolerated, so that older runs still open."""
+"""Parse a run's summary.json and rounds.jsonl into the typed `RunFacts` from which reports are built.
+
+Missing fields are tolerated, so that the runs of older versions still open.
+"""
 
 from __future__ import annotations
 
@@ -31,13 +34,17 @@ class Span:
 
 @dataclass(frozen=True)
 class UnmaskingFacts:
-    """How the masks of a round were removed.
+    """How the masks of a round with secure aggregation were removed.
+
+    Each client, as a *dealer*, gives the other clients shares of its secrets. After the round closes, the clients send
+    these shares to the coordinator, which uses them to remove the masks from the sum.
 
     Attributes:
         counted: the clients whose secret shares were used to remove the masks.
         seconds: the time from the round's closing until each client sent its shares.
-        refused: clients that sent shares which were not dealt to them.
-        disputes: pairs of a dealer and a client that reports an invalid share from it.
+        void_because: why the round is void, or None.
+        refused: clients whose shares were refused, because they differ from the shares that were dealt to them.
+        disputes: (dealer, client) pairs in which the client reports an invalid share from the dealer.
         faulty: clients that dealt inconsistent shares.
     """
 
@@ -59,10 +66,13 @@ class ReportedRound:
         withdrawn: the clients that skipped the round.
         left_out: the clients whose valid updates were not averaged.
         rejected: the reason for each rejected update, by client.
-        metrics: the test set's metrics of the model that the round produced.
+        metrics: the metrics of the round's new model on the test set.
+        relative_change: ‖new − old‖ / ‖old‖ of the global model's weights.
         shared_metrics: each client's own metrics of the model that the round started from.
         shared_mean: the mean of `shared_metrics` over the clients.
         norms: the norm of each client's update.
+        bytes: the bytes downloaded ("model_down") and uploaded ("updates_up") by all clients.
+        spans: the start and end of each step.
 
     Example:
         last_round = fedbucket.open("runs/demo").rounds[-1]
@@ -100,7 +110,7 @@ class RunFacts:
         bucket_only: whether the run was read from the parent bucket, which has no test set, baseline or ledger.
         shares_metrics_openly: whether clients upload their metrics without noise.
         is_unfitted: whether the run ended before any fitting round was completed.
-        hidden_rounds: the number of closed rounds whose records a client's permissions hide; `rounds` is then empty.
+        hidden_rounds: the number of closed rounds, if the reader may not read their records. `rounds` is then empty.
         purpose, waiting, not_taking_part: a study's purpose, whether it awaits approvals, and its absent members.
     """
 

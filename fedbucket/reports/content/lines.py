@@ -1,4 +1,4 @@
-"""Build a line of rounds.jsonl, and the `privacy` field of summary.json."""
+"""Build a line of rounds.jsonl and the `privacy` field of summary.json, for a local run or from a study's bucket."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -11,7 +11,7 @@ from fedbucket.protocol.records import Metrics, Summary
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.settings.tables.cohort import describe_criteria
 
-Span = tuple[str, str | None, float, float]  # step, client, start and end in seconds since the run started
+Span = tuple[str, str | None, float, float]  # (step, client, start, end), with times in seconds since the run started
 
 
 def round_line(
@@ -48,7 +48,7 @@ def round_line(
 
 
 def privacy_of(settings: FederationSettings) -> dict[str, Any]:
-    """Return the `privacy` field of summary.json. With secure aggregation, `epsilon` is that of the masked sum."""
+    """Return the `privacy` field of summary.json. With secure aggregation, `epsilon` applies to the sum of updates."""
     secure = settings.secure_aggregation
     statement = privacy_statement(settings)
     privacy = settings.privacy.model_dump(mode="json")
@@ -87,7 +87,7 @@ def measure_extent(spans: Sequence[Span]) -> float:
 
 
 def _sum_seconds(spans: list[Span]) -> dict[str, float]:
-    """Return seconds of work by step, and the time from the first step to the end of the last."""
+    """Return each step's seconds, summed over the parties. The key "total" has the round's wall-clock time."""
     seconds: dict[str, float] = {}
     for step, _, start, end in spans:
         seconds[step] = round(seconds.get(step, 0.0) + end - start, 4)

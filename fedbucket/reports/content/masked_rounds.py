@@ -1,4 +1,8 @@
-"""The report's table of secure aggregation: masked updates, unmasking clients and faults, by round."""
+"""The report's table of secure aggregation: in each round, whose updates were summed, who unmasked the sum, and faults.
+
+Each site *deals* shares of its secrets to the other sites. After a round closes, the sites send these shares to the
+coordinator, which uses them to remove the masks from the sum.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ def masked_rounds(run: RunFacts) -> list[MaskedRound]:
             void=round_.void,
             masked=_name_clients(round_.cohort, run.clients),
             unmasked=_name_clients(unmasking.counted, run.clients),
-            after=duration(_time_last_share(unmasking)),
+            after=duration(_seconds_to_unmask(unmasking)),
             faults="; ".join(_list_faults(unmasking)),
         )
         rows.append(row)
@@ -49,7 +53,7 @@ def masked_rounds(run: RunFacts) -> list[MaskedRound]:
 
 
 def figures(run: RunFacts) -> list[tuple[str, str]]:
-    """Return the medians over completed rounds and the number of faulty rounds, as pairs of label and value."""
+    """Return the table's summary as (label, value): medians over completed rounds, and the number of faulty rounds."""
     update_counts = []
     unmasker_counts = []
     unmasking_seconds = []
@@ -63,7 +67,7 @@ def figures(run: RunFacts) -> list[tuple[str, str]]:
             continue
         update_counts.append(len(round_.cohort))
         unmasker_counts.append(len(round_.unmasking.counted))
-        seconds = _time_last_share(round_.unmasking)
+        seconds = _seconds_to_unmask(round_.unmasking)
         if seconds is not None:
             unmasking_seconds.append(seconds)
 
@@ -77,8 +81,8 @@ def figures(run: RunFacts) -> list[tuple[str, str]]:
     return rows
 
 
-def _time_last_share(unmasking: UnmaskingFacts) -> float | None:
-    """Return the seconds until the last answer that was used; None if no time was recorded."""
+def _seconds_to_unmask(unmasking: UnmaskingFacts) -> float | None:
+    """Return the seconds from the round's closing until the last used share arrived; None if no time was recorded."""
     seconds = [unmasking.seconds[client] for client in unmasking.counted if client in unmasking.seconds]
     return max(seconds, default=None)
 

@@ -1,4 +1,8 @@
-"""Read a round's secure aggregation from the parent bucket, for its line of rounds.jsonl."""
+"""Read the records of a round's secure aggregation from the coordinator's bucket, for its line of rounds.jsonl.
+
+Each client, as a *dealer*, gives the other clients shares of its secrets. After the round closes, each client sends the
+coordinator an *answer* with the shares that are needed to remove the masks from the sum.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -24,8 +28,8 @@ def summarize_unmasking(
         counted: the clients whose secret shares were used to remove the masks.
         seconds: the time from the round's closing until each client sent its shares.
         void_because: why the round is void, or None.
-        refused: the clients that sent shares which were not dealt to them.
-        disputes: this round's new pairs of a dealer and a client that reports an invalid share from it.
+        refused: the clients whose answers cannot be parsed, or have shares that were not dealt to them.
+        disputes: this round's new (dealer, client) pairs, in which the client reports an invalid share from the dealer.
         faulty: the clients that were first found in this round to have dealt inconsistent shares.
     """
     if settings.secure_aggregation is None:
@@ -37,12 +41,12 @@ def summarize_unmasking(
     known_disputes = previous.disputes if previous else ()
     known_faulty = previous.faulty if previous else ()
 
-    frozen_at = created(keys.Cohort(name, round_)) or 0.0
+    closed_at = created(keys.Cohort(name, round_)) or 0.0
     seconds = {}
     for client in settings.roster:
         answered_at = created(keys.UnmaskAnswer(name, client, round_))
         if answered_at is not None:
-            seconds[client] = round(max(0.0, answered_at - frozen_at), 3)
+            seconds[client] = round(max(0.0, answered_at - closed_at), 3)
     return {
         "counted": sorted(outcome.answers),
         "seconds": seconds,

@@ -16,10 +16,10 @@ class Measurement(NamedTuple):
     """One number of one round.
 
     Attributes:
-        name: test/accuracy describes the model that the round produced, on the common test set. shared/accuracy
-            describes the model that the round started from, as the clients shared it. held-back/accuracy describes
-            the last model, on the client's held-out rows.
-        client: the client that it describes, or None for the federation.
+        name: the metric, with a prefix for its source. "test/accuracy" is measured on the common test set, for the
+            round's new model. "shared/accuracy" is reported by the clients, for the model that the round started from.
+            "held-back/accuracy" is measured on a client's held-out rows, for the last model.
+        client: the client that the number describes, or None for the whole federation.
         ended: when the round ended, in seconds since the run started, or 0 if unknown.
 
     Example:
@@ -34,7 +34,7 @@ class Measurement(NamedTuple):
 
     @property
     def path(self) -> str:
-        """The name followed by the client, for tools that have no field for it."""
+        """The name followed by the client, for trackers that have no separate field for the client."""
         if self.client:
             return f"{self.name}/{self.client}"
         return self.name

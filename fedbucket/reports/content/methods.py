@@ -1,4 +1,8 @@
-"""The sentences of the methods paragraph that all kinds of study share. They follow from the settings that ran."""
+"""The sentences of a report's methods paragraph that all kinds of study share. `reader.py` puts them together.
+
+They are derived from the study's settings and its summary. The summary's `row_flow` records how many rows were included
+and left out, and which sites missed which rounds.
+"""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -19,10 +23,10 @@ from fedbucket.wording import count, format_compact, series
 
 _EXCLUSIONS = {
     "malformed": "that were malformed",
-    "without_person": "that named no person",
+    "without_person": "that had no person identifier",
     "without_outcome": "whose outcome was missing or not valid",
     "incomplete": "with a missing, unlisted or invalid input",
-    "undeclared": "beyond a site's declared number",
+    "undeclared": "in excess of a site's declared number of rows",
 }
 _MAX_NAMED_SITES = 12
 
@@ -57,8 +61,9 @@ def describe_population(
     if share is not None:
         qualifier = "about " if share.error else ""
         yield f"That left out {qualifier}{format_percent(share.value)} of the included {names.nouns}."
-        lowest_share, _ = share.ends
-        if lowest_share > MANY and len(clients) > 1 and not table.per_site:
+        lowest_share, _ = share.ends  # of its confidence interval
+        has_lost_many_rows = lowest_share > MANY
+        if has_lost_many_rows and len(clients) > 1 and not table.per_site:
             yield "The released counts do not show how much each site contributed."
     empty_sites = row_flow.get("empty_sites")
     if empty_sites:
@@ -73,7 +78,7 @@ def _list_exclusions(settings: FederationSettings, counts: Mapping[str, Estimate
     for reason, phrase in _EXCLUSIONS.items():
         if reason not in counts or not can_occur(settings, reason, counts[reason]):
             continue
-        _, highest_count = counts[reason].ends
+        _, highest_count = counts[reason].ends  # of its confidence interval
         if highest_count >= 0.5:  # a noised count that rounds to one row or more
             phrases.append(phrase)
     return phrases
@@ -114,7 +119,7 @@ def _format_limit(limit: object) -> str:
 
 
 def describe_protocol(run: RunFacts, settings: FederationSettings | None, summary: Mapping[str, Any]) -> Iterator[str]:
-    """Yield who was missing, whether the study ended early, and what the sites shared."""
+    """Yield the sentences on which sites were missing, whether the study ended early, and what the sites shared."""
     yield from _describe_missing_sites(run, summary)
     if run.finished not in (None, "rounds"):
         clause = ending(run)

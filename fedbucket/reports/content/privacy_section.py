@@ -16,6 +16,7 @@ from fedbucket.reports.content.run_summary import StatedPrivacy
 from fedbucket.wording import all_of, count, format_compact, group_digits, join_first_few, series
 
 UNITS = {"example": "one example", "person": "one person", "client": "one site"}
+# The change to the data that the guarantee hides, by unit and adjacency.
 CHANGES = {
     ("example", "add-or-remove"): "Adding or removing one example (say, one patient's row) of one site",
     ("example", "replace-one"): "Replacing one example (say, one patient's row) of one site by another",
@@ -30,7 +31,8 @@ class SpentBudget:
     """One client's ledger, in the unit and adjacency of the run's guarantee.
 
     Attributes:
-        if_masks_fail: the ε if secure aggregation fails; None unless clients share their noise.
+        spent, left, budget: values of ε, formatted.
+        if_masks_fail: the ε if secure aggregation fails; None unless each client adds only a share of the noise.
     """
 
     client: str
@@ -44,11 +46,11 @@ class SpentBudget:
 
 @dataclass(frozen=True)
 class PrivacySection:
-    """The details of a run with a guarantee.
+    """The privacy section of the report, for a run with differential privacy.
 
     Attributes:
         meaning: the guarantee in plain words.
-        spending: one sentence on all ledgers.
+        spending: a summary of how much of their budgets the sites have spent.
         outside: what ε does not cover, as (subject, explanation).
     """
 
@@ -137,8 +139,8 @@ def _list_ledgers(privacy: StatedPrivacy) -> list[SpentBudget]:
         if spent is None or delta is None or not privacy.unit:
             continue
         ledger = _format_ledger(client, spent, as_number(totals.epsilon_budget), delta)
-        unmasked = as_number(totals.epsilon_spent_if_masks_fail)
-        ledgers.append(replace(ledger, if_masks_fail=unmasked))
+        fallback_epsilon = as_number(totals.epsilon_spent_if_masks_fail)
+        ledgers.append(replace(ledger, if_masks_fail=fallback_epsilon))
     return sorted(ledgers, key=lambda ledger: ledger.client)
 
 
@@ -158,7 +160,7 @@ def _format_ledger(client: str, spent: float, budget: float | None, delta: float
 
 
 def _describe_spending(run: RunFacts, ledgers: list[SpentBudget]) -> str:
-    """Return one sentence on all ledgers."""
+    """Return a sentence on how much of their budgets the sites have spent."""
     if not ledgers:
         if run.bucket_only:
             return "What each site has spent is in its own ledger."
@@ -201,13 +203,13 @@ def _list_uncovered_subjects(run: RunFacts) -> list[tuple[str, str]]:
     observed = _describe_observed_exceptions(run)
     exceptions = [(subject, observed.get(subject, explanation)) for subject, explanation in stated.items()]
 
-    if privacy.ledgers == "scratch":
+    if privacy.ledgers == "scratch":  # a local run that charged ledgers of its own, instead of the sites' real ones
         exceptions.append(("Other runs on the same data", SCRATCH_LEDGERS))
     if privacy.secure_aggregation:
         tolerated = int(as_number(privacy.secure_aggregation.get("colluding")) or 0)
         shares_noise = as_number(privacy.epsilon_if_masks_fail) is not None
         if shares_noise:
-            effect = "leaves only the larger ε"
+            effect = "leaves only the larger ε that holds if secure aggregation fails"
         else:
             effect = "can reveal single updates, at the same ε"
         exceptions.append((f"More than {count(tolerated, 'site')} colluding, lying or wrong", effect))
@@ -218,7 +220,7 @@ def _list_uncovered_subjects(run: RunFacts) -> list[tuple[str, str]]:
 
 def _describe_observed_exceptions(run: RunFacts) -> dict[str, str]:
     """Return how each disclosure that ε does not cover occurred in this run, keyed by the disclosure's subject."""
-    counts = {incident: amount for amount, incident in count_incidents(run.rounds)}
+    counts = {incident: occurrences for occurrences, incident in count_incidents(run.rounds)}
     dropouts = [count(counts[incident], incident) for incident in ("absence", "skipped round") if counts[incident]]
     dropout_text = series(dropouts) if dropouts else "none"
 

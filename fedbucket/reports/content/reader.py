@@ -2,6 +2,9 @@
 
 A result has two parts. The findings are the figures that the study's own rounds released. The comparison exists only
 for a local run: it scores the model and its baselines directly on the rows, without noise.
+
+Each part can have an *answer* (the report's opening sentence), *context* (the sentences after it) and *exhibits*
+(tables and plots). The *row flow* shows how many rows were included, and why the others were left out.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -88,7 +91,7 @@ def read_result(summary: Mapping[str, Any], rounds: Sequence[Mapping[str, Any]] 
 
 
 def read_settings(summary: Mapping[str, Any]) -> FederationSettings | None:
-    """Return the settings that ran; None for a summary of the first release, which lacks them."""
+    """Return the run's settings; None for a summary from fedbucket's first version, which did not record them."""
     fields = parse_run_summary(summary)
     if not fields.settings:
         return None
@@ -96,7 +99,7 @@ def read_settings(summary: Mapping[str, Any]) -> FederationSettings | None:
 
 
 def read_findings(settings: FederationSettings, fields: Mapping[str, Any], is_fitted: bool = True) -> StudyResult:
-    """Return what a study's own rounds found, from the fields of `ModelKind.read_results`, with all its notices.
+    """Return a study's findings with all its notices, given the `fields` from `ModelKind.read_results`.
 
     Args:
         is_fitted: whether a fitting round was completed. Otherwise there is no answer, and no method was applied.
@@ -151,10 +154,10 @@ def _list_flow_notices(row_flow: Mapping[str, Any]) -> Iterator[Notice]:
 
 
 def _qualify_guarantee(privacy: Privacy, notices: Sequence[Notice]) -> Privacy:
-    """Return the guarantee, marked as not holding if one of the notices voids it."""
+    """Return the guarantee, marked as not holding if any notice has the severity "danger"."""
     if not privacy.is_private or all(notice.severity != "danger" for notice in notices):
         return privacy
-    reason = "because the task does not treat each row by itself"
+    reason = "because the task does not process each row independently"
     return replace(
         privacy,
         brief=f"{privacy.brief}, which does not hold, {reason}",
@@ -168,7 +171,7 @@ def _reconcile_answers(
     """Return the findings and the comparison of a table model's local run, adjusted to be shown together.
 
     In a private run, the comparison's answer is marked as not covered by ε. If the study released neither an AUC nor
-    an R², its own answer is set aside, so that the comparison's answer leads.
+    an R², its own answer moves to `released_answer`, so that the report opens with the comparison's answer.
     """
     if run.private and comparison.answer is not None:
         after = f"{comparison.answer.after.removesuffix('.')} (exact figures, not covered by ε)."
@@ -193,6 +196,7 @@ def _choose_answer(run: RunFacts, findings: StudyResult, comparison: StudyResult
 
 
 def _list_comparison_context(run: RunFacts, findings: StudyResult, comparison: StudyResult) -> Iterator[str]:
+    """Yield the comparison's sentences that follow the report's answer, or the reason why nothing was measured."""
     was_measured = findings.exhibits or findings.answer or comparison.answer
     if run.trained and not run.is_unfitted and not was_measured:
         if run.bucket_only:
@@ -219,15 +223,15 @@ def _list_run_warnings(run: RunFacts, has_flow: bool) -> Iterator[Notice]:
 
 def state_privacy(stated: Mapping[str, Any], settings: FederationSettings | None) -> Privacy:
     """Return the guarantee in a summary's field `privacy`, with the exceptions that follow from the settings."""
-    units = {"client": "site"}
+    noun_by_unit = {"client": "site"}
     if settings is not None and settings.table is not None:
-        units |= {"example": "row", "person": Names(settings).noun}
+        noun_by_unit |= {"example": "row", "person": Names(settings).noun}
     if settings is None or settings.guarantee is None:
-        return read_privacy(stated, units)
+        return read_privacy(stated, noun_by_unit)
     true_bound = None
-    if can_cost_both_totals(settings):
+    if can_cost_both_totals(settings):  # with an outdated hold-out rule, a row can be in training and in evaluation
         true_bound = epsilon_of_both_totals(settings.guarantee)
-    privacy = read_privacy(stated, units, true_bound)
+    privacy = read_privacy(stated, noun_by_unit, true_bound)
     if settings.table is None or not settings.table.learned or not kind_of(settings).has_model:
         return privacy
     columns = join_first_few(settings.table.learned)
@@ -237,7 +241,10 @@ def state_privacy(stated: Mapping[str, Any], settings: FederationSettings | None
 
 
 def _mark_small_counts(result: StudyResult) -> StudyResult:
-    """Return the result with a note below each exhibit that has an unsafe count, and with a warning if any has."""
+    """Add a warning about counts that are small enough to identify someone, and a note below each exhibit with one.
+
+    Such counts already carry the mark `UNSAFE`.
+    """
 
     def annotate(exhibit: Exhibit) -> Exhibit:
         if _has_small_count(exhibit):

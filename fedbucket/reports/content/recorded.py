@@ -1,4 +1,4 @@
-"""A recorded run: the input of pages, comparisons and exports."""
+"""The records of a run, from its folder or its bucket. Reports, comparisons and exports are built from them."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ class Recorded:
 
     @cached_property
     def run(self) -> RunFacts:
-        """The rounds and the protocol's facts, typed."""
+        """The summary and the rounds, parsed into typed fields."""
         return read(self.summary, self.rounds)
 
     @cached_property
     def result(self) -> StudyResult:
-        """The answer, exhibits and methods."""
+        """The report's content: the main result, the tables and plots, and the methods paragraph."""
         return read_result(self.summary, self.rounds)
 
     @property
@@ -83,9 +83,9 @@ def read_spent_privacy(privacy: Mapping[str, Any]) -> Spent | None:
     unit = f"one {privacy['unit']}, {privacy['adjacency']}"
     ledgers = list((privacy.get("by_client") or {}).values())
     if not ledgers:
-        fallback = privacy.get("epsilon_if_masks_fail")
-        return Spent(privacy["epsilon"], unit, privacy["delta"], agreed=True, epsilon_if_masks_fail=fallback)
+        if_masks_fail = privacy.get("epsilon_if_masks_fail")
+        return Spent(privacy["epsilon"], unit, privacy["delta"], agreed=True, epsilon_if_masks_fail=if_masks_fail)
 
     epsilon, delta = max((ledger["epsilon_spent"], ledger["delta"]) for ledger in ledgers)
-    fallback = max(ledger.get("epsilon_spent_if_masks_fail") or 0.0 for ledger in ledgers)
-    return Spent(epsilon, unit, delta, agreed=False, epsilon_if_masks_fail=fallback or None)
+    if_masks_fail = max(ledger.get("epsilon_spent_if_masks_fail") or 0.0 for ledger in ledgers)
+    return Spent(epsilon, unit, delta, agreed=False, epsilon_if_masks_fail=if_masks_fail or None)

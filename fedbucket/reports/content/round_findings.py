@@ -1,4 +1,4 @@
-"""What happened in the rounds, in a sentence or a number."""
+"""Summarise a run's rounds for the report: which sites took part, and the time and bytes that the rounds took."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fedbucket.wording import all_of, count, duration, join_first_few, ranges, s
 
 
 def describe_participation(run: RunFacts) -> str:
-    """Return how many rounds had every client, and what was missing from the others."""
+    """Return a sentence on how many rounds averaged every site's update, and on what the other rounds lacked."""
     clients = len(run.clients)
     complete_rounds = sum(1 for round_ in run.rounds if clients and len(round_.cohort) == clients)
     subject = "Every round"
@@ -34,7 +34,7 @@ def _list_gaps(run: RunFacts) -> list[str]:
     gaps = []
     if run.void_rounds:
         gaps.append(f"{count(len(run.void_rounds), 'void round')} ({ranges(run.void_rounds)})")
-    gaps += [count(amount, incident) for amount, incident in count_incidents(run.rounds) if amount]
+    gaps += [count(occurrences, incident) for occurrences, incident in count_incidents(run.rounds) if occurrences]
     left_out = sum(len(round_.left_out) for round_ in run.rounds)
     if left_out:
         gaps.append(count(left_out, "update left out", "updates left out"))
@@ -42,9 +42,9 @@ def _list_gaps(run: RunFacts) -> list[str]:
 
 
 def is_incomplete(run: RunFacts) -> bool:
-    """Return whether any round was void, or lacks the update of a client that it asked."""
-    sampled = run.stated_privacy.sample or len(run.clients)
-    return any(round_.void or len(round_.cohort) < sampled for round_ in run.rounds)
+    """Return whether any round was void, or lacks the update of a client that was asked to take part."""
+    expected_updates = run.stated_privacy.sample or len(run.clients)
+    return any(round_.void or len(round_.cohort) < expected_updates for round_ in run.rounds)
 
 
 def count_incidents(rounds: Sequence[ReportedRound]) -> list[tuple[int, str]]:

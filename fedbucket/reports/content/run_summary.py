@@ -1,10 +1,10 @@
-"""The model of a run's `summary.json`, with its one reader and its one writer.
+"""The schema of a run's `summary.json`, and the functions that read and write the file.
 
 Every field is optional, because a parent bucket records less than a local run, and earlier releases wrote fewer
 fields. Only the fields that were read or assigned are written.
 
 A kind of model adds fields of its own, such as `regression`, and defines their types in its own folder. They pass
-through this model unchanged, as do the fields of a later release.
+through this schema unchanged, as do the fields of a later version.
 """
 
 import json
@@ -46,7 +46,7 @@ class _Section(BaseModel):
 
 
 class LedgerTotals(_Section):
-    """What one client's privacy ledger has spent. `caveats` name the disclosures that these totals leave out."""
+    """The spending in one client's privacy ledger. `caveats` name the disclosures that these totals leave out."""
 
     epsilon_spent: float | None = None
     epsilon_spent_if_masks_fail: float | None = None
@@ -60,8 +60,8 @@ class StatedPrivacy(_Section):
 
     Attributes:
         outside: an explanation of each subject that ε does not cover.
-        sample: the number of clients that each round asks; None if it asks all.
-        ledgers: "scratch" for a local run's own ledgers, and "named" for the clients' real ones.
+        sample: the number of clients that are sampled for each round; None if all take part.
+        ledgers: "scratch" if a local run charged ledgers of its own, and "named" if it charged the clients' real ones.
         unshown_devices: by client, a device on which per-example clipping is unverified.
     """
 
@@ -91,7 +91,7 @@ class RunEnd(_Section):
 
 
 class BestModel(_Section):
-    """The model with the best shared metric, if early stopping found a later one to be worse."""
+    """The model with the best metric that the clients reported, if early stopping found later models to be worse."""
 
     round: int
     metric: str
@@ -155,7 +155,7 @@ class RunSummary(_Section):
     by_client: _Object = {}
     personalized: _Object = {}
 
-    # The terms of the study, and what identifies its result.
+    # The study's settings and guarantee, and the digests that identify its result.
     privacy: Annotated[StatedPrivacy, BeforeValidator(lambda value: value or {})] = StatedPrivacy()
     metrics_shared: str | None = None
     declared_examples: _Object = {}
@@ -177,11 +177,11 @@ class RunSummary(_Section):
     model_warnings: _Strings = []  # the texts of the notices; releases before 0.4.0 wrote only these
     best: BestModel | None = None
 
-    # What a local run measures on the rows themselves, without noise.
-    exact_rows: int | None = None
-    exact_curves: dict[str, Any] | None = None
+    # Measured by a local run directly on the rows, without noise.
+    exact_rows: int | None = None  # the number of training and held-out rows
+    exact_curves: dict[str, Any] | None = None  # in the format of `evaluation`
     gradients: GradientNorms | None = None
-    near_constant: bool | None = None
+    near_constant: bool | None = None  # whether the model is not clearly better than the constant baseline
 
     emulated: _Object = {}  # the emulated cloud of each party
 
@@ -228,7 +228,7 @@ def start_run_summary(settings: FederationSettings, rounds: int, finished: Finis
 
 
 def parse_run_summary(content: Mapping[str, Any], source: str = "summary.json") -> RunSummary:
-    """Return the summary that any release wrote; raises InvalidDocument if a field has the wrong type."""
+    """Parse a summary from any version of fedbucket; raises InvalidDocument if a field has the wrong type."""
     try:
         return RunSummary.model_validate(content)
     except ValidationError as error:

@@ -1,4 +1,7 @@
-"""Site averages and phrases that the text and the tables of a baseline comparison share."""
+"""Averages over sites, and phrases, for comparing a local run's model with its baselines.
+
+Both the report's text (`baselines.py`) and its tables (`baseline_exhibits.py`) use them.
+"""
 
 from statistics import fmean
 
@@ -26,12 +29,12 @@ def average_sites(run: RunFacts, name: str) -> dict[str, float]:
 
 
 def list_site_metrics(run: RunFacts) -> list[str]:
-    """Return the names of the metrics that were measured at any site, the leading one first."""
+    """Return the names of the metrics that were measured at any site, with the report's main metric first."""
     return metric_order({name for client in run.by_client for name in client.results})
 
 
 def has_boosting(run: RunFacts) -> bool:
-    """Return whether the sites also fitted boosted trees as baselines, as they do for tables."""
+    """Return whether the sites also fitted boosted trees as baselines, as they do in a study of tabular data."""
     return any(client.best_alone_model for client in run.by_client)
 
 

@@ -1,4 +1,7 @@
-"""The notices that follow from a study's settings. The proposal, the review and the report all show them."""
+"""The warnings and notes that follow from a study's settings alone, such as a weak ε.
+
+They are shown when the study is proposed, when a site reviews it, and in its report.
+"""
 
 from collections.abc import Iterator, Sequence
 
@@ -21,7 +24,7 @@ def list_study_notices(
     total: TotalEpsilon | None = None,
     weights: int | None = None,
 ) -> tuple[Notice, ...]:
-    """Return the notices on a study's protection, and the forecasts about the quality of its answer.
+    """Return the notices on a study's privacy protection, and the forecasts about the quality of its result.
 
     Args:
         event_rate: the expected share of rows with the outcome. With None, the forecast assumes a rate.
@@ -39,7 +42,8 @@ def list_study_notices(
 def add_study_notices(settings: FederationSettings, found: Sequence[Notice]) -> tuple[Notice, ...]:
     """Return a result's notices (`found`), followed by any missing notices on the study's protection.
 
-    Forecasts of the answer's quality are not added, because the actual answer is now known.
+    Forecasts of the result's quality are not added, because the actual result is now known. Neither are the notices in
+    `FOLDED_IN_RESULTS`, which matter only before a study or repeat what every result states.
     """
     stated_codes = {notice.code for notice in found} | FOLDED_IN_RESULTS.keys()
     missing = [notice for notice in _list_protection_notices(settings) if notice.code not in stated_codes]
@@ -65,7 +69,7 @@ def _list_protection_notices(settings: FederationSettings, total: TotalEpsilon |
     total = total or state_total_epsilon(settings)
     if total is not None:
         notices += _list_weaknesses(settings, total)
-    elif all(notice.code != "reconstruction" for notice in notices):
+    elif all(notice.code != "reconstruction" for notice in notices):  # no DP, and no more specific warning about it
         if settings.sends_exact_sums:
             leak = EXACT_SUMS
         else:
@@ -83,6 +87,7 @@ def list_setting_notices(settings: FederationSettings) -> list[Notice]:
 
 
 def _list_weaknesses(settings: FederationSettings, total: TotalEpsilon) -> Iterator[Notice]:
+    """Yield the warnings about a DP guarantee: a large ε, with or without secure aggregation, and an avoidable cost."""
     epsilon = round_epsilon(total.epsilon)
     if epsilon > WEAK_EPSILON:
         yield Notice("weak-epsilon", f"ε = {epsilon:g} is a weak guarantee.")
@@ -93,7 +98,7 @@ def _list_weaknesses(settings: FederationSettings, total: TotalEpsilon) -> Itera
             "outdated-holdout",
             f"An outdated hold-out rule raises the cost: the true bound is ε = {epsilon:g}.",
             "The evaluation is charged on top of the training.",
-            'With table.holdout = "secret" the coordinator gets the same for less.',
+            'With table.holdout = "secret", the same study has a smaller privacy cost.',
         )
 
 
@@ -116,6 +121,7 @@ def _warn_of_fallback(settings: FederationSettings, epsilon: float) -> Notice:
 
 
 def _can_tolerate_more_collusion(settings: FederationSettings) -> bool:
+    """Return whether `secure_aggregation.colluding` could be raised by one, given the study's sites and quorum."""
     secure = settings.secure_aggregation
     if secure is None:
         return False

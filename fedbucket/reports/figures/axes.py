@@ -1,4 +1,8 @@
-"""An `Axis` fitted to its data: where a value lies on it, and which values it labels."""
+"""Fit a chart's axis to its data, place values on it, and draw its ticks and grid lines as SVG.
+
+An `Axis` describes the label and the scale. `fit_axis` adds the range. Horizontal positions are percentages of the
+plot's width, and vertical positions are pixels from its top. Logarithmic axes show ratios, such as odds ratios.
+"""
 
 import math
 from collections.abc import Iterable
@@ -22,12 +26,12 @@ from fedbucket.reports.figures.svg import (
 )
 from fedbucket.wording import SPACE
 
-_MARGIN = 0.04  # the share of the data's span that is added on each side
+_MARGIN = 0.04  # the share of the data's range that is added on each side
 _MAX_TICKS = 6
 _TITLE_BASELINE = 38  # px from the bottom of a plot to the baseline of the axis's title
 _SMALLEST_RELATIVE_SPAN = 1e-9  # data that differ by less, relative to their size, are drawn as one value
 _SINGLE_VALUE_LOG_MARGIN = 0.1  # on each side of a logarithmic axis with one value: about 10 %
-_SMALLEST_RATIO = 0.01  # a logarithmic axis cuts off intervals beyond these two
+_SMALLEST_RATIO = 0.01  # a logarithmic axis cuts off intervals below this ratio, and above `_LARGEST_RATIO`
 _LARGEST_RATIO = 100.0
 _RATIO_OVERHANG = 1.5  # the factor by which a logarithmic axis may extend beyond the outer ticks of its set
 # Sets of ticks for a logarithmic axis, from the narrowest to the widest.
@@ -50,14 +54,14 @@ class FittedAxis:
     high: float
 
     def share(self, value: float) -> float:
-        """Return where a value lies, from 0 to 1. A value beyond an end lies at that end."""
+        """Return a value's position, from 0 at `low` to 1 at `high`. A value outside the axis is clipped to it."""
         value = min(max(clamp(value), self.low), self.high)
         if self.axis.scale == "log":
             return Scale(math.log(self.low), math.log(self.high)).share(math.log(value))
         return Scale(self.low, self.high).share(value)
 
     def across(self, value: float) -> str:
-        """Return a value's horizontal position."""
+        """Return a value's horizontal position, as a percentage of the plot's width."""
         return f"{100 * self.share(value):.2f}%"
 
     def down(self, value: float, height: float) -> float:
@@ -65,7 +69,7 @@ class FittedAxis:
         return round(height * (1 - self.share(value)), 1)
 
     def list_ticks(self, most: int = _MAX_TICKS) -> list[tuple[float, str]]:
-        """Return the labelled values."""
+        """Return each tick as (value, label). `most` limits the number of ticks on a linear axis."""
         if self.axis.scale == "date":
             return _date_ticks(self.low, self.high)
         if self.axis.scale == "log":
@@ -75,7 +79,7 @@ class FittedAxis:
         return [(value, self.write(value)) for value in values]
 
     def write(self, value: float) -> str:
-        """Return a value as the axis labels it."""
+        """Format a value for a label: as a date, a percentage or an abbreviated number."""
         if self.axis.scale == "date":
             return _to_date(value).isoformat()
         if self.axis.scale == "percent":
@@ -135,7 +139,7 @@ def fit_axis(axis: Axis, values: Iterable[float | None]) -> FittedAxis:
 
 
 def fit_axis_to_marks(axis: Axis, marks: Iterable[Mark | None]) -> FittedAxis:
-    """Return an axis that shows these marks with their intervals."""
+    """Fit an axis to these marks, each of which is an estimate with its interval."""
     values: list[float | None] = []
     for mark in marks:
         if mark is not None:
@@ -154,7 +158,7 @@ def _fit_log_axis(axis: Axis, values: list[float]) -> FittedAxis:
 
 
 def _abbreviate(value: float) -> str:
-    """Return a number of five to fifteen digits with a suffix, such as 25k, and any other as it is."""
+    """Format a number. From 10⁴ to 10¹⁵ it gets a suffix, as in 25k."""
     if 1e4 <= abs(value) < 1e15:
         for unit, suffix in _SUFFIXES:
             if abs(value) >= unit:
@@ -178,7 +182,7 @@ def _ratio_ticks(low: float, high: float) -> list[float]:
 
 
 def _date_ticks(low: float, high: float) -> list[tuple[float, str]]:
-    """Return the starts of round years or, on a short axis, two dates."""
+    """Return ticks on 1 January of evenly spaced years or, on a short axis, at two dates. Values are ordinal days."""
     first_year = _to_date(low).year + 1
     last_year = _to_date(high).year
     years = []

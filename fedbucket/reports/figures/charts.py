@@ -1,4 +1,4 @@
-"""Charts of a metric by round, as inline SVG."""
+"""Draw learning curves as inline SVG: a metric by round, for one run with its baselines or for several runs."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ _LABEL_GAP = 16  # px between the labels at the curves' ends
 _BAR_GAP = 6  # px between the plot and an interval's bar, and between two bars
 _ROUND_AXIS_HEIGHT = 30  # px below the plot, for the round numbers
 _SMALLEST_RELATIVE_SPAN = 1e-4  # values that differ by less, relative to their size, are drawn as one value
-_WHOLE_PERCENT_SPAN = 0.05  # a longer axis of accuracy is labelled without decimals
+_WHOLE_PERCENT_SPAN = 0.05  # an accuracy axis with a wider range is labelled in whole percent
 
 
 def choose_axis(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
-    """Return an axis with round ends that covers all `needed` values.
+    """Return an axis that covers all `needed` values, and whose ends are round numbers.
 
     A value in `welcome` is covered only if it lies near the needed values, since an outlying first round would
     flatten the rest of the curve.
@@ -58,9 +58,10 @@ def choose_axis(needed: Sequence[float], welcome: Sequence[float]) -> Scale:
     if _is_one_value(low, high):
         low = low - room / 2
         high = high + room / 2
-    for _ in range(2):  # twice, since a longer axis can have a larger step
-        marks = ticks(low, high, most=6)
-        spacing = marks[1] - marks[0] if len(marks) > 1 else high - low
+    # Extend both ends to multiples of the ticks' step. Do so twice, since the longer axis can have a larger step.
+    for _ in range(2):
+        tick_values = ticks(low, high, most=6)
+        spacing = tick_values[1] - tick_values[0] if len(tick_values) > 1 else high - low
         step = float(f"{spacing:.3g}")  # remove the subtraction's floating-point error
         low = round_tick(step * floor(low / step + STEP_TOLERANCE))
         high = round_tick(step * ceil(high / step - STEP_TOLERANCE))
@@ -91,10 +92,12 @@ def _split_in_half(scored: Scores) -> tuple[list[float], list[float]]:
 def curve_chart(result: MetricComparison, scored: Scores, void: Sequence[int], constant: str, height: int) -> Chart:
     """Draw a metric of the federated model by round, with the baselines as reference lines.
 
-    A round without a score leaves a gap. A bar at the right is the 95 % interval of a model's distance from the
-    federated one: if it excludes the curve's last value, the difference is statistically significant.
+    A round without a score leaves a gap. A bar at the right is the 95 % interval of a baseline's difference from the
+    federated model. If the bar excludes the curve's last value, the difference is statistically significant.
 
     Args:
+        result: the final value of the metric for each model.
+        scored: the federated model's metric after each round.
         void: the numbers of the void rounds, which are shaded.
         constant: the name of the constant baseline.
     """
@@ -126,6 +129,7 @@ def curve_chart(result: MetricComparison, scored: Scores, void: Sequence[int], c
 
 
 def _choose_baselines(result: MetricComparison) -> tuple[str, str]:
+    """Return the baselines to draw: the pooled model, and the local-only model (the better one, if sites have two)."""
     local = BEST_ALONE if BEST_ALONE in result.values else "alone"
     return "pooled", local
 
@@ -206,7 +210,7 @@ def _draw_curve(name: str, scored: Scores, x_scale: Scale, y_scale: Scale, heigh
 
 def _draw_intervals(result: MetricComparison, y_scale: Scale, height: int) -> list[Markup]:
     """Return the interval of each baseline's difference from the federated model, as bars beside the plot."""
-    # A positive gain puts the baseline above the federated model for an error, and below it for any other metric.
+    # A positive gain means that the baseline is worse: higher for an error metric, and lower for any other metric.
     sign = 1 if is_error(result.metric) else -1
     bars = []
     for place, model in enumerate(_choose_baselines(result)):
@@ -231,7 +235,7 @@ def _draw_intervals(result: MetricComparison, y_scale: Scale, height: int) -> li
 
 
 def _draw_end_labels(name: str, ends: Mapping[str, float], y_scale: Scale, height: int) -> list[Markup]:
-    """Return the labels at the lines' ends, moved apart."""
+    """Return a label at the right end of each model's line. Labels that would overlap are moved apart."""
     label_heights = spread_labels([y_scale.down(value, height) for value in ends.values()], _LABEL_GAP)
     labels = []
     for (model, value), y in zip(ends.items(), label_heights, strict=True):

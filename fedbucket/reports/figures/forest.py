@@ -1,4 +1,8 @@
-"""Draws the forest plot of a `Table`: cell by cell for a page, and with its labels and numbers for a file."""
+"""Draw the forest plot of a `Table` as SVG.
+
+In the HTML report, the plot is a column of the table, with one drawing per cell. For an exported file, `draw_whole`
+makes a single drawing that includes the labels and numbers.
+"""
 
 from dataclasses import dataclass
 from functools import cached_property

@@ -1,4 +1,4 @@
-"""Draws a `HeatMap` as inline SVG."""
+"""Draw a `HeatMap` as inline SVG. A cell's colour shows the sign of its value, and its opacity shows the magnitude."""
 
 from markupsafe import Markup
 
@@ -17,7 +17,7 @@ _KEY_STEPS = 4  # swatches on each side of zero
 
 
 def draw_heat_map(plot: HeatMap) -> Chart:
-    """Return the cells, with the first row at the bottom, and a key to their colours."""
+    """Draw the cells, with the first row at the bottom, and below them a colour key."""
     row_height = min(max(_HEIGHT // len(plot.rows), _MIN_ROW_HEIGHT), _MAX_ROW_HEIGHT)
     height = row_height * len(plot.rows)
     width = 100 / len(plot.columns)  # a cell's width, in percent
@@ -50,14 +50,14 @@ def draw_heat_map(plot: HeatMap) -> Chart:
     return Chart(canvas(plot.title, description, total_height, parts), left=left, right=28, top=24)
 
 
-def _draw_cell(share: float, *inside: Markup, **box: object) -> Markup:
-    """Return a rectangle whose colour shows the sign of `share`, and whose opacity shows its size."""
-    colour = "point series-1" if share > 0 else "point series-0"
-    return tag("rect", *inside, class_=colour, fill_opacity=f"{min(abs(share), 1):.2f}", **box)
+def _draw_cell(relative_value: float, *inside: Markup, **box: object) -> Markup:
+    """Return the rectangle for a value that has been divided by the plot's `limit`, at which a cell is fully opaque."""
+    colour = "point series-1" if relative_value > 0 else "point series-0"
+    return tag("rect", *inside, class_=colour, fill_opacity=f"{min(abs(relative_value), 1):.2f}", **box)
 
 
 def _label_columns(plot: HeatMap, top: int) -> tuple[list[Markup], int]:
-    """Return the labels, staggered over as many lines as keep them apart, and the number of those lines."""
+    """Return the columns' labels and their number of lines. Labels that would overlap are staggered over more lines."""
     labels = [shorten_name(column, _LONGEST_LABEL) for column in plot.columns]
     needed_width = max(map(len, labels)) * LETTER * len(labels)
     lines = 1 + int(needed_width / _MIN_WIDTH)

@@ -1,4 +1,8 @@
-"""Draws the plots of a `Figure` as inline SVG."""
+"""Draw the plots of a report's `Figure` as inline SVG.
+
+Horizontal positions are percentages of the plot's width, and vertical positions are pixels from its top. Labels with
+negative coordinates lie in the padding around the plot. A *mark* is an estimate with its interval.
+"""
 
 from collections.abc import Sequence
 
@@ -54,7 +58,7 @@ def draw_plot(plot: Plot, height: int) -> Chart:
 def draw_mark(mark: Mark, axis: FittedAxis, y: float | str, series: int = 0) -> list[Markup]:
     """Return a point with its interval. An interval that leaves the axis ends in an arrow.
 
-    The point is hollow for a reference level, and in every second series.
+    The point is hollow for a regression's reference category, and in every second series.
     """
     parts = []
     if mark.low is not None and mark.high is not None:
@@ -72,23 +76,23 @@ def draw_mark(mark: Mark, axis: FittedAxis, y: float | str, series: int = 0) -> 
 def _draw_lines(plot: LinePlot, height: int) -> Chart:
     """Draw each series as a curve or as points, with the legend above the plot and the footer below it."""
     points = [point for series in plot.series for point in series.points]
-    x = fit_axis(plot.x, (point.x for point in points))
+    x_axis = fit_axis(plot.x, (point.x for point in points))
     y_values: list[float | None] = []
     for point in points:
         y_values += [point.y, point.low, point.high]
-    y = fit_axis(plot.y, y_values)
+    y_axis = fit_axis(plot.y, y_values)
 
-    parts = [*y.draw_beside(height), *x.draw_below(height)]
+    parts = [*y_axis.draw_beside(height), *x_axis.draw_below(height)]
     if plot.has_diagonal:
         parts.append(tag("line", x1="0%", y1=height, x2="100%", y2=0, class_="reference pooled"))
     for index, series in enumerate(plot.series):
         if series.is_scatter:
-            drawn = _draw_scatter(series, x, y, height)
+            drawn = _draw_scatter(series, x_axis, y_axis, height)
         else:
-            drawn = _draw_curve(series, x, y, height)
+            drawn = _draw_curve(series, x_axis, y_axis, height)
         parts.append(tag("g", tag("title", series.name), *drawn, class_=f"series-{index % COLOURS}"))
 
-    left = gutter_width([label for _, label in y.list_ticks()])
+    left = gutter_width([label for _, label in y_axis.list_ticks()])
     label_height = 0
     if plot.y.label:
         parts.append(text(plot.y.label, x=TITLE_INSET - left, y=-12, class_="name"))
@@ -96,51 +100,61 @@ def _draw_lines(plot: LinePlot, height: int) -> Chart:
     legend = _draw_legend([series.name for series in plot.series], has_lines=True, above=label_height)
     top = _LINE_HEIGHT * len(legend) + _TOP_PADDING + label_height
 
-    footer = _draw_footer(plot, x, height + AXIS_HEIGHT + _LINE_HEIGHT, left)
+    footer = _draw_footer(plot, x_axis, height + AXIS_HEIGHT + _LINE_HEIGHT, left)
     bottom = AXIS_HEIGHT
     if plot.footer:
         bottom += _LINE_HEIGHT * (1 + 2 * len(plot.footer))  # a title, and two lines per series
-    drawing = canvas(plot.title, _describe_lines(plot, x, y), height + bottom, [*parts, *legend, *footer])
+    drawing = canvas(plot.title, _describe_lines(plot, x_axis, y_axis), height + bottom, [*parts, *legend, *footer])
     return Chart(drawing, left=left, right=28, top=top)
 
 
-def _draw_curve(series: Series, x: FittedAxis, y: FittedAxis, height: int) -> list[Markup]:
+def _draw_curve(series: Series, x_axis: FittedAxis, y_axis: FittedAxis, height: int) -> list[Markup]:
     """Draw a series with its confidence band.
 
     The points of a polyline cannot be percentages, so a nested SVG stretches 100 units to the plot's width.
     """
 
-    def join(corners: Sequence[tuple[float, float | None]]) -> str:
-        return " ".join(f"{100 * x.share(at):.2f},{y.down(value or 0.0, height)}" for at, value in corners)
+    def format_points(corners: Sequence[tuple[float, float | None]]) -> str:
+        return " ".join(f"{100 * x_axis.share(x):.2f},{y_axis.down(y or 0.0, height)}" for x, y in corners)
 
     shapes = []
     banded = [point for point in series.points if point.low is not None]
     if banded:
         upper_edge = [(point.x, point.high) for point in banded]
         lower_edge = [(point.x, point.low) for point in reversed(banded)]
-        shapes.append(tag("polygon", points=join(upper_edge + lower_edge), class_="band"))
-    shapes.append(tag("polyline", points=join([(point.x, point.y) for point in series.points]), class_="path"))
+        shapes.append(tag("polygon", points=format_points(upper_edge + lower_edge), class_="band"))
+    line = [(point.x, point.y) for point in series.points]
+    shapes.append(tag("polyline", points=format_points(line), class_="path"))
     box = {"viewBox": f"0 0 100 {height}", "preserveAspectRatio": "none", "width": "100%", "height": height}
     return [tag("svg", *shapes, **box)]
 
 
-def _draw_scatter(series: Series, x: FittedAxis, y: FittedAxis, height: int) -> list[Markup]:
+def _draw_scatter(series: Series, x_axis: FittedAxis, y_axis: FittedAxis, height: int) -> list[Markup]:
     parts = []
     for point in series.points:
-        across = x.across(point.x)
-        down = y.down(point.y, height)
+        centre_x = x_axis.across(point.x)
+        centre_y = y_axis.down(point.y, height)
         if point.low is not None and point.high is not None:
-            ends = {"y1": y.down(point.low, height), "y2": y.down(point.high, height)}
-            parts.append(tag("line", x1=across, x2=across, class_="bar", **ends))
+            ends = {"y1": y_axis.down(point.low, height), "y2": y_axis.down(point.high, height)}
+            parts.append(tag("line", x1=centre_x, x2=centre_x, class_="bar", **ends))
         if point.left is not None and point.right is not None:
-            parts.append(tag("line", x1=x.across(point.left), x2=x.across(point.right), y1=down, y2=down, class_="bar"))
-        hover = tag("title", f"{x.write(point.x)}, {y.write(point.y)}")
-        parts.append(tag("circle", hover, cx=across, cy=down, r=4, class_="point"))
+            parts.append(
+                tag(
+                    "line",
+                    x1=x_axis.across(point.left),
+                    x2=x_axis.across(point.right),
+                    y1=centre_y,
+                    y2=centre_y,
+                    class_="bar",
+                )
+            )
+        hover = tag("title", f"{x_axis.write(point.x)}, {y_axis.write(point.y)}")
+        parts.append(tag("circle", hover, cx=centre_x, cy=centre_y, r=4, class_="point"))
     return parts
 
 
 def _draw_legend(names: Sequence[str], has_lines: bool, above: int = 0) -> list[Markup]:
-    """Return one line per series above the plot; nothing for a single series.
+    """Return the legend above the plot, with one entry per series. A single series gets no legend.
 
     Args:
         has_lines: mark each series with a sample of its line, instead of its point.
@@ -161,7 +175,7 @@ def _draw_legend(names: Sequence[str], has_lines: bool, above: int = 0) -> list[
     return entries
 
 
-def _draw_footer(plot: LinePlot, x: FittedAxis, top: int, left: int) -> list[Markup]:
+def _draw_footer(plot: LinePlot, x_axis: FittedAxis, top: int, left: int) -> list[Markup]:
     """Draw a table below the plot, such as the numbers at risk: for each series, its name and then its cells."""
     if not plot.footer:
         return []
@@ -172,12 +186,12 @@ def _draw_footer(plot: LinePlot, x: FittedAxis, top: int, left: int) -> list[Mar
         row = [text(shorten_name(name, _LONGEST_LEGEND), x=TITLE_INSET - left, y=y, class_="key")]
         for column, (x_value, cell) in enumerate(cells):
             crowded = crowding_class(column, len(cells))
-            row.append(text(cell, x=x.across(x_value), y=cells_y, class_=f"name middle{crowded}"))
+            row.append(text(cell, x=x_axis.across(x_value), y=cells_y, class_=f"name middle{crowded}"))
         parts.append(tag("g", *row, class_=f"series-{index % COLOURS}"))
     return parts
 
 
-def _describe_lines(plot: LinePlot, x: FittedAxis, y: FittedAxis) -> str:
+def _describe_lines(plot: LinePlot, x_axis: FittedAxis, y_axis: FittedAxis) -> str:
     """Return the first, middle and last point of each series, for a screen reader."""
     described = []
     for series in plot.series:
@@ -185,7 +199,7 @@ def _describe_lines(plot: LinePlot, x: FittedAxis, y: FittedAxis) -> str:
         quoted_indices = {0, len(series.points) // 2, len(series.points) - 1}
         for index, point in enumerate(series.points):
             if index in quoted_indices:
-                phrases.append(f"{y.write(point.y)} at {x.write(point.x)}")
+                phrases.append(f"{y_axis.write(point.y)} at {x_axis.write(point.x)}")
         described.append(f"{series.name}: {', '.join(phrases)}")
     return f"{'; '.join(described)}."
 

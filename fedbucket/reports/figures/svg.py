@@ -53,7 +53,7 @@ class Scale:
     high: float
 
     def share(self, value: float) -> float:
-        """Return where a value lies, from 0 at `low` to 1 at `high`; ½ for NaN, and on an axis of one value."""
+        """Return a value's position, from 0 at `low` to 1 at `high`. It is 0.5 for NaN, or if `low` equals `high`."""
         low = clamp(self.low)
         high = clamp(self.high)
         if isnan(value) or not high > low:
@@ -71,7 +71,7 @@ class Scale:
 
 
 def room_around(value: float) -> float:
-    """Return a span for an axis whose data all have this one value: a tenth of it, or 1 near zero."""
+    """Return the margin for an axis whose data all equal `value`: a tenth of its magnitude, or 1 if it is near zero."""
     if abs(value) > 1000 * SMALLEST:
         return 0.1 * abs(value)
     return 1.0
@@ -112,7 +112,7 @@ def canvas(label: str, description: str, height: float, parts: Sequence[Markup])
 
 
 def ticks(low: float, high: float, most: int, steps: Sequence[float] = (1, 2, 5)) -> list[float]:
-    """Return at most `most` round values within [low, high], a step of 1, 2 or 5 times a power of ten apart."""
+    """Return at most `most` round values within [low, high]. Their spacing is one of `steps` times a power of ten."""
     low = clamp(low)
     high = clamp(high)
     if high - low <= max(SMALLEST, _SMALLEST_RELATIVE_SPAN * max(abs(low), abs(high))):
@@ -163,7 +163,7 @@ def round_axis(scale: Scale, height: float, first: int, last: int) -> list[Marku
 
 
 def across_axis(scale: Scale, at: Sequence[float], write: Write, bottom: float, top: float = 0) -> list[Markup]:
-    """Return vertical grid lines with their values below."""
+    """Draw an x axis: a vertical grid line for each value in `at`, with its label below."""
     parts = []
     for index, value in enumerate(at):
         x = scale.across(value)
@@ -178,7 +178,7 @@ def text(*content: str, **attributes: object) -> Markup:
 
 
 def level_axis(scale: Scale, height: float, write: Write, most: int = 6) -> list[Markup]:
-    """Return horizontal grid lines with their values to the left."""
+    """Draw a y axis: at most `most` horizontal grid lines, with their labels to the left."""
     parts = []
     for value in ticks(scale.low, scale.high, most):
         y = scale.down(value, height)

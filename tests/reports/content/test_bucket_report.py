@@ -110,7 +110,7 @@ def test_copied_bucket_with_meaningless_times_has_a_page() -> None:
 
 def test_page_shows_and_labels_shared_metrics() -> None:
     text = page_of(run_with_incidents()).text
-    assert "by round, as sites shared it" in text
+    assert "by round, as reported by the sites" in text
     assert "weighted by their declared examples" in text
     assert "Source The shared bucket alone." in text
     rows = {row[0]: row for row in page_of(run_with_incidents()).rows}

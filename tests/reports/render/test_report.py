@@ -147,7 +147,7 @@ def test_accuracy_is_shown_with_the_majority_class() -> None:
 
 def test_an_untrained_model_has_no_figures() -> None:
     report = page(untrained())
-    assert "No round averaged an update: the last model is the first one, untrained." in report.text
+    assert "No round averaged an update: the final model is the untrained initial model." in report.text
     assert "56" not in report.text.split("Every round")[0]
     assert not report.figures[1:]  # only the timeline remains
 
@@ -447,5 +447,5 @@ def test_running_study_shows_its_metrics_so_far() -> None:
     report = page_with_changes(plain(), finished=None, source="parent bucket", **UNSCORED)
     assert "Not finished: 40 rounds so far" in report.text
     assert "the baselines follow once the run has finished" in report.text
-    assert "as sites shared it" not in report.text
+    assert "as reported by the sites" not in report.text
     assert any((figure["aria-label"] or "").startswith("accuracy by round") for figure in report.figures)

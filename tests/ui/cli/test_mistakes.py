@@ -325,7 +325,7 @@ def test_run_fails_if_every_update_diverges(clinic: Path, run_cli: RunCli) -> No
     assert summary["alone_accuracy"] is None
     page = Path("runs/clinic/report.html").read_text()
     assert "No round was averaged" in page.partition("<h2")[0]
-    assert "the last model is the first one, untrained" in page
+    assert "the final model is the untrained initial model" in page
     assert "no common test set" not in page
     assert "Accuracy on the common test set" not in page
     assert "No round was averaged" in run_cli("status", "clinic", status=4)
