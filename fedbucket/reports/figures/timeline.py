@@ -1,4 +1,7 @@
-"""The timeline of one round: a row for each client, then one for each of the parent's steps."""
+"""The report's timeline of one round: a row for each client, then a row for each of the parent's steps.
+
+Each bar shows a `Span`: the start and end of one step of one party.
+"""
 
 from __future__ import annotations
 
@@ -103,8 +106,9 @@ def _group_into_rows(spans: Sequence[Span], clients: Sequence[str]) -> dict[tupl
 def _draw_time_axis(scale: Scale, bottom: int) -> list[Markup]:
     """Return grid lines at round numbers of seconds, minutes or hours."""
     unit_seconds, symbol = _choose_time_unit(scale.high)
-    steps = (1, 2, 5) if symbol == "s" else (1, 2, 3, 5)
-    positions = [unit_seconds * value for value in ticks(0, scale.high / unit_seconds, most=6, steps=steps)]
+    tick_steps = (1, 2, 5) if symbol == "s" else (1, 2, 3, 5)
+    tick_values = ticks(0, scale.high / unit_seconds, most=6, steps=tick_steps)
+    positions = [unit_seconds * value for value in tick_values]
 
     def format_tick(seconds: float) -> str:
         return f"{seconds / unit_seconds:g} {symbol}" if seconds else "0"
@@ -113,7 +117,7 @@ def _draw_time_axis(scale: Scale, bottom: int) -> list[Markup]:
 
 
 def _choose_time_unit(seconds: float) -> tuple[int, str]:
-    """Return the seconds and the symbol of the largest unit that fits into a duration three times."""
+    """Return the largest unit that fits into a duration three times, as (length in seconds, symbol)."""
     if seconds >= 3 * HOUR:
         return HOUR, "h"
     if seconds >= 3 * MINUTE:

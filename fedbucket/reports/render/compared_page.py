@@ -1,4 +1,4 @@
-"""The HTML page of a comparison: its tables, and one chart per metric with the curves of all runs."""
+"""The HTML page that compares several runs: tables of their results and settings, and one chart per metric."""
 
 from fedbucket.reports.content.compared import Compared, notes, results_table, settings_table
 from fedbucket.reports.figures.charts import runs_chart
@@ -28,6 +28,6 @@ def _draw_curves(comparison: Compared) -> list[tuple[str, Chart]]:
             points = [(round_.number, entry.run.measured(round_).get(name)) for round_ in entry.run.rounds]
             if any(value is not None for _, value in points):
                 curves[run_name] = points
-        if curves:  # a metric on the clients' held-out rows has no curve, because only the last model has it
+        if curves:  # a metric on the clients' held-out rows has no curve: it is measured only for the last model
             charts.append((label(name), runs_chart(name, curves, height=280)))
     return charts

@@ -1,4 +1,4 @@
-"""The files of a result: CSV tables, SVG figures and a Word document."""
+"""The files that a report page offers for download: CSV tables, SVG figures and a Word document."""
 
 import base64
 import csv
@@ -35,7 +35,7 @@ def has_word() -> bool:
 
 
 def format_csv(table: DataTable) -> str:
-    """Return a table as CSV, in which no text runs as a spreadsheet formula."""
+    """Return a table as CSV. Text that a spreadsheet would run as a formula is escaped."""
     content = io.StringIO()
     writer = csv.writer(content)
     for row in (table.columns, *table.rows):

@@ -1,4 +1,4 @@
-"""A result as the output of a notebook's cell. It has no script, and no style that reaches other cells."""
+"""Render a study's result for a notebook cell. The HTML has no script, and no CSS that affects other cells."""
 
 from fedbucket.learners.results.study import StudyResult
 from fedbucket.reports.render.downloads import Download

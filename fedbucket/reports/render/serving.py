@@ -26,7 +26,7 @@ def page_server(look: Callable[[], Recorded], pause: int) -> ThreadingHTTPServer
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             if not is_loopback_host(self.headers.get("Host", "")):
-                self.send_error(403)  # DNS rebinding would let another site read the run
+                self.send_error(403)  # otherwise a website could read the report through DNS rebinding
             elif self.path == "/live.js":
                 self._send_text(200, "javascript", fill("live.js"))
             elif self.path != "/":
@@ -39,13 +39,13 @@ def page_server(look: Callable[[], Recorded], pause: int) -> ThreadingHTTPServer
                 recorded = look()
                 refresh_seconds = None if recorded.finished else pause
                 self._send_text(200, "html", render(recorded.summary, recorded.rounds, refresh_seconds))
-            except FedbucketError as error:  # the bucket may answer the next time
+            except FedbucketError as error:  # the failure may be temporary, so the browser is told to try again
                 self._send_text(503, "plain", str(error), Refresh=str(pause))
 
-        def _send_text(self, status: int, kind: str, text: str, **headers: str) -> None:
+        def _send_text(self, status: int, media_subtype: str, text: str, **headers: str) -> None:
             body = text.encode()
             self.send_response(status)
-            headers |= {"Content-Type": f"text/{kind}; charset=utf-8", "Content-Length": str(len(body))}
+            headers |= {"Content-Type": f"text/{media_subtype}; charset=utf-8", "Content-Length": str(len(body))}
             for name, value in headers.items():
                 self.send_header(name, value)
             self.end_headers()

@@ -1,7 +1,7 @@
-"""A result's figures as SVG files.
+"""A result's figures as standalone SVG files, for downloads, exports and notebooks.
 
-A page's charts rely on its style sheet and on percentages. A file has absolute positions and presentation attributes
-instead, which drawing programs and word processors read alike.
+The charts on a report page rely on the page's style sheet and give positions as percentages. This module converts
+them to pixel positions and inline attributes, which drawing programs and word processors can read.
 """
 
 from collections.abc import Iterator, Sequence
@@ -22,12 +22,18 @@ _MARGIN = 16  # px
 _LINE_HEIGHT = 18  # px
 _TITLE_LETTER_WIDTH = 7  # px
 _TITLE_BASELINE = 12  # px from the top of a title's line
-# The flow diagram, in px. An arrow leads down from each stage's box, and a side box lists the rows that leave.
+# The flow diagram, in px. An arrow leads down from each stage's box, and a side box counts the rows that drop out.
 _STAGE_HEIGHT = 48
 _LABEL_BASELINE = 20  # from the top of a stage's box
 _COUNT_BASELINE = 38
+_STAGE_WIDTH = 260
+_TEXT_INDENT = 12  # from the left edge of a box
+_ARROW_X = 60
 _SHORTEST_ARROW = 44  # each line of the side box makes the arrow longer
 _ARROWHEAD_LENGTH = 8
+_ARROWHEAD_HALF_WIDTH = 5
+_SIDE_BOX_X = 180
+_SIDE_BOX_WIDTH = 400
 _SIDE_BOX_MARGIN = 16  # above and below
 _REASON_BASELINE = 35  # of the side box's first line, from the top of the arrow
 _REASON_LENGTH = 60  # characters in a line of the flow diagram
@@ -55,6 +61,7 @@ _STYLES = {
     "void": "fill:#d8d3c8;opacity:0.5",
     "box": f"fill:none;stroke:{_INK}",
 }
+# The lines that mark the scores of the pooled, local-only and constant models.
 _BASELINE_LINES = {
     "pooled": f"stroke:{_SERIES_COLOURS[4]};stroke-width:1.75;stroke-dasharray:7 4",
     "alone": f"stroke:{_SERIES_COLOURS[1]};stroke-width:1.75;stroke-dasharray:2 3",
@@ -63,7 +70,11 @@ _BASELINE_LINES = {
 
 
 def list_files(result: StudyResult, with_details: bool = True) -> Iterator[tuple[str, str, str]]:
-    """Yield the file name, caption and SVG text of each figure. The flow diagram comes last."""
+    """Yield the file name, caption and SVG text of each figure. The flow diagram comes last.
+
+    Args:
+        with_details: also yield the secondary figures in `result.details`.
+    """
     exhibits = list(result.exhibits)
     if with_details:
         exhibits += result.details
@@ -87,7 +98,7 @@ def draw_exhibit(exhibit: Exhibit) -> str | None:
 
 
 def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int) -> str:
-    """Return the charts in up to two columns, each below its title if there are several."""
+    """Return an SVG file with the (title, chart) pairs in up to two columns. A single chart is drawn without title."""
     root = Element("svg", {"xmlns": "http://www.w3.org/2000/svg", "role": "img", "fill": _INK, "font-size": "12"})
     root.set("font-family", "Helvetica, Arial, sans-serif")
     SubElement(root, "title").text = plain_text(caption)
@@ -95,12 +106,13 @@ def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int)
     left = max(chart.left for _, chart in charts)
     column_width = left + plot_width + max(chart.right for _, chart in charts) + _MARGIN
     top = _MARGIN
-    if len(charts) == 1:  # the caption is its title
+    if len(charts) == 1:  # the caption serves as the chart's title
         charts = [("", chart) for _, chart in charts]
     for start in range(0, len(charts), 2):
         row = charts[start : start + 2]
         titles = [wrap(plain_text(title), column_width // _TITLE_LETTER_WIDTH) for title, _ in row]
-        plot_top = top + _LINE_HEIGHT * max(map(len, titles)) + max(chart.top for _, chart in row)
+        title_height = _LINE_HEIGHT * max(map(len, titles))
+        plot_top = top + title_height + max(chart.top for _, chart in row)
         heights = []
         for column, (lines, (_, chart)) in enumerate(zip(titles, row, strict=True)):
             x = _MARGIN + column * column_width
@@ -123,7 +135,7 @@ def _compose(caption: str, charts: Sequence[tuple[str, Chart]], plot_width: int)
 
 
 def _convert_to_pixels(element: Element, width: int) -> None:
-    """Replace the percentages of the plot's width in an element and its children by pixels."""
+    """Convert the horizontal positions in an element and its children from percentages of `width` to pixels."""
     if "viewBox" in element.attrib:  # a curve's nested SVG, in which x runs from 0 to 100 over the plot's width
         element.tag = "g"
         element.attrib = {}
@@ -164,9 +176,9 @@ def _draw_flow(flow: Flow) -> Chart:
     parts: list[Markup] = []
     y = 0
     for number, stage in enumerate(flow.stages, start=1):
-        parts.append(tag("rect", x=0, y=y, width=260, height=_STAGE_HEIGHT, class_="box"))
-        parts.append(text(stage.label, x=12, y=y + _LABEL_BASELINE))
-        parts.append(text(stage.count, x=12, y=y + _COUNT_BASELINE, class_="strong"))
+        parts.append(tag("rect", x=0, y=y, width=_STAGE_WIDTH, height=_STAGE_HEIGHT, class_="box"))
+        parts.append(text(stage.label, x=_TEXT_INDENT, y=y + _LABEL_BASELINE))
+        parts.append(text(stage.count, x=_TEXT_INDENT, y=y + _COUNT_BASELINE, class_="strong"))
         y += _STAGE_HEIGHT
         if number == len(flow.stages):
             break
@@ -177,14 +189,17 @@ def _draw_flow(flow: Flow) -> Chart:
         arrow_length = _LINE_HEIGHT * len(reasons) + _SHORTEST_ARROW
         tip = y + arrow_length
         head_top = tip - _ARROWHEAD_LENGTH
-        parts.append(tag("line", x1=60, x2=60, y1=y, y2=tip, class_="box"))
-        parts.append(tag("polygon", points=f"55,{head_top} 65,{head_top} 60,{tip}"))
+        head_left = _ARROW_X - _ARROWHEAD_HALF_WIDTH
+        head_right = _ARROW_X + _ARROWHEAD_HALF_WIDTH
+        parts.append(tag("line", x1=_ARROW_X, x2=_ARROW_X, y1=y, y2=tip, class_="box"))
+        parts.append(tag("polygon", points=f"{head_left},{head_top} {head_right},{head_top} {_ARROW_X},{tip}"))
         if stage.leaving:
             middle = y + arrow_length / 2
             box_height = arrow_length - 2 * _SIDE_BOX_MARGIN
-            parts.append(tag("line", x1=60, x2=180, y1=middle, y2=middle, class_="box"))
-            parts.append(tag("rect", x=180, y=y + _SIDE_BOX_MARGIN, width=400, height=box_height, class_="box"))
+            box_top = y + _SIDE_BOX_MARGIN
+            parts.append(tag("line", x1=_ARROW_X, x2=_SIDE_BOX_X, y1=middle, y2=middle, class_="box"))
+            parts.append(tag("rect", x=_SIDE_BOX_X, y=box_top, width=_SIDE_BOX_WIDTH, height=box_height, class_="box"))
         for line, reason in enumerate(reasons):
-            parts.append(text(reason, x=192, y=y + _REASON_BASELINE + _LINE_HEIGHT * line))
+            parts.append(text(reason, x=_SIDE_BOX_X + _TEXT_INDENT, y=y + _REASON_BASELINE + _LINE_HEIGHT * line))
         y = tip
     return Chart(canvas(flow.title, "A flow diagram with its counts.", y, parts), left=0, right=0)

@@ -1,4 +1,7 @@
-"""A study's result as lines for a terminal."""
+"""Format a study's result as lines for a terminal.
+
+A result has an *answer* (its main finding, in one sentence), *notices* (warnings and notes) and tables.
+"""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -16,7 +19,7 @@ COLUMNS = 100
 _NOT_IN_XML = re.compile("[\ud800-\udfff\ufffe\uffff]")
 _NARROWEST_LABEL = 28  # columns
 _GAP = 2  # spaces before each column
-_SHORTEST_TABLE = 3  # lines: the heading, one row, and the remark on the other rows
+_SHORTEST_TABLE = 3  # lines: the heading, one row, and "and N more in the report"
 
 
 def plain_text(text: str) -> str:
@@ -62,7 +65,7 @@ def describe_answer(result: StudyResult) -> list[str]:
 
 
 def describe_result(result: StudyResult, with_details: bool = False) -> list[str]:
-    """Return the answer with its warnings, the tables with their notes, and the flow of rows."""
+    """Return the answer with its warnings, the tables with their notes, and the row counts of the flow diagram."""
     lines = describe_answer(result)
     for table in result.list_tables(with_details):
         lines += describe_table(table)
@@ -74,7 +77,7 @@ def describe_result(result: StudyResult, with_details: bool = False) -> list[str
 def describe_table(table: Table) -> list[str]:
     """Return a whole table, after an empty line. A table wider than `COLUMNS` is split into blocks of columns.
 
-    A forest plot's table is never split, so that each estimate stays on one line with its other figures.
+    A forest plot's table is never split, so that all the numbers of an estimate stay on one line.
     """
     rows = [list(table.head)]
     for table_row in table.rows:
@@ -90,7 +93,7 @@ def describe_table(table: Table) -> list[str]:
 
 
 def _divide_columns(rows: Sequence[Sequence[str]]) -> Iterator[slice]:
-    """Yield runs of columns that fit beside the first one, which holds the labels."""
+    """Yield slices of consecutive columns. Each slice fits on a line beside the first column, which has the labels."""
     widths = [width + _GAP for width in _measure_columns(_clean_cells(rows))]
     start = 1
     for index in range(2, len(widths)):
@@ -107,7 +110,7 @@ def abridge_table(table: Table, most: int) -> list[str]:
         return []
     visible_rows = rows
     if len(rows) >= most:
-        visible_rows = rows[: most - 2]  # the heading and the last remark take a line each
+        visible_rows = rows[: most - 2]  # the heading and "and N more" take a line each
     headings = [heading.partition("\n")[0] for heading in table.head]
     cells = _clean_cells([headings, *map(_flatten, visible_rows)])
 
@@ -130,7 +133,8 @@ def align(rows: Sequence[Sequence[str]]) -> list[str]:
     """Return indented lines with the first column aligned left, and the others right. A row may lack cells."""
     rows = _clean_cells(rows)
     widths = _measure_columns(rows)
-    return [f"  {'  '.join(_pad(row, widths))}".rstrip() for row in rows]
+    lines = ["  ".join(_pad(row, widths)) for row in rows]
+    return [f"  {line}".rstrip() for line in lines]
 
 
 def _clean_cells(rows: Sequence[Sequence[str]]) -> list[list[str]]:
@@ -148,6 +152,7 @@ def _pad(row: Sequence[str], widths: Sequence[int]) -> Iterator[str]:
 
 
 def _flatten(row: Row) -> list[str]:
+    """Return a row's label and cells. The full label is preferred, because an abridged table has no group headings."""
     return [row.full_label or row.label, *row.cells]
 
 

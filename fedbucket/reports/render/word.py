@@ -26,9 +26,10 @@ _A4_LONG_SIDE = Cm(29.7)
 _MARGIN = Cm(2.2)
 _CAPTION_HEIGHT = Cm(3.5)  # the height reserved for a figure's caption and notes
 _CHARACTER_WIDTH = Cm(0.22)  # an upper estimate of a bold character's width in a cell
+_PADDING_CHARACTERS = 2  # extra room beside a column's longest word
 _MAX_PORTRAIT_COLUMNS = 5
 _MAX_UNBROKEN_ROWS = 25  # a table up to this length stays on one page with its notes
-_MAX_VALUE_COLUMNS = 7  # a wider table is continued in another
+_MAX_VALUE_COLUMNS = 7  # further columns go into a second table, marked "(continued)"
 _MAX_PROPERTY_LENGTH = 255  # characters; python-docx refuses a longer document property
 # Longer words and lines wrap, and do not widen their column.
 _MAX_WORD_LENGTH = 20
@@ -97,7 +98,7 @@ def _add_table(document: WordDocument, table: Table, number: int) -> None:
 
 def _add_figures(document: WordDocument, result: StudyResult) -> None:
     """Add each main figure with its numbered caption and its notes, scaled to fit a page."""
-    if find_spec("resvg_py") is None:  # the extra was installed before 0.4.0
+    if find_spec("resvg_py") is None:  # before fedbucket 0.4.0, the extra `docx` did not install this SVG renderer
         document.add_paragraph("For the figures, install fedbucket's extra “docx” again, and repeat the export.")
         return
     from fedbucket.reports.render.word_figures import add_picture
@@ -134,7 +135,8 @@ def _add_grid(document: WordDocument, table: Table, columns: slice) -> None:
         column.width = Emu(width)
 
     grid_element = document.element.xpath("w:body/w:tbl")[-1]
-    blank_rows: dict[tuple[int, bool, bool], object] = {}  # copying a row is several times as fast as formatting one
+    # One empty row is cached per format, because copying a row is several times as fast as formatting a new one.
+    blank_rows: dict[tuple[int, bool, bool], object] = {}
     for line, row in zip(lines, (None, *table.rows), strict=True):  # None stands for the heading
         is_bold = row is None or row.is_strong
         is_indented = row is not None and row.is_indented
@@ -144,7 +146,8 @@ def _add_grid(document: WordDocument, table: Table, columns: slice) -> None:
         else:
             _add_blank_row(grid, *row_format, keep_with_next=len(lines) <= _MAX_UNBROKEN_ROWS)
             blank_rows[row_format] = deepcopy(grid_element[-1])
-        for run_element, content in zip(grid_element[-1].xpath("w:tc/w:p/w:r"), line, strict=False):
+        run_elements = grid_element[-1].xpath("w:tc/w:p/w:r")  # the empty text run in each cell of the new row
+        for run_element, content in zip(run_elements, line, strict=False):
             Run(run_element, grid).text = plain_text(content)
 
 
@@ -169,7 +172,8 @@ def _share_width(columns: Sequence[str], available: int) -> list[int]:
     for text in columns:
         longest_word = max(map(len, text.split()), default=0)
         longest_line = max(map(len, text.split("\n")))
-        minimums.append((min(longest_word, _MAX_WORD_LENGTH) + 2) * _CHARACTER_WIDTH)
+        characters = min(longest_word, _MAX_WORD_LENGTH) + _PADDING_CHARACTERS
+        minimums.append(characters * _CHARACTER_WIDTH)
         excess = min(longest_line, _MAX_LINE_LENGTH) - longest_word
         shares.append(max(excess, 0) + 1)
 

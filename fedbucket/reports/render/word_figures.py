@@ -15,6 +15,7 @@ from resvg_py import svg_to_bytes
 _PIXEL = Pt(0.75)  # an SVG pixel is 1/96 inch
 _PIXELS_PER_POINT = 2.5  # the PNG's resolution: 180 pixels per inch
 _FONTS = "svg, text { font-family: Helvetica, Arial, 'Liberation Sans', 'DejaVu Sans', 'Noto Sans', sans-serif }"
+# The Office XML that attaches an SVG version to a picture. The placeholder takes the id of the SVG's relationship.
 _SVG_EXTENSION = (
     f'<a:extLst {nsdecls("a", "r")}><a:ext uri="{{96DAC541-7B7A-43D3-8B79-37D633B846F1}}">'
     '<asvg:svgBlip xmlns:asvg="http://schemas.microsoft.com/office/drawing/2016/SVG/main" r:embed="%s"/>'
@@ -37,8 +38,10 @@ def add_picture(document: WordDocument, svg: str, description: str, room: tuple[
     package = document.part.package
     part = Part(package.next_partname("/word/media/figure%d.svg"), "image/svg+xml", svg.encode(), package)
     relation = document.part.relate_to(part, RELATIONSHIP_TYPE.IMAGE)
-    document.element.xpath("//a:blip")[-1].append(parse_xml(_SVG_EXTENSION % relation))
-    document.element.xpath("//wp:docPr")[-1].set("descr", description)
+    picture = document.element.xpath("//a:blip")[-1]
+    picture.append(parse_xml(_SVG_EXTENSION % relation))
+    picture_properties = document.element.xpath("//wp:docPr")[-1]
+    picture_properties.set("descr", description)  # the alternative text
 
 
 @lru_cache(maxsize=32)  # every rendering of a report page rebuilds the Word document for its download link

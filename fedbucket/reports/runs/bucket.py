@@ -12,7 +12,7 @@ from fedbucket.protocol.stores import ANY_SIZE, ObjectInfo
 from fedbucket.protocol.stores.file import FileStore
 from fedbucket.protocol.weights.file import open_weights
 
-_FICLONE = 0x40049409  # from <linux/fs.h>; `fcntl` defines it from Python 3.12 on
+_FICLONE = 0x40049409  # the ioctl that makes a reflink, from <linux/fs.h>; `fcntl` defines it from Python 3.12 on
 
 
 class RunBucket(FileStore):
@@ -27,7 +27,8 @@ class RunBucket(FileStore):
         """Remove the first truncated object and all later ones, so that the run resumes from before it.
 
         Args:
-            booted: the machine's boot time, in seconds since 1970. Newer objects cannot have been truncated.
+            booted: the machine's boot time, in seconds since 1970. If the run has written an object since then,
+                there has been no power failure since its last write, and nothing is checked.
         """
         objects = sorted(self.list(""), key=lambda info: info.created)
         if objects and objects[-1].created < booted:
@@ -67,6 +68,7 @@ class ParentBucket(RunBucket):
         answer = keys.parse(key) if sys.platform == "linux" else None
         if not isinstance(answer, keys.Answer):
             return super().create(key, data)
+        # The client has already stored the same bytes in its private state, as its release.
         release = self._private / answer.client / str(keys.Release(answer.federation, answer.round, answer.withdrawn))
         with self.writer(key, len(data)) as out:
             if not _try_reflink(release, cast(BinaryIO, out), data):

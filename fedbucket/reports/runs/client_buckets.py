@@ -23,7 +23,11 @@ def is_client_file(place: str) -> bool:
 
 
 def open_studies(client: ClientSettings, membership: Membership) -> PrunableStore:
-    """Return the store with a consortium's studies: the parent bucket, or a relayed member's copies of them."""
+    """Return the store with a consortium's studies. Usually that is the parent bucket.
+
+    At a *relayed* member, only the deployed cloud functions can read the parent bucket. They copy the studies into
+    the member's private state, so that store is returned instead.
+    """
     if not membership.relayed:
         return open_store(membership.parent, client.identity)
     if client.state is None:
@@ -63,6 +67,7 @@ def select_federation(names: Sequence[str], wanted: str | None, source: str, how
     """Return the one name that matches `wanted`, which may be a study's short name; raises SettingsError.
 
     Args:
+        source: the file or URL that the error message names.
         how: a phrase for the error message that tells the user how to select a study.
     """
     matches = [name for name in names if name == wanted]
@@ -78,7 +83,10 @@ def select_federation(names: Sequence[str], wanted: str | None, source: str, how
 
 
 def find_federation(client: ClientSettings, wanted: str | None, source: str) -> str:
-    """Return the full name of an agreed federation or of a study; `wanted` may be None if there is only one."""
+    """Return the full name of the study `wanted`, from among the client's agreements and its consortiums' studies.
+
+    `wanted` may be None if the client has only one study. `source` names the client.toml in error messages.
+    """
     if wanted and client.agreement_on(wanted):
         return wanted
     names = [agreement.federation for agreement in client.agreement]
@@ -90,7 +98,8 @@ def open_federation(client: ClientSettings, name: str, source: str) -> PrunableS
     """Return the bucket of a federation that `find_federation` named.
 
     Raises:
-        ConsentRefused: the published settings are not those that the client pinned, or was first shown.
+        ConsentRefused: the published settings differ from the digest in the client's agreement or, in a consortium,
+            from the copy that the client saved when it first saw the study.
     """
     membership = client.membership_of(keys.consortium_of(name))
     agreement = client.agreement_on(name)

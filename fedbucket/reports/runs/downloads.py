@@ -1,4 +1,7 @@
-"""The scratch folders into which a local run downloads tables. All its processes share them."""
+"""The scratch folders into which a local run downloads tables. All processes of the run share these folders.
+
+A process holds a `Lease` on each folder that it uses, which keeps the folder from being deleted.
+"""
 
 from collections import defaultdict
 from pathlib import Path

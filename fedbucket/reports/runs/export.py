@@ -37,7 +37,7 @@ _MLFLOW_STATUSES: Mapping[str | None, str] = {
 
 
 def to_csv(recorded: Recorded, folder: Path) -> None:
-    """Write parameters.csv, metrics.csv and privacy.csv, and the result's own tables with every digit."""
+    """Write parameters.csv, metrics.csv and privacy.csv, and the result's own tables without rounding."""
     write_data(list_data(recorded), folder)
 
 
@@ -83,7 +83,7 @@ def to_json(recorded: Recorded, folder: Path) -> None:
             {"round": point.round, "metric": point.name, "client": point.client, "value": point.value}
             for point in measurements(recorded.run)
         ],
-        "privacy": [account._asdict() for account in list_privacy_costs(recorded)],
+        "privacy": [cost._asdict() for cost in list_privacy_costs(recorded)],
     }
     for field in fields:
         if field in recorded.summary:
@@ -94,8 +94,8 @@ def to_json(recorded: Recorded, folder: Path) -> None:
 def to_tensorboard(recorded: Recorded, folder: Path) -> None:
     """Write one event file, with the parameters for the tab HPARAMS.
 
-    The same run gives the same bytes, and new rounds are appended, so an open TensorBoard keeps reading. The run
-    appears to start at midnight of its day. The format stores values as float32.
+    Exporting a run again writes the same bytes for its earlier rounds, followed by the new rounds, so a running
+    TensorBoard can keep reading the file. Times count from midnight (UTC) of the run's date. Values are float32.
     """
     from tensorboard.compat.proto.event_pb2 import Event
     from tensorboard.compat.proto.summary_pb2 import Summary
@@ -115,8 +115,8 @@ def to_tensorboard(recorded: Recorded, folder: Path) -> None:
     for point in measurements(recorded.run):
         add_scalar(point.path, point.value, point.round, point.ended)
         ended = point.ended
-    for account in list_privacy_costs(recorded):
-        add_scalar(account.path, account.epsilon_spent, len(recorded.rounds), ended)
+    for cost in list_privacy_costs(recorded):
+        add_scalar(cost.path, cost.epsilon_spent, step=len(recorded.rounds), seconds=ended)
 
     with (folder / "events.out.tfevents.0.fedbucket").open("wb") as file:
         writer = RecordWriter(file)
@@ -142,9 +142,10 @@ def _start_of_day(recorded: Recorded) -> float:
 
 
 def to_mlflow(recorded: Recorded, folder: Path, server: str | None) -> str:
-    """Add a run to the experiment with the federation's name, and return where it is.
+    """Log the run in the MLflow experiment that is named after the federation, and return its location as text.
 
-    A run that was exported before the federation had finished gets its new rounds. A complete one is left unchanged.
+    If an earlier export was made before the federation had finished, the new rounds are added to that MLflow run.
+    If the finished run has already been exported, nothing changes.
 
     Args:
         folder: the folder with the files that become the run's artefacts.
@@ -177,7 +178,10 @@ def to_mlflow(recorded: Recorded, folder: Path, server: str | None) -> str:
 
 
 def _open_run(client: Any, recorded: Recorded) -> Any:
-    """Return MLflow's run with the same model, a running one with the same settings, or a new one."""
+    """Return the MLflow run to log to. Prefer a run with the same model, then an unfinished run with the same settings.
+
+    If neither exists, a new run is created.
+    """
     name = recorded.run.name
     settings_digest = recorded.fields.settings_sha256
     experiment = client.get_experiment_by_name(name)
@@ -198,19 +202,19 @@ def _open_run(client: Any, recorded: Recorded) -> Any:
 
 
 def _log_rounds(client: Any, run: Any, recorded: Recorded) -> int:
-    """Log the parameters, the new rounds' metrics and the ledgers. Return the end time, in milliseconds since 1970."""
+    """Log the parameters, the new rounds' metrics and the spent ε. Return the end time, in milliseconds since 1970."""
     from mlflow.entities import Metric, Param, RunTag
 
     started = _start_of_day(recorded)
     first_new_round = int(run.data.tags[_ROUNDS_TAG])
-    end = round(1000 * started)
+    end_ms = round(1000 * started)
     metrics = []
     for point in measurements(recorded.run):
         if point.round >= first_new_round:
-            end = round(1000 * (started + point.ended))
-            metrics.append(Metric(point.path, point.value, end, point.round))
-    for account in list_privacy_costs(recorded):
-        metrics.append(Metric(account.path, account.epsilon_spent, end, len(recorded.rounds)))
+            end_ms = round(1000 * (started + point.ended))
+            metrics.append(Metric(point.path, point.value, end_ms, point.round))
+    for cost in list_privacy_costs(recorded):
+        metrics.append(Metric(cost.path, cost.epsilon_spent, end_ms, len(recorded.rounds)))
 
     for start in range(0, len(metrics), _MAX_METRICS):
         client.log_batch(run.info.run_id, metrics=metrics[start : start + _MAX_METRICS])
@@ -219,7 +223,7 @@ def _log_rounds(client: Any, run: Any, recorded: Recorded) -> int:
         client.log_batch(run.info.run_id, params=parameters[start : start + _MAX_PARAMETERS])
     tags = describe_run_identity(recorded) | {_ROUNDS_TAG: str(len(recorded.rounds))}
     client.log_batch(run.info.run_id, tags=[RunTag(name, value) for name, value in tags.items()])
-    return end
+    return end_ms
 
 
 FORMATS: Mapping[str, Callable[[Recorded, Path], None]] = {
@@ -227,4 +231,4 @@ FORMATS: Mapping[str, Callable[[Recorded, Path], None]] = {
     "json": to_json,
     "tensorboard": to_tensorboard,
 }
-"""The function that writes each format into a folder, beside the model."""
+"""For each format, the function that writes a run's settings and metrics into a folder."""

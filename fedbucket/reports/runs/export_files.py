@@ -1,4 +1,7 @@
-"""The rules of `fedbucket export`: what each format needs of a run, and which files it writes."""
+"""Write the files for `fedbucket export` and `Run.export`, after checking that the run has what the format needs.
+
+In these functions, `found` holds a run's records, and `run` is its name, folder, bucket URL or client.toml.
+"""
 
 from pathlib import Path
 
@@ -82,13 +85,13 @@ def export_adapter(weights: bytes, task_path: Path, folder: Path) -> list[str]:
     header = layout.layout_of(weights)
     module = task.model(0)
     load_into(module, weights)
-    owner = header.metadata.get(PERSONALIZED)
+    personalized_for = header.metadata.get(PERSONALIZED)
     remarks = []
-    if owner is not None:
+    if personalized_for is not None:
         remarks.append(f"privacy: {NOT_COVERED}")
-    other_tensors = save_adapter(task, module, folder, owner, exchanged=header.tensors)
+    other_tensors = save_adapter(task, module, folder, personalized_for, exchanged=header.tensors)
     if other_tensors:
-        remarks.append(f"{len(other_tensors)} trained tensors are no part of the adapter: they are in {OTHER_WEIGHTS}")
+        remarks.append(f"{len(other_tensors)} trained tensors are not part of the adapter: they are in {OTHER_WEIGHTS}")
     if names_own_base(folder):
         remarks.append(f"no published model equals the task's base: load the adapter on {folder / BASE_FOLDER}")
     return remarks
@@ -101,7 +104,10 @@ def awaits_model(run: str, federation: str | None) -> bool:
 
 
 def write_model(model: TableModel, content: bytes, out: Path, suffix: str) -> Path:
-    """Write a model to the file `out`, or into that folder, and return its path."""
+    """Write `content`, the serialised `model`, to the file `out` or into that folder, and return its path.
+
+    Differential privacy does not cover a personalised model, so only its owner may read such a file.
+    """
     path = out if out.suffix == suffix else out / f"model{suffix}"
     path.parent.mkdir(parents=True, exist_ok=True)
     with replacing(path, is_private=model.privacy == NOT_COVERED) as draft:
@@ -110,7 +116,7 @@ def write_model(model: TableModel, content: bytes, out: Path, suffix: str) -> Pa
 
 
 def export_metrics(found: Recorded, model: bytes, form: str, out: str | None) -> str:
-    """Write a run's settings, metrics and model for a tracker, and return where they are.
+    """Export a run's settings, metrics and model as CSV or JSON, or for TensorBoard or MLflow. Return the location.
 
     A study that ended before its first round has only initial weights, which are left out.
     """

@@ -67,7 +67,11 @@ class LocalSettings(Document):
 
 @dataclass(frozen=True)
 class FederationFolder:
-    """The settings in a federation's folder. `notices` name the settings that were dropped to allow an override."""
+    """The settings in a federation's folder.
+
+    Attributes:
+        notices: warnings about settings in the file that were dropped because they conflict with an override.
+    """
 
     path: Path
     settings: FederationSettings
@@ -96,7 +100,8 @@ class RunFolder:
 
     Attributes:
         home: the folder of another run whose private state and ledgers this run shares. Usually None.
-        named_state: the clients for which the run uses the `state` in their client.toml, and so their real ledger.
+        named_state: the clients whose private state is the `state` named in their client.toml. The run charges
+            their real ledgers. Other clients get a scratch ledger in the run's folder.
         is_lasting: whether its buckets persist after the run.
     """
 
@@ -119,7 +124,7 @@ class RunFolder:
 
     @property
     def best_model(self) -> Path:
-        """With early stopping, the model with the best shared metric, if a later one was worse."""
+        """The model that scored best on the early-stopping metric. It is saved only if a later model was worse."""
         return self.path / "best.safetensors"
 
     @property
@@ -137,7 +142,7 @@ class RunFolder:
 
     @property
     def accounting(self) -> Path:
-        """The cache of ε values that the run's processes share: the accountant takes a second per query.
+        """A cache of ε values, shared by the run's processes, because the accountant takes a second per query.
 
         It is private, because anyone who can write to it could make the ledgers charge nothing for a round.
         """
@@ -175,7 +180,7 @@ class RunFolder:
         return (self.home or self.path) / "private"
 
     def trial_holdout_key(self, client: str, settings: FederationSettings) -> bytes | None:
-        """Return the public hold-out key that a run on scratch ledgers uses.
+        """Return the key that selects a client's held-out rows in a run on scratch ledgers. This key is public.
 
         Return None for a run on real ledgers, where each client uses its own secret key.
         """
@@ -223,7 +228,7 @@ def find_client_files(federation: Path, settings: FederationSettings) -> dict[st
 
 
 def _read_clients(folder: Path, roster: Sequence[str]) -> dict[Path, ClientSettings]:
-    """Return all clients' settings in a folder; raises SettingsError unless each on the roster has exactly one."""
+    """Return the settings in each client file; raises SettingsError unless each client on the roster has one file."""
     files = {path: read_client(path) for path in sorted(folder.glob("*.toml"))}
     names_by_id: dict[str, list[str]] = {}
     for path, settings in files.items():

@@ -1,4 +1,7 @@
-"""`rounds.jsonl`: a log of each round's results and timings. The buckets remain the source of truth."""
+"""`rounds.jsonl`: a local run's log of each round's results and timings. The buckets remain the source of truth.
+
+A timing is a `Span`: (step, client, start, end), in seconds since the run started.
+"""
 
 import json
 from collections.abc import Mapping, Sequence

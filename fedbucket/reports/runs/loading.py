@@ -14,11 +14,11 @@ from fedbucket.protocol.model_file import read_model_file
 from fedbucket.protocol.settings import Table, read_federation, validate
 
 Source = str | Path | Mapping[str, Callable[..., Any]]
-"""A task's Python file or functions; or the settings with the [table] that the built-in task needs."""
+"""A task's Python file, or its functions by name. For the built-in task, a settings file with a [table] section."""
 
 
 def load_model(weights: bytes, source: str, task: Source | Table) -> Any:
-    """Return the model in a weight file.
+    """Return the model in the weight file `weights`. `source` names that file in error messages.
 
     A table model that was fitted from sums is loaded from the file alone. Any other model is built by `task`.
     """
@@ -42,7 +42,8 @@ def _resolve_task(source: Source | Table) -> tuple[TaskCode, Table | None]:
     path = Path(source)
     if path.suffix == ".json":
         content = json.loads(path.read_text(encoding="utf-8"))
-        section = content.get("settings", content).get("table")  # summary.json has federation.json as its `settings`
+        settings = content.get("settings", content)  # nested in a summary.json, top-level in a federation.json
+        section = settings.get("table")
         if section is None:
             raise SettingsError(str(path), ["settings.table: is missing: name the Python file of the run's own task"])
         return BUILT_IN["table"], validate(Table, section, str(path))

@@ -19,7 +19,7 @@ _LOCK_TIMEOUT = 1  # seconds; longer than `is_interrupted` ever holds the lock
 def lock_run(run: RunFolder) -> Iterator[None]:
     """Lock the run's folder, and remove the files that an earlier process left half written.
 
-    The operating system releases the lock when its process dies. The run's downloads are deleted afterwards.
+    The operating system releases the lock if the process dies. Leaving the context deletes the run's downloads.
 
     Raises:
         RunStopped: another process holds the lock.

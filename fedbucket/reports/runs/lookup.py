@@ -24,7 +24,8 @@ def run_path(run: str, holding: Sequence[str] = ("buckets", "summary.json")) -> 
     """Return the folder of a run, given its path or its name under runs/; raises SettingsError.
 
     Args:
-        holding: the files or subfolders that mark a run's folder. One is enough: a simulated run has no buckets.
+        holding: the files or subfolders that mark a run's folder. Any one of them suffices, because a simulated
+            run has no buckets.
     """
     candidates = (Path(run), Path("runs") / run)
     for path in candidates:
@@ -42,7 +43,9 @@ def run_path(run: str, holding: Sequence[str] = ("buckets", "summary.json")) -> 
     if len(studies) == 1:
         return run_path(str(studies[0]), holding)
     if studies:
-        raise SettingsError(run, [f"expected one run: name one of those in it, {', '.join(map(str, studies))}"])
+        raise SettingsError(
+            run, [f"expected one run: name one of the runs in this folder: {', '.join(map(str, studies))}"]
+        )
     raise SettingsError(run, [_describe_existing_runs()])
 
 
@@ -54,7 +57,7 @@ def _describe_existing_runs() -> str:
         hint = f"found {', '.join(existing)}"
     else:
         hint = f"found none in {Path('runs').resolve()}"
-    buckets = "for a bucket give its URL or your client.toml, for a bucket in a folder file:///…"
+    buckets = "for a bucket give its URL or your client.toml (a bucket in a local folder has the URL file:///…)"
     return f"{expected}: {hint}; {buckets}"
 
 
@@ -88,7 +91,7 @@ def parent_bucket(run: str, federation: str | None) -> tuple[PrunableStore, str]
             advice = f"{federation} was not found"
         else:
             advice = "name the study with --study"
-        advice += " (a study goes by CONSORTIUM.STUDY)"
+        advice += " (a study's full name is CONSORTIUM.STUDY)"
         raise AccessDenied(f"{error}\nThe bucket cannot be listed with these credentials: {advice}") from error
     matches = [name for name in folders if matches_name(name, federation)]
     if len(matches) > 1:
@@ -105,7 +108,7 @@ def _open_parent(run: str) -> PrunableStore:
     path = run_path(run)
     if not (path / "buckets").is_dir():
         problem = "has no buckets: it was simulated, or they were removed"
-        raise SettingsError(run, [f"{problem}; `fedbucket report`, `compare` and `export` read it"])
+        raise SettingsError(run, [f"{problem}; `fedbucket report`, `compare` and `export` can still read it"])
     return RunFolder(path).parent
 
 
@@ -127,7 +130,7 @@ def read_recorded_run(run: str, federation: str | None = None) -> Recorded:
     folder = run_folder(run)
     if folder is None or not folder.summary.exists():
         content, rounds = read_bucket(*parent_bucket(run, federation))
-        if folder is not None:  # the journal may lag by a round or two, but it has the metrics
+        if folder is not None:  # prefer rounds.jsonl: it may lag by a round or two, but it has the test set's metrics
             rounds = read_rounds(folder.rounds) or rounds
         return Recorded(content, rounds, scores={})
 
@@ -135,7 +138,7 @@ def read_recorded_run(run: str, federation: str | None = None) -> Recorded:
     if not summary.settings:
         if summary.settings_sha256 is None:
             raise RunStopped(f"{folder.summary}: is not a valid run summary; `fedbucket run` recreates it")
-        store, name = parent_bucket(run, federation)  # the first release recorded only the digest
+        store, name = parent_bucket(run, federation)  # fedbucket's first version recorded only the settings' digest
         summary.settings = read_settings(store, name).model_dump(mode="json")
     scores = {}
     if folder.comparison.exists():
@@ -182,7 +185,7 @@ def require_newest_model(store: Store, federation: str) -> int:
     if keys.consortium_of(federation) is None:
         reason = "start it with `fedbucket start`"
     elif is_copy(store, federation):
-        reason = "the function copies it when the study has ended"
+        reason = "the site's cloud function copies the model when the study has ended"
     else:
         reason = "the study has not started. `fedbucket status` shows who has approved it"
     raise NotFound(f"{federation} in {store.url} has no model yet: {reason}")
@@ -198,8 +201,8 @@ def find_fitted_model(source: str) -> FittedModel:
         return FittedModel(model_file(source), _list_clients(source))
     data = path.read_bytes()
     folder = str(path.parent)
-    is_of_run = (path.parent / "summary.json").exists() and model_file(folder) == data
-    return FittedModel(data, _list_clients(folder) if is_of_run else None)
+    is_final_model_of_run = (path.parent / "summary.json").exists() and model_file(folder) == data
+    return FittedModel(data, _list_clients(folder) if is_final_model_of_run else None)
 
 
 def _list_clients(run: str) -> list[str]:

@@ -1,6 +1,6 @@
-"""Reduce a local run's records to the figures that its study released under differential privacy.
+"""Reduce a local run's records to the numbers that its study released under differential privacy.
 
-All other figures were measured directly on the rows, without noise. This module lists the fields to keep instead of
+All other numbers were measured directly on the rows, without noise. This module lists the fields to keep instead of
 the fields to drop, so that a newly added measurement is dropped by default.
 """
 
@@ -27,7 +27,7 @@ _ROUND_FIELDS = {"round", "void", "cohort", "left_out", "absent", "withdrawn", "
 
 
 def select_released(recorded: Recorded, model_fields: Collection[str], notices: Sequence[Notice]) -> Recorded:
-    """Return a private run's records without exact figures, and with `notices` in place of the recorded notices.
+    """Return a DP run's records without the noise-free numbers, and with `notices` replacing the recorded notices.
 
     The run's model must be one that is fitted from sums.
 

@@ -1,4 +1,4 @@
-"""`Result`, the public form of what a run found: its answer in words, and its tables as numbers."""
+"""`Result`, a run's findings in the Python API: its answer in words, and its tables as numbers."""
 
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
@@ -23,8 +23,8 @@ class Result:
     Attributes:
         answer: one sentence; None if there is no result, or none yet.
         notices: the warnings and notes that qualify the answer.
-        methods: the paragraph for a paper.
-        privacy: the guarantee, and whether the run only rehearsed it.
+        methods: a paragraph for the methods section of a paper.
+        privacy: the guarantee. For a local run, it adds that privacy was only rehearsed, with all rows on one machine.
 
     Example:
         fedbucket.open("runs/study").result.estimates.frame()
@@ -51,7 +51,7 @@ class Result:
 
     @cached_property
     def tables(self) -> dict[str, DataTable]:
-        """Every table with all its digits, by name.
+        """Every table by name, with unrounded numbers.
 
         Example:
             run.result.tables["survival"].frame()
@@ -61,10 +61,10 @@ class Result:
         for exhibit in self._found.list_tables(with_details=True):
             if not exhibit.is_forest:
                 continue
-            marks = _tabulate_marks(exhibit)
-            if marks.name in data_names:  # keep both, because the data may be on another scale, such as log odds
-                marks = marks._replace(name=f"{marks.name}-plot")
-            plotted.append(marks)
+            plot_table = _tabulate_forest_plot(exhibit)
+            if plot_table.name in data_names:  # keep both, because the data may be on another scale, such as log odds
+                plot_table = plot_table._replace(name=f"{plot_table.name}-plot")
+            plotted.append(plot_table)
         tables = [self.estimates, *plotted, *self._found.data, *_tabulate_comparison(self._recorded)]
         return {table.name: table for table in tables}
 
@@ -86,7 +86,7 @@ class Result:
 
 
 def remove_exact_figures(result: Result, model_fields: Collection[str]) -> Result:
-    """Return a private result with only its notices and released figures. A result without privacy is unchanged.
+    """Return a result with only its notices and the numbers released under DP. A result without DP is unchanged.
 
     Args:
         model_fields: the fields of the summary that were read from the released model.
@@ -107,13 +107,13 @@ def _describe_privacy(recorded: Recorded) -> str:
     assert privacy is not None, "a run's result states its privacy"
     if run.bucket_only:
         return f"{privacy.brief}."
-    if run.stated_privacy.ledgers == "named":
+    if run.stated_privacy.ledgers == "named":  # the run charged the real ledgers that the client.toml files name
         return f"{privacy.brief}. {_REHEARSAL}."
     return f"{privacy.brief}. {_REHEARSAL}, and no real budget is charged."
 
 
-def _tabulate_marks(table: Table) -> DataTable:
-    """Return the numbers of a forest plot, on the scale that it shows, with the caption that says what they are."""
+def _tabulate_forest_plot(table: Table) -> DataTable:
+    """Return a forest plot's estimates and intervals, on the plotted scale. Each row repeats the plot's caption."""
     measure = table.head[table.plotted + 1]  # the first heading belongs to the rows' labels
     rows = []
     heading = ""

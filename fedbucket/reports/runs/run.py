@@ -78,7 +78,7 @@ class Run:
             return Result(self._recorded, self._reword)
 
     def export(self, path: str | Path) -> Path:
-        """Write what the suffix asks for: .docx for a paper, .html for the report, .safetensors or .onnx for the model.
+        """Export in the format of the suffix: .docx (paper), .html (report), or .safetensors or .onnx (model).
 
         Without a suffix, `path` is a folder for every table as CSV and every figure as SVG.
 
@@ -91,12 +91,12 @@ class Run:
 
     @property
     def finished(self) -> bool:
-        """Whether its final model exists."""
+        """Whether the run's final model exists."""
         return self._recorded.finished
 
     @property
     def ending(self) -> str:
-        """A description of how it ended, or of how far it has come."""
+        """A description of how the run ended, or of its progress so far."""
         summary = self._recorded.fields
         if summary.waiting:
             return "waiting for approvals"
@@ -207,7 +207,7 @@ class Run:
 
 
 def require_learning(run: Run) -> None:
-    """Raise RunStopped if a finished run has averaged nothing."""
+    """Raise RunStopped if a run did not end as intended and none of its rounds averaged an update."""
     summary = parse_run_summary(run.summary)
     if summary.exit_status != AS_INTENDED and not any(round_.cohort for round_ in run.rounds):
         raise RunStopped(summary.warning or run.ending)

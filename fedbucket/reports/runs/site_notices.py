@@ -22,7 +22,7 @@ def list_site_notices(
         yield Notice(
             "rows-left-out",
             f"{_WITHOUT_SITE}: {count(rows_without_site, 'row')}.",
-            "An empty cell, NA and the like name no site. No count of the study includes these rows.",
+            "Their site is empty, NA or a similar missing value. None of the study's counts includes these rows.",
         )
     if sites_per_person > 1:
         yield Notice(
@@ -57,13 +57,14 @@ def combine_epsilon(epsilon: float, delta: float, sites: int, is_masked: bool) -
     """Return the ε of a person who occurs at several sites, if Gaussian noise gives `epsilon` at a single site.
 
     Without secure aggregation, the sites' uploads compose, so the Gaussian DP parameter μ grows with √sites. With
-    it, the person's contributions add up in one sum with one noise, so μ grows linearly with the number of sites.
+    it, the person's contributions add up in a single noisy sum, so μ grows linearly with the number of sites.
     """
     growth = sites if is_masked else math.sqrt(sites)
     return gaussian_epsilon(gaussian_mu(epsilon, delta) * growth, delta)
 
 
 def _describe_combined_cost(settings: FederationSettings, sites: int) -> str:
+    """Return a sentence on the effect of persons at up to `sites` sites: on their ε or, without DP, on intervals."""
     total = state_total_epsilon(settings)
     if total is None:
         return "Intervals can then be too narrow."

@@ -63,7 +63,7 @@ def find_table_model(place: str, federation: str | None = None, settings: Path |
 
 
 def _find_run_name(path: Path) -> str | None:
-    """Return the federation's name, which also names its run, given its folder or federation.toml; else None."""
+    """Return the run's name (the federation's name) if `path` is a federation.toml or its folder; otherwise None."""
     file = path if path.is_file() else path / "federation.toml"
     if not file.is_file() or (path / "summary.json").exists():
         return None

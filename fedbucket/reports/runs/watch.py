@@ -1,4 +1,4 @@
-"""The live view of a running federation: its answers, metrics, spent budget and remaining time."""
+"""The live view of a running federation: the clients' answers in the open round, metrics, spent ε and time left."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -51,7 +51,7 @@ def status_of(store: Store, federation: str, run: RunFolder | None) -> Status:
 
     Args:
         store: the parent bucket.
-        run: the run's folder, which shows whether the last model could be measured; None if there is only a bucket.
+        run: the run's folder, whose log shows whether the last model has a finite metric; None for a bucket alone.
     """
     if keys.consortium_of(federation):
         current = study_status(store, read_settings(store, federation))
@@ -68,7 +68,7 @@ def status_of(store: Store, federation: str, run: RunFolder | None) -> Status:
 
 
 class Watch:
-    """Polls one federation, and caches what cannot change.
+    """Polls one federation. It caches the settings and the shared metrics of closed rounds, which cannot change.
 
     Args:
         store: the parent bucket.
@@ -86,7 +86,8 @@ class Watch:
         """Return the current view; raises NotFound if the federation has not been started."""
         current = status_of(self._store, self._federation, self._run)
         interrupted = self._run is not None and not current.finished and is_interrupted(self._run)
-        metrics = {} if current.limited else self._read_metrics(current.round)  # a client may not read rounds/
+        # The status is limited if the credentials are a client's, which cannot read the rounds' summaries.
+        metrics = {} if current.limited else self._read_metrics(current.round)
         privacy = self._describe_privacy(current)
         seconds_left = self._estimate_seconds_left(current)
         return View(current, metrics, privacy, seconds_left, interrupted)
@@ -116,7 +117,7 @@ class Watch:
         return f"{amount} of the agreed {privacy_statement(self._settings).guarantee}"
 
     def _estimate_seconds_left(self, current: Status) -> float | None:
-        """Extrapolate from the models' creation times. A member's copies of the models lack the original times."""
+        """Extrapolate from the models' creation times. Return None for a member's copies, which lack those times."""
         if current.finished or current.copied or not current.round:
             return None
         first = self._store.stat(str(keys.Model(self._federation, 0)))
