@@ -1,5 +1,5 @@
-"""Running a party: in cloud functions, on its own hardware or from its own training code.
+"""Run a site or the coordinator: in cloud functions, on its own hardware or from its own training code.
 
-Each subpackage imports only those before it: `runtime`, `cloud`, `self_hosted`, `connect`. Function packages contain
-only `runtime`.
+The subpackages are layered in the order `runtime`, `cloud`, `self_hosted`, `connect`, and each imports only earlier
+ones. Of the four, only `runtime` is deployed to cloud functions.
 """

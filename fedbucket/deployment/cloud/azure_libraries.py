@@ -1,6 +1,7 @@
-"""Bundle the libraries of an Azure package, without the files that never run there.
+"""Select the library files to bundle in the zip file for Azure Functions, leaving out files that are never used.
 
-Azure's remote build is limited to one minute, which is too short for PyTorch, and an instance has little storage.
+Libraries are bundled because Azure's remote build is limited to one minute, which is too short to install PyTorch.
+They are trimmed because a function instance has little storage.
 """
 
 import re
@@ -11,7 +12,7 @@ from pathlib import Path, PurePath
 from fedbucket.protocol.errors import SettingsError
 
 LIBRARY_FOLDER = ".python_packages/lib/site-packages/"  # where Azure looks for bundled libraries
-MAX_UNPACKED_BYTES = 800 * 10**6  # bytes of temporary storage that Azure lists for an instance of Flex Consumption
+MAX_UNPACKED_BYTES = 800 * 10**6  # the documented temporary storage of an instance on Azure's Flex Consumption plan
 
 # Test and header folders are removed only from these large libraries. Other libraries may import a folder with such a
 # name (django.test, tables.tests).

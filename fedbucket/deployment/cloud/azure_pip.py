@@ -1,4 +1,4 @@
-"""Install libraries for the Python that Azure's functions run, so that a package needs no remote build."""
+"""Install libraries locally for the Python version and platform of Azure Functions, to avoid Azure's remote build."""
 
 import shutil
 import subprocess
@@ -23,8 +23,10 @@ def install_libraries(
     """Return a folder with the libraries, which are installed unless `cache` has them; raises SettingsError.
 
     Args:
-        pins: the functions' own requirements file.
-        imported: the requirements files of tasks.
+        pins: the file with fedbucket's own pinned requirements.
+        announce: a function that shows a progress message.
+        imported: the requirements files for the libraries that tasks import.
+        has_torch: whether the requirements include PyTorch, whose CPU build comes from a separate index.
     """
     files = [pins, *imported]
     digest = sha256(b"\0".join(file.read_bytes() for file in files))

@@ -1,4 +1,7 @@
-"""Estimate the cloud cost of a round and of an idle month, from a run's records and a price file."""
+"""Estimate the cloud cost of a round and of an idle month for `fedbucket cost`, from a run's records and a price file.
+
+In an *idle month*, no study is running, but each party's timer still fires to check for work.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -18,6 +21,7 @@ Dollars = Annotated[float, Field(ge=0)]
 Quantity = Annotated[float, Field(ge=0)]
 Counts = Mapping[str, float]
 
+# These three counts are for a round without differential privacy or secure aggregation. `REQUESTS` has all cases.
 ROUND: Counts = {"create": 3, "list": 2, "read": 8}
 """A round's fixed requests to the parent bucket; tests/deployment/cloud/test_cost.py counts them."""
 ANSWER: Counts = {"create": 2, "list": 5, "read": 14}
@@ -25,7 +29,7 @@ ANSWER: Counts = {"create": 2, "list": 5, "read": 14}
 OWN: Counts = {"create": 3, "list": 1, "read": 5}
 """The requests that each answering client's own buckets receive in a round."""
 IDLE_REQUESTS: Mapping[str, Counts] = {"parent": {"list": 3, "read": 1}, "client": {"list": 1, "read": 1}}
-"""The requests of one timer invocation that finds a finished federation, including its check for a doctor's probe."""
+"""The requests of one timer firing when the federation has finished, including the check for `fedbucket doctor`."""
 
 
 @dataclass(frozen=True)
@@ -63,7 +67,8 @@ REQUESTS: Mapping[tuple[bool, bool], Requests] = {  # by (is_private, is_masked)
 }
 """The requests of a round, by whether it has differential privacy and whether it has secure aggregation.
 
-The counts with either feature assume warm instances, because a cold instance also reads a ledger of unknown length.
+The counts with either feature assume that the function instance is warm. After a cold start, it must also read the
+privacy ledger, whose length is unknown.
 """
 
 _MINUTES_PER_MONTH = 31 * 24 * 60
@@ -186,7 +191,16 @@ def list_left_out(found: Recorded, job: Job | None) -> tuple[str, ...]:
 def estimate_round(
     found: Recorded, prices: Prices, parent: CloudName, clients: CloudName, run: str, job: Job | None = None
 ) -> Iterator[Item]:
-    """Yield the cost items of a run's mean round; raises SettingsError for a run without counts."""
+    """Yield the cost items of a run's average round.
+
+    Args:
+        parent: the parent's cloud.
+        clients: the cloud to assume for a client whose inbox URL names no cloud.
+        run: the run's name, for the error message.
+
+    Raises:
+        SettingsError: the run has no closed round, or its rounds do not record the bytes transferred.
+    """
     if not found.rounds or any("bytes" not in line for line in found.rounds):
         raise SettingsError(run, ["has no counts of its rounds: `fedbucket cost` needs at least one round that closed"])
 
@@ -257,11 +271,10 @@ class _CostTotals:
             kind: self._requests.round[kind] + len(answered) * self._requests.answer[kind] for kind in ROUND
         }
         self._add_item("parent", "requests", "", sum(parent_requests.values()), parent_prices.requests(parent_requests))
+        own_requests = self._requests.own
         for client in answered:
             cloud = self._prices[self._clouds[client]]
-            self._add_item(
-                "clients", "requests", "", sum(self._requests.own.values()), cloud.requests(self._requests.own)
-            )
+            self._add_item("clients", "requests", "", sum(own_requests.values()), cloud.requests(own_requests))
 
         for client in uploaded:
             client_cloud = self._clouds[client]
@@ -278,7 +291,10 @@ class _CostTotals:
                 self._add_waiting(line["spans"], self._job)
 
     def _add_waiting(self, spans: Sequence[Any], job: Job) -> None:
-        """Add the time in which jobs poll: the rest of the round, and one pause for each of their steps."""
+        """Add each job's waiting time: the part of the round outside its own steps, plus one poll interval per step.
+
+        A span is (step, client, start, end), with times in seconds.
+        """
         round_start = min(start for _, _, start, _ in spans)
         round_end = max(end for _, _, _, end in spans)
         for client, cloud in self._clouds.items():

@@ -1,4 +1,9 @@
-"""Diagnose a deployment: probe its functions through their buckets, and check their answers."""
+"""Diagnose a party's deployed cloud functions, for `fedbucket doctor`.
+
+The command writes *probes*, which are empty objects, into the party's buckets. The event function and the timer
+function each respond with an *answer* object that reports their clock, package and permissions. Each check then yields
+a `Finding`: whether it passed (`sound`; None if not checked), what was observed (`came`), and the remedy (`todo`).
+"""
 
 import os
 import secrets
@@ -48,7 +53,7 @@ _GUIDE = {
         "versions": "`az storage account blob-service-properties update --enable-versioning`",
     },
 }
-"""Advice for the problems that the buckets cannot diagnose, by cloud and check."""
+"""How to investigate a failed check with the cloud's own tools, by URL scheme and check."""
 
 
 @dataclass
@@ -100,7 +105,7 @@ def diagnose(path: Path | None, *, here: bool, wait: int, announce: Callable[[st
     _check_deployed(responder.home)
     visit = Visit(responder.home, list_triggers(), responder.package, wait)
     findings = list(examine(visit, announce))
-    # Only administrators can see this bucket's settings, so the functions cannot check them.
+    # Only administrators can read the configuration of the masking keys' bucket, so it is checked from this machine.
     if content.get("masking_keys", "").startswith("gs:"):
         from fedbucket.client.doctor_probe import check_final_deletion
 
@@ -192,7 +197,7 @@ def _await_answers(visit: Visit, announce: Callable[[str], None]) -> None:
             answer = ProbeAnswer.from_bytes(visit.home.read(key), key)
             visit.answers[trigger] = answer
             pending.discard(trigger)
-            if answer.by_schedule:  # no event starts such a job
+            if answer.by_schedule:  # a job that only a schedule starts will never answer an event
                 pending.discard("event")
         if pending:
             time.sleep(_POLL_SECONDS)
@@ -208,6 +213,7 @@ def _check_identity(visit: Visit) -> Iterator[Finding]:
 
 
 def _check_clocks(visit: Visit) -> Iterator[Finding]:
+    """Compare the clocks of this machine and of each function with the bucket's clock."""
     now = visit.home.stat(keys.probe("", visit.probe)).now
     offsets = {"this machine": time.time() - now}
     for trigger, answer in visit.answers.items():
@@ -274,7 +280,7 @@ def _explain_silence(visit: Visit, trigger: Trigger) -> tuple[str, str]:
 
 
 def _find_missing_resource(visit: Visit) -> str | None:
-    """Name the missing resource between a new object and the functions; "" if none is missing, None if unknown."""
+    """Name the missing resource that should deliver the bucket's events; "" if nothing is missing, None if unknown."""
     store, prefix = visit.wakes[0]
     if isinstance(store, CloudStore):
         with suppress(StoreError):
@@ -310,7 +316,7 @@ def _check_alerts(visit: Visit) -> Iterator[Finding]:
 
 
 def _check_permissions(visit: Visit) -> Iterator[Finding]:
-    """Yield the functions' checks of their own permissions. They share one identity, so one answer is enough."""
+    """Yield the functions' checks of their own permissions. All functions share an identity, so one answer suffices."""
     if not visit.answers:
         yield Finding(
             check="IAM permissions of the functions", sound=None, came="not checked", todo=_FIX_TRIGGERS_FIRST

@@ -1,4 +1,7 @@
-"""Build the package of a member's functions from the tasks and requirements in its Terraform root folder."""
+"""Build the zip file of a consortium member's cloud functions, for `fedbucket join --cloud`.
+
+The tasks and requirements come from the member's *root*: the Terraform folder that fedbucket generates for it.
+"""
 
 import shutil
 from collections.abc import Callable, Iterator, Sequence
@@ -14,8 +17,9 @@ from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.task_files import MAIN_MODULE, is_task
 from fedbucket.tables.blocks.scratch import staging_folder
 
-# These lines in a root's requirements.txt mark a deployment with encoders, and install the libraries in a job's image.
-# They need no exact versions, because the package's own requirements or the image's constraints pin them.
+# These lines in a root's requirements.txt have two purposes: they mark a deployment that runs pretrained encoders, and
+# they install the encoders' libraries in a container job's image. They need no exact versions, because the package's
+# own requirements or the image's constraints pin them.
 _ENCODER_REQUIREMENTS = "pillow>=10.3\ntransformers>=5,<6\n"
 _EARLIER_ENCODER_REQUIREMENTS = "pillow>=10.1\ntransformers>=5,<6\n"
 

@@ -23,7 +23,7 @@ from fedbucket.learners.kinds import task_needs_torch
 from fedbucket.protocol.errors import SettingsError
 from fedbucket.protocol.task_files import MAIN_MODULE, REQUIREMENTS, TaskFiles, is_task, read_task_files
 
-# The aliases are packed too, because users' tasks may import released paths.
+# The aliases map old module paths to current ones. They are packed because users' tasks may import the old paths.
 _SHARED_FILES = (
     "__init__.py",
     "_version.py",
@@ -65,7 +65,7 @@ def package(
         tasks: the client's task files and folders, which are packed beside its function. Without tasks, `tables` or
             `encoders`, only the parent's zip is made.
         brought: a folder of libraries to bundle in the client's zip, for Azure.
-        imported: a requirements file of what the tasks import, for Google Cloud, which installs it.
+        imported: a requirements file with the libraries that the tasks import. Google Cloud installs them.
         tables: make a client's zip without PyTorch, which serves only the table models that are fitted from sums.
         encoders: make a client's zip that also runs pretrained encoders.
         is_idle: whether a container job replaces the functions, so that the training libraries can be left out.
@@ -165,7 +165,8 @@ def _task_entries(tasks: Sequence[Path]) -> list[tuple[str, bytes]]:
     for task, files in zip(tasks, read_tasks(tasks), strict=True):
         folder = f"{task.resolve().name}/" if task.is_dir() else ""
         if folder == "fedbucket/":
-            raise SettingsError(str(task), ["the package has its own folder of this name: rename the task's"])
+            problem = "the package already has a folder named fedbucket: rename the task's folder"
+            raise SettingsError(str(task), [problem])
         main_modules.append((folder + files.path.name, files.code))
         other_modules |= {(folder + name, content) for name, content in files.others.items()}
     return main_modules + sorted(other_modules - set(main_modules))
@@ -178,7 +179,12 @@ def _refuse_duplicates(path: Path, names: list[str]) -> None:
 
 
 def _list_source_files(cloud: str, side: str, requirements: str = REQUIREMENTS) -> Iterator[tuple[str, Path]]:
-    """Yield (name in the zip, file) for the function's own folder, and for the packages that the function imports."""
+    """Yield (name in the zip, file) for the function's own folder, and for the packages that the function imports.
+
+    Args:
+        side: "parent" or "client".
+        requirements: the name of the pinned requirements file that becomes the zip's requirements.txt.
+    """
     for file in sorted(_find_package_folder(f"{cloud}_function.{side}").iterdir()):
         if file.name == requirements:
             yield REQUIREMENTS, file
@@ -212,6 +218,6 @@ def _write_zip(path: Path, files: list[_Entry], extra_requirements: bytes) -> No
                 content = strip_symbols(name, file.read_bytes())
             if name == REQUIREMENTS:
                 content += extra_requirements
-            # Only bundled libraries are compressed, because zlib's output differs between machines.
+            # zlib's output differs between machines, so everything but the bundled libraries is stored uncompressed.
             compression = ZIP_DEFLATED if name.startswith(LIBRARY_FOLDER) else ZIP_STORED
             zip_.writestr(info, content, compression)

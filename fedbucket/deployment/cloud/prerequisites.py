@@ -1,4 +1,4 @@
-"""Check the prerequisites whose absence would stop a first deployment halfway, after its storage was created."""
+"""Check the region and the Azure CLI before a deployment, which would otherwise fail after creating its storage."""
 
 import json
 import logging
@@ -11,13 +11,14 @@ from fedbucket.protocol.notices import Notice
 log = logging.getLogger(__name__)
 
 AZURE_CLI = (2, 87)
-"""The minimum version.
+"""The minimum version of the Azure CLI.
 
 Older versions hang after `config-zip` has uploaded the code: they poll the function app's health over HTTP, and the app
 blocks all inbound requests.
 """
 
-# Google adds regions: https://cloud.google.com/scheduler/docs/locations. An explicit --timer-region is never refused.
+# The regions known to have Cloud Scheduler, from https://cloud.google.com/scheduler/docs/locations. Google keeps adding
+# regions, so an explicit --timer-region is never refused.
 _SCHEDULER_REGIONS = {
     "asia": "east1 east2 northeast1 northeast2 northeast3 south1 south2 southeast1 southeast2 southeast3",
     "australia": "southeast1",
@@ -53,6 +54,7 @@ def warn_of_timer_region(region: str) -> None:
 
 
 def _list_scheduler_regions(near: str) -> list[str]:
+    """Return the regions with Cloud Scheduler in the same area, such as "europe", as the region `near`."""
     area = near.partition("-")[0]
     return [f"{area}-{place}" for place in _SCHEDULER_REGIONS.get(area, "").split()]
 

@@ -1,4 +1,4 @@
-"""The pinned requirements of a client's functions, and the conflicts of a task's own requirements with them.
+"""Find fedbucket's pinned requirements for the cloud functions, and check a task's own requirements against them.
 
 Only the requirements that the files list are compared. Finding conflicts among transitive dependencies needs a package
 index, and is left to pip.
@@ -23,7 +23,7 @@ from fedbucket.protocol.errors import TaskError
 from fedbucket.protocol.task_files import REQUIREMENTS
 
 Variant = Literal["tables", "torch", "encoders"]
-"""What a client's package can run: models without PyTorch, also PyTorch tasks, or also pretrained encoders."""
+"""What a client's package can run: "tables" has no PyTorch, "torch" adds it, "encoders" adds pretrained encoders."""
 
 PIN_FILES = {"tables": "requirements-tables.txt", "torch": REQUIREMENTS, "encoders": "requirements-encoders.txt"}
 PYTHONS = {"gcp": "3.12", "azure": "3.13"}  # as in infra/modules/functions-*
@@ -60,7 +60,7 @@ def list_requirements(tasks: Sequence[Path]) -> list[Path]:
 
 
 def read_requirements(path: Path) -> str:
-    """Return the text of a requirements file. PowerShell's `pip freeze >` writes UTF-16."""
+    """Return the text of a requirements file in UTF-8, or in the UTF-16 that PowerShell's `pip freeze >` writes."""
     content = path.read_bytes()
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
@@ -121,20 +121,20 @@ def _parse_line(text: str) -> Requirement | None:
     if _LOCAL_REFERENCE.match(text):
         raise ValueError("names a local file or folder, which is not part of the package")
     if "--hash" in text:
-        raise ValueError("has a hash, so pip would require one of every other library")
+        raise ValueError("has a hash, so pip would require a hash for every other library too")
     if text.startswith("-") or re.match(r"[\w+]+://", text):
         return None
     try:
         requirement = Requirement(text.partition(" --")[0])  # without any options for pip
     except InvalidRequirement:
-        raise ValueError("is no valid requirement") from None
+        raise ValueError("is not a valid requirement") from None
     if requirement.url is not None and requirement.url.startswith("file:"):  # as `pip freeze` writes under conda
         raise ValueError("names a local file or folder, which is not part of the package")
     return requirement
 
 
 def _applies(requirement: Requirement, cloud: str) -> bool:
-    """Return whether a requirement's marker holds where a cloud's functions run."""
+    """Return whether a requirement's environment marker, if any, is true on the platform of a cloud's functions."""
     environment = {
         "extra": "",
         "implementation_name": "cpython",

@@ -16,7 +16,8 @@ def s3_policies(parent: str, members: Members) -> dict[str, str]:
     if scheme.name != "s3":
         return {}
 
-    # The parent's template also names objects outside the consortium, which lie below the prefix too.
+    # The parent's template also names objects outside the consortium's folder. They need the URL's prefix too, so the
+    # prefix is added to every "BUCKET/". In a client's template, it is added to the consortium's folder.
     root = f"{bucket}/{prefix}/" if prefix else f"{bucket}/"
     policies = {"parent.json": _fill("parent", {"BUCKET/": root, "FEDERATION": members.consortium, "BUCKET": bucket})}
     folder = f"{prefix}/{members.consortium}".lstrip("/")

@@ -1,7 +1,8 @@
 """Validate the Terraform cards inside invitations and members' cards.
 
 A Terraform card describes a party's cloud identity and buckets. It comes from another party and determines IAM grants,
-so every field is checked.
+so every field is checked. A *reply* is a second invitation, which the coordinator addresses to one member after
+receiving that member's card.
 """
 
 from typing import Annotated, Any, Self
@@ -25,7 +26,12 @@ class GoogleIdentity(Document):
 
 
 class AzureIdentity(Document):
-    """The managed identity of a party's functions. For a parent in another tenant, `audience` is its application."""
+    """The managed identity of a party's functions.
+
+    Attributes:
+        audience: the URI of an Entra application. If the parent is in another tenant, a member's card names the
+            application that the member has created for that parent.
+    """
 
     tenant: Uuid
     principal: Uuid
@@ -33,7 +39,7 @@ class AzureIdentity(Document):
 
 
 class Trust(Document):
-    """How an identity of the other cloud gets into a bucket: `tenant` and `client` in Azure, `provider` in GCP."""
+    """How a party in the other cloud authenticates to a bucket: `tenant` and `client` in Azure, `provider` in GCP."""
 
     tenant: Uuid | None = None
     client: Uuid | None = None
@@ -71,7 +77,7 @@ class ParentCard(_PartyCard):
 
 
 class ClientCard(_PartyCard):
-    """The card of `client`."""
+    """A member's Terraform card. The field `client` holds the member's id."""
 
     inbox: Inbox | None = None
 
@@ -94,7 +100,7 @@ def check_parent_card(invitation: Invitation, client: str, known: dict[str, Any]
     if card.bucket != invitation.parent:
         raise SettingsError(source, [f"cloud.bucket: expected {invitation.parent}, got {card.bucket}"])
     if card.client not in (None, client):
-        raise SettingsError(source, [f"is the reply to {card.client}: ask the coordinator for the one to {client}"])
+        raise SettingsError(source, [f"is the reply to {card.client}: ask the coordinator for the reply to {client}"])
     content = card.model_dump(mode="json")
     if known and content == known | {"access": None, "client": None}:  # a reply adds only these two fields
         return known
@@ -102,7 +108,11 @@ def check_parent_card(invitation: Invitation, client: str, known: dict[str, Any]
 
 
 def check_client_card(card: Card) -> dict[str, Any]:
-    """Return the Terraform card in a member's card; raises SettingsError if it is invalid or contradicts the rest."""
+    """Return the Terraform card inside a member's card.
+
+    Raises:
+        SettingsError: the Terraform card is invalid, or names a different id or inbox than the member's card.
+    """
     member = card.member
     source = f"the card of {card.member.id}"
     cloud = validate(ClientCard, card.cloud or {}, source)
@@ -115,7 +125,7 @@ def check_client_card(card: Card) -> dict[str, Any]:
 
 
 def describe_identity(card: dict[str, Any]) -> str:
-    """Return the identity on a checked card, as a person would compare it."""
+    """Describe the cloud identity on a validated Terraform card, for a person to verify."""
     if card["gcp"]:
         return f"service account {card['gcp']['service_account']}"
     return f"managed identity {card['azure']['principal']} of tenant {card['azure']['tenant']}"

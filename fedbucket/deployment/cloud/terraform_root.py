@@ -33,8 +33,8 @@ FOLDER = "cloud"
 _INFRA = Path(__file__).with_name("terraform")  # symbolic links in a checkout, copies in a wheel
 _RECORD = "fedbucket.json"
 _VARIABLES = "fedbucket.auto.tfvars.json"
-_BACKEND = re.compile(r'\bbackend\s+"|\bcloud\s*\{')
-_STORAGE = ("google_storage_bucket", "azurerm_storage_account")
+_BACKEND = re.compile(r'\bbackend\s+"|\bcloud\s*\{')  # a block that moves Terraform's state out of terraform.tfstate
+_STORAGE_RESOURCE_TYPES = ("google_storage_bucket", "azurerm_storage_account")
 _HEADING = "# Written by fedbucket, which replaces this file. Put your own changes into override.tf.\n"
 
 
@@ -98,7 +98,7 @@ class Root:
         if not example.is_file():
             problem = "lacks the Terraform modules: install fedbucket from a wheel, or a checkout with symbolic links"
             raise SettingsError(str(_INFRA), [problem])
-        self.write_record(record)  # first: it marks the folder as ours
+        self.write_record(record)  # written first, so that `check_fits` accepts the folder even after an interruption
         shutil.rmtree(self.folder / "modules", ignore_errors=True)
         for source in [*_INFRA.glob("modules/*/*.tf"), *_INFRA.glob("modules/*/*.sh")]:
             _write_text(self.folder / source.relative_to(_INFRA), source.read_text(encoding="utf-8"))
@@ -108,7 +108,7 @@ class Root:
         _write_json(self.folder / _VARIABLES, variables)
 
     def write_record(self, record: Record) -> None:
-        """Record what the root is for."""
+        """Write fedbucket.json."""
         _write_text(self.folder / _RECORD, record.to_bytes().decode())
 
     def read_card(self, name: str) -> dict[str, Any] | None:
@@ -143,7 +143,10 @@ class Root:
         return [outputs[name]["value"] for name in names]
 
     def keep_operators(self) -> None:
-        """Add the operators of the last apply to the variables, so that they keep access if another person applies."""
+        """Add the operators of the last apply to the variables, so that they keep access if another person applies.
+
+        Operators are the people with access to the party's storage in Azure. By default, whoever applies is one.
+        """
         variables = self.read_variables()
         if "operators" not in variables:
             return
@@ -167,7 +170,9 @@ class Root:
             if has_backend:
                 return True
         resources = state.get("resources", ())
-        return any(resource["mode"] == "managed" and resource["type"] in _STORAGE for resource in resources)
+        return any(
+            resource["mode"] == "managed" and resource["type"] in _STORAGE_RESOURCE_TYPES for resource in resources
+        )
 
     def not_applied(self) -> SettingsError:
         """Return the error for outputs that are missing or out of date."""

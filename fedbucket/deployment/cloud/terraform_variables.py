@@ -1,4 +1,7 @@
-"""The variables of a generated Terraform root, from a command's options and the values that it already has."""
+"""Compute the variables of a *root*, the Terraform folder that `fedbucket invite` or `fedbucket join` generates.
+
+The command's options are validated, and merged with the values that the root already has.
+"""
 
 import re
 from collections.abc import Callable, Mapping
@@ -24,13 +27,13 @@ _LOCATION_VARIABLES = {  # by cloud: (variable, option, pattern, example)
         ("location", "--region", r"[a-z][a-z0-9]+", "a region, such as swedencentral"),
     ),
 }
-_APPROVER = {
+_APPROVER = {  # by cloud: the pattern of a user or group, and its description for error messages
     "gcp": (rf"(user|group):{_EMAIL}", "user:EMAIL or group:EMAIL"),
     "azure": (_UUID, "the object id of a user or group"),
 }
 _IMAGE = r"[a-z0-9-]+(\.[a-z0-9-]+)+/[\w./:@-]+"
 _REGISTRY = rf"(?i)/subscriptions/{_UUID}/resourceGroups/[^/]+/providers/Microsoft\.ContainerRegistry/registries/\w+"
-_DATA = {"gcp": ("gs://", "data_bucket"), "azure": ("az://", "data_container")}
+_DATA = {"gcp": ("gs://", "data_bucket"), "azure": ("az://", "data_container")}  # by cloud: (URL scheme, variable)
 # An Azure name may have 20 characters: this many from the party's name, and 8 random ones.
 _STEM_LENGTH = 12
 
@@ -41,6 +44,8 @@ class DeploymentTarget:
 
     Attributes:
         account: the Google Cloud project or the Azure subscription.
+        approvers: the users or groups who may approve studies.
+        operators: in Azure, the users or groups with access to the party's storage.
     """
 
     account: str | None = None
@@ -62,8 +67,9 @@ def merge_variables(
     """Return a root's variables; raises SettingsError if an option is missing, invalid or would move the storage.
 
     Args:
-        party: the start of the globally unique name that resources in Azure get.
-        may_hold_storage: returns False if the root has certainly created no storage, so that it can still move.
+        party: the party's name. In Azure, the globally unique names of resources start with it.
+        may_hold_storage: returns False if the root has certainly created no storage. Only then may its project,
+            subscription or region change.
     """
     variables = dict(existing) | {
         "consortiums": [record.consortium],
@@ -76,8 +82,8 @@ def merge_variables(
         has_moved = name in existing and existing[name] != variables[name]
         if has_moved and may_hold_storage():
             problem = (
-                f"the deployment is in {existing[name]}, and moving it would replace its storage: leave it out. If it "
-                "holds nothing yet, run `terraform destroy` in cloud/, remove that folder and start again"
+                f"the deployment is in {existing[name]}, and moving it would replace its storage: omit this option. If "
+                "the storage holds nothing yet, run `terraform destroy` in cloud/, remove that folder and start again"
             )
             raise SettingsError(option, [problem])
 
@@ -104,7 +110,7 @@ def merge_variables(
 
 
 def _timer_variables(record: Record, existing: Mapping[str, Any], placement: DeploymentTarget) -> dict[str, str]:
-    """Return the timer's region if one is given. A root that stays in its region is not checked again."""
+    """Return the variable `timer_region` if it is given. Otherwise check that a new region has Cloud Scheduler."""
     if placement.timer_region:
         if record.cloud != "gcp":
             raise SettingsError("--timer-region", ["applies only to Google Cloud: leave it out"])
@@ -148,7 +154,9 @@ def require_one_data_bucket(client: ClientSettings) -> None:
 def job_variables(
     record: Record, existing: Mapping[str, Any], image: str | None, registry: str | None
 ) -> dict[str, Any]:
-    """Return the variable `job` with this image, keeping its other settings; raises SettingsError.
+    """Return the variable `job`, a container job that trains with `image`; raises SettingsError.
+
+    The job's other settings are kept.
 
     Args:
         image: "" removes the job, and None keeps it as it is.

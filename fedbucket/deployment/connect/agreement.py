@@ -1,4 +1,4 @@
-"""Check that a script trains and ties the same tensors as the other sites.
+"""Check that a site's own training script trains and ties (shares between layers) the same tensors as the other sites.
 
 Under secure aggregation, each site adds only a share of the noise. A site that left out a tensor, or gave two tensors
 the same noise, would weaken the guarantee of all other sites. Unlike a task, a script is not pinned by a digest, so the
@@ -32,4 +32,4 @@ def describe_undeclared_ties(first_names: Mapping[str, str]) -> str:
         first_names: maps each alias of a tied weight to that weight's first name.
     """
     groups = json.dumps(group_tied_names(first_names), ensure_ascii=False)
-    return f"this model ties other weights than the study declares. A study for it needs `tied = {groups}` in [train]"
+    return f"this model's tied weights differ from the study's. It needs a study with `tied = {groups}` in [train]"

@@ -1,4 +1,4 @@
-"""A connection hands out global models and uploads what a script has trained.
+"""`Connection`, which `fedbucket.connect` returns: it gives a user's script the global models and uploads its updates.
 
 Every upload goes through `client.rounds`, which clips, adds noise, charges the ledger and masks as it does for a task.
 """
@@ -72,7 +72,7 @@ class Connection:
 
     Attributes:
         study: the study's full name.
-        trainer: keeps what `Round.train` reuses from round to round.
+        trainer: holds the copy of the PyTorch model that `Round.train` reuses from round to round.
     """
 
     def __init__(self, path: Path, study: str | None, report: Callable[[str], None]) -> None:
@@ -93,9 +93,9 @@ class Connection:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        """Wait until the parent no longer needs this client's shares for its last masked upload.
+        """Under secure aggregation, wait until the parent no longer needs this client to unmask its last round's sum.
 
-        If the block has raised an exception, exit at once.
+        If the `with` block has raised an exception, exit at once.
         """
         if kind is None and self._owes_shares():
             for _attempt in self._attempts("the request to unmask the sum", timeout=None):
@@ -121,7 +121,8 @@ class Connection:
     def rounds(self, timeout: float | None = None) -> Iterator[Round]:
         """Yield each round that waits for this client's update, until the study has ended.
 
-        While it waits, it answers requests to unmask a sum. After a restart it resumes at the open round.
+        Between rounds, the client answers secure aggregation's requests to unmask a sum. After a restart, it resumes
+        at the open round.
 
         Args:
             timeout: the longest wait for one round, in seconds; None for no limit.
@@ -159,7 +160,7 @@ class Connection:
         return GlobalModel(finished.round, content)
 
     def best_model(self) -> GlobalModel:
-        """Return the model with the best shared metric under `stop.patience`, and otherwise the final model.
+        """Return the best model according to early stopping (`stop.patience`), and otherwise the final model.
 
         Example:
             client.best_model().load_into(model)
@@ -182,7 +183,11 @@ class Connection:
         return self._release(number, model_sha256, partial(make_update, weights), metrics)
 
     def submit_step(self, round_: Round, learn: Learn, metrics: Mapping[str, Any] | None) -> bool:
-        """Upload the step of `Round.train` or `Round.submit_gradients`, whose `learn` clips each example's gradient."""
+        """Upload the update of `Round.train` or `Round.submit_gradients`.
+
+        Args:
+            learn: computes the update, and clips each example's gradient as it does so.
+        """
         if not self.settings.protects_examples:
             raise TaskError(
                 f"{self.study} does not protect single examples: train the model yourself and call round.submit(), or "
@@ -219,7 +224,7 @@ class Connection:
                 return True
 
         if exists(self._parent, str(keys.Answer(self.study, self.id, number))):
-            message = f"{round_label} already has an update from {self.id}, which stands. These weights were not used"
+            message = f"{round_label} already has an update from {self.id}, which is kept. These weights were not used"
             self._warn("unused-update", message)
             return False
         raise RoundClosed(
@@ -228,7 +233,8 @@ class Connection:
         )
 
     def _learn_with_metrics(self, learn: Learn, metrics: Mapping[str, Any] | None, assignment: Assignment) -> Learned:
-        # The assignment's settings have passed the consent check. A second reading from the parent might differ.
+        # Use the assignment's settings, which have passed the consent check. `self.settings` would read them from the
+        # parent's bucket again, and they might have changed.
         warn = partial(self._warn_once, "no-evaluation")
         shared = select_shared_metrics(metrics, assignment.settings, self.id, warn)
         return replace(learn(assignment), metrics=shared)
@@ -257,7 +263,7 @@ class Connection:
         client = self._participant.prepare(self.study)
         if client is None:
             return None
-        # No cloud function trains these rounds, so there is no other attempt to wait for.
+        # A time limit of 0 skips the wait for an earlier training attempt: no cloud function trains these rounds.
         return replace(client, time_limit=0, known_entries=client.entries)
 
     def _wait_for_round(self, after: int, timeout: float | None) -> int | None:
@@ -320,7 +326,7 @@ class Connection:
         return None
 
     def _owes_shares(self) -> bool:
-        """Return whether the parent may still need this client's shares to unmask its last round."""
+        """Return whether the parent may still need this client's secret shares to unmask the last round's sum."""
         if self._submitted_round is None or self._finished is not None or self.settings.secure_aggregation is None:
             return False
         unmask_answer = keys.UnmaskAnswer(self.study, self.id, self._submitted_round)
@@ -354,7 +360,7 @@ class Connection:
                 "lost-state",
                 f"the global model has negative variances in {join_first_few(negative)}, so it predicts NaN. "
                 "The cause is privacy noise, or a server optimizer in a study of fedbucket 0.4.0. Start a new study, "
-                "and use group normalisation if it is private",
+                "and use group normalisation if the study has differential privacy",
             )
         return content
 

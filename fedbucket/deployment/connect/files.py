@@ -1,4 +1,4 @@
-"""Answer rounds through files.
+"""Answer rounds through weight files, for `fedbucket client fetch` and `fedbucket client submit`.
 
 `fetch` writes a round's global model to a file, and records the round in private state. `submit` answers that round.
 """
@@ -25,7 +25,7 @@ _CLOCK_SLACK = 2.0  # seconds, because some stores and file systems round timest
 
 
 class FetchedModel(Document):
-    """In private state: the global model that `fedbucket client fetch` wrote for a round."""
+    """A record in private state that identifies the global model that `fedbucket client fetch` wrote for a round."""
 
     federation: str
     round: int
@@ -99,5 +99,5 @@ def _refuse_stale_file(
 
 
 def _is_older(path: Path, record: ObjectInfo) -> bool:
-    """Return whether the file predates the record. Ages are compared, so the two clocks need not agree."""
+    """Return whether the file predates the record. Comparing ages makes the store's clock offset irrelevant."""
     return time.time() - path.stat().st_mtime > record.age + _CLOCK_SLACK

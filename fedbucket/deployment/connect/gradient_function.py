@@ -1,4 +1,7 @@
-"""Call a script's gradient function with the nested structures that it expects, and flatten its result."""
+"""Wrap the gradient function that a user's script passes to `Round.submit_gradients`.
+
+The wrapper passes weights and examples in the nested structures that the function expects, and flattens its result.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -35,12 +38,16 @@ class GradientFunction:
     batch_size: int
 
     def __call__(self, weights: Arrays, batch: Arrays, seeds: NDArray[np.uint32]) -> NDArray[np.float64]:
-        """Return a new array of shape (batch size, trained weights); raises TaskError for other names or shapes."""
+        """Return the gradients as a new array of shape (batch size, number of trained values).
+
+        Raises:
+            TaskError: the gradients' names or shapes do not match the weights.
+        """
         weights_copy = _copy(weights)  # the function may change its arguments
         if self.weight_template is not None:
             weights_copy = fill_tree(self.weight_template, weights_copy)
         batch_copy = fill_tree(self.batch_template, _copy(batch))
-        with np.errstate(all="ignore"):  # a gradient that is not finite counts as 0
+        with np.errstate(all="ignore"):  # `sum_clipped` later replaces a non-finite gradient by 0
             try:
                 gradient_tree = self.gradients(weights_copy, batch_copy, seeds.copy())
             except KeyError as error:
@@ -50,6 +57,7 @@ class GradientFunction:
 
             gradients = flatten_tree(gradient_tree, weights)
             self._check_shapes(gradients, weights)
+            # A tied weight's gradient is the sum of the gradients under all of its names.
             for name, first_name in self.tied.items():
                 if name in gradients:
                     gradients[first_name] = gradients.get(first_name, 0) + gradients[name]
@@ -61,7 +69,7 @@ class GradientFunction:
         for name, gradient in gradients.items():
             if name not in weights:
                 raise TaskError(
-                    f"the gradient {name!r} is for no tensor of the global model: expected the names of the weights, "
+                    f"the gradient {name!r} matches no tensor of the global model: expected the names of the weights, "
                     f"such as {min(weights)!r}. Nothing was charged or sent"
                 )
             expected = (self.batch_size, *weights[name].shape)

@@ -1,7 +1,8 @@
 """Test on synthetic examples that a script's function computes each gradient from its own example alone.
 
-The test catches batch statistics, state between calls, and randomness that does not come from the seeds. It can miss a
-dependence that the synthetic values do not trigger.
+`Round.submit_gradients` runs this test, because clipping bounds an example's effect only if that example influences no
+other gradient. The test catches batch statistics, state between calls, and randomness that does not come from the
+seeds. It can miss a dependence that the synthetic values do not trigger.
 """
 
 import math
@@ -18,12 +19,12 @@ from fedbucket.protocol.errors import TaskError
 
 @contextmanager
 def probing(function: GradientFunction, weights: Arrays, columns: Arrays) -> Iterator[None]:
-    """Test the function before the block, and check afterwards that it has kept no state; raises TaskError.
+    """Test the function before the `with` block, and check afterwards that it has kept no state; raises TaskError.
 
-    The parent chooses the global weights, and could hide a fault with them. So synthetic weights are tried as well.
+    The parent could choose global weights that hide a dependence between examples, so synthetic weights are tried too.
 
     Args:
-        columns: the real examples, of which only the shapes of a row and the types are read.
+        columns: the real examples. Only their dtypes and the shape of one row are read.
     """
     random = np.random.default_rng(0)
     seeds = np.arange(function.batch_size, dtype=np.uint32)

@@ -1,4 +1,4 @@
-"""One private step from a script's function for per-example gradients, in any framework. This needs only NumPy.
+"""Compute the DP update of `Round.submit_gradients` from a script's per-example gradients. This needs only NumPy.
 
 fedbucket calls the function itself, and so controls which examples the function sees. Each example appears at most
 once, in a secret slot of a batch of fixed shape (`client.privacy.secret_slots`). Each gradient is clipped in float64.
@@ -27,12 +27,13 @@ log = logging.getLogger(__name__)
 
 DEFAULT_BATCH_SIZE = 64
 _NUM_SEEDS = 2.0**32  # each slot gets a random unsigned 32-bit seed
+_NUMERIC_KINDS = "biuf"  # NumPy's dtype kinds: Boolean, signed integer, unsigned integer and float
 
 
 def take_step(
     assignment: Assignment, gradients: Gradients, examples: Any, like: Any, batch_size: int, uniforms: NoiseSource
 ) -> Learned:
-    """Return one step on the round's sample, before noise. See `Round.submit_gradients`.
+    """Return one gradient step on the round's sample of examples, before noise. See `Round.submit_gradients`.
 
     The step is u = −η/(qn) · Σ clip(gradient, C), with the learning rate η, the sampling probability q, the declared
     number of examples n and the clip norm C.
@@ -45,7 +46,7 @@ def take_step(
             f'"{settings.privacy.mechanism}": use round.train(). Nothing was charged or sent'
         )
     if not isinstance(batch_size, int) or batch_size < 1:
-        raise TaskError(f"batch_size: expected a whole number from 1, got {batch_size!r}")
+        raise TaskError(f"batch_size: expected a whole number of at least 1, got {batch_size!r}")
     declared = mechanism.entry.examples
     columns = read_examples(examples)
     count = count_examples(columns, declared)
@@ -75,7 +76,7 @@ def read_examples(examples: Any) -> Arrays:
     if not isinstance(examples, tuple | dict):
         raise TaskError(f"{expected}, got {type(examples).__name__}")
     columns = flatten_tree(examples)
-    if not columns or any(column.ndim == 0 or column.dtype.kind not in "biuf" for column in columns.values()):
+    if not columns or any(column.ndim == 0 or column.dtype.kind not in _NUMERIC_KINDS for column in columns.values()):
         raise TaskError(f"{expected}. Convert lists with numpy.array, and encode text as numbers")
     return columns
 
@@ -96,7 +97,11 @@ def count_examples(columns: Arrays, declared: int) -> int:
 def sum_clipped(
     function: GradientFunction, weights: Arrays, columns: Arrays, slots: Slots, clip_norm: float, uniforms: NoiseSource
 ) -> NDArray[np.float64]:
-    """Return the flat sum of the clipped gradients of the examples in `slots`. A non-finite gradient counts as 0."""
+    """Return the flat sum of the examples' clipped gradients. A non-finite gradient is replaced by 0.
+
+    Args:
+        slots: for each slot, the index of its example in `columns`, or `PADDING_SLOT` if the slot is empty.
+    """
     batch_size = function.batch_size
     padding = -len(slots) % batch_size  # up to a whole number of batches
     slots = np.pad(slots, (0, padding), constant_values=PADDING_SLOT)
@@ -120,7 +125,7 @@ def sum_clipped(
             total += clipping_factors @ gradients
 
     if non_finite:
-        message = f"{non_finite} examples count as 0, as their gradients are not finite: look for NaN"
+        message = f"{non_finite} examples were left out, because their gradients are not finite: look for NaN"
         log.warning("%s", Notice("rows-left-out", message).line)
     return total
 

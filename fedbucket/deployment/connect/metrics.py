@@ -1,4 +1,4 @@
-"""Check the metrics that a script shares, before anything is charged."""
+"""Check the metrics that a user's training script submits with its update, before any privacy budget is charged."""
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -24,7 +24,7 @@ def select_shared_metrics(
             warn('the metrics are not sent, because the study does not have metrics.share = "open"')
         return {}
     if metrics is None:
-        warn("the study shares metrics, but this site gives none: the learning curve and early stopping lack it")
+        warn("the study shares metrics, but this site gives none: the learning curve and early stopping omit this site")
         return {}
     try:
         numbers = {str(name): float(value) for name, value in metrics.items()}

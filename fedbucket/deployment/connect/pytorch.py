@@ -1,4 +1,4 @@
-"""The PyTorch side of a connection. PyTorch is imported only when a script passes a module."""
+"""Train and load a user's PyTorch module for `fedbucket.connect`. PyTorch is imported only when a module is passed."""
 
 import inspect
 from dataclasses import replace
@@ -22,7 +22,9 @@ class ModuleTrainer:
     """Trains a script's module in each round of one connection.
 
     Attributes:
-        has_exposed_weights: whether the script has received any global weights.
+        has_exposed_weights: whether the script has received any global weights. If so, a module that it passes later
+            is copied with new random weights, so that the parent cannot choose the weights for the trainer's trial
+            runs (see `ScriptModel`).
     """
 
     def __init__(self) -> None:
@@ -33,7 +35,7 @@ class ModuleTrainer:
         """Copy the first module that the script passes, before any global weights are loaded into it."""
         from fedbucket.learners.neural.keras_models import has_keras_layers
 
-        # A Keras model is trained from the function that builds it.
+        # A Keras model needs no copy, because training rebuilds it with the script's builder function.
         if self._model is None and not has_keras_layers(model):
             self._get_script_model(model)  # the first call makes the copy
 
@@ -43,7 +45,7 @@ class ModuleTrainer:
         weights = layout.load(assignment.model)
         trained = list_trained(assignment.settings, weights)
         model_ties = {name: first for name, first in learned.tied.items() if first in learned.difference}
-        if assignment.settings.shares_noise:
+        if assignment.settings.shares_noise:  # each site adds part of the noise, so all must train the same tensors
             declared_ties = map_tied_names(assignment.settings, weights)
             if group_tied_names(model_ties) != group_tied_names(declared_ties):
                 raise TaskError(

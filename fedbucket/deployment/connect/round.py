@@ -1,4 +1,4 @@
-"""An open round, and the three ways in which a script answers it."""
+"""An open round, which a user's script answers with `train`, `submit_gradients` or `submit`."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -39,7 +39,7 @@ class Round(GlobalModel):
         Example:
             accuracy = evaluate(round.load_into(model))
         """
-        if self.connection.settings.protects_examples and hasattr(module, "named_modules"):
+        if self.connection.settings.protects_examples and hasattr(module, "named_modules"):  # not a builder function
             self.connection.trainer.copy_initial_module(module)
         self.connection.trainer.has_exposed_weights = True
         return super().load_into(module)
@@ -91,7 +91,8 @@ class Round(GlobalModel):
                 `batch` has the structure of `examples`, and also holds padding and synthetic examples. `seeds` has one
                 secret uint32 per example, the only source of randomness that the function may use.
             examples: a tuple or dict of arrays with one example per row.
-            like: nested dicts or lists in whose structure `gradients` takes the weights; None for a flat dict.
+            like: a template of nested dicts or lists. `gradients` receives the weights in this structure or, with
+                None, as a flat dict.
             batch_size: examples per call. It changes only the speed and the memory.
             metrics: the global model's metrics by name. They are sent only with `metrics.share = "open"`.
 
@@ -109,7 +110,7 @@ class Round(GlobalModel):
         return self.connection.submit_step(self, learn, metrics)
 
     def submit(self, weights: Mapping[str, Any], *, metrics: Mapping[str, Any] | None = None) -> bool:
-        """Clip the update, add noise, charge the ledger, mask and upload, as far as the study has agreed on these.
+        """Upload trained weights. The update is first clipped, noised, charged and masked, if the study requires it.
 
         Args:
             weights: the trained tensors by name, of PyTorch or of any library that NumPy can convert. Dicts may be
@@ -118,7 +119,7 @@ class Round(GlobalModel):
                 noise, only if the study has `metrics.share = "open"`.
 
         Returns:
-            False if the round already had this client's release, which then stands. Nothing is charged twice.
+            False if the round already has this site's update. That update is kept, and nothing is charged twice.
 
         Raises:
             RoundClosed: the round has closed in the meantime. Nothing was charged.

@@ -1,4 +1,4 @@
-"""Choose the study that a user's own code answers, and build the client that acts for it."""
+"""Choose the study that a user's own training script takes part in, and build the `Client` for its rounds."""
 
 import os
 from collections.abc import Iterator
@@ -91,7 +91,9 @@ class Participant:
         return settings
 
     def prepare(self, study: str) -> Client | None:
-        """Relay the decision on a study, and return the client for its rounds; None while it waits for approvals.
+        """Send a member's decision on a study to the parent, and return the client for the study's rounds.
+
+        Return None while the study waits for approvals.
 
         Raises:
             ConsentRefused: the member has left the study, or it has started without the member.

@@ -1,4 +1,4 @@
-"""Convert between nested dicts or lists of any library's tensors, and NumPy arrays by name.
+"""Convert between *trees* (nested dicts or lists of any library's tensors, as in JAX) and NumPy arrays by name.
 
 A nested name joins its keys with "/": `{"Dense_0": {"kernel": …}}` holds the tensor "Dense_0/kernel".
 """
@@ -19,7 +19,7 @@ def flatten_tree(tree: Any, tensor_names: Container[str] = (), prefix: str = "")
     """Return the tensors of a tree as arrays by name; raises TaskError.
 
     Args:
-        tensor_names: names under which a list is one tensor, and not a list of tensors.
+        tensor_names: the names of known tensors. A list under such a name becomes one array, instead of a subtree.
         prefix: the name of `tree` within an enclosing tree, with a final "/".
     """
     arrays: Arrays = {}

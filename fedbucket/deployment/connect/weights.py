@@ -1,4 +1,7 @@
-"""Convert between a user's tensors and the weights of a round. PyTorch is needed only to return its tensors."""
+"""Give a global model to a user's script, and turn the script's trained tensors into a round's update.
+
+Only `GlobalModel.load_into` and `GlobalModel.state_dict` need PyTorch.
+"""
 
 import logging
 import math
@@ -58,7 +61,7 @@ class GlobalModel:
     def load_into(self, module: Any) -> Any:
         """Load the weights into a PyTorch module, and return the module.
 
-        The module keeps its frozen base, and its batch normalisation is converted as in the study.
+        The module keeps its frozen base model, and its batch normalisation layers are converted as in the study.
 
         Args:
             module: a module, or a function that builds one. A Keras model needs the function.
@@ -88,7 +91,8 @@ class GlobalModel:
             if Path(path).suffix.lower() != ".npz":
                 draft.write_bytes(self.content)
                 return
-            with ZipFile(draft, "w") as archive:  # numpy.savez reserves some names for its own arguments
+            # numpy.savez takes the names as keyword arguments, so it could not save a tensor named "file".
+            with ZipFile(draft, "w") as archive:
                 for name, array in layout.load(self.content).items():
                     with archive.open(f"{name}.npy", "w", force_zip64=True) as file:
                         np.save(file, array, allow_pickle=False)
@@ -127,7 +131,7 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
         _warn_of_undeclared_ties(local_weights, tied)
     _require_same_tensors(local_weights, global_weights)
 
-    with np.errstate(all="ignore"):  # the mechanism replaces an update that is not finite by zero
+    with np.errstate(all="ignore"):  # the DP mechanism later replaces a non-finite update by zero
         local_weights = {
             name: local_weights[name].astype(array.dtype, copy=False) for name, array in global_weights.items()
         }
@@ -145,11 +149,11 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
 
 
 def _read_expected(file: LazyTensors, expected: Arrays, tied: Mapping[str, str]) -> Arrays:
-    """Read the tensors that the global model has from a weight file.
+    """Read a weight file's floating-point tensors; raises TaskError unless they match the tensors in `expected`.
 
     Names and shapes are checked from the headers first, because a small compressed archive can expand to any size.
     """
-    outline = _select_floating(file.outline, expected)
+    outline = _select_floating(file.outline, expected)  # placeholders with each tensor's shape and dtype
     _require_same_tensors(_fill_tied_names(outline, tied), expected)
     try:
         return {name: file[name] for name in outline}
@@ -175,7 +179,7 @@ def _select_floating(tensors: Mapping[str, Any], expected: Arrays) -> Arrays:
         raise TaskError(
             f"expected tensors by name, such as model.state_dict(), got {type(tensors).__name__}; nothing was sent"
         )
-    if expected.keys() <= tensors.keys():  # the weights are flat, so a dict among them is other state
+    if expected.keys() <= tensors.keys():  # all weights are at the top level, so any nested dict holds something else
         tensors = {name: value for name, value in tensors.items() if not isinstance(value, Mapping)}
     return {name: array for name, array in flatten_tree(tensors, expected).items() if array.dtype.kind == "f"}
 
@@ -188,7 +192,7 @@ def _warn_of_undeclared_ties(local_weights: Arrays, declared: Mapping[str, str])
     model_ties = find_shared_memory(local_weights)
     for name, first_name in model_ties.items():
         if declared.get(name, name) != declared.get(first_name, first_name):
-            _warn(describe_undeclared_ties(model_ties), detail="Here each name gets its own noise")
+            _warn(describe_undeclared_ties(model_ties), detail="In this study, each tied copy gets its own noise")
             return
 
 

@@ -153,7 +153,8 @@ def job(
     Args:
         folder: the folder that holds the task.
         data: the local folder for data downloaded from a bucket.
-        is_shutting_down: whether the job has been asked to stop, so that training must save a checkpoint and pause.
+        is_shutting_down: returns whether the job has been asked to stop. Training then saves a checkpoint and pauses.
+        observe: called with the outcome of each federation's sweep.
         on_ready: called when the member has just answered "ready" to a study.
 
     Raises:
@@ -194,7 +195,8 @@ def _build_handlers(
         timer_client: the client for sweeps, whose function may have a different time limit from the event handler's.
     """
     if client.settings.consortium:
-        from fedbucket.client.consortium import relay  # stand-alone federations may lack the extra "secure"
+        # Imported lazily, because it needs the extra "secure", which a client without a consortium may lack.
+        from fedbucket.client.consortium import relay
 
         member = member_of(client, folder, "FEDBUCKET_CLIENT", data)
         handlers = Side(
@@ -221,14 +223,14 @@ def _with_clean_up(handlers: Side, clean_up: Callable[[], None]) -> Side:
 
     def handle(event: ObjectCreated) -> None:
         if not isinstance(keys.parse(event.key), keys.UnmaskTicket):  # unmasking reads no table
-            clean_up()  # first: it makes room for this study's table
+            clean_up()  # before the handler, to make room for this study's table
         handlers.handle(event)
 
     def sweep(event_id: str) -> None:
         try:
             handlers.sweep(event_id)
         finally:
-            clean_up()  # last: the sweep closes the studies that have ended
+            clean_up()  # after the sweep, because the sweep closes ended studies and so frees their tables
 
     return replace(handlers, handle=handle, sweep=sweep)
 
@@ -243,5 +245,6 @@ def open_key(folder: Path, environment: Mapping[str, str], agreement: Agreement)
 def parent_url(agreement: Agreement, source: str) -> str:
     """Return an agreement's parent URL; raises SettingsError, naming the settings `source`, if it has none."""
     if agreement.parent is None:
-        raise SettingsError(source, [f"agreement on {agreement.federation}: parent: is missing: its bucket"])
+        problem = "parent: is missing: expected the URL of the coordinator's bucket"
+        raise SettingsError(source, [f"agreement on {agreement.federation}: {problem}"])
     return agreement.parent

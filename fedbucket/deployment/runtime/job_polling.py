@@ -1,8 +1,8 @@
-"""How long one execution of a container job keeps polling.
+"""Decide how long one execution of a client's container job keeps polling for rounds to answer.
 
-An execution polls at most until the next scheduled execution starts, so that executions do not pile up. After an
-answer, it waits for one interval of the default schedule. Every other member's job on that schedule starts within that
-time, so the jobs overlap however their schedules are offset.
+An execution polls at most until the next scheduled execution starts, so that executions do not pile up. After it has
+answered a round, it polls for one interval of the default schedule. Every other member's job on that schedule starts
+within that time, so the jobs run at the same time even if their schedules are offset.
 """
 
 from collections.abc import Callable, Mapping
@@ -20,7 +20,7 @@ from fedbucket.protocol.stores import exists
 SHORT_WAIT = 180
 """Seconds to wait for work in a running study, before the execution's first answer.
 
-A job that tickets start also waits only this long after an answer, because the next ticket starts a new execution.
+A job that is triggered by tickets also waits only this long after an answer: the next ticket starts a new execution.
 """
 LONG_WAIT = 1800
 """Seconds to wait for the next step after an answer: the interval of the default schedule."""
@@ -45,8 +45,8 @@ class JobPolling:
         self._clock = clock
         self._sleep = sleep
         self._wait_after_answer = SHORT_WAIT if environment.get("FEDBUCKET_QUEUE_URL") else LONG_WAIT
-        self._active_at = clock()
-        self._ends_at = self._active_at + int(limit)
+        self._last_progress_at = clock()
+        self._ends_at = self._last_progress_at + int(limit)
         self._wait = SHORT_WAIT
         self._start_expected_until = -inf
         self._is_running = False  # whether the latest sweep found a running study
@@ -54,7 +54,7 @@ class JobPolling:
     def observe(self, client: Client, agreement: Agreement, has_answered: bool) -> None:
         """Note the outcome of one federation's sweep; raises TaskError while a failed round waits for its retry."""
         if has_answered:
-            self._active_at = self._clock()
+            self._last_progress_at = self._clock()
             self._wait = self._wait_after_answer
             self._is_running = True
             self._start_expected_until = -inf
@@ -72,15 +72,15 @@ class JobPolling:
 
     def expect_start(self) -> None:
         """Note that the member has just answered "ready", and keep polling briefly in case the study now starts."""
-        self._active_at = self._clock()
-        self._start_expected_until = self._active_at + SHORT_WAIT
+        self._last_progress_at = self._clock()
+        self._start_expected_until = self._last_progress_at + SHORT_WAIT
 
     def run(self, sweep: Callable[[], None], is_shutting_down: Callable[[], bool]) -> None:
         """Call `sweep`, which reports to `observe`, at least once.
 
         Raises:
-            ExceptionGroup: the latest failures of single studies, once the other studies need no more polling.
-                Any other error of `sweep` ends the execution at once.
+            ExceptionGroup: the latest failures of individual studies. It is raised only when polling ends, so that
+                the other studies can continue. Any other error of `sweep` ends the execution at once.
         """
         failures = None
         while True:
@@ -97,10 +97,10 @@ class JobPolling:
     def _wait_for_next_poll(self, is_shutting_down: Callable[[], bool]) -> bool:
         """Sleep until the next poll; return False if the execution ends instead."""
         now = self._clock()
-        idle_seconds = now - self._active_at
+        idle_seconds = now - self._last_progress_at
         pause = min(LONGEST_PAUSE, ceil(1 + _PAUSE_GROWTH * idle_seconds))
         if self._is_running:
-            waits_until = self._active_at + self._wait
+            waits_until = self._last_progress_at + self._wait
         else:
             waits_until = self._start_expected_until
         if now + pause > min(self._ends_at, waits_until):

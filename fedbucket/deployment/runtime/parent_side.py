@@ -12,7 +12,7 @@ from fedbucket.protocol.settings import ParentSettings, parent_from_environment
 from fedbucket.protocol.stores import Store, open_store
 from fedbucket.protocol.triggers.dispatch import Side
 
-# Inboxes written concurrently: writes mostly wait for the network, and a thousand in sequence would take minutes.
+# How many tickets are written concurrently. Writes mostly wait for the network, and 1,000 in sequence take minutes.
 _TICKET_WRITERS = 16
 
 

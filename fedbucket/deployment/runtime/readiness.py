@@ -1,4 +1,4 @@
-"""Check a member's table before the member answers "ready".
+"""Check a consortium member's table before the member tells the parent that it is ready for a study.
 
 The parent sees whether the check passes, so the check must not depend on any cell's value.
 """
@@ -28,7 +28,7 @@ def check_header(
     """Raise TaskError unless the study's table exists, has the agreed columns, and is within the limits of size.
 
     Args:
-        cache: where a table from a bucket stays for the rounds; None deletes the copy at once.
+        cache: the folder that keeps a downloaded table for the study's rounds; None deletes the copy after the check.
     """
     if settings.table is None:
         return
@@ -48,7 +48,7 @@ def check_header(
 def _check_table(
     client: ClientSettings, folder: Path, cache: Path, settings: FederationSettings, table: Table, is_function: bool
 ) -> None:
-    """Locate the table, and raise if it lacks a column that the study reads or is too large to sum."""
+    """Locate the table, and raise if it lacks a column that the study reads or exceeds the size limits."""
     if table.encoder is not None and table.encoder.reads == "image":
         source = locate_images(folder, client, cache, DigestCache(None, settings.name), after_download=lambda *_: None)
         if Path(source).is_dir() and find_manifest(Path(source)) is None:
@@ -56,9 +56,9 @@ def _check_table(
     else:
         source = client_source(folder, client, cache)
     has_own_task = settings.study is not None and settings.study.task_sha256 is not None
-    if has_own_task and not os.path.exists(source):  # noqa: PTH110 - it accepts text that is too long for a path
+    if has_own_task and not os.path.exists(source):  # noqa: PTH110 - Path.exists raises if the text is too long
         return  # for a custom task, `data` need not be a path
-    if table.version != 1:
+    if table.version != 1:  # version 1 of the [table] settings uses the older reader, below
         require_header(source, table.read_columns)
         if settings.uses_sums:
             _check_size(source, client, folder, settings, table, is_function)
@@ -72,7 +72,10 @@ def _check_table(
 def _check_size(
     source: str, client: ClientSettings, folder: Path, settings: FederationSettings, table: Table, is_function: bool
 ) -> None:
-    """Raise if the table is too large to sum, or needs blocks and the engine or the scratch space is unusable."""
+    """Raise if the table exceeds the size limits, or if the resources to process it are missing.
+
+    A large table is processed in blocks of rows on disk, which needs a usable engine and enough scratch space.
+    """
     judge_size(source, settings, client, is_function)
     can_use_blocks = find_block_obstacle(settings, client, is_function) is None
     if can_use_blocks and is_large(source, len(table.read_columns)):

@@ -18,8 +18,8 @@ from fedbucket.protocol.settings import FederationSettings
 log = logging.getLogger(__name__)
 
 _RANK_ZERO_ALONE = (
-    "%s: rank 0 computes this study alone, and the other ranks wait. They divide only PyTorch rounds with "
-    'privacy.unit = "example": DP-SGD, or one full-batch step'
+    "%s: rank 0 computes this study alone, and the other ranks wait. Ranks share the work only in PyTorch rounds "
+    'with privacy.unit = "example": DP-SGD, or one full-batch step'
 )
 
 
@@ -29,7 +29,7 @@ def has_encoder_libraries() -> bool:
 
 
 def open_site(settings: FederationSettings, access: SiteAccess, task: Path | None) -> Site[Any]:
-    """Return the site for a task's file, or for a built-in model. Only a kind that needs torch imports it.
+    """Return the `Site` for a task's file, or for a built-in model. torch is imported only if the model needs it.
 
     Raises:
         TaskError: the task does not fit the model, or torch is needed and not installed.
@@ -64,7 +64,10 @@ def open_agreed_site(settings: FederationSettings, access: SiteAccess) -> Site[A
 
 
 class SiteUpdates:
-    """A deployed client's local training (`Learn`). It caches the latest federation's site, with its task and rows."""
+    """Computes a deployed client's updates, as its `Learn` callback.
+
+    It caches the `Site` of the most recent federation, so that later rounds need not load the task and rows again.
+    """
 
     def __init__(self, access: SiteAccess) -> None:
         self._access = access
@@ -74,7 +77,7 @@ class SiteUpdates:
         task = task_file(self._access.folder, assignment.agreement.task)
         key = (assignment.settings.sha256, task)
         client = assignment.client or self._access.client
-        site = self._sites.get(key)  # a concurrent call for another study may replace the dict
+        site = self._sites.get(key)  # read only once, because a concurrent call for another study may replace the dict
         if site is None or site.access.client != client:
             site = open_site(assignment.settings, replace(self._access, client=client), task)
             self._sites = {key: site}
@@ -83,7 +86,7 @@ class SiteUpdates:
         try:
             return site.update(assignment)
         except TaskError:
-            self._sites = {}  # the task's file may be fixed before the next attempt
+            self._sites = {}  # reload the task at the next attempt, in case its file has been fixed
             raise
 
     @property

@@ -1,4 +1,8 @@
-"""Delete a warm instance's copies of tables that no running study uses. They hold raw rows, and take up memory."""
+"""Delete a client's local copies of tables that no running study uses.
+
+A cloud function's instance keeps downloaded tables between calls, and a large table is also split into *blocks* of
+rows on disk. These copies hold raw rows, and take up space.
+"""
 
 import logging
 import shutil
@@ -25,12 +29,12 @@ log = logging.getLogger(__name__)
 
 
 def delete_unused_copies(client: Client, member: "Member | None", cache: Path) -> None:
-    """Delete the unused copies in `cache`, and their parsed rows. A failure is logged, and holds up no round."""
+    """Delete the unused copies in `cache`, and free their parsed rows. A failure is only logged, so rounds continue."""
     settings = client.settings
     delete_unused_blocks(client, member)
     try:
-        # List the copies before the studies, so that a copy that a concurrent call makes for a new study is not
-        # deleted.
+        # List the copies before the running studies. In the opposite order, a concurrent call could download a table
+        # for a new study between the two listings, and that copy would be deleted.
         copies = {}
         for table in settings.list_tables().values():
             copies[table.data] = list_copies(table.data, cache, settings.identity)

@@ -1,8 +1,10 @@
-"""A client's job under torchrun: where its ranks may connect, and which code they may run. torch is imported on demand.
+"""Connect the processes (*ranks*) of a client's job under torchrun, and restrict the code that they may run.
 
-The ranks' traffic has no noise and no encryption. gloo listens on the address of the host's name by default, and
-torchrun's TCP store on every interface, without authentication. So ranks on one machine bind to loopback, and exchange
-their addresses in a private file.
+Rank 0 answers the rounds, and the other ranks compute sums of gradients for it. torch is imported on demand.
+
+The ranks' traffic has no noise and no encryption. By default, PyTorch's gloo backend listens on the address that the
+host name resolves to, and torchrun's TCP store listens on every interface, without authentication. So if all ranks are
+on one machine, they bind to loopback instead, and exchange their addresses in a private file.
 """
 
 import logging
@@ -78,7 +80,7 @@ def choose_rendezvous(launch: Launch, settings: Torchrun, environment: Mapping[s
         if not settings.trusted_network:
             raise SettingsError("FEDBUCKET_CLIENT", [_SEVERAL_MACHINES])
         return None
-    # The variable holds RUN/attempt_N/RANK/error.json, and RUN must be private.
+    # The variable holds the path RUN/attempt_N/RANK/error.json. Only this user may have access to the folder RUN.
     attempt_folder = Path(environment.get("TORCHELASTIC_ERROR_FILE", "")).parent.parent
     run_folder = attempt_folder.parent
     is_path_too_short = run_folder == attempt_folder
@@ -114,7 +116,7 @@ def join_ranks(launch: Launch, client: ClientSettings, environment: MutableMappi
 
 
 def serve_rank_zero(group: "RankGroup", launch: Launch, client: ClientSettings, folder: Path, data: Path) -> None:
-    """Compute sums for rank 0 until it ends; raises RankLost if it dies.
+    """Compute sums of gradients at rank 0's request, until rank 0 finishes; raises RankLost if rank 0 dies.
 
     Args:
         folder: the base of relative paths in the settings.
@@ -125,15 +127,15 @@ def serve_rank_zero(group: "RankGroup", launch: Launch, client: ClientSettings, 
     if client.device == "cuda":
         client = client.model_copy(update={"device": f"cuda:{launch.local_rank}"})
     is_on_rank_zero_machine = launch.rank == launch.local_rank
-    cache = None if is_on_rank_zero_machine else data
+    cache = None if is_on_rank_zero_machine else data  # with None, the worker reads rank 0's download
     group.serve(RankWorker(client, folder, cache, partial(find_approved_task, folder), system_uniforms))
 
 
 def find_approved_task(folder: Path, client: ClientSettings, settings: FederationSettings) -> str:
     """Return the task that the client has agreed to or approved for these settings; raises ConsentRefused.
 
-    Rank 0 has already made all of a round's checks. The other ranks repeat this check, so that a message cannot make
-    them run unapproved code.
+    Rank 0 has already made all of a round's checks. The other ranks repeat this check, so that a forged request cannot
+    make them run unapproved code.
     """
     if settings.study is None:
         return consent.check(client, settings.name, settings).task

@@ -1,4 +1,4 @@
-"""A client on its own hardware. No event triggers it, so it polls for new models and logs its progress."""
+"""The loop of `fedbucket client run`. A client on its own hardware receives no events, so it polls for new models."""
 
 import logging
 import time
@@ -56,8 +56,8 @@ class Participation:
     """A client's participation in all federations that it has agreed to.
 
     Args:
-        alone: whether this is the client's only process. An unfinished attempt then belongs to a process that has died,
-            so there is no need to wait for it.
+        alone: whether this is the client's only process. If so, an unfinished training attempt in private state was
+            left by a process that has died, and there is no need to wait for it.
         at_end: takes a finished federation's name, and returns its per-client evaluation for the log.
         save_model: called once for each finished federation, with its parent bucket, its ending and its name.
         check_libraries: called with a federation's settings before the first answer; raises SettingsError.
@@ -78,7 +78,7 @@ class Participation:
         self._check_libraries = check_libraries
         self._libraries_checked: set[str] = set()
         self._active = {agreement.federation: agreement for agreement in client.settings.agreement}
-        self._failed: set[str] = set()  # federations that are retried after the time limit
+        self._failed: set[str] = set()  # federations whose training is retried after the client's `time_limit`
         self._refused: set[str] = set()  # federations that wait for a person to fix an error
         self._table_errors: dict[str, str] = {}  # the last message by federation, so that it is logged once
         self._problems: dict[str, Problem] = {}
@@ -165,8 +165,9 @@ class Participation:
     def once(self) -> int:
         """Poll once, and return an exit status that describes the client's own latest answers.
 
-        The status is `NOT_AVERAGED` if a latest answer was a withdrawal, was rejected, or was not averaged according to
-        a ticket. If a federation has ended in failure, the status is `outcome_status`.
+        The status is `NOT_AVERAGED` if, in any federation, the client's latest answer skipped the round or was
+        rejected, or the newest ticket reports that it was not averaged. If a federation has ended in failure, the
+        status is `outcome_status`.
         """
         self._status = AS_INTENDED
         federations = list(self._active)
@@ -248,7 +249,7 @@ class Participation:
         finished = find(parent, str(keys.Finished(name)), Finished)
         newest = self._client.models.find_newest(parent, name)
         is_new_round = name not in self._newest_rounds or self._newest_rounds[name] != newest
-        if is_new_round or finished is not None:  # rejections are published before the next model
+        if is_new_round or finished is not None:  # a new model means that the last round's rejections are published
             self._report_rejections(parent, name)
             self._has_progressed = True
         self._newest_rounds[name] = newest
@@ -284,8 +285,9 @@ class Participation:
     def _client_for_attempt(self, name: str, round_: int) -> Client:
         """Return the client, with a time limit of 0 if it need not wait for an earlier attempt at the round.
 
-        A failure in this process is retried only after the time limit, or it would recur at every poll. A new process
-        retries at once: the cause may be fixed, and otherwise it must be reported again.
+        Training that failed in this process is retried only after the time limit, so that it does not fail again at
+        every poll. After a restart it is retried at once: either the cause has been fixed, or the error should be
+        logged again.
         """
         if name in self._failed:
             return self._client
@@ -359,7 +361,7 @@ class Participation:
         return is_answered and not any(exists(self._client.state, str(key)) for key in releases)
 
     def _was_not_averaged(self, name: str) -> bool:
-        """Return whether the client's latest answer was a withdrawal, was rejected, or was left out."""
+        """Return whether the client's latest answer skipped the round, was rejected, or was left out of the average."""
         parsed = [keys.parse(info.key) for info in self._client.state.list(keys.releases(name))]
         releases = [key for key in parsed if isinstance(key, keys.Release)]
         last = max(releases, key=lambda release: release.round, default=None)
@@ -396,7 +398,7 @@ class Participation:
                 log.warning("%s: the per-site evaluation failed: %s", name, error)
 
     def _require_ledger(self, agreement: Agreement) -> None:
-        """Raise LedgerError, before the first round opens, if the agreement needs a privacy ledger and has none."""
+        """Raise LedgerError if the agreement allows DP but the client has no ledger, without waiting for a round."""
         allows_privacy = any(mechanism != "none" for mechanism in agreement.mechanisms)
         if allows_privacy and not self._has_ledger:
             Ledger(self._client.state, self._client.settings.dataset).read()
@@ -404,10 +406,11 @@ class Participation:
 
 
 def describe_spending(client: Client, settings: FederationSettings, *, after_update: bool = False) -> str:
-    """Return what the ledger has spent, as the end of a log line; empty without differential privacy.
+    """Describe the ε spent according to the ledger, as the end of a log line; empty without differential privacy.
 
     Args:
-        after_update: whether `client` has just uploaded an update. The listings of that step are then reused.
+        after_update: whether `client` has just uploaded an update. Its cached listings of private state are then
+            current, and are not requested again.
     """
     budget = client.settings.budget
     if budget is None or settings.guarantee is None:

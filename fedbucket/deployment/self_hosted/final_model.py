@@ -19,11 +19,12 @@ from fedbucket.reports.render.text import one_line
 
 log = logging.getLogger(__name__)
 
-_FOLDER_DIGITS = 12  # how many digits of a model's digest name its subfolder, if an earlier model is in the way
+# If a folder already holds a different model, the new model goes into a subfolder named by this many digest digits.
+_FOLDER_DIGITS = 12
 
 
 def save_final_model(client: ClientSettings, folder: Path, parent: Store, finished: Finished, federation: str) -> None:
-    """Save the model and its settings in `folder`/FEDERATION, and log where, with its evaluation and warnings.
+    """Save the model and its settings in `folder`/FEDERATION, and log the model's path, evaluation and warnings.
 
     A failure is logged and not raised: the client's part has succeeded, and the model stays in the parent's bucket.
 
@@ -76,7 +77,7 @@ def _save_best(folder: Path, parent: Store, federation: str, best: Best) -> None
 
 
 def _save_final(settings: FederationSettings, folder: Path, parent: Store, finished: Finished) -> None:
-    """Verify the final model's digest, save the model and its settings unless it is there, and log its findings."""
+    """Verify the final model's digest, save the model and its settings if not yet saved, and log its findings."""
     kind = kind_of(settings)
     digest = finished.sha256
     key = str(keys.Model(settings.name, finished.round))
