@@ -1,4 +1,7 @@
-"""A site of a regression. It scores complete rows only, and a survival model by its concordance."""
+"""A site's local work in a regression study: warning of problems in its table, and evaluating a fitted model.
+
+Only rows without missing values are evaluated. A survival model is evaluated by its concordance index.
+"""
 
 import math
 from collections.abc import Iterator
@@ -31,10 +34,11 @@ class RegressionSite(SumSite):
         log_terms = design.inputs.keys() - self.table.columns.keys()  # any input that is not a column is log(COLUMN)
         for term in sorted(log_terms):
             arguments = (design.values_of(design.source(term), part.training.values) for part in rows.parts())
-            lost = sum(int((values <= 0).sum()) for values in arguments)
-            if lost:
+            excluded = sum(int((values <= 0).sum()) for values in arguments)
+            if excluded:
                 doubt = f"The term {term!r} leaves out the rows with 0 or less, which can bias the estimates."
-                notices.append(Notice("data-doubt", doubt, f"That is {lost:,} of {rows.counts.training:,} rows here."))
+                detail = f"This affects {excluded:,} of this site's {rows.counts.training:,} rows."
+                notices.append(Notice("data-doubt", doubt, detail))
         return notices
 
     def _warn_of_event_rate(self) -> list[Notice]:
@@ -60,10 +64,10 @@ class RegressionSite(SumSite):
         if survival is None:
             return Scores(rows=len(rows), metrics=measure(outputs, rows.values[self.table.target]))
         events = response_of(model.design, model.state, rows.values)
-        index = concordance(outputs[:, 0], rows.values[survival.time], events)
-        if math.isnan(index):
+        c_index = concordance(outputs[:, 0], rows.values[survival.time], events)
+        if math.isnan(c_index):
             return None
-        return Scores(rows=len(rows), metrics={"concordance": float(index)})
+        return Scores(rows=len(rows), metrics={"concordance": float(c_index)})
 
     def score_own_rows(self, model: Predictor) -> Scores | None:
         assert isinstance(model, RegressionModel), "a regression's open_model returns a RegressionModel"

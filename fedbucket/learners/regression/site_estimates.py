@@ -1,4 +1,7 @@
-"""Each site's own estimate of the main input, from the exact fits that `PerSiteLearner` runs beside the pooled one."""
+"""Each site's own estimate of the effect of the *main input*, a regression's input of primary interest.
+
+The estimates come from the fits without noise that `PerSiteLearner` runs for each site, beside the fit of all sites.
+"""
 
 import math
 from collections.abc import Iterator
@@ -18,7 +21,7 @@ _MIN_VARIANCE = 1e-20  # a smaller variance of a coefficient counts as 0
 
 
 def estimate_by_site(model: RegressionModel) -> Iterator[SiteEstimate]:
-    """Yield one `SiteEstimate` per term of the main input and site. A site without an estimate has a `problem`."""
+    """Yield a `SiteEstimate` for each site and each term of the main input. A missing estimate has a `problem`."""
     design = model.design
     states = read_sites(model.state, list_sites(model.state))
     if design.main_input is None or not any(states.values()):

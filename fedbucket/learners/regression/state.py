@@ -10,10 +10,10 @@ class FitCounts(NamedTuple):
     """The tensor `model.counts`.
 
     Attributes:
-        rows: the rows that the fit uses.
+        rows: the number of rows that the fit uses.
         responses: the sum of their responses, such as the events or positive cases.
-        incomplete: the rows that are left out for a missing input.
-        persons: the number of persons, by whom the standard errors are clustered.
+        incomplete: the number of rows that are left out because an input is missing.
+        persons: the number of persons, if the standard errors are clustered by person.
     """
 
     rows: float
@@ -27,7 +27,7 @@ class LastStep(NamedTuple):
 
     Attributes:
         objective: their penalised log-likelihood.
-        rows: the number of rows on which `objective` was computed; −1 if it must not be compared.
+        rows: the number of rows on which `objective` was computed; −1 if no later objective may be compared with it.
         size: the largest element, in absolute value, of the Newton step that started from them.
     """
 
@@ -37,9 +37,9 @@ class LastStep(NamedTuple):
 
 
 class RegressionState(StateView):
-    """The tensors that all methods share. Coefficients and their covariance are standardised."""
+    """The tensors that all fitting methods share. Coefficients and their covariance refer to standardised inputs."""
 
-    centres = TensorField("design.centres")  # one for each of `Design.numbers`
+    centres = TensorField("design.centres")  # one per numeric input, in the order of `Design.numbers`
     scales = TensorField("design.scales")
     target_centre = Scalar("design.target", 0)  # 0 unless the family is Gaussian
     target_scale = Scalar("design.target", 1)  # 1 unless the family is Gaussian
@@ -51,12 +51,12 @@ class RegressionState(StateView):
     fitted_rounds = Scalar(FITTED_ROUNDS)
     is_noised = Scalar("model.is_noised")
 
-    # From version 2 on.
-    withheld = TensorField("model.withheld")  # (terms,): each term's `Withheld`
+    # From `regression.version` 2 on.
+    withheld = TensorField("model.withheld")  # (terms,): a `Withheld` code, which says why a term has no interval
     goodness = TensorField("model.goodness")  # an exact fit's log-likelihood, deviance and Pearson's χ²
 
     # Survival models.
-    log_hazards = TensorField("model.log_hazards")  # (intervals,): a private fit's baseline
+    log_hazards = TensorField("model.log_hazards")  # (intervals,): a private fit's log baseline hazard
     curve_counts = TensorField("curves.counts")  # the total of `LifeTable.sum_rows`
     curve_noise_sd = Scalar("curves.noise_sd")
 

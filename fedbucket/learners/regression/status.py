@@ -48,12 +48,13 @@ def model_tensors(design: Design, is_noised: bool) -> dict[str, Floats]:
         "model.covariance": np.zeros((terms, terms)),
         "model.flagged": np.zeros(terms),
         "model.status": np.array([float(FitStatus.NOT_CONVERGED)]),
-        "model.counts": np.zeros(4),
+        "model.counts": np.zeros(4),  # the fields of `FitCounts`
         "model.fitted_rounds": np.zeros(1),
         "model.is_noised": np.array([float(is_noised)]),
     }
     if design.table.regression.version > 1:
-        tensors |= {"model.withheld": np.zeros(terms), "model.goodness": np.zeros(3)}
+        tensors["model.withheld"] = np.zeros(terms)
+        tensors["model.goodness"] = np.zeros(3)  # the log-likelihood, the deviance and Pearson's χ²
     if survival is not None:
         tensors |= {"model.log_hazards": np.zeros(len(survival.grid))} | LifeTable(design.table).initial_state()
     return tensors

@@ -1,4 +1,4 @@
-"""A fitted regression as users get it: with its coefficient table, and with risks at a horizon."""
+"""A fitted regression that is loaded from a model file, with its predictions and its table of coefficients."""
 
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
@@ -26,6 +26,7 @@ from fedbucket.wording import make_id
 if TYPE_CHECKING:
     from fedbucket.learners.prediction.onnx_graph import Graph
 
+# The quantity that a coefficient changes, by family. A survival model has the family None.
 _SCALES: dict[str | None, Literal["odds", "hazard", "rate", "value"]] = {
     "binomial": "odds",
     "poisson": "rate",
@@ -33,12 +34,13 @@ _SCALES: dict[str | None, Literal["odds", "hazard", "rate", "value"]] = {
     None: "hazard",
 }
 _SHRUNK_NOTICE = Notice(
-    "excess-noise", "The noise is large for these rows, so the coefficients are shrunk and have no intervals."
+    "excess-noise",
+    "The privacy noise is large for this amount of data, so the coefficients are shrunk and have no intervals.",
 )
 _MEAN_SITE_NOTICE = Notice(
     "mean-intercept",
     "The predictions take the mean of the sites' intercepts.",
-    remedy="For your own site's, pass --client, or call at_site.",
+    remedy="To use your own site's intercept, pass --client, or call at_site.",
 )
 _MISSING_INTERCEPT_NOTICE = Notice(
     "withheld", "Some sites have no intercept of their own, for lack of events.", "Predictions for them are unreliable."
@@ -50,7 +52,7 @@ class RegressionTableModel(TableModel):
     """The `TableModel` of `table.model = "glm"` and `"survival"`.
 
     Attributes:
-        horizon: the time up to which it predicts risks; None for hazard ratios.
+        horizon: a survival model predicts the risk of an event by this time. With None, it predicts hazard ratios.
     """
 
     predictor: RegressionModel
@@ -110,10 +112,10 @@ class RegressionTableModel(TableModel):
     def explain_row(self, row: Parsed) -> Explanation:
         family = self.table.family
         if family == "gaussian":
-            unit = self.predictor.tensors.target_scale
+            target_scale = self.predictor.tensors.target_scale
         else:
-            unit = 1.0
-        terms = {columns: (unit * effect,) for columns, effect in self.predictor.split_linear(row).items()}
+            target_scale = 1.0
+        terms = {columns: (target_scale * effect,) for columns, effect in self.predictor.split_linear(row).items()}
         return Explanation(_SCALES[family], "a typical number, or the reference level", terms)
 
     def at_horizon(self, horizon: float, own_rows: Any = None) -> TableModel:
@@ -150,7 +152,10 @@ class RegressionTableModel(TableModel):
 
 
 def _find_average_risk(estimates: Estimates, horizon: float | None) -> tuple[float] | None:
-    """Return the share of all rows with an event by a time; None unless every group's curve has a point there."""
+    """Return the risk of an event by `horizon`, averaged over all rows.
+
+    Returns None unless every group's survival curve has a point at that time.
+    """
     survival = {point.group: point.survival for point in estimates.curves if point.time == horizon}
     rows = {group: count for group, count in estimates.curve_rows.items() if count > 0}
     if not rows or not rows.keys() <= survival.keys():

@@ -1,4 +1,8 @@
-"""The coefficients of a private regression from version 2 on, their covariance, and the terms without an interval.
+"""Compute a private regression's coefficients and their covariance, and decide which terms get no interval.
+
+`ClippedLearner`, the private method from `regression.version` 2 on, calls this module at the coordinator. Its input is
+the `Solution` of `clipped_newton`, whose docstring defines the whitening and the late rounds. A *term* is a column of
+the design matrix, and a *point* is a vector of parameters. A *withheld* term is reported without an interval.
 
 The covariance has three parts: the empirical sandwich estimate, the privacy noise, and half the square of the last
 Newton step, which allows for incomplete convergence. Version 3 adds an allowance for the part of the response's long
@@ -21,19 +25,19 @@ from fedbucket.learners.sums.learner import State
 from fedbucket.tables.rows.encoding import Floats
 
 # A term with a larger standard error is withheld, because the normal approximation fails. The error is on the log or
-# logit scale, for one level of a category or one `scale` of a number.
+# logit scale. It refers to one level of a category, or to a change in a numeric input by its `scale`.
 LARGEST_ERROR = 0.4
 # The same limit, after adding the allowance for a long tail. That allowance is itself noisy, so `LARGEST_ERROR` would
 # pass mainly the fits that underestimate it, and their intervals are too narrow.
 _LARGEST_TAIL_ERROR = 0.7
-_LARGEST_REACH = 1000.0  # an input with outliers beyond this many scales withholds all intervals
-_MAX_UNMEASURED_SHARE = 0.5  # of a term's variance; see `_judge_terms`
-# `_widen` multiplies a standard error by 1 + this × the error × the noise's sd, up to a limit, because a noised small
-# count is skewed on the log scale.
+_LARGEST_REACH = 1000.0  # all intervals are withheld if an input has outliers beyond this multiple of its scale
+_MAX_UNMEASURED_SHARE = 0.5  # a share of a term's variance; see `_judge_terms`
+# A small count with noise is skewed on the log scale. `_widen` therefore multiplies a standard error by
+# 1 + this rate × the standard error × the standard deviation of the noise, up to a limit.
 _WIDENING_RATE = 4.0
-_NEAR_THRESHOLD = 0.62  # an event's score counts as clipped from this share of the threshold
-_MIN_INFORMATION = 0.5  # relative to the information that the whitening expects
-_PRIOR_SD = 0.4  # the prior standard deviation of a coefficient of `balanced_matrix`, for `_shrink`
+_NEAR_THRESHOLD = 0.62  # an event's score counts as clipped if it exceeds this share of the clipping threshold
+_MIN_INFORMATION = 0.5  # the smallest acceptable ratio of the measured information to the expected information
+_PRIOR_SD = 0.4  # the prior standard deviation of a coefficient of `Design.balanced_matrix`, for `_shrink`
 
 
 def publish_point(sums: ClippedSums, state: State, point: Floats) -> dict[str, Floats]:
@@ -43,6 +47,7 @@ def publish_point(sums: ClippedSums, state: State, point: Floats) -> dict[str, F
     coefficients[0] -= np.log(BoundedResponses(sums.design).exposure_unit(state))
     if table.survival is None:
         return {"model.coefficients": coefficients}
+    # The fit measures time as a fraction of the whole grid. Convert the hazards back to the table's unit of time.
     log_hazards = point[sums.slopes :] - np.log(table.survival.grid[-1])
     return {"model.coefficients": coefficients, "model.log_hazards": log_hazards}
 
@@ -55,26 +60,26 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     to_terms = _to_terms(sums)
     standardise = design.from_balanced()
 
-    # The sandwich, with the meat's negative eigenvalues set to 0, and the noise.
+    # The sampling covariance is the sandwich bread·meat·breadᵀ, with the meat's negative eigenvalues set to 0.
     bread = to_terms @ solution.bread
     eigenvalues, eigenvectors = np.linalg.eigh(solution.meat)
     sampling = bread @ (eigenvectors * np.maximum(eigenvalues, 0)) @ (bread @ eigenvectors).T
-    twice_for_numbers = np.where(np.outer(design.has_number, design.has_number), 2, 1)
-    noise = bread @ solution.noise @ bread.T * twice_for_numbers
+    numeric_inflation = np.where(np.outer(design.has_number, design.has_number), 2, 1)
+    noise = bread @ solution.noise @ bread.T * numeric_inflation
     step = to_terms @ solution.step
     covariance = standardise @ (sampling + noise + np.outer(step, step) / 2) @ standardise.T
     withheld = _judge_terms(design, covariance, standardise @ step, standardise @ bread, solution.unmeasured)
 
     # The allowance for a long tail of the response.
-    unseen = bread @ solution.unseen @ bread.T * twice_for_numbers
-    covariance = covariance + standardise @ unseen @ standardise.T
+    tail_covariance = bread @ solution.unseen @ bread.T * numeric_inflation
+    covariance = covariance + standardise @ tail_covariance @ standardise.T
     if sums.allows_for_tail and not is_gaussian:
         is_precise = np.diag(covariance) < _LARGEST_TAIL_ERROR**2
         withheld[(withheld == Withheld.GIVEN) & ~is_precise] = Withheld.LONG_TAIL
     if sums.allows_for_tail and _has_lost_information(fit):
         withheld[withheld == Withheld.GIVEN] = Withheld.NO_INFORMATION
 
-    if (fit.reach > _LARGEST_REACH).any():  # many rows are clipped away, which concerns every term
+    if (fit.reach > _LARGEST_REACH).any():  # many rows are clipped away, which can bias every term
         withheld[:] = Withheld.OUTLIERS
     if not is_gaussian:
         is_rare = _has_clipped_events(design, fit, standardise @ bread, standardise @ to_terms)
@@ -111,8 +116,8 @@ def _has_lost_information(fit: ClippedState) -> bool:
 def _has_clipped_events(design: Design, fit: ClippedState, bread: Floats, to_terms: Floats) -> NDArray[np.bool_]:
     """Mark the levels with so few events that each event's score is close to being clipped.
 
-    A level is also marked if its reference level has so few events. Such an event has a whitened score of about √(rows
-    × the term's model-based variance).
+    A level is also marked if its reference level has that few events. The whitened score of such an event is about
+    √(rows × the term's model-based variance).
     """
     variances = np.diag(bread @ fit.whitening @ to_terms.T)
     is_level = ~design.has_number
@@ -129,11 +134,11 @@ def _widen(covariance: Floats, noise: Floats) -> Floats:
 
 
 def _judge_terms(design: Design, covariance: Floats, step: Floats, bread: Floats, unmeasured: Floats) -> Floats:
-    """Return a `Withheld` for each standardised term. A term with NaN fails the checks, and is withheld.
+    """Return a `Withheld` code for each standardised term. A term with NaN fails the checks, and is withheld.
 
     A term is TOO_WIDE if its error, including the last step, reaches `LARGEST_ERROR`. Gaussian models are exempt.
     It has NO_INFORMATION if at least `_MAX_UNMEASURED_SHARE` of its variance comes from the `unmeasured` directions,
-    whose information is within the noise. That share assumes a whitened score of equal variance in all directions.
+    in which the noise exceeds the information. That share assumes a whitened score of equal variance in all directions.
     """
     withheld = np.zeros(len(step))
     if design.table.family != "gaussian":
@@ -160,21 +165,21 @@ def _withhold_dependents(design: Design, state: State, withheld: Floats) -> Floa
     return np.where(has_interval & depends_on_withheld, Withheld.DEPENDS_ON_WITHHELD, withheld)
 
 
-def _shrink(sums: ClippedSums, solution: Solution, slopes: NDArray[np.intp], covariance: Floats) -> Floats:
-    """Return the point with these slopes at their posterior mean, so that their noise does not spoil predictions.
+def _shrink(sums: ClippedSums, solution: Solution, slope_indices: NDArray[np.intp], covariance: Floats) -> Floats:
+    """Return the parameters with the given slopes at their posterior mean, so that predictions are less noisy.
 
     The intercepts are adjusted, so that the mean linear predictor does not change.
     """
-    if not len(slopes):
+    if not len(slope_indices):
         return solution.point
     prior_variance = _PRIOR_SD**2
     if sums.design.table.family == "gaussian":
         prior_variance *= solution.dispersion
-    error_covariance = covariance[np.ix_(slopes, slopes)]
-    marginal_covariance = error_covariance + prior_variance * np.eye(len(slopes))
+    error_covariance = covariance[np.ix_(slope_indices, slope_indices)]
+    marginal_covariance = error_covariance + prior_variance * np.eye(len(slope_indices))
 
     point = solution.point.copy()
-    change = -error_covariance @ np.linalg.pinv(marginal_covariance, hermitian=True) @ point[slopes]
-    point[slopes] += change
-    point[sums.slopes :] -= solution.means[slopes] @ change
+    change = -error_covariance @ np.linalg.pinv(marginal_covariance, hermitian=True) @ point[slope_indices]
+    point[slope_indices] += change
+    point[sums.slopes :] -= solution.means[slope_indices] @ change
     return point

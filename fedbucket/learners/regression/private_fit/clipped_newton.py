@@ -1,6 +1,6 @@
-"""The parent's steps in a private regression from version 2 on. They cost no further privacy budget.
+"""The coordinator's steps in a private regression, from `regression.version` 2 on. They cost no privacy budget.
 
-A fit has four kinds of rounds:
+`ClippedLearner` passes each round's noised total to a method of `ClippedNewton`. A fit has four kinds of rounds:
 
 - The first round gives the totals of rows and responses (`start`).
 - *Histogram* rounds count the norms of the scores, to choose the clipping threshold (`choose_caps`).
@@ -10,6 +10,7 @@ A fit has four kinds of rounds:
 A *unit* is a row, or all rows of a person. Its *score* is the gradient of its log-likelihood. The *meat* is
 Σ score·scoreᵀ, the middle of the sandwich estimator. The *caps* bound a unit's score, information and meat; the cap on
 the score is the clipping threshold. A *piece* is a time interval with its own intercept, and a GLM has a single piece.
+A *point* is a vector of parameters: the slopes, followed by the pieces' intercepts.
 
 The *whitening* is a linear map, learned so that the whitened information is about `rows` times the identity.
 *Squeezing* scales the whitened scores down along heavy-tailed terms before clipping, and is undone after summing.
@@ -42,13 +43,13 @@ _LARGEST_MARGIN = 8.0
 _CHEAP_NOISE = 0.7
 
 MEASUREMENTS_SHARE = 0.62  # the late rounds' share of the fit's budget
-_MEAT_CAP = 0.35  # the cap on a unit's squared score, over the squared threshold
-_INITIAL_CAP_FACTOR = 4.0  # the caps before any histogram, over the typical size of a whitened unit
-_RARE_EVENT_TAIL = 1.5  # a large score norm among rows with a rare event, over their typical norm
+_MEAT_CAP = 0.35  # the cap on a unit's squared score, as a share of the squared threshold
+_INITIAL_CAP_FACTOR = 4.0  # the caps before any histogram, as a multiple of a typical unit's whitened contribution
+_RARE_EVENT_TAIL = 1.5  # a large score norm among rows with a rare event, as a multiple of their typical norm
 _TINY = 1e-9  # keeps a divisor, or the argument of a logarithm, above 0
 # Curvature that is added to steady the time intervals with few events, in events per standard deviation of noise.
 _PIECE_DAMPING = 8.0
-_LONGEST_PIECE_STEP = 1.5
+_LONGEST_PIECE_STEP = 1.5  # the largest change of an intercept in one step
 
 # A histogram's bin is plausibly or clearly occupied if its count exceeds this many standard deviations of noise.
 _PLAUSIBLE_SDS = 2
@@ -62,7 +63,7 @@ _MIN_EIGENVALUE = 0.1  # limits how far one round stretches the whitening
 # If the expected noise in the linear predictors exceeds `LARGEST_NOISE`, a logistic or survival fit gives no intervals.
 # It then clips harder and shrinks its coefficients, so that it still predicts well.
 LARGEST_NOISE = 0.55
-_SHRUNK_THRESHOLD = 0.8  # the threshold of such a fit, over the norm of a row with an event
+_SHRUNK_THRESHOLD = 0.8  # the threshold of such a fit, as a share of the score norm of a row with an event
 _SHRUNK_RIDGE = 0.5  # the penalty of such a fit, per parameter and standard deviation of noise
 
 # A term's values up to this many standard deviations escape clipping without any squeeze. The limit is lower in a
@@ -81,12 +82,12 @@ class Solution(NamedTuple):
         point: the parameters after the step.
         step: the change in the parameters.
         bread: (parameters, parameters), which maps a whitened score to a step.
-        unmeasured: (parameters, k), the whitened directions whose information is within the noise.
-        meat: the whitened variance of the score over samples.
+        unmeasured: (parameters, k), the k whitened directions in which the noise exceeds the information.
+        meat: the sampling covariance of the whitened score.
         noise: the covariance of the noise in the mean whitened score.
         unseen: the covariance of the score that a long tail may have lost to clipping.
         means: (slopes,), the mean of each term, weighted by the rows' variances.
-        dispersion: the meat over the information.
+        dispersion: the trace of the meat divided by the trace of the information.
     """
 
     point: Floats
@@ -142,7 +143,7 @@ class ClippedNewton:
         """Return the intercept-only model and a first whitening, from the totals."""
         sums = self.sums
         totals, outliers = np.split(total.values, [1 + 2 * sums.pieces])
-        factor = np.sqrt(3 / sums.totals_share)  # undoes the weights of `sum_totals`
+        factor = np.sqrt(3 / sums.totals_share)  # `sum_totals` divided each of its three totals by this factor
         sd = factor * total.noise_sd
         totals = factor * totals
         counted_rows = totals[0]
@@ -188,14 +189,15 @@ class ClippedNewton:
 
         # The last bin of this histogram counts the clipped units.
         unclipped = Total(np.append(histogram.values[:-1], 0), histogram.noise_sd)
-        _, squares = _read_histogram(unclipped)
+        _, squared_norms = _read_histogram(unclipped)
         rows = ClippedState(state).scale.rows
-        tail = LongTail(self.sums, state, rows, squares, clipped=histogram.values[-1], noise_sd=histogram.noise_sd)
+        clipped = histogram.values[-1]
+        tail = LongTail(self.sums, state, rows, squared_norms, clipped=clipped, noise_sd=histogram.noise_sd)
         threshold = max(self._choose_threshold(state, unclipped, next_sd, is_late), tail.least_threshold)
         return {"fit.caps": self._complete_caps(state, threshold, next_sd), "fit.excess": tail.find_excess(threshold)}
 
     def is_too_noisy(self, state: State) -> bool:
-        """Return whether the totals rule out intervals. The fit then clips and shrinks, to predict well."""
+        """Return whether there are too few rows or events for intervals at this noise level (see `LARGEST_NOISE`)."""
         rows, variance = ClippedState(state).scale
         size = self.sums.parameters
         if self.sums.design.table.family not in ("binomial", None):  # None is a survival model
@@ -277,7 +279,12 @@ class ClippedNewton:
         return updates | {"fit.point": (1 - prior_weight) * solution.point + prior_weight * fit.anchor}
 
     def solve(self, state: State, prior: float = 0.0) -> Solution:
-        """Return the solution of the late rounds so far. `prior` is the weight of the expected information."""
+        """Return the solution from the late rounds so far.
+
+        Args:
+            prior: the weight, from 0 to 1, with which the expected information (`rows` times the identity) is mixed
+                into the measured information.
+        """
         fit = ClippedState(state)
         rounds = fit.tally.rounds
         size = self.sums.parameters
@@ -295,8 +302,8 @@ class ClippedNewton:
         slopes = self.sums.slopes
         term_sums = (unwhitened_vectors * floored_eigenvalues) @ unwhitened_vectors[slopes:].sum(axis=0)
 
-        # Extrapolation divides the score by the coverage, and so its variance by coverage². The meat has been divided
-        # only once so far.
+        # If sites were absent, the totals were extrapolated by dividing them by the coverage. That divides the score's
+        # variance by coverage², but the meat has been divided only once so far.
         meat = fit.late_meat / rounds / fit.tally.coverage
         unsqueeze = np.linalg.inv(fit.squeeze)
         if self.sums.allows_for_tail:
@@ -316,16 +323,16 @@ class ClippedNewton:
         )
 
     def _choose_threshold(self, state: State, histogram: Total, next_sd: float, is_late: bool) -> float:
-        """Return the threshold for the score norms that the histogram shows."""
+        """Return the clipping threshold, given a histogram of the score norms."""
         rows, variance = ClippedState(state).scale
         size = self.sums.parameters
         family = self.sums.design.table.family
         if self.is_too_noisy(state):
             return float(_SHRUNK_THRESHOLD * np.sqrt(size / variance))
 
-        largest_norm, squares = _read_histogram(histogram)
+        largest_norm, squared_norms = _read_histogram(histogram)
         min_dispersion = 0.0 if family == "gaussian" else 1.0
-        dispersion = max(squares / rows / size, min_dispersion)
+        dispersion = max(squared_norms / rows / size, min_dispersion)
         if family in ("binomial", None):  # events may be too few for the histogram to show
             largest_norm = max(largest_norm, _expected_tail(size, rows, variance))
 
@@ -354,21 +361,22 @@ class ClippedNewton:
         return np.array(Caps(threshold, information_cap, meat_cap))
 
     def _read_outliers(self, state: State, total: Total, rows: float) -> dict[str, Floats]:
-        """Return each term's reach (see `estimate_reach`), and the corrected scales of the inputs.
+        """Return how far each term's outliers lie from its centre (`estimate_reach`), and the inputs' corrected scales.
 
         If most of an input's values are equal, its learned scale is too small. It is widened to match the outliers.
         """
         design = self.sums.design
         counts = total.values / math.sqrt(OUTLIER_SHARE)
         sd = total.noise_sd / math.sqrt(OUTLIER_SHARE)
-        terms = [term for term, has_number in zip(design.terms, design.has_number, strict=True) if has_number]
+        numeric_terms = [term for term, has_number in zip(design.terms, design.has_number, strict=True) if has_number]
         widenings = {}
-        for term, spread in zip(terms, estimate_spread(counts, sd, rows), strict=True):
-            if len(term) == 1 and spread > 1:
+        for term, spread in zip(numeric_terms, estimate_spread(counts, sd, rows), strict=True):
+            is_main_effect = len(term) == 1
+            if is_main_effect and spread > 1:
                 widenings[term[0].column] = spread
 
-        divisors = np.ones(len(terms))
-        for index, term in enumerate(terms):
+        divisors = np.ones(len(numeric_terms))
+        for index, term in enumerate(numeric_terms):
             divisors[index] = math.prod(widenings.get(factor.column, 1.0) for factor in term)
         reach = np.zeros(self.sums.slopes)
         reach[design.has_number[1:]] = estimate_reach(counts, sd, self.noise_sd) / divisors
@@ -385,8 +393,9 @@ class ClippedNewton:
     def _penalty(self) -> Floats:
         """The Hessian of the agreed ridge penalty. Intercepts and site effects are not penalised."""
         design = self.sums.design
-        standard = design.from_balanced()[~design.is_intercept, 1:]
-        return np.pad(design.table.regression.ridge * standard.T @ standard, (0, self.sums.pieces))
+        to_penalised_terms = design.from_balanced()[~design.is_intercept, 1:]
+        hessian = design.table.regression.ridge * to_penalised_terms.T @ to_penalised_terms
+        return np.pad(hessian, (0, self.sums.pieces))
 
     def _unpack(self, state: State, total: Total) -> Moments:
         """Return the penalised score, the penalised and damped information, and the meat."""
@@ -422,13 +431,16 @@ def _inverse_square_root(matrix: Floats) -> Floats:
 
 
 def expected_error(parameters: int, rows: float, variance: float, noise_sd: float) -> float:
-    """Return the noise in the coefficient of an uncorrelated, standardised input without outliers, for rare events."""
+    """Return the expected standard deviation of the privacy noise in a coefficient.
+
+    This assumes rare events, and an input that is standardised, uncorrelated with the others and free of outliers.
+    """
     threshold = LATE_MARGIN * _expected_tail(parameters, rows, variance)
     return threshold * noise_sd / math.sqrt(MEASUREMENTS_SHARE * variance) / rows
 
 
 def typical_tail(parameters: int, variance: float) -> float:
-    """Return a large whitened score norm of a row with a rare event, if rows have this mean variance."""
+    """Return a large whitened score norm for a row with a rare event. `variance` is the responses' mean variance."""
     return float(_RARE_EVENT_TAIL * np.sqrt(parameters / variance))
 
 
@@ -459,8 +471,8 @@ def _read_histogram(histogram: Total) -> tuple[float, float]:
     fraction = np.clip((counts[top] - _CLEAR_SDS * sd) / fall, 0, 1)
     # A bin spans half a doubling, so its centre lies a quarter of a doubling below its upper edge.
     doublings_above_edge = fraction / 2 - 0.25
-    tail = EDGES[top] * 2**doublings_above_edge
+    largest_norm = EDGES[top] * 2**doublings_above_edge
 
     squares_at_edges = np.where(is_plausible, counts, 0.0) * EDGES**2
     squares = squares_at_edges[: top + 1].sum() / np.sqrt(2)  # at the bins' geometric centres
-    return float(tail), float(squares)
+    return float(largest_norm), float(squares)

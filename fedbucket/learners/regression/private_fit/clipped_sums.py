@@ -1,10 +1,13 @@
-"""A client's sums for a private regression from version 2 on. A unit (row or person) adds a norm of at most 1.
+"""The sums that a site uploads in a private regression (`ClippedLearner`), from `regression.version` 2 on.
 
-Let s be a unit's score after whitening and squeezing (`ClippedNewton.squeeze`), and C the clipping threshold. The unit
-sends a = s/max(C, ‖s‖). Few units reach the threshold, so most have some of their norm to spare. They use it for two
-matrices: their information divided by a cap T, and ssᵀ divided by a cap M. The information's trace bounds its Frobenius
-norm, so the two matrices have a joint norm of at most √((trace/T)² + (‖s‖²/M)²). They are scaled down, if necessary, to
-fit within √(1 − ‖a‖²).
+A unit (a row or a person) adds a vector of norm at most 1 to each sum. Its *score* is the gradient of its
+log-likelihood. The coordinator supplies two linear maps: the *whitening* decorrelates the scores, and the *squeeze*
+scales them down along terms that have outliers.
+
+Let s be a unit's score after both maps, and C the clipping threshold. The unit contributes a = s/max(C, ‖s‖). Few units
+reach the threshold, so most have some of their norm to spare. They use it for two matrices: their information divided
+by a cap T, and ssᵀ divided by a cap M. The information's trace bounds its Frobenius norm, so the two matrices have a
+joint norm of at most √((trace/T)² + (‖s‖²/M)²). They are scaled down, if necessary, to fit within √(1 − ‖a‖²).
 
 The parameters are the slopes, followed by one intercept per *piece*. A GLM has a single piece. A survival model has one
 piece per interval of the time grid, and is fitted as a Poisson model with one count per interval. Arrays are
@@ -31,9 +34,9 @@ from fedbucket.tables.rows.encoding import Floats
 
 EDGES = 2.0 ** np.arange(-9, 10, 0.5)  # the upper ends of the bins of whitened score norms
 OUTLIER_SHARE = 2 / 3  # the share of the totals round's budget that counts outliers, if any term is numeric
-_MAX_MAGNITUDE = 1e12  # limits the parent's whitening, coefficients and caps, and an exposure: all products stay finite
+_MAX_MAGNITUDE = 1e12  # limits exposures and the parent's whitening, coefficients and caps, to keep products finite
 _LARGEST_LOG = 30.0  # limits a linear predictor on the log or logit scale
-_TILE_ROWS = 1024  # rows that stay in the CPU cache
+_TILE_ROWS = 1024  # `_multiply` handles this many rows (one tile) at a time, so that they stay in the CPU cache
 
 
 class Moments(NamedTuple):
@@ -46,14 +49,14 @@ class Moments(NamedTuple):
 
 @dataclass(frozen=True)
 class _Rows:
-    """Complete rows under the parent's model.
+    """The rows without missing values, evaluated at the current parameters.
 
     Attributes:
         inputs: (parameters, n), the whitened terms without the intercept.
         pieces: (pieces, parameters, 1), the whitened indicator of each piece.
         residuals, variances: (pieces, n).
         units: (n,), the index of each row's person; None where each row is a unit.
-        weights: (units,).
+        weights: (units,), each unit's weight in the sums.
         squeeze: (parameters, parameters), which shortens the whitened scores along terms that have outliers.
     """
 
@@ -73,7 +76,7 @@ class _Rows:
         """Add up the rows of each person, from shape (k, n) to (k, units). Without persons, nothing changes."""
         if self.units is None:
             return values
-        return np.array([np.bincount(self.units, line, len(self.weights)) for line in values], np.float64)
+        return np.array([np.bincount(self.units, component, len(self.weights)) for component in values], np.float64)
 
     def scores(self) -> Floats:
         """Return each unit's whitened and squeezed score, shape (parameters, units)."""
@@ -93,7 +96,7 @@ class _Rows:
 
 @dataclass(frozen=True)
 class ClippedSums:
-    """The sums of one table's model."""
+    """Computes a site's sum for each kind of round: totals, a histogram of score norms, or `Moments`."""
 
     design: Design
 
@@ -115,30 +118,30 @@ class ClippedSums:
 
     @property
     def largest_response(self) -> float:
-        """The agreed bound on a count, or else 1."""
+        """The agreed upper bound if the response is a count, and otherwise 1."""
         _, largest = BoundedResponses(self.design).response_range
         return largest
 
     @property
     def may_have_tail(self) -> bool:
-        """Whether the response is a number or a count, and so may have a long tail."""
+        """Whether the response is continuous or a count, and so may have a long tail."""
         return self.design.table.family == "gaussian" or self.largest_response > 1
 
     @property
     def allows_for_tail(self) -> bool:
-        """Whether the fit uses `long_tails`."""
+        """Whether the fit allows for a long tail of the response (see the module `long_tails`)."""
         return self.may_have_tail and self.design.table.regression.version > 2
 
     @property
     def totals_share(self) -> float:
-        """The share of `sum_totals` that counts rows, responses and exposures. The rest counts outliers."""
+        """The share of the totals round's budget for rows, responses and exposures. The rest counts outliers."""
         if self.design.has_number.any():
             return 1 - OUTLIER_SHARE
         return 1.0
 
     @property
     def totals_size(self) -> int:
-        """The length of `sum_totals`."""
+        """The length of `sum_totals`: the row count, a response and an exposure per piece, and the outlier bins."""
         return 1 + 2 * self.pieces + len(TAIL_EDGES) * int(self.design.has_number.sum())
 
     def moments_size(self, with_meat: bool) -> int:
@@ -154,8 +157,8 @@ class ClippedSums:
         rows = self.design.complete_rows(rows)
         responses, exposures = self._outcomes(state, rows)
         parts = np.vstack([np.ones(len(rows)), responses / self.largest_response, np.minimum(exposures, 1)])
-        numbers = self.design.balanced_matrix(state, rows.values)[self.design.has_number]
-        outliers = np.sqrt(OUTLIER_SHARE) * count_outliers(numbers, rows.weights)
+        numeric_terms = self.design.balanced_matrix(state, rows.values)[self.design.has_number]
+        outliers = np.sqrt(OUTLIER_SHARE) * count_outliers(numeric_terms, rows.weights)
         share_per_total = self.totals_share / 3
         return np.append(np.sqrt(share_per_total) * parts @ rows.weights, outliers)
 
@@ -170,7 +173,8 @@ class ClippedSums:
         bins = np.searchsorted(EDGES, norms)
         if is_late and self.allows_for_tail:
             bins[norms > ClippedState(state).caps.score] = len(EDGES) - 1
-        return np.bincount(bins, evaluated.weights, len(EDGES) + 1)[:-1].astype(np.float64)
+        counts = np.bincount(bins, evaluated.weights, minlength=len(EDGES) + 1)
+        return counts[:-1].astype(np.float64)  # norms beyond the last edge are not counted
 
     def sum_moments(self, state: State, rows: Columns, with_meat: bool) -> Floats:
         """Return the score, the packed information and, if asked, the packed meat, each divided by its cap."""
@@ -200,7 +204,7 @@ class ClippedSums:
         return np.concatenate([score_sum, *map(pack_symmetric, matrices)])
 
     def _outcomes(self, state: State, rows: Columns) -> tuple[Floats, Floats]:
-        """Return responses and exposures, shape (pieces, n). Time is in units of the whole grid."""
+        """Return responses and exposures, shape (pieces, n). Time at risk is a fraction of the time grid's length."""
         table = self.design.table
         bounded = BoundedResponses(self.design)
         responses = bounded.response(rows)[None]
@@ -272,6 +276,6 @@ def _multiply(matrix: Floats, columns: Floats) -> Floats:
 def _squared_norms(columns: Floats) -> Floats:
     """Return each column's squared norm, summed in a fixed order."""
     squares = np.zeros(columns.shape[1])
-    for line in columns:
-        squares += line * line
+    for component in columns:
+        squares += component * component
     return squares

@@ -1,5 +1,9 @@
 """How version 3 of a private regression allows for a long tail in its response. This costs no further budget.
 
+The sites clip each unit's *score*, the gradient of its log-likelihood. `ClippedNewton`, which calls this module,
+chooses the clipping threshold from a noised histogram of the score norms. The docstring of `clipped_newton` defines the
+whitening, the meat, and the early and late rounds. A *level* is one value of a categorical input.
+
 A long tail spreads over histogram bins whose counts are each smaller than the noise. A threshold that follows only the
 visible bins would clip the tail, which shifts the estimates and also narrows their intervals. So the tail's end is
 predicted from the residuals' variance and the number of clipped units. The threshold is raised to nearly cover a
@@ -34,17 +38,18 @@ IGNORED_TAIL = Notice(
 
 _CLEARLY_CLIPPED = 2.0  # this many standard deviations of noise are subtracted from the count of clipped units
 _CLIPPED_NORM = 3.5  # the assumed score norm of a clipped unit, as a multiple of the threshold
-# If the clipped units exceed this many standard deviations of noise, the steps have probably fitted only the many
-# responses of 0. The clipped norms are then assumed to be larger.
+# If the count of clipped units exceeds this many standard deviations of noise, the early rounds have probably fitted
+# only the many responses of 0. The clipped norms are then assumed to be larger.
 _MANY_CLIPPED = 5.0
-_COLLAPSED_SHARE = 0.15  # share of clipped units, beyond which the histogram says nothing about the tail
+_COLLAPSED_SHARE = 0.15  # if a larger share of the units is clipped, the histogram says nothing about the tail
 _TINY_THRESHOLD = 0.005  # a threshold below this share of the score norm at the bound is uninformative too
-_TAIL_SCALES = 20.0  # the tail reaches at most this many gamma scales
+_TAIL_SCALES = 20.0  # the tail reaches at most this multiple of a gamma distribution's scale; see `_largest_residual`
 _TAIL_DEVIATIONS = 13.0  # the tail reaches at most this many standard deviations
-_MIN_RANGE_SHARE = 0.3  # a number's tail reaches at least this share of the distance to the bound
+_MIN_RANGE_SHARE = 0.3  # a Gaussian response's tail reaches at least this share of the distance to the bound
 _THRESHOLD_SHARE = 0.75  # the smallest threshold, as a share of a typical row's score norm at the tail's end
-_LARGEST_LEVERAGE = 2.0  # the score norm of an unusual row at the bound, over that of a typical one
-# A score above this share of the threshold leaves too little norm for its ssᵀ, which is then scaled down.
+_LARGEST_LEVERAGE = 2.0  # the ratio of an unusual row's score norm to a typical row's, with both responses at the bound
+# A unit's score and its term of the meat share one norm bound. If the score exceeds this share of the threshold, the
+# term of the meat is scaled down to fit.
 _FULLY_COUNTED = 0.5
 _UNSEEN_SURPLUS = 6.0  # multiplies the amount by which a level's meat exceeds the mean over all directions
 _MODERATE_EXCESS = 3.0  # a moderate outlier is assumed to lose at most this multiple of the threshold
@@ -57,7 +62,7 @@ _MODERATE_OUTLIERS = 3.0  # moderate outliers, short of that bound
 
 @dataclass(frozen=True)
 class _FittedResponse:
-    """Where the fit puts the response's mean within its bounds."""
+    """The fitted mean and variance of the response, and the mean's distance from the agreed bounds."""
 
     sums: ClippedSums
     state: State
@@ -100,7 +105,7 @@ class LongTail(_FittedResponse):
 
     Attributes:
         rows: the estimated number of units.
-        squares: the sum of the squared score norms that the histogram shows below the steps' threshold.
+        squares: the sum of the squared score norms that the histogram shows below the early rounds' threshold.
         clipped: the noised count of the units beyond that threshold.
         noise_sd: the standard deviation of that count's noise.
     """
@@ -145,7 +150,7 @@ class LongTail(_FittedResponse):
 
     @property
     def _has_collapsed(self) -> bool:
-        """Whether the steps may have fitted only one very frequent response, such as 0, and clipped all others."""
+        """Whether the early rounds may have fitted only one very frequent response, such as 0, and clipped the rest."""
         is_tiny = self._early_threshold < _TINY_THRESHOLD * self.norm_at_bound
         return is_tiny or self._clearly_clipped > _COLLAPSED_SHARE * self.rows
 
@@ -154,9 +159,9 @@ class LongTail(_FittedResponse):
         """The predicted residual at the tail's end.
 
         It is the smallest of three limits: the distance to the agreed bound, a multiple of the standard deviation, and
-        a multiple of the scale of a gamma distribution (variance / mean). For a number, that mean is measured from the
-        nearer bound. For a count, only the variance in excess of Poisson's counts. The scale is therefore small if the
-        response is not skewed.
+        a multiple of the scale of a gamma distribution (variance / mean). For a Gaussian response, that mean is
+        measured from the nearer bound. For a count, only the variance in excess of the Poisson variance is used. The
+        scale is therefore small if the response is not skewed.
         """
         if self._has_collapsed:
             return self._distance_to_bound
@@ -184,7 +189,7 @@ def estimate_unseen(sums: ClippedSums, state: State, meat: Floats, noise_sd: flo
 
 
 def _estimate_outliers(sums: ClippedSums, state: State, noise_sd: float) -> Floats:
-    """Return the meat lost by the few outliers that noise hides. They may lie in any direction."""
+    """Return the meat that clipping removes from outliers too few to show in the noise, spread over all directions."""
     threshold = ClippedState(state).caps.score
     at_bound = np.maximum(_FittedResponse(sums, state).norm_at_bound - _FULLY_COUNTED * threshold, 0)
     moderate = np.minimum(at_bound, _MODERATE_EXCESS * threshold)

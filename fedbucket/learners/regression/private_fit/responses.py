@@ -1,4 +1,4 @@
-"""The responses and exposures of a private regression, within public bounds."""
+"""Scale a private regression's responses, clip them to public bounds, and choose the unit of its exposures."""
 
 from dataclasses import dataclass
 
@@ -12,7 +12,7 @@ from fedbucket.protocol.settings import Numeric
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-EXPOSURE_SPAN = 4.0  # in the starting rate, an exposure is capped at this multiple of its centre
+EXPOSURE_SPAN = 4.0  # the first round's totals cap each exposure at this multiple of the exposure column's centre
 _MAX_COUNT_BOUND = 1e12  # limits the parent's bound on a count
 
 
@@ -24,7 +24,7 @@ class BoundedResponses:
 
     @property
     def response_range(self) -> tuple[float, float]:
-        """The least and the largest response, as `response` scales it."""
+        """The smallest and the largest value that `response` can return."""
         target = self.design.table.columns[self.design.table.target]
         if self.design.table.family == "poisson" and isinstance(target, Numeric) and target.range:
             return 0.0, float(np.clip(target.range[1], 1 / _MAX_COUNT_BOUND, _MAX_COUNT_BOUND))

@@ -1,4 +1,8 @@
-"""Named access to the tensors of a private regression from version 2 on. The *late* rounds are the measurements."""
+"""Named access to the tensors of a private regression, from `regression.version` 2 on.
+
+The fit is Newton's method on clipped *scores*, the gradients of the units' log-likelihoods. Early rounds approach the
+solution, and the *late* rounds are averaged into the estimate. `clipped_newton` describes the method.
+"""
 
 from typing import NamedTuple
 
@@ -7,7 +11,7 @@ from fedbucket.learners.sums.state_view import TensorField
 
 
 class Caps(NamedTuple):
-    """The tensor `fit.caps`: the bounds on one unit's contribution, called C, T and M in `clipped_sums`."""
+    """The tensor `fit.caps`: the bounds on one unit's score, information matrix and meat (score·scoreᵀ)."""
 
     score: float
     information: float
@@ -15,7 +19,7 @@ class Caps(NamedTuple):
 
 
 class FitScale(NamedTuple):
-    """The tensor `fit.scale`: the estimated number of units, and their mean variance."""
+    """The tensor `fit.scale`: the estimated number of units, and the mean model-based variance of their responses."""
 
     rows: float
     variance: float
@@ -38,12 +42,12 @@ class LateTally(NamedTuple):
 class ClippedState(RegressionState):
     """The state of `ClippedLearner`. The parameters are the slopes, followed by the intercepts."""
 
-    point = TensorField("fit.point")  # (parameters,): where the clients evaluate their scores
+    point = TensorField("fit.point")  # (parameters,): the parameters at which the sites evaluate their scores
     anchor = TensorField("fit.anchor")  # (parameters,): the last point before the late rounds
-    whitening = TensorField("fit.whitening")  # (parameters, parameters)
+    whitening = TensorField("fit.whitening")  # (parameters, parameters): decorrelates the scores
     squeeze = TensorField("fit.squeeze")  # (parameters, parameters): shortens scores along terms with outliers
-    reach = TensorField("fit.reach")  # (slopes,): see `tails.estimate_reach`
-    excess = TensorField("fit.excess")  # (slopes,): see `LongTail.find_excess`
+    reach = TensorField("fit.reach")  # (slopes,): how far out each term's outliers lie; see `tails.estimate_reach`
+    excess = TensorField("fit.excess")  # (slopes,): the score that clipping may remove; see `LongTail.find_excess`
 
     # Sums over the late rounds.
     late_points = TensorField("late.points")

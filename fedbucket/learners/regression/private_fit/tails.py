@@ -1,4 +1,6 @@
-"""How far each numeric term's values reach, from a noised histogram of its outliers.
+"""Estimate how far the values of a private regression's numeric terms reach, from noised histograms of outliers.
+
+The sites count the outliers in the fit's first round, and the coordinator (`ClippedNewton`) makes the estimates.
 
 A few rows far out in a skewed input can dominate the pooled fit. Clipping their scores would bias all coefficients, but
 they are too few to be counted under noise. They are therefore extrapolated from the many rows that lie somewhat less
@@ -13,7 +15,7 @@ from fedbucket.tables.rows.encoding import Floats
 TAIL_EDGES = 3.0 * 2 ** np.array([*range(5), *range(5, 20, 2)])  # the bins' lower ends, in scales from the centre
 _PARETO_INDEX_LIMITS = (2.0, 5.0)
 
-# The standard deviations of noise from which a bin's count is significant.
+# A bin is *clear*, or significantly occupied, if its count exceeds this many standard deviations of noise.
 _CLEAR_SDS = 2.5  # if no earlier bin is empty
 _CLEAR_IN_PAIRS = 3.0  # if a neighbouring bin passes this threshold too
 _CLEAR_ALONE = 4.5  # for an isolated bin
@@ -42,7 +44,7 @@ def estimate_reach(counts: Floats, noise_sd: float, beyond: float) -> Floats:
 
 
 def estimate_spread(counts: Floats, noise_sd: float, rows: float) -> Floats:
-    """Return for each term the root mean square that its clearly seen outliers alone give it, in scales."""
+    """Return each term's root mean square, in scales, with every value outside the clear bins taken as 0."""
     squares = []
     for histogram in counts.reshape(-1, len(TAIL_EDGES)):
         clear_counts = np.where(_find_clear(histogram, noise_sd), histogram, 0.0)
@@ -52,7 +54,7 @@ def estimate_spread(counts: Floats, noise_sd: float, rows: float) -> Floats:
 
 
 def _find_clear(counts: Floats, noise_sd: float) -> NDArray[np.bool_]:
-    """Mark the occupied bins. An isolated bin needs more evidence, as a false one would inflate the term's reach."""
+    """Mark the clear bins. An isolated bin needs more evidence, as a false positive would inflate the term's reach."""
     z_scores = counts / noise_sd
     has_no_gap_so_far = np.logical_and.accumulate(z_scores > _CLEAR_SDS - 1)
     continues_bulk = np.append([True], has_no_gap_so_far[:-1])
@@ -62,12 +64,13 @@ def _find_clear(counts: Floats, noise_sd: float) -> NDArray[np.bool_]:
 
 
 def _extrapolate(counts: Floats, noise_sd: float, beyond: float) -> float:
+    """Return `estimate_reach` for one term's histogram."""
     clear = np.flatnonzero(_find_clear(counts, noise_sd))
     if len(counts) - 1 in clear:
         return np.inf
     next_counts = np.maximum(counts[clear + 1], 0)
     # Noise may hide rows in the next bin, so add 1.5 standard deviations to its count.
-    # `least_fall` is the factor by which the number of rows beyond an edge at least falls from that edge to the next.
+    # `least_fall` is then a lower bound on the ratio (rows beyond this edge) / (rows beyond the next edge).
     least_fall = 1 + counts[clear] / (next_counts + 1.5 * noise_sd)
     log_widths = np.log(TAIL_EDGES[clear + 1] / TAIL_EDGES[clear])
     pareto_indices = np.clip(np.log(least_fall) / log_widths, *_PARETO_INDEX_LIMITS)
