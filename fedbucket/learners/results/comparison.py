@@ -1,4 +1,8 @@
-"""The metrics of the federated model and its baselines, on the test set and at each client."""
+"""Compare the metrics of the federated model and its baselines, on the test set and at each site.
+
+The values are parsed from a study's JSON summary. A *gain* is a difference in one metric, signed so that a positive
+gain is an improvement.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ class MetricComparison:
     """One metric of all models on the same rows.
 
     Attributes:
-        values: the metric's value, by the model names in `MODEL_ORDER`, where measured.
+        values: the metric's value for each model that was measured. The keys are names from `MODEL_ORDER`.
         gains: the federated model's gain over each baseline.
     """
 
@@ -54,7 +58,7 @@ class ClientResult:
 
 
 def metric_order(names: Iterable[str]) -> list[str]:
-    """Return the names with the leading metrics first, then the others by name."""
+    """Return the metric names in display order: `_LEADING_METRICS` first, then the others alphabetically."""
     ranks = {name: rank for rank, name in enumerate(_LEADING_METRICS)}
     return sorted(names, key=lambda name: (ranks.get(name, len(ranks)), name))
 

@@ -1,4 +1,4 @@
-"""Tables and figures as data. They hold finished text and plain numbers, and know no output format."""
+"""A study's tables and figures (*exhibits*) as formatted text and plain numbers, independent of the output format."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -25,8 +25,8 @@ class Axis:
 
     Attributes:
         scale: "percent" writes shares as percentages, and "date" takes ordinal days.
-        limits: the ends; None fits them to the data.
-        reference: a value that gets a line, such as no effect.
+        limits: the lowest and the highest value on the axis; None fits them to the data.
+        reference: a value at which a line is drawn, such as an odds ratio of 1.
     """
 
     label: str = ""
@@ -58,7 +58,7 @@ class Table:
 
     Attributes:
         name: its id on a page, and the stem of its files.
-        head: the column headings. The first heads the row labels. A line break starts a smaller second line.
+        head: the column headings, starting with that of the row labels. A line break starts a smaller second line.
         axis: if given, the rows' marks are drawn on this axis as a forest plot.
         plotted: the index of the cell whose value each row's mark shows.
     """
@@ -128,10 +128,10 @@ class DotPlot:
 
 @dataclass(frozen=True)
 class RoundsPlot:
-    """One metric of the federated model by round, beside what the baselines reach.
+    """One metric of the federated model by round, compared with the baselines' values.
 
     Attributes:
-        scored: each round's number and value.
+        scored: pairs of a round's number and the metric's value in that round.
         void: the numbers of the void rounds.
         constant: the display name of the constant baseline.
     """
@@ -145,7 +145,7 @@ class RoundsPlot:
 
 @dataclass(frozen=True)
 class HeatMap:
-    """A coloured cell for each of `rows` and `columns`. The colours are strongest at ±`limit`, and vanish at 0."""
+    """A grid of coloured cells, `rows` by `columns`. The colours are strongest at ±`limit`, and vanish at 0."""
 
     title: str
     x_label: str

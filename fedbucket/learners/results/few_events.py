@@ -16,7 +16,7 @@ from fedbucket.learners.results.intervals import (
 FEW_EVENTS = 100  # a smaller count without noise gets Poisson's exact limits
 _FEW_EVENTS_FOR_AUC = 50  # with fewer rows of the rarer outcome, an AUC also gets a score interval
 _NEAR_BOUNDARY = 3.5  # for a smaller count, Wilson's limit is too close to the estimate
-_MIN_DISPERSION = 0.1  # the floor of a count's variance over its mean, for when nearly all rows have an event
+_MIN_DISPERSION = 0.1  # the floor of a count's variance-to-mean ratio; it applies if nearly all rows have an event
 _NO_EVENTS = 1e-6  # a count up to this is treated as 0
 # A ratio is withheld if the lower limit of the expected events is below this share of their estimate.
 _MIN_DIVISOR = 0.1
@@ -38,7 +38,7 @@ def find_poisson_limits(events: float) -> tuple[float, float]:
 def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
     """Return counted / (counted + others) with Wilson's interval.
 
-    Returns None if there are no rows, or if their number is not significant beside the noise.
+    Returns None if there are no rows, or if the noise makes their number indistinguishable from 0.
 
     The `error` of each argument is its independent privacy noise, whose variance is added to the binomial variance. If
     either count is three or less, Poisson's limit is used on that side (Brown, Cai and DasGupta, 2001).
@@ -54,9 +54,9 @@ def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
 
     # The limits are the roots in p of
     # (hits − p·rows)² = Z² (p(1 − p)·rows + (1 − p)²·hits_variance + p²·(rows_variance − hits_variance)).
-    leading = rows**2 + Z**2 * (rows - rows_variance)
-    centre = (hits * rows + Z**2 * (rows / 2 - hits_variance)) / leading
-    half_width = math.sqrt(max(centre**2 - (hits**2 - Z**2 * hits_variance) / leading, 0.0))
+    quadratic_coefficient = rows**2 + Z**2 * (rows - rows_variance)
+    centre = (hits * rows + Z**2 * (rows / 2 - hits_variance)) / quadratic_coefficient
+    half_width = math.sqrt(max(centre**2 - (hits**2 - Z**2 * hits_variance) / quadratic_coefficient, 0.0))
     low = centre - half_width
     high = centre + half_width
 
@@ -70,7 +70,7 @@ def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
 
 
 def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) -> Estimate | None:
-    """Return observed over expected events; None if none is expected, or noise hides how many.
+    """Return the ratio of observed to expected events; None if the expected number is not clearly above 0.
 
     The count's limits are combined with the divisor's error by the method of Donner and Zou (2012).
 
@@ -100,7 +100,7 @@ def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) ->
 
 
 def approximate_event_ratio(observed: Estimate, expected: Estimate, rows: float) -> Estimate:
-    """Return observed over expected events in a form that can be pooled on the log scale.
+    """Return the ratio of observed to expected events in a form that can be pooled on the log scale.
 
     The value is always positive, and its `error` is value × the standard error of log(value).
 
@@ -114,12 +114,17 @@ def approximate_event_ratio(observed: Estimate, expected: Estimate, rows: float)
         _, events_high = _find_count_limits(events, observed.error, rows)
         log_error = max(log_error, math.log(events_high / events) / Z)
     ratio = events / expected.value
-    least, most = expected.ends
-    return estimate_from_sd(ratio, ratio * math.hypot(log_error, math.log(most / least) / (2 * Z)))
+    expected_low, expected_high = expected.ends
+    expected_log_error = math.log(expected_high / expected_low) / (2 * Z)
+    return estimate_from_sd(ratio, ratio * math.hypot(log_error, expected_log_error))
 
 
 def widen_auc(auc: Estimate, events: float, others: float) -> Estimate:
-    """If either outcome is rare, widen the interval of an AUC or a concordance to include Newcombe's (2006)."""
+    """If either outcome is rare, widen an AUC's or a concordance's interval to include that of Newcombe (2006).
+
+    Args:
+        events, others: the numbers of rows with and without the event.
+    """
     events = max(events, 1.0)
     others = max(others, 1.0)
     if min(events, others) >= _FEW_EVENTS_FOR_AUC:
@@ -138,19 +143,19 @@ def _find_count_limits(events: float, noise_sd: float, rows: float) -> tuple[flo
         return find_poisson_limits(events)
     dispersion = _find_dispersion(events, rows)
     centre = events + Z**2 * dispersion / 2
-    reach = Z * math.sqrt(dispersion * events + (Z * dispersion / 2) ** 2 + noise_sd**2)
-    return max(centre - reach, 0.0), centre + reach
+    half_width = Z * math.sqrt(dispersion * events + (Z * dispersion / 2) ** 2 + noise_sd**2)
+    return max(centre - half_width, 0.0), centre + half_width
 
 
 def _find_dispersion(events: float, rows: float) -> float:
-    """Return a count's variance over its mean: Poisson's with few events, and otherwise the binomial one."""
+    """Return a count's variance-to-mean ratio. A small count is treated as Poisson, and a large count as binomial."""
     if events < FEW_EVENTS:
         return 1.0
     return max(1 - events / max(rows, events), _MIN_DISPERSION)
 
 
-def _find_gamma_quantile(shape: float, share: float) -> float:
-    """Return a quantile of the gamma distribution, by bisection on its series. The parent's side has no SciPy."""
+def _find_gamma_quantile(shape: float, probability: float) -> float:
+    """Return a gamma quantile, by bisection on the power series of the CDF. The coordinator has no SciPy."""
     low = 0.0
     high = shape + 4 * math.sqrt(shape) + 4  # over four standard deviations above the mean: beyond the 97.5 % quantile
     divisors = shape + np.arange(1, _SERIES_TERMS)
@@ -158,7 +163,7 @@ def _find_gamma_quantile(shape: float, share: float) -> float:
         middle = (low + high) / 2
         first_term = math.exp(shape * math.log(middle) - middle - math.lgamma(shape + 1))
         cdf = first_term * (1 + np.cumprod(middle / divisors).sum())
-        if cdf < share:
+        if cdf < probability:
             low = middle
         else:
             high = middle

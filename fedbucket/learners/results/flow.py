@@ -20,6 +20,7 @@ from fedbucket.wording import SPACE, join_first_few
 
 FLOW_TABLES = ("row-flow", "missing-sites")
 """The names of a summary's tables that belong to the flow of rows."""
+# The reasons for leaving out a row, with their labels. They are drawn above or below "Met the inclusion criteria".
 BEFORE_INCLUSION = {"malformed": "Malformed line", "excluded": "Inclusion criteria not met"}
 AFTER_INCLUSION = {
     "without_person": "No person named",
@@ -37,7 +38,7 @@ CHANGED_ROWS = Notice(
 # A count enters the share of left-out rows only if it exceeds this many standard deviations of its noise.
 _SIGNIFICANT_SDS = 4.0
 _MALFORMED_SDS = 5  # malformed lines are shown only if their count exceeds this many standard deviations
-_MAX_COLUMNS = 5  # the most columns that a reason names
+_MAX_COLUMNS = 5  # the maximum number of columns that are listed beside a reason
 _MARGINS_NOTE = (
     f"± is the 95{SPACE}% margin of the privacy noise. Every study draws new noise, so counts differ between studies."
 )
@@ -62,7 +63,8 @@ class Flow:
     """The flow diagram, with its stages in order from top to bottom.
 
     Attributes:
-        used: how many rows or persons the result is from; None if the study does not count them.
+        nouns: the plural noun for the counted units, such as "patients".
+        used: the number of rows or persons on which the result is based; None if the study does not count them.
     """
 
     nouns: str
@@ -177,12 +179,12 @@ def warn_of_left_out_rows(settings: FederationSettings, summary: Mapping[str, An
         return
     main_fate = max(counts.keys() & AFTER_INCLUSION.keys(), key=lambda name: (counts[name].value, name))
     columns = summary["row_flow"].get("columns") or list_columns(settings)
-    amount = format_percent(share.value)
+    percentage = format_percent(share.value)
     if share.error:
-        amount = f"About {amount}"
+        percentage = f"About {percentage}"
     yield Notice(
         "rows-left-out",
-        f"{amount} of the included {Names(settings).nouns} were left out, which can bias the result.",
+        f"{percentage} of the included {Names(settings).nouns} were left out, which can bias the result.",
         f"The main reason: {name_reason(AFTER_INCLUSION[main_fate].lower(), columns.get(main_fate, ()))}.",
     )
 
@@ -234,7 +236,7 @@ def build_flow(
         stages = [describe_stage("In the sites' tables", counts.values(), BEFORE_INCLUSION | later_reasons)]
     stages.append(Stage(last_stage, format_count(counts["used"], with_margin=True)))
     if any(count.error for count in counts.values()):
-        margins = [_MARGINS_NOTE]
+        margin_notes = [_MARGINS_NOTE]
     else:
-        margins = []
-    return Flow(nouns, tuple(stages), (*margins, *notes), counts["used"])
+        margin_notes = []
+    return Flow(nouns, tuple(stages), (*margin_notes, *notes), counts["used"])

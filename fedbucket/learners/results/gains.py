@@ -1,4 +1,7 @@
-"""Which clients gain from federation, and whether significantly."""
+"""Describe which sites gain from the federated model, and whether their gains are statistically significant.
+
+A site's *gain* is the improvement in one metric over its local-only model. A negative gain is a *loss*.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ def worst_first(clients: Sequence[ClientResult], metric: str) -> list[ClientResu
 
 
 def gains_of(clients: Sequence[ClientResult], metric: str) -> dict[str, Gain]:
-    """Return each client's gain of the federated model over its better local model, where both were measured."""
+    """Return the federated model's gain over each site's best local-only model. Unmeasured sites are left out."""
     measured = {entry.client: entry.results[metric].gains for entry in clients if metric in entry.results}
     by_client = {client: gains.get(BEST_ALONE, gains.get("alone")) for client, gains in measured.items()}
     return {client: gain for client, gain in by_client.items() if gain is not None}
@@ -40,10 +43,10 @@ def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
 
     Returns "" if no local-only models were measured.
     """
-    federated = _describe_losers(gains_of(clients, metric), metric)
+    federated_text = _describe_losers(gains_of(clients, metric), metric)
     gains = [entry.personalized_gains[metric] for entry in clients if metric in entry.personalized_gains]
-    if not federated or not gains:
-        return federated
+    if not federated_text or not gains:
+        return federated_text
 
     losers = [gain for gain in gains if gain.gain < 0]
     is_tested = any(gain.high is not None for gain in losers)
@@ -54,22 +57,22 @@ def who_loses(clients: Sequence[ClientResult], metric: str) -> str:
     elif is_tested:
         significance = " (not significantly)"
     if losers:
-        who = count(len(losers), "site does", "sites do")
+        sites_do = count(len(losers), "site does", "sites do")
     else:
-        who = "no site does"
+        sites_do = "no site does"
     if len(gains) == len(clients):
         among = ""
     else:
         among = f" (of {count(len(gains), 'site')})"
-    mean = format_gain(metric, Gain(gain=fmean(gain.gain for gain in gains)))
+    mean_gain = format_gain(metric, Gain(gain=fmean(gain.gain for gain in gains)))
     if any(entry.best_alone_model for entry in clients):
-        local = "the better local model"
+        baseline = "the better local model"
     else:
-        local = "local-only"
+        baseline = "local-only"
     return (
-        f"Without personalisation, {federated[0].lower()}{federated[1:]} "
-        f"With personalisation{among}, {who} better local-only{significance}, "
-        f"and the unweighted mean gain over {local} is {mean}."
+        f"Without personalisation, {federated_text[0].lower()}{federated_text[1:]} "
+        f"With personalisation{among}, {sites_do} better local-only{significance}, "
+        f"and the unweighted mean gain over {baseline} is {mean_gain}."
     )
 
 
@@ -104,5 +107,5 @@ def _describe_losers(gains: Mapping[str, Gain], metric: str) -> str:
     for client in losers:
         without_interval, _, _ = format_gain(metric, gains[client]).partition(" (")
         labels.append(f"{client} ({without_interval})")
-    who = capitalize_first(count(len(losers), "site does", "sites do"))
-    return f"{who} better with a local-only model{significance}: {join_first_few(labels)}. {conclusion}"
+    sites_do = capitalize_first(count(len(losers), "site does", "sites do"))
+    return f"{sites_do} better with a local-only model{significance}: {join_first_few(labels)}. {conclusion}"

@@ -8,7 +8,7 @@ from fedbucket.protocol.documents import Document
 from fedbucket.tables.rows.encoding import Floats
 
 Z = 1.96  # standard deviations on each side of a 95 % interval
-# A divisor's *clarity* is its value over its standard deviation. A ratio is reported only above this clarity.
+# A divisor's *clarity* is its z-score, value / standard deviation. A ratio is reported only above this clarity.
 MIN_CLARITY = 3.5
 _SELECTION_WIDENING = 8  # a heuristic: it widens an interval by 65 % at `MIN_CLARITY`, and by 8 % at a clarity of 10
 _MIN_DIVISOR = 1e-6  # a divisor up to this counts as 0
@@ -16,7 +16,7 @@ _MIN_DIVISOR_SD = 1e-9  # gives a divisor without noise a finite clarity
 
 
 class Estimate(Document):
-    """A figure with its 95 % interval.
+    """An estimated value with its 95 % interval.
 
     Attributes:
         error: a standard error such that `value ± 1.96 × error` contains the interval.
@@ -58,12 +58,12 @@ class Estimate(Document):
 
 
 def estimate_from_sd(value: float, error: float) -> Estimate:
-    """Return the estimate of a figure whose error is normal with this standard deviation."""
+    """Return an estimate with a normal interval. `error` is the standard deviation."""
     return Estimate(value=value, error=error, low=value - Z * error, high=value + Z * error)
 
 
 def estimate_from_bounds(value: float, low: float, high: float) -> Estimate:
-    """Return the estimate of a figure whose interval need not be symmetric."""
+    """Return an estimate with the given interval, which need not be symmetric."""
     return Estimate(value=value, error=max(value - low, high - value) / Z, low=low, high=high)
 
 
@@ -101,7 +101,8 @@ def estimate_ratio(
     if divisor <= _MIN_DIVISOR or clarity <= MIN_CLARITY:
         return None
 
-    # The interval has the shifts s for which Σ (above − (value + s)·below)·counts is within Z deviations of 0.
+    # The interval holds each ratio value + s for which Σ (above − (value + s)·below)·counts is within Z standard
+    # deviations of 0.
     value = dividend / divisor
     centred = above - value * below
     variance = float((centred**2 * variances).sum())
@@ -111,10 +112,12 @@ def estimate_ratio(
         variance += float((centred**2 * np.maximum(counts, 0)).sum())
     covariance = float(np.sum(centred * below * variances))
 
-    # Solve leading·s² + 2·covariance·s − variance = 0.
-    leading = (divisor / (Z * find_selection_factor(clarity))) ** 2 - divisor_variance
-    reach = math.sqrt(covariance**2 + leading * variance)
-    return estimate_from_bounds(value, value - (covariance + reach) / leading, value - (covariance - reach) / leading)
+    # Its ends solve quadratic_coefficient·s² + 2·covariance·s − variance = 0.
+    quadratic_coefficient = (divisor / (Z * find_selection_factor(clarity))) ** 2 - divisor_variance
+    discriminant_root = math.sqrt(covariance**2 + quadratic_coefficient * variance)
+    low = value - (covariance + discriminant_root) / quadratic_coefficient
+    high = value - (covariance - discriminant_root) / quadratic_coefficient
+    return estimate_from_bounds(value, low, high)
 
 
 def divide_sums(numerator: Estimate, denominator: Estimate, offset: Estimate | None = None) -> Estimate | None:

@@ -1,4 +1,4 @@
-"""What results call columns, levels and rows: the study's labels, units and noun, or else its column names."""
+"""Display names for columns, category levels and rows, from the labels, units and `table.noun` in the settings."""
 
 from dataclasses import dataclass
 
@@ -28,19 +28,19 @@ class Names:
 
     @property
     def noun(self) -> str:
-        """What the study counts, in the singular."""
+        """The singular noun for the units that the study counts, such as "patient"."""
         singular, _ = self._noun_forms
         return singular
 
     @property
     def nouns(self) -> str:
-        """What the study counts, in the plural."""
+        """The plural of `noun`."""
         _, plural = self._noun_forms
         return plural
 
     @property
     def _noun_forms(self) -> tuple[str, str]:
-        """The singular and plural of the study's noun, or of a neutral noun if the study's would mislead.
+        """The singular and plural of `table.noun`, or of a neutral noun if that setting would mislead.
 
         A study that protects persons counts persons, so "visit" becomes "person". Any other study counts rows, so
         "patient" becomes "row" if a person can have several rows.

@@ -1,4 +1,7 @@
-"""Whether a site has gained by personalising, for the terminal and the console."""
+"""Report whether a site has gained by adapting the federated model to its own rows, for the terminal and the console.
+
+The argument `scores` holds each model's metrics on the site's held-out rows, by the model's name.
+"""
 
 from collections.abc import Iterator, Mapping
 
@@ -11,28 +14,28 @@ _COMPARED_MODELS = {"federated": "the federated model", BEST_ALONE: "your better
 
 
 def judge_personalization(scores: Mapping[str, Scores]) -> Iterator[str]:
-    """Yield one sentence for each model that the personalised one is compared with, on the leading metric."""
+    """Yield one sentence per baseline, which compares it with the personalised model on the main metric."""
     for model, phrase in _COMPARED_MODELS.items():
         if model not in scores:
             continue
         by_metric = gains(scores["personalized"], scores[model])
         if not by_metric:
             continue
-        leading = metric_order(by_metric)[0]
-        gain = by_metric[leading]
-        figure = f"the gain in {label(leading)} is {format_gain(leading, gain)}"
-        yield f"The personalised model is {_phrase_comparison(gain)} {phrase}: {figure}."
+        main_metric = metric_order(by_metric)[0]
+        gain = by_metric[main_metric]
+        gain_text = f"the gain in {label(main_metric)} is {format_gain(main_metric, gain)}"
+        yield f"The personalised model is {_phrase_comparison(gain)} {phrase}: {gain_text}."
 
 
 def tabulate_personalization(scores: Mapping[str, Scores]) -> Table:
     """Return each model's metrics on the held-out rows."""
     models = [model for model in (BEST_ALONE, "federated", "personalized") if model in scores]
-    gain = gains(scores["personalized"], scores["federated"])
-    common_metrics = set(gain).intersection(*(scores[model].metrics for model in models))
+    gain_by_metric = gains(scores["personalized"], scores["federated"])
+    common_metrics = set(gain_by_metric).intersection(*(scores[model].metrics for model in models))
     rows = []
     for name in metric_order(common_metrics):
         values = (metric(name, scores[model].metrics[name]) for model in models)
-        rows.append(Row(label(name), (*values, format_gain(name, gain[name]))))
+        rows.append(Row(label(name), (*values, format_gain(name, gain_by_metric[name]))))
     head = ("Measure", *(capitalize_first(model_label(model)) for model in models), f"Gain over federated ({CI})")
     return Table("personalization", f"On {scores['federated'].rows:,} held-out rows", head, tuple(rows))
 

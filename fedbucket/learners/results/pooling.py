@@ -1,4 +1,4 @@
-"""A random-effects summary of one figure over the sites, and its heterogeneity."""
+"""Pool the sites' estimates of one metric by a random-effects meta-analysis, and measure their heterogeneity."""
 
 import math
 from collections.abc import Sequence
@@ -34,7 +34,7 @@ class Pooled(Document):
 
 
 def pool(figures: Sequence[Estimate], scale: Scale) -> Pooled | None:
-    """Return the summary of DerSimonian and Laird (1986); None for fewer than two sites.
+    """Return the random-effects estimate of DerSimonian and Laird (1986); None for fewer than two sites.
 
     With few sites, the usual normal interval misses too often. The interval therefore follows Hartung and Knapp (2001),
     with their variance factor floored at 1.
@@ -42,27 +42,27 @@ def pool(figures: Sequence[Estimate], scale: Scale) -> Pooled | None:
     if len(figures) < 2:
         return None
     values = np.clip([figure.value for figure in figures], *_LIMITS[scale])
-    effects, slopes = _transform(values, scale)
-    errors = np.array([figure.error for figure in figures]) / slopes  # on `scale`, by the delta method
+    effects, derivatives = _transform(values, scale)
+    errors = np.array([figure.error for figure in figures]) / derivatives  # on `scale`, by the delta method
     variances = np.maximum(np.square(errors), _TINY)
-    # Beside the weight of a site without any error, the other weights would be lost in rounding.
+    # A site with an error of 0 would get so large a weight that the other weights would be lost in rounding.
     variances = np.maximum(variances, _MIN_VARIANCE_RATIO * np.median(variances))
 
     weights = 1 / variances
-    freedom = len(figures) - 1
+    degrees_of_freedom = len(figures) - 1
     fixed_effect = np.average(effects, weights=weights)
     cochran_q = float(weights @ np.square(effects - fixed_effect))
     effective_weight = float(weights.sum() - weights @ (weights / weights.sum()))
-    tau_squared = max(0.0, (cochran_q - freedom) / max(effective_weight, _TINY))
+    tau_squared = max(0.0, (cochran_q - degrees_of_freedom) / max(effective_weight, _TINY))
 
     weights = 1 / (variances + tau_squared)
     mean = float(np.average(effects, weights=weights))
-    hartung_knapp = max(1.0, float(weights @ np.square(effects - mean)) / freedom)
-    half_width = students_t(freedom) * math.sqrt(hartung_knapp / weights.sum())
+    hartung_knapp = max(1.0, float(weights @ np.square(effects - mean)) / degrees_of_freedom)
+    half_width = students_t(degrees_of_freedom) * math.sqrt(hartung_knapp / weights.sum())
     estimate = estimate_from_bounds(
         _invert(mean, scale), _invert(mean - half_width, scale), _invert(mean + half_width, scale)
     )
-    i_squared = max(0.0, 1 - freedom / cochran_q) if cochran_q else 0.0
+    i_squared = max(0.0, 1 - degrees_of_freedom / cochran_q) if cochran_q else 0.0
     return Pooled(mean=estimate, scale=scale, tau_squared=tau_squared, i_squared=i_squared, sites=len(figures))
 
 
@@ -76,7 +76,8 @@ def _transform(values: Floats, scale: Scale) -> tuple[Floats, Floats]:
 
 
 def _invert(effect: float, scale: Scale) -> float:
+    """Convert a value on `scale` back to the metric's original scale."""
     if scale == "identity":
         return effect
-    odds = math.exp(min(effect, 30.0))  # the limit prevents an overflow
-    return odds / (1 + odds) if scale == "logit" else odds
+    exponential = math.exp(min(effect, 30.0))  # the limit prevents an overflow
+    return exponential / (1 + exponential) if scale == "logit" else exponential

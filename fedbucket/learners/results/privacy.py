@@ -1,4 +1,4 @@
-"""The privacy of a result, for one line of a terminal and for the methods paragraph."""
+"""Describe a result's privacy guarantee, as one line for the terminal and as a sentence for the methods paragraph."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -14,7 +14,7 @@ INCOMPLETE = "The summary lacks its ε, unit or δ, so the privacy guarantee can
 WEAK_EPSILON = 10.0
 NO_COLLUSION = Notice(
     "no-collusion",
-    "No collusion is allowed for.",
+    "This study assumes no collusion.",
     "Secure aggregation can fail if one member works with the coordinator, or loses its key.",
 )
 _SITE_FIGURES = "Site effects make each site's size, outcome rate and input means visible"
@@ -99,7 +99,7 @@ def _list_notices(privacy: Mapping[str, Any], epsilon: float) -> tuple[Notice, .
     notices = []
     if max([epsilon, *spent]) > WEAK_EPSILON:
         notices.append(Notice("weak-epsilon", "A privacy budget above 10 is a weak guarantee in the worst case."))
-    devices = as_mapping(privacy.get("unshown_devices"))
+    devices = as_mapping(privacy.get("unshown_devices"))  # the unverified devices, by site
     if devices and privacy["unit"] == "example":
         kinds = series(sorted({str(device) for device in devices.values()}))
         notices.append(

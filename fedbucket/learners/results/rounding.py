@@ -18,7 +18,7 @@ _MAX_DECIMALS = 8
 _MAX_DIGITS = 12  # significant digits
 _MAX_PERCENT_DECIMALS = 3
 _PERCENT_TOLERANCE = 1e-9  # a percentage this close to 0 or 100 differs from it only by floating-point error
-_EPSILON_TOLERANCE = 1e-4  # the excess of ε that is not rounded up, in units of its last printed digit
+_EPSILON_TOLERANCE = 1e-4  # `round_epsilon` ignores an excess of up to this fraction of the last printed digit
 _LARGEST_PLAIN = 1e15  # a larger number is written with an exponent
 
 
@@ -167,7 +167,7 @@ def format_count(count: Estimate, with_margin: bool = False, most: float = math.
 
 
 def round_count(count: Estimate) -> float:
-    """Return a count rounded to its margin's digit, but with at least two significant digits."""
+    """Return a count rounded to the position of its margin's leading digit, keeping at least two significant digits."""
     margin = max(round_margin(margin_of(count)), 1.0)
     decimals = max(decimals_for(margin), decimals_for(count.value, 2))
     return round(count.value, min(decimals, 0))
@@ -204,7 +204,7 @@ def describe_count(count: Estimate, nouns: str) -> str:
 
 
 def format_p(p_value: float) -> str:
-    """Return a p-value: two decimals, and three below 0.1."""
+    """Format a p-value with two decimals, or with three if it is below 0.1."""
     if p_value < 0.001:
         return "<0.001"
     if p_value > 0.99:
@@ -243,6 +243,7 @@ def _append_interval(value: str, low: str, high: str, interval_name: str) -> str
 
 
 def _exponent(value: float) -> int:
+    """Return the power of ten of a number's leading digit; 0 for zero and for a non-finite number."""
     if value and math.isfinite(value):
         return math.floor(math.log10(abs(value)))
     return 0

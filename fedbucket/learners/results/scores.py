@@ -13,19 +13,21 @@ from fedbucket.protocol.records import Metrics
 Answer = Literal["majority class", "mean"]
 
 _ERROR_METRIC_WORDS = {"mae", "mse", "msle", "mape", "smape", "nll", "bce", "ece", "wer", "cer", "brier"}
-_T_SERIES = (1.959964, 2.372271, 2.822499, 2.555850, 1.589534)  # coefficients of the powers of 1/degrees
-_EXACT_T = {1: 12.706205, 2: 4.302653, 3: 3.182446, 4: 2.776445, 5: 2.570582}  # where that series is too low
+# `students_t` uses a power series in 1/(degrees of freedom), with these coefficients.
+_T_SERIES = (1.959964, 2.372271, 2.822499, 2.555850, 1.589534)
+# With few degrees of freedom the series is too low, so these exact values replace it.
+_EXACT_T = {1: 12.706205, 2: 4.302653, 3: 3.182446, 4: 2.776445, 5: 2.570582}
 _ROUNDING_TOLERANCE = 1e-9  # a relative width below this is rounding error
 # These also match within a word, as in "logloss" and "BCELoss".
 _ERROR_METRIC_PATTERN = re.compile("loss|error|entropy|deviance|perplexity|rmse|rmsle")
 
 
 class Scores(Document):
-    """One model on one set of rows.
+    """One model's metrics on one set of rows.
 
     Attributes:
         rows: the number of rows.
-        metrics: the finite metrics of all rows.
+        metrics: the metrics on all of these rows. A metric that is not finite is left out.
         partial: the jackknife's metrics, each without one group of rows. Models that are evaluated on the same rows
             have the same groups. Empty if there are too few rows, or if a subset cannot be evaluated.
     """
@@ -42,7 +44,7 @@ class ConstantScores(Scores):
 
 
 ScoresBySet = Mapping[str, Scores]
-"""One model's scores by evaluation set: "" is the common test set, and a client's id its held-out rows."""
+"""One model's scores by evaluation set. The key is "" for the common test set, or a site's id for its held-out rows."""
 
 
 class ClientEvaluation(Document):
@@ -57,7 +59,7 @@ class ClientEvaluation(Document):
         alone_boosting: for a table, the scores of the client's local-only boosted trees.
         best_alone: for a table, the scores of those trees or of the local-only additive model, whichever
             cross-validation prefers.
-        notices: what the client must know before it uses the model.
+        notices: warnings that the site should read before it uses the model.
     """
 
     federation: str
@@ -145,9 +147,9 @@ def average(scores: Sequence[Scores]) -> Scores:
 
 
 def combine_scores(places: Sequence[Scores]) -> Scores:
-    """Combine one model's scores on several sets of rows, `places`, into their mean, weighted by their rows.
+    """Return the mean of one model's scores on several sets of rows (`places`), weighted by their numbers of rows.
 
-    For accuracy this equals the pooled value. The jackknife leaves out each group of each place once.
+    For accuracy this equals the pooled value. The jackknife leaves out each group of each set once.
     """
     weights = [place.rows for place in places]
     metrics = [place.metrics for place in places]

@@ -1,4 +1,8 @@
-"""Notices as fields of summary.json: `notices` has them typed, and `model_warnings` has their texts."""
+"""Write and read the notices in summary.json.
+
+The field `notices` holds each notice as an object, and `model_warnings` holds the warnings as plain text. A notice that
+is read without a known code gets the code "recorded".
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, cast

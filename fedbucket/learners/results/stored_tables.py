@@ -1,4 +1,4 @@
-"""Unrounded tables, as summary.json and CSV files store them, and their conversion to rounded exhibits."""
+"""Unrounded tables, as summary.json and CSV files store them, and their conversion to tables and charts for display."""
 
 import json
 import math
@@ -82,7 +82,7 @@ class ResultTable(Document):
         return DataTable(self.name, self.columns, self.rows)
 
     def present(self) -> list[Exhibit]:
-        """Return its chart of bars or lines, if it has one, and the table with rounded numbers."""
+        """Return the table with rounded numbers, preceded by its bar or line chart if it has one."""
         rows = tuple(Row(_format_cell(label), tuple(map(_format_cell, cells))) for label, *cells in self.rows)
         table = Table(self.name, self.title, self.columns, rows, self.notes)
         has_numbers = any(isinstance(cell, float) for row in self.rows for cell in row[1:])

@@ -1,4 +1,4 @@
-"""A study's result as every output renders it: the terminal, the report, the console and the exports."""
+"""A study's result in the form that the terminal, the report, the console and the exports all render."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -13,7 +13,7 @@ from fedbucket.protocol.notices import Notice, list_warning_texts
 
 
 class Answer(NamedTuple):
-    """One sentence, of which `key` is emphasised."""
+    """A study's main finding as one sentence in three parts. The middle part, `key`, is emphasised."""
 
     before: str
     key: str = ""
@@ -25,7 +25,9 @@ class Answer(NamedTuple):
 
 @dataclass(frozen=True)
 class StudyResult:
-    """A study's findings. Each model type sets the fields specific to it, and `read_result` in `reports` the rest.
+    """A study's findings.
+
+    Each kind of model sets the fields that are specific to it. `read_result` in `reports` sets the other fields.
 
     Attributes:
         title: what kind of result it is, such as "Odds ratios".
@@ -60,7 +62,7 @@ class StudyResult:
     main_figures: DataTable | None = None
 
     def as_released(self) -> "StudyResult":
-        """Return the result to publish. `released_answer` becomes the answer, and the exact one moves to `context`."""
+        """Return the result to publish. `released_answer` replaces the exact answer, which moves to `context`."""
         if self.released_answer is None:
             return self
         context = (str(self.answer), *self.context)
