@@ -1,4 +1,8 @@
-"""A site's own additive model and boosted trees, without noise, and their cross-validation."""
+"""Fit and cross-validate a site's two local-only models: an additive model and boosted trees, both without noise.
+
+They are baselines for the federated model, and parts of a personalised model (`stack`). This module also fits boosted
+trees to the pooled rows of all sites, as a further baseline.
+"""
 
 import math
 from collections.abc import Sequence
@@ -33,9 +37,9 @@ class OwnModels:
     Attributes:
         additive: the additive model; None if the table is too wide for that model.
         rows: the number of training rows.
-        fitted: the training rows themselves, which only the log link needs.
+        fitted: the training rows themselves. They are needed only if the model has a log link.
         validated: the validation rows of all folds.
-        scores: each model's out-of-fold scores for `validated`, shape (n, outputs).
+        scores: each model's raw out-of-fold predictions, such as logits, for `validated`; shape (n, outputs).
     """
 
     additive: AdditiveModel | None
@@ -82,10 +86,10 @@ class PooledAtSite:
 
 
 def fit_own_models(table: Table, rows: Columns, persons: Indices, is_final: bool = False) -> OwnModels:
-    """Return both models of a site's training rows; raises TooFewRows.
+    """Fit and cross-validate the additive model and the boosted trees on a site's training rows; raises TooFewRows.
 
     Args:
-        persons: shape (n,): rows with the same number are validated together.
+        persons: the index of each row's person, shape (n,). A person's rows stay in the same fold.
         is_final: whether the models will be saved for use. The trees are then fitted more thoroughly, which takes about
             three times as long for a small gain.
     """
@@ -126,17 +130,20 @@ def fit_pooled_boosting(table: Table, sites: Sequence[tuple[Columns, Indices]], 
         column = Category.model_construct(kind="category", levels=tuple(map(str, range(len(sites)))))
         schema = table.model_copy(update={"columns": {**table.columns, _SITE: column}})
         rows = Columns({**rows.values, _SITE: site_of_row}, rows.weights)
-    trees, _ = fit_boosting(schema, rows, [validation for _, validation in _choose_folds(persons)], _SEED)
+    validated = [validation for _, validation in _choose_folds(persons)]
+    trees, _ = fit_boosting(schema, rows, validated, _SEED)
     return [PooledAtSite(table, trees, site) for site in range(len(sites))]
 
 
 def _choose_folds(persons: Indices) -> list[tuple[Indices, Indices]]:
+    """Return the training and validation indices of as many folds as it takes to validate `_ENOUGH_ROWS` rows."""
     folds = split_folds(persons, _FOLDS)
     needed_folds = math.ceil(_ENOUGH_ROWS * _FOLDS / len(persons))
     return folds[:needed_folds]
 
 
 def _fits_additive(table: Table) -> bool:
+    """Return whether the table is narrow enough for the additive model."""
     try:
         refuse_too_wide(table)
     except SettingsError:

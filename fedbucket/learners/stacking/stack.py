@@ -1,4 +1,7 @@
-"""A personalised model: a weighted sum of the federated model and a site's two local-only models."""
+"""A *stack* is a personalised model: a weighted sum of the federated model and a site's two local-only models.
+
+The sum is taken over the models' *scores*, their raw outputs such as logits.
+"""
 
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
@@ -60,7 +63,7 @@ class Stack:
     def to_tensors(self) -> dict[str, Floats]:
         """Return the stack's tensors.
 
-        Every name has a prefix. Otherwise an earlier release could load one of the three models as the whole model.
+        Every name has a prefix. Otherwise an older fedbucket could mistake one of the three models for the whole model.
         """
         parts = {
             "federated": self.federated.to_tensors(),
@@ -85,7 +88,8 @@ class StackedTableModel(TableModel):
         if self.client in (None, client, make_id(str(client))):
             return replace(self, notices=(), warnings=())
         sentence = f"The model was personalised for {self.client}, and predicts for that site instead of {client}."
-        notice = Notice("mean-intercept", sentence, remedy="Use the study's model, or personalise that at your site.")
+        remedy = "Use the study's model, or personalise the study's model at your own site."
+        notice = Notice("mean-intercept", sentence, remedy=remedy)
         return replace(self, notices=(notice,), warnings=())
 
     @property
@@ -119,9 +123,14 @@ class StackedTableModel(TableModel):
         return apply_log_link(graph, self.table, scores, parsed)
 
     def _list_seen_inputs(self) -> set[str]:
-        """Return the inputs with at least one value at the site. A term's last node counts missing values."""
+        """Return the inputs that have at least one non-missing value at the site."""
         local_model = self.predictor.additive
-        return {term.name for term in local_model.terms if local_model.mass[term.nodes][:-1].sum() >= 1}
+        seen_inputs = set()
+        for term in local_model.terms:
+            row_counts = local_model.mass[term.nodes]  # the last entry counts the missing values
+            if row_counts[:-1].sum() >= 1:
+                seen_inputs.add(term.name)
+        return seen_inputs
 
     def _as_model(self, part: AdditiveModel) -> AdditiveTableModel:
         return AdditiveTableModel(part, self.privacy, is_fitted=True)
