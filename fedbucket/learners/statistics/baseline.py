@@ -1,4 +1,7 @@
-"""The baseline table ("Table 1") of a statistics study: post-processing of its sums.
+"""Compute the table of baseline characteristics ("Table 1") from the sums that a statistics study has released.
+
+A *line* of the table is one statistic of one data column, such as the mean age. It has a cell for each *group* of rows:
+all rows, and each level of the category `baseline.by`. An *unlisted* value is one that the category's levels omit.
 
 Every figure has a 95 % interval for the exact value that the same rows would give. The interval covers privacy noise
 and binning, but not sampling error.
@@ -47,13 +50,14 @@ class _Group:
 
 
 def baseline_table(study: Counting, state: State, sites: Mapping[str, State] | None = None) -> dict[str, Any]:
-    """Return the table as JSON content: `groups`, of which the first is all rows, and `lines` with a cell for each.
+    """Return the table as JSON content, with its `groups` and its `lines`. The first group is all rows.
 
     A cell has a `value`, its interval from `low` to `high`, and `noise`: a standard error such that value ± 1.96 ×
     noise contains the interval. A withheld cell is empty, and the line's list `withheld` has the reason at that index.
 
     Args:
-        sites: each site's state, for a table that has the groups of every site. `state` decides which levels are named.
+        sites: each site's state, to show every site's groups separately. `state` still decides which levels get their
+            own line.
     """
     overall = study.learner.histograms(state)
     states = [state] if sites is None else sites.values()
@@ -104,10 +108,10 @@ def _list_lines(
             levels[name] = {"": [_MISSING_BIN]}
     threshold = find_threshold(cells=len(all_groups) * sum(map(len, levels.values())))
 
-    residual = _find_unlisted_line(study, by, levels[by]) if by else None
+    unlisted_group = _find_unlisted_line(study, by, levels[by]) if by else None
     sizes = []
     for groups in parts:
-        sizes.append(reconcile_sizes([group.size for group in groups], residual, threshold))
+        sizes.append(reconcile_sizes([group.size for group in groups], unlisted_group, threshold))
     lines = [_make_line("", "count", list(chain(*sizes)))]
 
     for name, column in study.table.columns.items():
@@ -187,7 +191,7 @@ def _count_levels(
     sizes: list[Estimate],
     threshold: float,
 ) -> list[list[Count]]:
-    """Return a column's consistent counts by level and group. A number has two levels: missing and present."""
+    """Return a column's consistent counts by level and group. A numeric column has two levels: missing and present."""
     bins = list(levels.values())
     if isinstance(study.table.columns[name], Category):
         residual = _find_unlisted_line(study, name, levels)
@@ -206,6 +210,7 @@ def _count_levels(
 
 
 def _describe_count(name: str, level: str, counts: Sequence[Count]) -> dict[str, Any]:
+    """Return the line for one level of a category or, if `level` is empty, for a numeric column's missing values."""
     statistic = "count" if level else "missing"
     line = _make_line(name, statistic, [count.rows for count in counts], level=level)
     for cell, count in zip(line["cells"], counts, strict=True):
@@ -228,7 +233,7 @@ def _describe_numbers(name: str, is_date: bool, groups: list[_Group]) -> Iterato
     yield line
 
     sds = [summary.sd for summary in summaries if summary.sd is not None]
-    if sds:  # only an exact study has them, and its quartiles need no bins
+    if sds:  # only a study without noise has standard deviations, and its quartiles are not read from bins
         yield _make_line(name, "standard deviation", sds)
         width = None
     else:

@@ -1,4 +1,8 @@
-"""A baseline table as a summary stores it: its typed form, its CSV file, and every cell with its interval."""
+"""The table of baseline characteristics ("Table 1") as summary.json stores it, and its CSV and detailed forms.
+
+`baseline.baseline_table` computes the content. A *line* is one statistic of one data column, with a cell for each group
+of rows. An *unlisted* value is one that a category's agreed levels omit.
+"""
 
 import math
 from collections.abc import Iterator
@@ -67,7 +71,7 @@ class Cell(Document):
 
     @property
     def estimate(self) -> Estimate | None:
-        """The figure with its interval, a date in ordinal days; None if it is withheld."""
+        """The value with its interval; None if it is withheld. A date is converted to ordinal days."""
         if self.value is None:
             return None
         low = None if self.low is None else _to_number(self.low)
@@ -105,7 +109,7 @@ class BaselineTable(Document):
         by: the column that defines the groups.
         counting: what a count means, if a person can have several rows.
         measured_means: whether means come from sums of the values, and not from histograms.
-        consistent: whether the counts were adjusted to add up. That is so from 0.4.0 on.
+        consistent: whether the counts were adjusted to add up, as they are since fedbucket 0.4.0.
         all_rows: False for an old study that left out its held-out rows.
     """
 
@@ -196,7 +200,7 @@ class BaselineTable(Document):
         if group.endswith(UNNAMED):
             return self.has_rows(size)
         _, high = size.ends
-        return high >= 0.5
+        return high >= 0.5  # the interval's upper end rounds to at least one row
 
     def list_withheld(self) -> Iterator[tuple[str, list[str]]]:
         """Yield each reason why figures are withheld, with the columns that it concerns."""
@@ -208,7 +212,7 @@ class BaselineTable(Document):
         yield from columns.items()
 
     def tabulate_intervals(self, name: str, caption: str, notes: tuple[str, ...] = ()) -> Table:
-        """Return every cell with its interval, and with the clipping of a mean."""
+        """Return a table that shows each cell's interval and, for a mean, the range to which values were clipped."""
         rows = []
         column = ""
         for line in self.lines:
@@ -224,7 +228,7 @@ class BaselineTable(Document):
 
 
 def describe_counting(settings: FederationSettings) -> str | None:
-    """Return what a count in a baseline table means if persons can have several rows."""
+    """Return a sentence that explains the table's counts if a person can have several rows; otherwise None."""
     if settings.table is None or settings.table.person is None:
         return None
     if settings.protects_persons:
@@ -283,9 +287,9 @@ def _format_percent_range(low: float, high: float) -> str:
 
 def _format_outwards(low: float, high: float, decimals: int) -> str:
     """Format an interval with its ends rounded outwards."""
-    unit = 10.0 ** min(decimals, 100)  # the limit prevents an overflow
-    low = math.floor(low * unit + _ROUNDING_TOLERANCE) / unit
-    high = math.ceil(high * unit - _ROUNDING_TOLERANCE) / unit
+    scale = 10.0 ** min(decimals, 100)  # the limit prevents an overflow
+    low = math.floor(low * scale + _ROUNDING_TOLERANCE) / scale
+    high = math.ceil(high * scale - _ROUNDING_TOLERANCE) / scale
     return f"{format_number(low, decimals)} to {format_number(high, decimals)}"
 
 

@@ -1,4 +1,6 @@
-"""Noised counts made consistent: none is negative, levels add up to their group, and groups to the total.
+"""Make the noised counts of a baseline table ("Table 1") consistent.
+
+Afterwards no count is negative, a category's levels add up to their group's size, and the groups add up to the total.
 
 This costs no further privacy budget. Each value is the least-squares projection onto these constraints. It keeps the
 unbiased estimate's interval, widened to contain the projected value, so that projecting cannot lower the coverage.
@@ -17,8 +19,8 @@ from fedbucket.learners.statistics.summaries import exceeds_noise
 from fedbucket.tables.rows.encoding import Floats
 
 _FALSE_PRESENCE_RATE = 0.025  # the chance that noise makes any empty level of a table look occupied
-_MAX_SWEEPS = 2000
-_SWEEP_TOLERANCE = 1e-7  # in rows
+_MAX_ITERATIONS = 2000
+_MARGIN_TOLERANCE = 1e-7  # in rows
 
 
 class Count(NamedTuple):
@@ -42,7 +44,8 @@ def estimate_count(histogram: Floats, bins: Sequence[int], noise_sd: float, size
     weights = np.array([1.0, bin_share])
     share = None
     if exceeds_noise(size):
-        share = estimate_ratio(weights, np.array([0.0, 1.0]), terms, variances)  # the count divided by the size
+        size_weights = np.array([0.0, 1.0])
+        share = estimate_ratio(above=weights, below=size_weights, counts=terms, variances=variances)
     return Count(estimate_from_sd(float(weights @ terms), math.sqrt(weights**2 @ variances)), share)
 
 
@@ -67,7 +70,7 @@ def reconcile_sizes(sizes: Sequence[Estimate], residual: int | None, threshold: 
 def reconcile_counts(
     counts: Sequence[Sequence[Count]], sizes: Sequence[Estimate], residual: int | None, threshold: float
 ) -> list[list[Count]]:
-    """Return one column's counts, consistent with each other and with the sizes. Exact ones stay as they are.
+    """Return one column's counts, consistent with each other and with the sizes. Counts without noise are unchanged.
 
     Args:
         counts: for each level, its count in all rows and then in each group.
@@ -115,12 +118,12 @@ def _project_table(values: Floats, sizes: Floats, is_used: NDArray[np.bool_]) ->
 def _project_cells(cells: Floats, level_totals: Floats, group_totals: Floats) -> Floats:
     """Return the nearest non-negative cells with these margins, by coordinate ascent on the dual problem."""
     group_shifts = np.zeros(len(group_totals))
-    for _ in range(_MAX_SWEEPS):
+    for _ in range(_MAX_ITERATIONS):
         level_shifts = _find_shifts(cells + group_shifts, level_totals)
         shifted = cells + level_shifts[:, None]
         group_shifts = _find_shifts(shifted.T, group_totals)
         projected: Floats = np.maximum(shifted + group_shifts, 0)
-        if np.abs(projected.sum(axis=1) - level_totals).max() < _SWEEP_TOLERANCE:
+        if np.abs(projected.sum(axis=1) - level_totals).max() < _MARGIN_TOLERANCE:
             break
     return projected
 

@@ -19,7 +19,7 @@ class ColumnCounts(NamedTuple):
     """One column's histogram.
 
     A numeric column has k edges and k + 2 counts: below the first edge, between the edges, from the last edge on, and
-    missing. A category has no edges, and a count per level and one for other texts.
+    missing. A category has no edges. It has one count per level, and a last count for all other values.
     """
 
     edges: Floats
@@ -32,7 +32,7 @@ Histograms = dict[str, ColumnCounts]
 class HistogramLearner(SumLearner):
     """A learner whose last round counts the rows in the bins `statistics.edges`, and at every level of a category.
 
-    A row is in one group, so groups do not raise the sensitivity.
+    Each row belongs to only one group, so counting by group does not raise the sensitivity.
 
     Attributes:
         groups: each group's level index in the column `table.baseline.by`; [0] without that setting.
@@ -54,7 +54,7 @@ class HistogramLearner(SumLearner):
 
     @property
     def count_scale(self) -> float:
-        """The noise in a count over all groups, per unit of noise in the last round's total."""
+        """The factor that converts the noise in the last round's total to the noise in a count over all groups."""
         return 0.0
 
     @abstractmethod
@@ -85,7 +85,7 @@ class HistogramLearner(SumLearner):
         return {name: np.unique(padded) for name, padded in zip(self._numeric, edges, strict=True)}
 
     def noise_sd(self, state: State, members: list[int]) -> float:
-        """Return the noise in a count over the groups with these indices."""
+        """Return the standard deviation of the noise in a count over the groups with these indices."""
         return StatisticsState(state).noise_sd * math.sqrt(len(members) / len(self.groups))
 
     def _split_by_group(self, rows: Columns) -> list[Columns]:
@@ -107,5 +107,6 @@ class HistogramLearner(SumLearner):
         return np.concatenate(counts, dtype=np.float64)
 
     def _stack_edges(self, edges: list[Floats]) -> Floats:
+        """Return the columns' edges as one matrix, with each column's edges padded to the same length."""
         padded = [pad(column_edges, self._most_edges) for column_edges in edges]
         return np.reshape(padded, (len(edges), self._most_edges))

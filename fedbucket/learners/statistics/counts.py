@@ -1,4 +1,4 @@
-"""A study of counts alone: how many rows or persons are eligible, in one round."""
+"""A one-round study that only counts the *eligible* rows or persons: those that meet the inclusion criteria."""
 
 from collections.abc import Iterator, Mapping
 from functools import cached_property
@@ -25,7 +25,7 @@ class _CountsState(StateView):
 
 
 class CountsLearner(SumLearner):
-    """Adds up the rows' weights. Without privacy, it also counts the persons of a table that has them."""
+    """Adds up the rows' weights. Without differential privacy, it also counts the persons, if a column names them."""
 
     adds_up = True
 

@@ -1,4 +1,4 @@
-"""Standardised differences between the two groups of an exact baseline table (Austin, 2009)."""
+"""Standardised differences (Austin, 2009) between the two groups of a baseline table ("Table 1") without noise."""
 
 import math
 
@@ -26,14 +26,14 @@ def standardise_differences(baseline: BaselineTable) -> Differences:
     indices = find_compared_groups(baseline)
     if not indices:
         return {}
-    deviations = {line.column: line for line in baseline.lines if line.statistic == "standard deviation"}
+    sd_lines = {line.column: line for line in baseline.lines if line.statistic == "standard deviation"}
     differences: Differences = {}
-    for line in baseline.lines[1:]:
+    for line in baseline.lines[1:]:  # the first line has the groups' sizes
         cells = [line.cells[index] for index in indices]
         if line.statistic == "mean":
             means = [cell.estimate.value for cell in cells if cell.estimate]
-            spreads = (deviations[line.column].cells[index].estimate for index in indices)
-            variances = [spread.value**2 for spread in spreads if spread]
+            sds = (sd_lines[line.column].cells[index].estimate for index in indices)
+            variances = [sd.value**2 for sd in sds if sd]
         elif line.statistic in ("count", "missing"):
             means = [cell.share for cell in cells if cell.share is not None]
             variances = [_bernoulli_variance(share) for share in means]

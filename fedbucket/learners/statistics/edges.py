@@ -1,4 +1,7 @@
-"""The bins of a statistics study's last round."""
+"""Choose the bin edges of the histograms that a statistics study counts in its last round.
+
+The argument `learned` is a column's expected distribution, usually an estimate from the range rounds.
+"""
 
 import math
 
@@ -9,7 +12,7 @@ from fedbucket.protocol.settings import Date, Numeric
 from fedbucket.tables.rows.encoding import Floats, range_ends
 
 BINS = 10
-EQUAL_EDGES = 2 * BINS + 3  # the most edges that equal bins at round numbers can need
+EQUAL_EDGES = 2 * BINS + 3  # an upper bound on the number of edges that `round_edges` returns
 NARROW = 0.02  # a bin narrower than this share of the widest one is taken to hold one repeated value
 
 
@@ -29,6 +32,7 @@ def round_edges(column: Numeric | Date, low: float, high: float, bins: int = BIN
     if isinstance(column, Date):
         step = max(1.0, float(round(step)))
     multiples = range(math.floor(low / step), math.floor(high / step) + 2)
+    # Rounding to 15 digits removes floating-point error, as in 3 × 0.1 = 0.30000000000000004.
     return np.array([float(f"{step * multiple:.15g}") for multiple in multiples])
 
 

@@ -34,9 +34,11 @@ from fedbucket.protocol.settings.tables.table import NEWEST_METHOD
 from fedbucket.tables.rows.encoding import Floats
 from fedbucket.tables.schema.proposal import MIN_PERSONS
 
-_MAX_NAME_PREFIX = 40  # characters of a federation's name that start the name of its statistics study
-_SIGNIFICANT_SDS = 4.0  # a range is derived only if a column's total, or one bin, reaches this many SDs of its noise
-_EDGE_SDS = 2.0  # outer bins are left out of a range while their total is within this many SDs of one count's noise
+_MAX_NAME_PREFIX = 40  # a statistics study's name starts with at most this many characters of the federation's name
+# A range is derived only if a column's total, or one bin's count, reaches this many standard deviations of its noise.
+_SIGNIFICANT_SDS = 4.0
+# Outer bins are left out of a range while their total is within this many standard deviations of one count's noise.
+_EDGE_SDS = 2.0
 _EXACT_DIGITS = 12  # the significant digits of an exact quantile
 
 
@@ -61,7 +63,7 @@ class Histogram:
 
 @dataclass(frozen=True)
 class Counting:
-    """A statistics study.
+    """A statistics study, with the schema and the noise level that are needed to interpret its counts.
 
     Attributes:
         settings: the settings of the statistics study itself.
@@ -221,7 +223,12 @@ def count_error(settings: FederationSettings) -> float:
 
 
 def read_histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram]:
-    """Return each column's histogram in the study `of`, from its final model or from one vector of fixed bins."""
+    """Return each column's histogram.
+
+    Args:
+        of: the statistics study.
+        counts: the tensors of its final model or, for the superseded `task = "statistics"`, one vector of all counts.
+    """
     columns = _split_by_column(of, counts)
     if isinstance(counts, np.ndarray):
         shown_edges = {}
@@ -245,7 +252,7 @@ def read_histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram
             merged_counts, sds = _merge_bins(edges, column_counts, shown_edges[name], of.error)
             by_label = _bin_counts(column, shown_edges[name], merged_counts, sds)
             digits = _EXACT_DIGITS if of.is_exact else _count_digits(edges)
-            quantiles = _write_quantiles(column, summaries[name], digits)
+            quantiles = _format_quantiles(column, summaries[name], digits)
         values = {label: count.value for label, count in by_label.items()}
         intervals = {label: count.within(0).ends for label, count in by_label.items()}
         by_name[name] = replace(quantiles, counts=values, count_intervals=intervals)
@@ -274,9 +281,9 @@ def _bin_counts(column: Numeric | Date, edges: Floats, counts: Floats, sds: Floa
     return dict(zip(labels, map(estimate_from_sd, counts.tolist(), sds.tolist()), strict=True))
 
 
-def _write_quantiles(column: Numeric | Date, summary: NumberSummary, digits: int) -> Histogram:
+def _format_quantiles(column: Numeric | Date, summary: NumberSummary, digits: int) -> Histogram:
     """Return a histogram that has only the quantiles."""
-    write = partial(_format_value, column, digits)
+    format_value = partial(_format_value, column, digits)
     quantiles: dict[str, str | None] = {}
     intervals = {}
     withheld = {}
@@ -287,8 +294,8 @@ def _write_quantiles(column: Numeric | Date, summary: NumberSummary, digits: int
             withheld[label] = figure
         else:
             low, high = figure.ends
-            quantiles[label] = write(figure.value)
-            intervals[label] = (write(low), write(high))
+            quantiles[label] = format_value(figure.value)
+            intervals[label] = (format_value(low), format_value(high))
     if not intervals:  # all are withheld
         quantiles = {}
     return Histogram(counts={}, quantiles=quantiles, quantile_intervals=intervals, withheld=withheld)
@@ -331,14 +338,14 @@ def apply_private_ranges(of: Counting, counts: State | Floats) -> Table:
 def _derive_column_settings(
     column: Numeric | Category | Date, edges: Floats, counts: Floats, sd: float, threshold: float
 ) -> dict[str, Any]:
-    """Return the levels or the range that a column's counts support; nothing if noise hides its rows."""
+    """Return the setting `levels` or `range` as estimated from a column's counts; {} if noise could explain them."""
     if isinstance(column, Category):
         levels = tuple(level for level, count in zip(column.levels, counts, strict=False) if count > threshold)
         return {"levels": levels} if levels else {}
-    span = _find_occupied_edges(counts, sd)
-    if span is None:
+    occupied = _find_occupied_edges(counts, sd)
+    if occupied is None:
         return {}
-    low, high = edges[[span.start, span.stop]].tolist()
+    low, high = edges[[occupied.start, occupied.stop]].tolist()
     ends: tuple[date, date] | tuple[float, float]
     if isinstance(column, Date):
         ends = (date.fromordinal(int(low)), date.fromordinal(int(high)))

@@ -1,10 +1,12 @@
 """Statistics without noise: counts, means, standard deviations and quantiles equal those of the pooled rows.
 
-    quantiles × 4 → histograms
+The study has four "quantiles" rounds, followed by one "histograms" round.
 
 A quantile is interpolated between two neighbouring values of the column. The search keeps a *bracket* for each of them:
 an interval that is known to contain the value. Every round narrows the brackets, and adds up each column's moments. The
 sums are exact and not bounded, so they can disclose individuals, as a quantile itself does.
+
+Each moment is sent as several *digits* (`wide_sums`), so that secure aggregation neither rounds nor overflows it.
 """
 
 import math
@@ -26,10 +28,11 @@ from fedbucket.tables.rows.encoding import Floats
 
 # Wide tables cut each bracket into fewer parts, so that a sum has about this many elements.
 _TARGET_SUM_SIZE = 2**17
-_PARTS_LIMITS = (64, 512)  # parts per bracket and round; five rounds then find five to nine digits
-_EXACT_WIDTH = 1e-7  # relative width of a bracket that counts as one value
-_UNSETTLED = "the rounds that locate it were void, or had different sites"
-_LARGEST_TOTAL = 2.0**40  # no honest digit or count is larger
+# Limits on the number of parts into which a round cuts a bracket. Five rounds then find five to nine decimal digits.
+_PARTS_LIMITS = (64, 512)
+_EXACT_WIDTH = 1e-7  # a bracket up to this relative width counts as a single value
+_UNSETTLED = "the rounds that locate it were void, or had different sites"  # why a quantile is withheld
+_LARGEST_TOTAL = 2.0**40  # a larger total of digits or counts cannot come from honest sites
 
 
 class ExactStatisticsLearner(HistogramLearner):
@@ -40,7 +43,8 @@ class ExactStatisticsLearner(HistogramLearner):
     def __init__(self, study: StudyParameters) -> None:
         super().__init__(study, EQUAL_EDGES)
         row_sets = 1 if self._by is None else 1 + len(self.groups)
-        self._shape = (row_sets, len(self._numeric))  # each has three moments: count, mean, sum of squared deviations
+        # Each row set and column has three moments: the count, the mean and the sum of squared deviations.
+        self._shape = (row_sets, len(self._numeric))
         self._brackets_shape = (*self._shape, len(QUANTILES), 2)  # 2: the values below and above the quantile
         bracket_count = math.prod(self._brackets_shape)
         self._parts = int(np.clip(_TARGET_SUM_SIZE // max(bracket_count, 1), *_PARTS_LIMITS))
@@ -86,22 +90,22 @@ class ExactStatisticsLearner(HistogramLearner):
         row_sets = [rows] if self._by is None else [rows, *groups]
         means = StatisticsState(state).moments[..., 1]
         moments = np.zeros((*self._shape, 3))
-        below = np.zeros((*self._brackets_shape, self._parts + 1))
+        counts_below = np.zeros((*self._brackets_shape, self._parts + 1))
         for row_set, members in enumerate(row_sets):
             for column, name in enumerate(self._numeric):
                 values = members.values[name]
                 values = np.sort(values[~np.isnan(values)])
-                with np.errstate(over="ignore", invalid="ignore"):  # `widen` refuses the result
+                with np.errstate(over="ignore", invalid="ignore"):  # `widen` raises an error after an overflow
                     deviations = values - means[row_set, column]
                     moments[row_set, column] = len(values), deviations.sum(), np.square(deviations).sum()
                 for index in np.ndindex(len(QUANTILES), 2):
                     edges = self._cut_stored_bracket(state, (row_set, column, *index))
-                    below[row_set, column, *index] = np.searchsorted(values, edges)
+                    counts_below[row_set, column, *index] = np.searchsorted(values, edges)
 
         counts = []
         if self.plan[round_].kind == "histograms":
             counts = [self._count_histograms(state, group) for group in groups]
-        return np.concatenate([widen(moments.ravel()), below.ravel(), *counts])
+        return np.concatenate([widen(moments.ravel()), counts_below.ravel(), *counts])
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         """Update the moments and narrow the brackets. Then choose the histograms' edges, or store their counts."""
@@ -109,7 +113,7 @@ class ExactStatisticsLearner(HistogramLearner):
             return {}
         previous = StatisticsState(state)
         values = np.clip(total.values, -_LARGEST_TOTAL, _LARGEST_TOTAL)
-        digits, below, counts = np.split(values, [self._moments_end, self._search_end])
+        digits, counts_below, counts = np.split(values, [self._moments_end, self._search_end])
 
         # The sums are of deviations from the previous means.
         sizes, sums, squares = np.moveaxis(narrow(digits).reshape(*self._shape, 3), -1, 0)
@@ -118,12 +122,12 @@ class ExactStatisticsLearner(HistogramLearner):
         moments = np.stack([sizes, means, squares - sums * shifts], axis=-1)
 
         brackets = previous.brackets.copy()
-        below = below.reshape(*self._brackets_shape, self._parts + 1)
+        counts_below = counts_below.reshape(*self._brackets_shape, self._parts + 1)
         for index in np.ndindex(self._brackets_shape):
             row_set, column, quantile, side = index
             position = (sizes[row_set, column] - 1) * QUANTILES[quantile]
             rank = math.floor(position) if side == 0 else math.ceil(position)
-            brackets[index] = narrow_bracket(self._cut_stored_bracket(state, index), below[index], rank)
+            brackets[index] = narrow_bracket(self._cut_stored_bracket(state, index), counts_below[index], rank)
 
         updates = {"exact.moments": moments, "exact.brackets": brackets}
         if self.plan[round_].kind == "quantiles":
@@ -159,6 +163,7 @@ class ExactStatisticsLearner(HistogramLearner):
 
 
 def _summarise(moments: Floats, brackets: Floats) -> NumberSummary:
+    """Return one column's mean, standard deviation and quantiles, from its three moments and its brackets."""
     rows, mean, squares = moments.tolist()
     if rows < 0.5:
         return NumberSummary(NO_ROWS, dict.fromkeys(QUANTILES, NO_ROWS), sd=NO_ROWS)

@@ -1,4 +1,7 @@
-"""Forecast the margins of a private baseline table from its settings."""
+"""Forecast the precision of a private baseline table ("Table 1") from its settings, before any budget is spent.
+
+A *margin* is the half-width of the 95 % interval of the privacy noise.
+"""
 
 import math
 from collections.abc import Iterator
@@ -13,7 +16,7 @@ from fedbucket.protocol.settings import FederationSettings, Table
 
 _WIDE_POINTS = 10.0  # a wider margin, in percentage points, causes a warning
 _SMALL_GROUP = 0.1  # the assumed share of a small group, because the real sizes are not known beforehand
-_FEW_COLUMNS = 3  # dropping columns is suggested only if the table has more
+_FEW_COLUMNS = 3  # dropping columns is suggested only if the table has more columns than this
 
 
 def forecast_margins(settings: FederationSettings) -> Forecast:
@@ -26,41 +29,41 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
     # The margin of a count over all groups.
     count_margin = Z * learner.count_scale * study.noise_at(learner.plan[-1].share)
 
-    points = {"overall": 100 * count_margin / study.rows}
+    margin_points = {"overall": 100 * count_margin / study.rows}
     by = table.baseline.by if table.baseline else None
     group_factor = 1.0
     if by is not None:
         # A group has 1 / levels of the rows, and 1 / √groups of the noise in a count over all groups.
         group_factor = len(table.included_levels(by)) / math.sqrt(len(learner.groups))
-        points["in groups of equal size"] = points["overall"] * group_factor
+        margin_points["in groups of equal size"] = margin_points["overall"] * group_factor
     if table.per_site:
         fewest_rows = min(entry.examples for entry in settings.client)
         site_margin = 100 * group_factor * count_margin / math.sqrt(len(settings.client)) / fewest_rows
-        points["at the smallest site"] = site_margin
+        margin_points["at the smallest site"] = site_margin
 
-    is_wide = max(points.values()) > _WIDE_POINTS
+    is_wide = max(margin_points.values()) > _WIDE_POINTS
     if by is not None:
-        small_group_margin = points["overall"] / math.sqrt(len(learner.groups)) / _SMALL_GROUP
-        points["in a group with a tenth of the rows"] = small_group_margin
+        small_group_margin = margin_points["overall"] / math.sqrt(len(learner.groups)) / _SMALL_GROUP
+        margin_points["in a group with a tenth of the rows"] = small_group_margin
         is_wide |= small_group_margin > 2 * _WIDE_POINTS
 
-    margins = ", ".join(f"±{format_margin(min(value, 100))} {where}" for where, value in points.items())
+    margins = ", ".join(f"±{format_margin(min(value, 100))} {where}" for where, value in margin_points.items())
     criteria = ""
     if table.include:
-        criteria = ", and more if the criteria leave fewer rows than declared"
+        criteria = ", and more if the inclusion criteria leave fewer rows than declared"
     sentence = f"Expect margins, in percentage points, of about {margins}{criteria}."
     if not is_wide:
         return Forecast(sentence)
-    remedy = f"What would narrow them: {'; '.join(_list_remedies(settings, table))}."
+    remedy = f"Ways to narrow the margins: {'; '.join(_list_remedies(settings, table))}."
     return Forecast(notices=(Notice("excess-noise", sentence, remedy=remedy),))
 
 
 def _list_remedies(settings: FederationSettings, table: Table) -> Iterator[str]:
-    yield "twice the ε nearly halves them"
+    yield "twice the ε, which nearly halves them"
     if len(table.columns) > _FEW_COLUMNS:
         yield f"fewer than {len(table.columns)} columns"
     if table.range_rounds:
-        yield "an agreed range for every number"
+        yield "an agreed range for every numeric column"
     if table.per_site:
         yield "no results per site"
     elif len(settings.client) > 2 and settings.secure_aggregation is None:

@@ -1,4 +1,4 @@
-"""Descriptive statistics, and counts alone, as kinds of model."""
+"""The two kinds of study that describe a table: descriptive statistics, and a plain count of the eligible rows."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -42,16 +42,20 @@ class StatisticsKind(ReportKind):
         return forecast_margins(self.settings)
 
     def list_splits(self) -> list[SplitBy]:
+        """Return the ways in which the results divide the rows, so that a site can check `min_rows` for each part."""
         by = self.table.baseline.by if self.table.baseline else None
         categories = [name for name, column in self.table.columns.items() if isinstance(column, Category)]
         groups = (by,) if by else ()
-        levels = [SplitBy((name,), counts_unlisted=name == by) for name in categories]
-        values = [SplitBy(groups, number=name) for name in list_numbers(self.table.columns)]
-        crossed = [SplitBy((*groups, name), is_binding=False) for name in categories if groups and name != by]
-        return [*levels, *values, *crossed]
+        by_level = [SplitBy((name,), counts_unlisted=name == by) for name in categories]
+        with_value = [SplitBy(groups, number=name) for name in list_numbers(self.table.columns)]
+        by_group_and_level = [
+            SplitBy((*groups, name), is_binding=False) for name in categories if groups and name != by
+        ]
+        return [*by_level, *with_value, *by_group_and_level]
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
-        from fedbucket.learners.statistics.published import read_statistics  # a client's package has no aggregator
+        # Imported lazily, because `published` needs the aggregator, which a site's package leaves out.
+        from fedbucket.learners.statistics.published import read_statistics
 
         statistics = read_statistics(store, self, round_)
         if statistics is None:

@@ -1,4 +1,7 @@
-"""Descriptive statistics as bounded sums: range rounds for columns without an agreed range, then one histogram each."""
+"""Descriptive statistics from sums to which each row adds a bounded norm, as differential privacy requires.
+
+Range rounds first locate the numeric columns that have no agreed range. The last round counts a histogram per column.
+"""
 
 import math
 from functools import cached_property
@@ -20,17 +23,17 @@ _MAX_EDGES = 63
 _MIN_BINS = 4
 _RANGE_SHARE = 0.5  # the share of the budget for the range rounds
 # Without noise, a mean's clipping range is this many times as wide as the learned bins.
-_EXACT_REACH = 1000
-_MIN_RADIUS = 1e-100
+_NOISELESS_WIDENING = 1000
+_MIN_RADIUS = 1e-100  # keeps the half-width of a clipping range above 0, because values are divided by it
 _BINS_FACTOR = 1.2  # number of bins = this factor × √(rows / noise)
-_TAIL_LIMITS = (0.002, 0.1)  # the share of the rows beyond each end of the equal bins
+_TAIL_LIMITS = (0.002, 0.1)  # limits on the share of the rows that lies beyond each end of the equal bins
 
 
 class StatisticsLearner(HistogramLearner):
     """Counts rows in about ten equal bins of every numeric column.
 
     With `table.method = 2`, the number of bins depends on the noise, and full bins are split. With `table.baseline`,
-    the study also measures means: a row adds each of its numbers, clipped and scaled to −1…1.
+    the study also measures means: a row adds each of its numeric values, clipped and scaled to −1…1.
     """
 
     adds_up = True
@@ -40,7 +43,8 @@ class StatisticsLearner(HistogramLearner):
         without_range = {name: column for name, column in self._numeric.items() if column.range is None}
         self._ranges = RangeFinder(study, without_range, _RANGE_SHARE)
         self._averaged_columns = list(self._numeric) if study.table.baseline else []
-        self._group_size = sum(self._histogram_sizes) + len(self._averaged_columns)
+        self._group_size = sum(self._histogram_sizes) + len(self._averaged_columns)  # the length of one group's sum
+        # A row adds 1 to one bin of each column, and at most ±1 to each sum for a mean.
         self._row_norm = math.sqrt(len(self._columns) + len(self._averaged_columns))
 
     @property
@@ -67,6 +71,7 @@ class StatisticsLearner(HistogramLearner):
         return np.concatenate([self._sum_group(state, part) for part in self._split_by_group(rows)])
 
     def _sum_group(self, state: State, rows: Columns) -> Floats:
+        """Return one group's histograms and sums for the means, scaled so that a row adds a norm of at most 1."""
         limits = self.mean_limits(state)
         sums = [
             (_scale_values(rows.values[name], *limits[name]) * rows.weights).sum() for name in self._averaged_columns
@@ -94,10 +99,10 @@ class StatisticsLearner(HistogramLearner):
             low = float(edges.min())
             high = float(edges.max())
             if column.range is None and not self.study.noise_sd:
-                reach = _EXACT_REACH
+                widening = _NOISELESS_WIDENING
             else:
-                reach = 1
-            radius = max(reach * (high - low) / 2, _MIN_RADIUS)
+                widening = 1
+            radius = max(widening * (high - low) / 2, _MIN_RADIUS)
             limits[name] = ((low + high) / 2, radius)
         return limits
 
@@ -116,6 +121,7 @@ class StatisticsLearner(HistogramLearner):
         return summaries
 
     def _measured_sums(self, state: State, members: list[int], histograms: Histograms) -> dict[str, MeasuredSum]:
+        """Return each numeric column's sum of clipped and scaled values, over the groups with these indices."""
         sums = StatisticsState(state).group_sums[members].sum(axis=0)[sum(self._histogram_sizes) :]
         limits = self.mean_limits(state)
         rows = count_rows([counts for _, counts in histograms.values()], self.noise_sd(state, members))
@@ -130,7 +136,7 @@ class StatisticsLearner(HistogramLearner):
         return self._ranges.distributions(state)
 
     def _choose_edges(self, state: State) -> State:
-        """Return the edges at which the last round counts.
+        """Return the tensors with the bin edges for the last round's histograms.
 
         From method 2 on, results show equal bins, but the fullest bins are split for counting, to sharpen quantiles.
         """
@@ -159,7 +165,7 @@ class StatisticsLearner(HistogramLearner):
         }
 
     def _choose_bin_count(self, learned: dict[str, Distribution]) -> int:
-        """Balance a quantile's noise, which grows with the root of the number of bins, against its binning error."""
+        """Return the number of bins that balances a quantile's noise, which grows with √bins, and its binning error."""
         rows = float(self.study.rows)
         if learned:
             rows = float(np.median([distribution.mass.sum() for distribution in learned.values()]))
@@ -168,16 +174,16 @@ class StatisticsLearner(HistogramLearner):
         return int(np.clip(_BINS_FACTOR * math.sqrt(rows_per_noise), _MIN_BINS, _MAX_EDGES - 1))
 
     def _equal_bins(self, name: str, learned: dict[str, Distribution], bins: int = BINS) -> Floats:
-        """Return the edges of equal bins over the agreed range, or at round numbers over the learned one."""
+        """Return the edges of equal bins over the agreed range, or at round numbers over the estimated range."""
         if name not in learned:
             return agreed_edges(self._numeric[name])
         noise_sd = math.sqrt(len(self._columns)) * self.study.noise_at(self._ranges.shares[-1])
-        tail = float(np.clip(noise_sd / learned[name].mass.sum(), *_TAIL_LIMITS))
-        low, high = learned[name].quantiles(np.array([tail, 1 - tail])).tolist()
+        tail_share = float(np.clip(noise_sd / learned[name].mass.sum(), *_TAIL_LIMITS))
+        low, high = learned[name].quantiles(np.array([tail_share, 1 - tail_share])).tolist()
         return round_edges(self._numeric[name], low, high, bins)
 
 
 def _scale_values(values: Floats, centre: float, radius: float) -> Floats:
-    """Return each value's distance from the centre in radii, limited to −1…1; 0 for a missing one."""
+    """Return (value − centre) / radius, clipped to −1…1. A missing value gives 0."""
     with np.errstate(over="ignore"):
         return np.nan_to_num(np.clip((values - centre) / radius, -1, 1))

@@ -10,7 +10,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 
 def choose_learner(study: StudyParameters) -> HistogramLearner:
-    """Return the exact learner if the study has no noise and `table.method` > 1, and otherwise the binned one."""
+    """Return the exact learner if the study has no noise and `table.method` > 1, and otherwise `StatisticsLearner`."""
     is_exact = not study.noise_sd and study.table.method > 1
     if is_exact:
         return ExactStatisticsLearner(study)
@@ -18,7 +18,7 @@ def choose_learner(study: StudyParameters) -> HistogramLearner:
 
 
 def split_fixed_bins(table: Table, counts: Floats) -> dict[str, tuple[Floats, Floats]]:
-    """Return each column's bin edges and counts, from the one vector that `task = "statistics"` releases."""
+    """Split the vector that the superseded `task = "statistics"` releases into each column's bin edges and counts."""
     return {
         name: (layout.edges, counts[layout.start : layout.start + layout.size]) for name, layout in bins(table).items()
     }

@@ -1,4 +1,7 @@
-"""The level that lets an exact baseline table count a category's missing values apart from its unlisted ones."""
+"""Add a level for missing values to the categorical columns of a statistics study without noise (an *exact* study).
+
+Without that level, missing values are counted together with the values that the column's `levels` do not list.
+"""
 
 from collections.abc import Mapping
 from typing import Any

@@ -1,4 +1,4 @@
-"""Find exact order statistics from sums of counts.
+"""Find the k-th smallest value of a column from counts that are summed over the sites, for `ExactStatisticsLearner`.
 
 A *bracket* is an interval that contains the wanted value. Each round cuts it into parts, and keeps the part with the
 value. All parts contain equally many float64 numbers, so every round gains the same number of digits, whatever the unit
@@ -25,7 +25,8 @@ def cut_bracket(low: float, high: float, parts: int) -> Floats:
 def narrow_bracket(edges: Floats, below: Floats, rank: int) -> tuple[float, float]:
     """Return the two edges around the value of a zero-based `rank`. `below` counts the values below each edge.
 
-    If the value has left the bracket, because other clients answered, the search starts again on that side.
+    The value can leave the bracket if a different set of sites answers. The new bracket then reaches from the nearer
+    edge to ±`WIDEST`.
     """
     index = int(np.count_nonzero(below <= rank + 0.5))
     limits = np.concatenate([[-WIDEST], edges, [WIDEST]])

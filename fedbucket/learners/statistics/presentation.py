@@ -1,4 +1,7 @@
-"""The result of a statistics study, and of a count of eligible rows."""
+"""Turn the summary of a statistics study, or of a count of eligible rows, into a `StudyResult` for display.
+
+The *baseline table* is a paper's "Table 1". A *margin* is the half-width of a 95 % interval.
+"""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -28,7 +31,8 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.wording import SPACE, capitalize_first, count, join_first_few, series
 
-_MAX_BINS = 20  # from this many bins on, a histogram omits the counts that are at most twice the noise
+# A histogram with at least this many bins omits the counts that are at most twice the noise's standard deviation.
+_MAX_BINS = 20
 _NOTABLE_CLIPPING = 0.01  # the share of clipped values from which a mean gets a warning
 _PRECISE_MARGIN = 0.25  # the headline gives a group's share only if the total's relative margin is below this
 
@@ -81,10 +85,10 @@ def present_statistics(settings: FederationSettings, summary: Mapping[str, Any])
     trimmed = {name: baseline.without_empty_groups() for name, baseline in baselines.items()}
     overall = TableOne(trimmed["baseline"], names)
 
-    by = ""
+    by_phrase = ""
     if overall.baseline.by:
-        by = f", by {names.phrase(overall.baseline.by)}"
-    exhibits: list[Exhibit] = [overall.tabulate("baseline", f"Characteristics of the {names.nouns}{by}")]
+        by_phrase = f", by {names.phrase(overall.baseline.by)}"
+    exhibits: list[Exhibit] = [overall.tabulate("baseline", f"Characteristics of the {names.nouns}{by_phrase}")]
     figure = overall.figure()
     if figure:
         exhibits.append(figure)
@@ -94,20 +98,22 @@ def present_statistics(settings: FederationSettings, summary: Mapping[str, Any])
         by_site = TableOne(trimmed["baseline-by-site"], names)
         exhibits.append(by_site.tabulate("baseline-by-site", "Characteristics by site"))
 
-    counting = overall.counting_notes
+    counting_notes = overall.counting_notes
     notices = list(_list_warnings(statistics, trimmed, names))
-    notices += [Notice("counting", note) for note in counting]
-    cells = []
+    notices += [Notice("counting", note) for note in counting_notes]
+    interval_tables = []
     data = []
     for name, baseline in baselines.items():
-        cells.append(baseline.tabulate_intervals(f"{name}-cells", f"Every cell of {name}.csv", counting))
+        interval_tables.append(
+            baseline.tabulate_intervals(f"{name}-cells", f"Every cell of {name}.csv", counting_notes)
+        )
         data.append(baseline.to_data(name, describe_counting(settings)))
     return StudyResult(
         title="Baseline table",
         answer=_state_answer(overall),
         notices=tuple(notices),
         exhibits=tuple(exhibits),
-        details=(*cells, *_list_histograms(statistics, baselines["baseline"], names, counting)),
+        details=(*interval_tables, *_list_histograms(statistics, baselines["baseline"], names, counting_notes)),
         methods=tuple(_describe_methods(overall)),
         data=(*data, *list_data(overall.differences)),
         main_figures=trimmed["baseline"].to_estimates(),
@@ -143,10 +149,10 @@ def _state_answer(table: TableOne) -> Answer:
             share = f"about {share}"
         return Answer(f"Of {rows}, ", f"{share} had {names.condition(baseline.by, smaller)}", ".")
 
-    by = ""
+    by_phrase = ""
     if baseline.by and groups:
-        by = f", in {count(len(groups), 'group')} by {names.phrase(baseline.by)}"
-    return Answer("The table describes ", rows, f" in {count(len(table.columns), 'characteristic')}{by}.")
+        by_phrase = f", in {count(len(groups), 'group')} by {names.phrase(baseline.by)}"
+    return Answer("The table describes ", rows, f" in {count(len(table.columns), 'characteristic')}{by_phrase}.")
 
 
 def _list_warnings(
@@ -172,8 +178,8 @@ def _list_warnings(
     if clipped:
         yield Notice(
             "clipped-values",
-            f"The mean of {join_first_few(clipped)} is that of clipped values: over 1{SPACE}% lie outside the range "
-            "in the methods.",
+            f"The mean of {join_first_few(clipped)} is computed from clipped values: over 1{SPACE}% lie outside the "
+            "range that the methods paragraph gives.",
         )
 
 
@@ -181,19 +187,22 @@ def _describe_methods(table: TableOne) -> Iterator[str]:
     """Yield the sentences of the methods paragraph."""
     baseline = table.baseline
     names = table.names
-    by = ""
+    by_phrase = ""
     if baseline.by:
-        by = f", overall and by {names.phrase(baseline.by)}"
+        by_phrase = f", overall and by {names.phrase(baseline.by)}"
     spread = " and standard deviations" if baseline.exact else ""
-    yield f"We described categories by counts and percentages, and numbers by means{spread}, medians and quartiles{by}."
+    yield (
+        "We described categories by counts and percentages, "
+        f"and numbers by means{spread}, medians and quartiles{by_phrase}."
+    )
     yield from table.counting_notes
 
     ranges = {}
     for line in baseline.lines:
         for cell in line.cells:
             if cell.is_clipped:
-                span = f"{format_end(cell.clipped_low)} to {format_end(cell.clipped_high)}"
-                ranges[line.column] = f"{span} ({names.phrase(line.column)})"
+                range_text = f"{format_end(cell.clipped_low)} to {format_end(cell.clipped_high)}"
+                ranges[line.column] = f"{range_text} ({names.phrase(line.column)})"
     if ranges:
         yield f"Means are of values clipped to {series(list(ranges.values()))}."
     if not baseline.exact and any(line.statistic == "mean" for line in baseline.lines):
@@ -273,7 +282,7 @@ def _list_histograms(
         if column["quantiles"]:
             notes.append(_describe_quantiles(column, is_exact=not noise_sd))
         if len(rows) < len(counts):
-            notes.append(f"Of {len(counts)} bins, those that hold no more than twice the noise are left out.")
+            notes.append(f"Of {len(counts)} bins, those with a count of at most twice the noise's SD are left out.")
         caption = f"Distribution of {names.with_unit(name)}"
         yield Table(f"histogram-{number}", caption, head, tuple(rows), (*notes, *counting), axis)
 

@@ -1,4 +1,4 @@
-"""The request for a baseline table or a count of eligible rows."""
+"""Turn a user's request for a baseline table ("Table 1"), or for a count of eligible rows, into `[table]` settings."""
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
@@ -22,7 +22,7 @@ from fedbucket.tables.schema.sites import Sites
 
 @dataclass(frozen=True)
 class StatisticsRequest(ModelRequest):
-    """Descriptive statistics.
+    """A request for descriptive statistics, with its command-line options.
 
     Attributes:
         only_counts: count the eligible rows, and describe no column.
@@ -72,7 +72,7 @@ class StatisticsRequest(ModelRequest):
         proposal = _propose_columns(sites, scope, by)
         table = self.propose_from_schema(proposal.table, scope)
         if not scope.is_private and not self.only_counts:
-            table = build_table(add_missing_levels(table.model_dump(mode="json")), {"by": "by"})
+            table = build_table(add_missing_levels(table.model_dump(mode="json")), fields={"by": "by"})
         if scope.target is None:  # the target is only a placeholder, and excludes no rows
             proposal = replace(proposal, rare=(), unknown=0)
         return replace(proposal, table=table)
@@ -83,11 +83,11 @@ class StatisticsRequest(ModelRequest):
         content |= {"method": NEWEST_METHOD, "per_site": self.per_site}
         if self.by is not None:
             content["baseline"] = {"by": match_name(self.by, schema.columns)}
-        return build_table(content, {"by": "by"})
+        return build_table(content, fields={"by": "by"})
 
     @classmethod
     def complete_draft(cls, content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
-        """Let an exact baseline table count missing values apart from unlisted ones."""
+        """In a baseline table without noise, give each category a separate level for its missing values."""
         is_exact = isinstance(content.get("privacy"), dict) and content["privacy"].get("mechanism") == "none"
         if is_exact and content["table"]["model"] == "statistics":
             content["table"] = add_missing_levels(content["table"])

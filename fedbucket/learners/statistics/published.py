@@ -1,4 +1,4 @@
-"""The result of a study that releases descriptive statistics instead of a model."""
+"""Read a statistics study's result from its final global model, as the JSON content for summary.json and the report."""
 
 from typing import Any
 
@@ -24,7 +24,7 @@ from fedbucket.protocol.weights import layout
 def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | None = None) -> dict[str, Any] | None:
     """Return the content of the statistics page from global model `round_`.
 
-    Returns None unless that is the final model, and its last round was completed.
+    Returns None if `round_` is not the final model, or if the last round was void.
 
     Args:
         table: the schema with its columns in display order. The default has them sorted, as in the published settings.
@@ -63,7 +63,7 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
         "inclusion_criteria": describe_criteria(table.include) or None,
         "baseline": baseline,
         "columns": {
-            name: _describe(table, name, histogram)
+            name: _describe_column(table, name, histogram)
             for name, histogram in read_histograms(statistics_study, state).items()
         },
         **flow,
@@ -93,7 +93,7 @@ def _read_size(baseline: dict[str, Any], group: str) -> Estimate:
     return estimate_from_sd(size["value"], size["noise"]).within(0)
 
 
-def _describe(table: Table, name: str, histogram: Histogram) -> dict[str, Any]:
+def _describe_column(table: Table, name: str, histogram: Histogram) -> dict[str, Any]:
     return {
         "kind": table.columns[name].kind,
         "counts": histogram.counts,

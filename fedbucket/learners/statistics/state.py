@@ -11,6 +11,8 @@ class StatisticsState(StateView):
     group_sums = TensorField("statistics.groups")  # one row per group: its counts, and then any sums for means
     noise_sd = Scalar("statistics.noise_sd")  # the standard deviation of the noise in `counts`
 
-    # Without noise. The first two axes are the set of rows (all, and then each group) and the numeric column.
-    moments = TensorField("exact.moments")  # (…, 3): the number of values, their mean, and their squared deviations
-    brackets = TensorField("exact.brackets")  # (…, quantiles, 2, 2): the bounds of the two values beside each quantile
+    # Only a study without noise has these. Their first two axes are the set of rows (all rows, and then each group) and
+    # the numeric column.
+    moments = TensorField("exact.moments")  # (…, 3): the number of values, their mean and sum of squared deviations
+    # (…, quantiles, 2, 2): a lower and an upper bound on each of the two values between which a quantile lies
+    brackets = TensorField("exact.brackets")

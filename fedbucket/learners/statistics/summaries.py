@@ -1,4 +1,4 @@
-"""Means and quantiles from a noised histogram, with 95 % intervals for the exact value on the same rows.
+"""Estimate means and quantiles from a noised histogram, with 95 % intervals for the exact value on the same rows.
 
 The bins come from earlier rounds, and noise may have put them anywhere. Given the bins, the counts have fresh noise of
 known size. So the intervals assume nothing about the bins, nor about where the rows lie within a bin. Badly placed bins
@@ -21,16 +21,19 @@ Figure = Estimate | str
 """An estimate, or the reason why it is withheld."""
 
 QUANTILES = (0.05, 0.25, 0.5, 0.75, 0.95)
+
+# The reasons why a mean or a quantile is withheld.
 TOO_FEW = "too few rows for this noise"
 NO_ROWS = "no rows"
 _UNBOUNDED = "the bins do not enclose it under this noise: agree on a range, or spend a larger ε"
 _UNRESOLVED = "the learned bins are too wide for the values: agree on a range"
 _OUTSIDE = "too many rows may lie outside the learned range: agree on a range"
+
 _TOTAL_SDS = 4.0  # standard deviations of noise that the number of rows must exceed
 _VAST_RATIO = 20  # a bin is "vast" if its edges differ by a larger factor: it hides the magnitude of its values
 _BIN_SDS = 3.0  # bins count as occupied beyond this many standard deviations of noise
 _SINGLE_BIN_FACTOR = 1.15  # raises that threshold for the fullest of several bins
-_EMPTY_COUNT = 1e-3  # added to the threshold, so that rounding error does not occupy a bin if there is no noise
+_EMPTY_COUNT = 1e-3  # added to the threshold, so that without noise a rounding error does not count as rows
 _NEAR_ZERO = 1e-9  # a bin that lies within this distance of 0 is never vast
 # If a narrow bin holds more than this share of the rows, they are assumed to repeat one value: the bin's lower edge.
 _REPEATED_SHARE = 0.2
@@ -48,7 +51,7 @@ class ClippedRange(NamedTuple):
 
 @dataclass(frozen=True)
 class NumberSummary:
-    """What is known of a numeric or date column in one group of rows.
+    """The summary statistics of a numeric or date column in one group of rows.
 
     Attributes:
         quantiles: the quantile at each share in `QUANTILES`.
@@ -80,13 +83,14 @@ class MeasuredSum(NamedTuple):
 
 def count_rows(histograms: Sequence[Floats], noise_sd: float) -> Estimate:
     """Return the number of rows: the totals of all columns' histograms, weighted by their inverse variances."""
+    # A total of k bins has a variance proportional to k, and so the weight 1/k. Its weighted value is the mean count.
     precision = sum(1 / len(counts) for counts in histograms)
     rows = sum(float(counts.mean()) for counts in histograms) / precision
     return estimate_from_sd(rows, noise_sd / math.sqrt(precision))
 
 
 def exceeds_noise(count: Estimate) -> bool:
-    """Return whether a noised count shows that there are rows."""
+    """Return whether a noised count is significantly above 0."""
     return count.value > max(_TOTAL_SDS * count.error, 0.5)
 
 
@@ -108,6 +112,7 @@ class BinnedColumn:
         """Return the quantiles, and the mean of the values clipped to the outer edges.
 
         Args:
+            measured: the sums for the mean, if the study has released them. Otherwise the mean comes from the bins.
             is_agreed: whether the edges come from an agreed range. The mean is then reported even if many rows lie
                 outside that range.
         """
@@ -179,15 +184,16 @@ class BinnedColumn:
         )
 
     def _measured_mean(self, measured: MeasuredSum) -> Estimate | None:
+        """Return the mean from the sum of the scaled values; None if noise hides the number of values."""
         sums = np.array([measured.total, measured.rows.value, measured.missing])
         variances = np.square([self.noise_sd, measured.rows.error, self.noise_sd])
-        # total / (rows − missing)
-        scaled = estimate_ratio(np.array([1.0, 0, 0]), np.array([0.0, 1, -1]), sums, variances)
+        numerator_weights = np.array([1.0, 0, 0])  # total
+        denominator_weights = np.array([0.0, 1, -1])  # rows − missing
+        scaled = estimate_ratio(numerator_weights, denominator_weights, sums, variances)
         if scaled is None:
             return None
-        return estimate_from_bounds(
-            *(measured.centre + measured.radius * value for value in (scaled.value, *scaled.ends))
-        )
+        mean, low, high = (measured.centre + measured.radius * value for value in (scaled.value, *scaled.ends))
+        return estimate_from_bounds(mean, low, high)
 
     def _quantile(self, share: float) -> Figure:
         """Return a quantile, or why it is withheld.
@@ -203,7 +209,8 @@ class BinnedColumn:
         excess = below - share * total
         margin = Z * sds + 1  # definitions of a quantile differ by up to one row
 
-        # Noise can make the excess fall, so find the zero of the mean of its two monotone envelopes.
+        # The quantile is where the excess crosses 0. Noise can cause several crossings, so make the excess monotone
+        # first, by averaging its upper and lower monotone envelopes.
         upper_envelope = np.maximum.accumulate(excess)
         lower_envelope = np.minimum.accumulate(excess[::-1])[::-1]
         rising = (upper_envelope + lower_envelope) / 2
@@ -225,5 +232,6 @@ class BinnedColumn:
 
 
 def _withhold_within(bins: list[tuple[float, float]], figure: Figure) -> Figure:
+    """Withhold an estimate that lies inside one of these bins. Any other figure is returned unchanged."""
     is_inside = isinstance(figure, Estimate) and any(low < figure.value < high for low, high in bins)
     return _UNRESOLVED if is_inside else figure

@@ -1,4 +1,9 @@
-"""A baseline table as a journal prints it ("Table 1"), and its figure."""
+"""Format the table of baseline characteristics as a journal prints it ("Table 1"), and plot it.
+
+A *line* of the stored `BaselineTable` is one statistic of one data column, with a cell for each group of rows. The
+first line has the groups' sizes. A cell's value is a string if it is a date. A *margin* is the distance from a value to
+the farther end of its 95 % interval.
+"""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -30,7 +35,7 @@ _MAX_SERIES = 6
 
 @dataclass(frozen=True)
 class TableOne:
-    """One baseline table of a study."""
+    """Formats one stored baseline table, with the study's display names."""
 
     baseline: BaselineTable
     names: Names
@@ -58,14 +63,14 @@ class TableOne:
         """The lines of each column. A line for missing or other values is omitted if all its counts are 0."""
         columns: dict[str, list[BaselineLine]] = {}
         for line in self.baseline.lines[1:]:
-            is_residual = line.statistic == "missing" or line.level in (*UNNAMED, "(missing)")
-            if not is_residual or any(self.baseline.has_rows(cell.estimate) for cell in line.cells):
+            is_missing_or_other = line.statistic == "missing" or line.level in (*UNNAMED, "(missing)")
+            if not is_missing_or_other or any(self.baseline.has_rows(cell.estimate) for cell in line.cells):
                 columns.setdefault(line.column, []).append(line)
         return columns
 
     @cached_property
     def differences(self) -> Differences:
-        """The standardised differences, if the table has two exact groups."""
+        """The standardised mean differences (SMD); empty unless the table has no noise and compares two groups."""
         return standardise_differences(self.baseline)
 
     def name_group(self, group: str) -> str:
@@ -122,7 +127,7 @@ class TableOne:
         return Figure("shares", f"{self.share_of} with each characteristic", (plot,), tuple(notes))
 
     def _plot_quartiles(self, indices: range, series: tuple[str, ...]) -> Figure | None:
-        """Plot each number's median and quartiles in the groups at `indices`, which `series` names."""
+        """Plot each numeric column's median and quartiles for the groups at `indices`. `series` has their names."""
         plots = []
         for column, lines in self.columns.items():
             by_statistic = {line.statistic: line for line in lines}
@@ -143,6 +148,7 @@ class TableOne:
         return None
 
     def _list_rows(self, column: str, lines: Sequence[BaselineLine]) -> Iterator[Row]:
+        """Yield a data column's heading, followed by a row for each of its levels or statistics."""
         by_statistic = {line.statistic: line for line in lines}
         label = self.names.label(column)
         if "mean" not in by_statistic:
@@ -150,9 +156,9 @@ class TableOne:
             yield from (self._make_count_row(line.level, f"{label}: {line.level}, n (%)", line) for line in lines)
             return
         yield Row(self.names.with_unit(column))
-        deviations = by_statistic.get("standard deviation")
-        yield self._make_mean_row(column, by_statistic["mean"], deviations)
-        yield self._make_median_row(column, [by_statistic[name] for name in _QUARTILES], deviations)
+        sds = by_statistic.get("standard deviation")
+        yield self._make_mean_row(column, by_statistic["mean"], sds)
+        yield self._make_median_row(column, [by_statistic[name] for name in _QUARTILES], sds)
         if "missing" in by_statistic:
             yield self._make_count_row("Missing, n (%)", f"{label}: missing, n (%)", by_statistic["missing"])
 
@@ -166,21 +172,21 @@ class TableOne:
             cells.append(f"±{format_margin(max(margins))} points" if margins else NOT_GIVEN)
         return Row(label, tuple(cells), is_indented=True, full_label=full_label)
 
-    def _make_mean_row(self, column: str, means: BaselineLine, deviations: BaselineLine | None) -> Row:
-        decimals = self._choose_decimals([means], deviations)
+    def _make_mean_row(self, column: str, means: BaselineLine, sds: BaselineLine | None) -> Row:
+        decimals = self._choose_decimals([means], sds)
         cells = [_format_cell(cell, decimals) for cell in means.cells]
-        if deviations is not None:
+        if sds is not None:
             days = ""
             if any(isinstance(cell.value, str) for cell in means.cells):
                 days = " days"
-            for index, sd in enumerate(deviations.cells):
+            for index, sd in enumerate(sds.cells):
                 if sd.value is not None:
                     cells[index] += f" ({_format_cell(sd, decimals)}{days})"
-        label = "Mean" if deviations is None else "Mean (SD)"
+        label = "Mean" if sds is None else "Mean (SD)"
         return self._make_number_row(column, label, cells, [means])
 
-    def _make_median_row(self, column: str, quartiles: Sequence[BaselineLine], deviations: BaselineLine | None) -> Row:
-        decimals = self._choose_decimals(quartiles, deviations)
+    def _make_median_row(self, column: str, quartiles: Sequence[BaselineLine], sds: BaselineLine | None) -> Row:
+        decimals = self._choose_decimals(quartiles, sds)
         values = [cell.value for cell in _list_cells(quartiles) if isinstance(cell.value, float)]
         if decimals is not None and any(values):
             # A skewed column's quartiles can be far smaller than its standard deviation. Do not round them to 0.
@@ -214,6 +220,7 @@ class TableOne:
         return f"±{format_margin(max(margins))} {unit}".strip()
 
     def _format_difference(self, line: BaselineLine) -> list[str]:
+        """Return the line's cell in the SMD column as a list, which is empty if the table has no such column."""
         if not self.differences:
             return []
         if line.statistic in _QUARTILES:
@@ -221,23 +228,23 @@ class TableOne:
         difference = self.differences[line.column, line.statistic, line.level]
         return [NOT_GIVEN if difference is None else format_number(difference, 2)]
 
-    def _choose_decimals(self, lines: Sequence[BaselineLine], deviations: BaselineLine | None) -> int | None:
+    def _choose_decimals(self, lines: Sequence[BaselineLine], sds: BaselineLine | None) -> int | None:
         """Return the decimals that show at least two digits of the smallest standard deviation.
 
         Returns None for a noised table, in which each figure is rounded according to its own margin.
         """
         if self.is_noised:
             return None
-        spreads = []
-        if deviations:
-            spreads = [cell.value for cell in deviations.cells if isinstance(cell.value, float) and cell.value]
-        if not spreads:
+        sd_values = []
+        if sds:
+            sd_values = [cell.value for cell in sds.cells if isinstance(cell.value, float) and cell.value]
+        if not sd_values:
             largest = max((abs(cell.estimate.value) for cell in _list_cells(lines) if cell.estimate), default=1.0)
             return max(decimals_for(largest, 3), 0)
-        spread = min(spreads)
-        if 10 <= spread < 100:
+        smallest_sd = min(sd_values)
+        if 10 <= smallest_sd < 100:
             return 1
-        return max(decimals_for(spread, 2), 0)
+        return max(decimals_for(smallest_sd, 2), 0)
 
     def _list_notes(self) -> tuple[str, ...]:
         """Return the footnotes: the abbreviations and, for a noised table, what its margins mean."""
