@@ -1,1 +1,1 @@
-"""Shared code of the kinds of model that are fitted from bounded sums."""
+"""Shared code for the models that are fitted from *bounded sums*, to which each row adds a vector of limited norm."""

@@ -1,5 +1,7 @@
 """Estimate the distribution of one numeric column from noised histograms. This costs no further privacy budget.
 
+The coordinator calls `from_grid` after the first range round, and `Distribution.refine` after each later range round.
+
 A *bin* is an interval of one histogram, and lies between two *cuts*. A *cell* is an interval of the estimate, and lies
 between two *edges*. Each new histogram subdivides the cells.
 """
@@ -20,11 +22,11 @@ _SIGNIFICANT_SDS = 3.0
 _MIN_ROWS_PER_NOISE = 40
 _SPREAD_WEIGHT = 0.4  # cuts divide a blend of mass and √(mass × width) evenly; this is the weight of the latter
 _CUT_TOLERANCE = 0.3  # share of a bin by which a cut may move to reach a round number
-_RELATIVE_EXTENSIONS = np.array([0.5, 2.0])  # distances of new outer edges, as multiples of the known span
+_RELATIVE_EXTENSIONS = np.array([0.5, 2.0])  # distances of new outer edges, as multiples of the known range's width
 _ABSOLUTE_EXTENSIONS = 10.0 ** np.arange(-2, 7)  # distances of new outer edges, if all known edges are near 0
 MAX_NEW_CELLS = 2 * len(_ABSOLUTE_EXTENSIONS)  # the most cells that one refinement adds outside its cuts
 _MIN_NOISE_SD = 1e-6  # in rows: stands in for no noise, so that one formula serves both cases
-_CANDIDATE_SIZES = 24  # points of the log-uniform prior on the rows in an occupied bin
+_CANDIDATE_SIZES = 24  # the number of grid points in the log-uniform prior on an occupied bin's row count
 
 
 @dataclass(frozen=True)
@@ -80,18 +82,18 @@ class Distribution:
         first, last = occupied_span(inner_counts, noise_sd)
         mass[(bin_of_cell < first - 1) | (bin_of_cell > last + 1)] = 0.0
 
-        # Rows outside the cuts are assumed to lie within two spans of the known edges. If all known edges are near 0,
-        # their span gives no scale, so the new cells cover many orders of magnitude.
+        # Rows outside the cuts are assumed to lie beyond the known range by at most twice its width. If all known edges
+        # are near 0, that width gives no scale, so the new cells cover many orders of magnitude.
         if np.abs(edges).max() < _ABSOLUTE_EXTENSIONS[0]:
-            reach = _ABSOLUTE_EXTENSIONS
+            extensions = _ABSOLUTE_EXTENSIONS
         else:
-            reach = (edges[-1] - edges[0]) * _RELATIVE_EXTENSIONS
-        new_cells = len(reach)
+            extensions = (edges[-1] - edges[0]) * _RELATIVE_EXTENSIONS
+        new_cells = len(extensions)
         if count_below > _SIGNIFICANT_SDS * noise_sd:
-            edges = np.append(edges[0] - reach[::-1], edges)
+            edges = np.append(edges[0] - extensions[::-1], edges)
             mass = np.append(np.full(new_cells, count_below / new_cells), mass)
         if count_above > _SIGNIFICANT_SDS * noise_sd:
-            edges = np.append(edges, edges[-1] + reach)
+            edges = np.append(edges, edges[-1] + extensions)
             mass = np.append(mass, np.full(new_cells, count_above / new_cells))
         return _trim(edges, mass, noise_sd)
 
@@ -128,6 +130,7 @@ def denoise_counts(counts: Floats, expected: Floats, noise_sd: float) -> Floats:
     A count that is significant by itself is not shrunk by more than one standard deviation.
     """
     noise_sd = max(noise_sd, _MIN_NOISE_SD)
+    # In units of the noise, each posterior is N(centre, 1), truncated to the positive numbers.
     centres = counts / noise_sd - noise_sd / np.maximum(expected, _MIN_NOISE_SD**2)
     posterior = noise_sd * np.array([_positive_normal_mean(centre) for centre in centres.tolist()])
     return np.where(counts > _SIGNIFICANT_SDS * noise_sd, np.maximum(posterior, counts - noise_sd), posterior)
@@ -155,7 +158,7 @@ def _count_leading_empty_bins(counts: Floats, noise_sd: float) -> int:
 
 
 def round_between(low: float, high: float) -> float:
-    """Return a number with few digits from `low` to `high`. Discrete columns have their values at such numbers."""
+    """Return a number between `low` and `high` that has few digits. Discrete columns tend to have such values."""
     if low <= 0 <= high:
         return 0.0
     middle = (low + high) / 2
@@ -218,7 +221,7 @@ def _positive_normal_mean(centre: float) -> float:
 
 
 def _trim(edges: Floats, mass: Floats, noise_sd: float) -> Distribution:
-    """Return the distribution without outer cells that hold next to nothing."""
+    """Return the distribution without the outer cells whose mass is negligible."""
     negligible = min(max(noise_sd / 2, 0.01), mass.sum() / 50)  # half the noise, but at most 2 % of the rows
     mass_up_to = np.cumsum(mass)
     mass_from = np.cumsum(mass[::-1])[::-1]

@@ -1,4 +1,9 @@
-"""The base class of the kinds of model that are fitted from bounded sums."""
+"""The base class of the kinds of model that are fitted from *bounded sums*.
+
+In each round, a site uploads a sum of one vector per row. With differential privacy, that vector's norm is bounded.
+A `SumLearner` holds the algorithm, and its *plan* lists the rounds. A `SumKind` connects the learner to the settings,
+the model files and the results.
+"""
 
 from abc import abstractmethod
 from collections import Counter
@@ -51,8 +56,8 @@ if TYPE_CHECKING:
 _NO_EVALUATION = Notice(
     "no-evaluation",
     "No rows are held out, so there is no evaluation.",
-    "The inputs have too few combinations for a split that keeps each row in one set.",
-    '`table.holdout = "secret"` gives one.',
+    "The inputs have too few distinct combinations to split the rows by their values.",
+    'Set `table.holdout = "secret"` to get an evaluation.',
 )
 _RECONSTRUCTION = Notice(
     "reconstruction",
@@ -69,7 +74,7 @@ class SumKind(ModelKind):
     with each fate (see `row_flow`).
 
     Attributes:
-        purposes: what each kind of round in the plan is for.
+        purposes: a phrase for the purpose of each kind of round, used to describe the plan to users.
         needs_complete_rows: whether `usable_rows` may leave out rows.
         counts_own_rows: whether the learner's own sums count the used rows, so that the flow of rows need not count
             them again.
@@ -98,7 +103,7 @@ class SumKind(ModelKind):
     @classmethod
     @abstractmethod
     def read_predictor(cls, table: Table, state: State) -> Predictor:
-        """Return the fitted function in a global model's tensors."""
+        """Return the predictor that a global model's tensors define."""
 
     @classmethod
     def usable_rows(cls, table: Table, rows: Columns) -> Columns:
@@ -182,7 +187,7 @@ class SumKind(ModelKind):
         model = open_model(store, self.settings.name, round_)
         if FITTED_ROUNDS not in {tensor.name for tensor in model.layout.floating}:
             return False
-        (fitted_rounds,) = read_all(model, [Piece(FITTED_ROUNDS, 0, 1)])
+        (fitted_rounds,) = read_all(model, [Piece(FITTED_ROUNDS, 0, 1)])  # reads only this tensor's single element
         return bool(fitted_rounds > 0)
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:
@@ -287,7 +292,8 @@ class SumKind(ModelKind):
 
     def fit_without_noise(self, rows: Columns) -> Predictor | None:
         """Fit a baseline to rows in memory, without differential privacy; None if the kind has no baselines."""
-        learner = self.make_learner(StudyParameters(self.table, self.settings.rounds, max(len(rows), 1), noise_sd=0.0))
+        study = StudyParameters(self.table, self.settings.rounds, rows=max(len(rows), 1), noise_sd=0.0)
+        learner = self.make_learner(study)
         unweighted = Columns(rows.values, np.ones(len(rows)))
         state = run_in_memory(learner, Split(training=unweighted, held_out=rows.take(slice(0))))
         return self.read_predictor(self.table, state)
@@ -299,7 +305,7 @@ class SumKind(ModelKind):
     def summarize_block(self, rows: Columns) -> Floats:
         """Return counts over one block of a large table. Their total over all blocks is passed to `mark_block`.
 
-        This lets an exact sum depend on a fact about the whole site, although it sees one block at a time.
+        A sum without noise can then depend on the site's whole table, although it is computed one block at a time.
         """
         return np.zeros(0)
 
