@@ -1,4 +1,8 @@
-"""The interface of one organisation's side of a model: its data, its updates and its own evaluations."""
+"""The interface to a site's work in a study: reading its data, computing its updates and evaluating models locally.
+
+Each kind of model has a subclass of `Site`. A site's *own models* are two local-only models that it can fit to a table,
+whatever the study's kind: an additive model and boosted trees. They serve as baselines and for personalisation.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -41,11 +45,13 @@ class SiteAccess:
         folder: the base of relative paths in the settings.
         cache: a folder for copies of data that lie in a bucket.
         kept_bytes: how many bytes of examples may stay in memory between rounds; 0 where the data may change.
-        is_deployed: whether rounds log the notes that a local run prints in its preflight.
+        is_deployed: whether the site runs in a deployment. Its rounds then log the notes on the data that a local run
+            prints in its preflight.
         clock: returns seconds, for the time limits of baselines and personalisation. The default is constant.
         state: the client's private store for data that outlive a round. With None, such data stay in memory.
         is_table_judged: whether the caller assesses the table itself, so that `check` need not repeat that work.
-        holdout_key: the hold-out key of a trial or a check. None uses the study's key, from `derive_holdout_key`.
+        holdout_key: the key that selects the held-out rows in a trial or a check. None uses the study's key, from
+            `derive_holdout_key`.
         ranks: the other processes of a job under torchrun.
         is_function: whether the site runs in a cloud function, where temporary files use up memory.
         shares_memory: whether the process also holds the other sites, as in a local run.
@@ -66,10 +72,11 @@ class SiteAccess:
 
 
 class Site(ABC, Generic[Model]):
-    """One organisation's data for one federation. A site never adds the noise of a release or charges a budget.
+    """One organisation's data for one study. This class never adds a release's noise, and never charges a budget.
 
-    Only `update` computes something that leaves the site. `Model` is the kind's own form of a fitted model, and `test`
-    names a common test set in place of the site's held-out rows. Methods raise TaskError for what a user must fix.
+    Only `update` computes something that leaves the site. `Model` is the kind's own type for a fitted model. The
+    argument `test` names a common test set to use instead of the site's held-out rows. Methods raise TaskError for
+    problems that the user must fix.
     """
 
     def __init__(self, settings: FederationSettings, access: SiteAccess) -> None:
@@ -142,7 +149,7 @@ class Site(ABC, Generic[Model]):
         """Load and check the pretrained files that every round needs. It reads no data."""
 
     def list_missing_requirements(self) -> list[str]:
-        """List what this machine lacks for a round, apart from the data and the task.
+        """List the requirements of a round that this machine does not meet, apart from the data and the task.
 
         Raises:
             TaskError: a required file is present, but is not the agreed file.
@@ -150,7 +157,7 @@ class Site(ABC, Generic[Model]):
         return []
 
     def count_summed_rows(self) -> int | None:
-        """Return how many rows an exact sum covers; None if the site uploads trained weights."""
+        """Return the number of rows that enter a sum without noise; None if the site uploads trained weights."""
         return None
 
     def list_cells(self) -> list[CountedRows]:
@@ -196,7 +203,7 @@ class Site(ABC, Generic[Model]):
     ) -> Model | None:
         """Fit the local-only model or, with `others`, the pooled model. Returns None for a kind without baselines.
 
-        It is fitted without noise, with full weight on every row, to convergence or for `seconds`.
+        The fit has no noise and gives every row its full weight. It stops at convergence, or after `seconds`.
 
         Args:
             train: how to train it, for a kind that reads `[train]`; None lets the kind choose.
@@ -210,7 +217,7 @@ class Site(ABC, Generic[Model]):
 
     @cached_property
     def own_models(self) -> "OwnModels":
-        """The additive model and the boosted trees of the site's training rows; raises TooFewRows."""
+        """The additive model and the boosted trees, fitted to the site's training rows; raises TooFewRows."""
         from fedbucket.learners.stacking.own_models import fit_own_models  # only tables need it
 
         assert self.schema is not None, "see has_own_models"
@@ -224,7 +231,7 @@ class Site(ABC, Generic[Model]):
             return None
 
     def read_training_rows(self, with_held_out: bool = False) -> tuple[Columns, Indices]:
-        """Return the training rows of the site's table, and the person of each."""
+        """Return the training rows of the site's table, and the index of each row's person."""
         assert self.schema is not None, "see has_own_models"
         key = self._find_holdout_key()
         person = self.access.client.person
@@ -236,7 +243,7 @@ class Site(ABC, Generic[Model]):
         return 1.0
 
     def share_to_pool(self, others: Sequence[Self]) -> float:
-        """Return the share of each site's rows that a model of this site and `others` is fitted on."""
+        """Return the share of each site's rows that is sampled to fit the pooled model of this site and `others`."""
         return 1.0
 
     def read_pooled_rows(self, others: Sequence[Self]) -> list[tuple[Columns, Indices]]:
