@@ -96,6 +96,7 @@ WarningCode = Literal[
     "clipped-values",
     "unfamiliar-inputs",
     "miscalibrated",
+    "clipped-errors",
     "mean-intercept",
     "lossy-export",
     "sampled-baselines",
