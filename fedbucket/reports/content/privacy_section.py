@@ -220,6 +220,10 @@ def _list_uncovered_subjects(run: RunFacts) -> list[tuple[str, str]]:
 
 def _describe_observed_exceptions(run: RunFacts) -> dict[str, str]:
     """Return how each disclosure that ε does not cover occurred in this run, keyed by the disclosure's subject."""
+    if run.hidden_rounds:
+        subjects = ("Metrics shared openly", "Drop-outs and withdrawals", "Rejections and their reasons")
+        return dict.fromkeys(subjects, "not known, because only the coordinator can read the rounds' records")
+
     counts = {incident: occurrences for occurrences, incident in count_incidents(run.rounds)}
     dropouts = [count(counts[incident], incident) for incident in ("absence", "skipped round") if counts[incident]]
     dropout_text = series(dropouts) if dropouts else "none"

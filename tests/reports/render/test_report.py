@@ -223,6 +223,13 @@ def test_spent_is_rounded_up_and_left_down() -> None:
     assert ["all ten sites", "3.992", "0.008", "4.000", "1e-5"] in report.rows
 
 
+def test_unreadable_rounds_are_not_reported_as_uneventful() -> None:
+    summary, _ = private()
+    text = page((summary | {"limited": True}, [])).text
+    assert "Metrics shared openly not known" in text
+    assert "none in this run" not in text
+
+
 def test_page_lists_what_the_guarantee_does_not_cover() -> None:
     text = page(private()).text
     for outside in (
