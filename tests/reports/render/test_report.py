@@ -225,7 +225,7 @@ def test_spent_is_rounded_up_and_left_down() -> None:
 
 def test_unreadable_rounds_are_not_reported_as_uneventful() -> None:
     summary, _ = private()
-    text = page((summary | {"limited": True}, [])).text
+    text = page((summary | {"limited": "read by a site"}, [])).text
     assert "Metrics shared openly not known" in text
     assert "none in this run" not in text
 
