@@ -1,6 +1,7 @@
-"""A running client's health report for its own console, and the console's request for another attempt.
+"""Pass a running client's health report to its site's web console, and the console's retry requests to the client.
 
-Both pass through a folder of the user on this machine, never through a bucket: an error can quote the data.
+Reports and requests are files in the user's state directory on this machine. They never pass through a bucket, because
+an error message can quote the site's data.
 """
 
 import logging
@@ -23,7 +24,7 @@ from fedbucket.protocol.settings import ClientSettings
 log = logging.getLogger(__name__)
 
 _NAME_DIGITS = 16  # hexadecimal digits of the digest that names a client's folder
-_MAX_CHILDREN = 1000  # the files of a larger folder are not watched
+_MAX_CHILDREN = 1000  # if a folder has more entries than this, they are not watched for changes
 _Stamps = list[tuple[int, int, int] | None]  # each watched path's inode, size and change time; None if it is missing
 
 
@@ -55,7 +56,7 @@ class Health(Document):
 
 @dataclass(frozen=True)
 class HealthFolder:
-    """The folder with one client's health report, the lock that it holds while it runs, and any retry request."""
+    """One client's folder, with its health report, any retry request, and a lock that shows that it is running."""
 
     path: Path
 
@@ -83,7 +84,7 @@ class HealthFolder:
 
     @contextmanager
     def mark_running(self) -> Iterator[None]:
-        """Hold a lock, which the system releases however the process ends."""
+        """Hold the lock that `is_running` checks. The operating system releases it even if the process is killed."""
         with ExitStack() as stack:
             with suppress(OSError, ImportError):  # without a writable home, or on Windows
                 import fcntl
@@ -111,7 +112,7 @@ class HealthFolder:
         (self.path / "retry").touch()
 
     def is_retry_requested(self) -> bool:
-        """Return whether a request waits for the client."""
+        """Return whether a retry request is pending."""
         return os.path.exists(self.path / "retry")  # noqa: PTH110 - unlike pathlib, it accepts an unreadable folder
 
     def clear_request(self) -> None:
@@ -186,7 +187,7 @@ def list_watched_files(client: ClientSettings, folder: Path) -> list[Path]:
 
 
 def _list_children(path: Path) -> list[Path]:
-    """Return the shards or tasks in a folder; none if there are too many to check every second, as with images."""
+    """Return a folder's entries, or none if there are too many to check every second, as in a folder of images."""
     try:
         children = list(islice(path.iterdir(), _MAX_CHILDREN + 1))
     except (OSError, ValueError):

@@ -23,8 +23,8 @@ from fedbucket.protocol.stores import Store, exists
 log = logging.getLogger(__name__)
 
 _TRANSIENT_ERRORS = (StoreUnavailable, VersionMismatch, MemoryError, ConnectionError, TimeoutError)
-_SCAN_PAUSE = 10.0  # the fewest seconds between two scans
-_SCAN_SHARE = 0.01  # the largest share of the time that scans may take
+_SCAN_PAUSE = 10.0  # the minimum number of seconds between two scans for misnamed uploads
+_SCAN_SHARE = 0.01  # the maximum fraction of the running time that these scans may take
 _INBOX_GROUP = re.compile(r"\b\d+ sites\b")  # matches the message of an ExceptionGroup of failed inboxes
 
 
@@ -38,7 +38,7 @@ class Failure:
 
 @dataclass
 class _PollCache:
-    """The results of earlier polls that cannot change, so that they are not requested again.
+    """Facts from earlier polls, kept to avoid repeated requests and to detect progress.
 
     Attributes:
         is_consortium: for each folder that holds a federation or a consortium, whether it is a consortium.
@@ -67,7 +67,7 @@ class _StrayScan:
         if start < self._due:
             return
         for name in federations:
-            with suppress(FedbucketError, OSError):  # the poll has reported what cannot be read
+            with suppress(FedbucketError, OSError):  # the poll already reports read errors
                 self._log.check_folders(name)
         duration = time.monotonic() - start
         self._due = start + max(_SCAN_PAUSE, duration / _SCAN_SHARE)
@@ -117,7 +117,11 @@ def run_parent(
 
 
 def finish_stopped(parent: Parent, name: str) -> None:
-    """Commit the final model of a federation whose stop was requested, unless a frozen cohort must end first."""
+    """Commit the final model of a federation whose stop was requested.
+
+    If the open round has already fixed its cohort (the updates to average), that round must close first, and no
+    model is committed here.
+    """
     open_study(parent.store, read_settings(parent.store, name))
     round_ = newest_model(parent.store, name) or 0
     is_final = final_reason(open_model(parent.store, name, round_)) is not None
@@ -156,10 +160,10 @@ def list_finished(store: Store) -> list[str]:
 
 
 def report_outcomes(store: Store, finished_before: Collection[str]) -> int:
-    """Log what went wrong in the federations that have ended since `finished_before`; return the worst exit status.
+    """Log the failures of finished federations that are not in `finished_before`, and return the worst exit status.
 
-    If no federation has ended since then and none is running, report the federation that finished last. Rerunning the
-    command therefore repeats a failure, but an old failure does not affect the status of later federations.
+    If no federation has newly finished and none is running, report the federation that finished last. Rerunning the
+    command therefore reports the same failure, but an old failure does not affect the status of later federations.
     """
     finished = list_finished(store)
     names = [name for name in finished if name not in finished_before]
@@ -247,7 +251,8 @@ def _sweep_federation(parent: Parent, name: str) -> list[Failure]:
 def _list_failures(error: Exception, *, in_inbox: bool) -> Iterator[Failure]:
     """Yield the leaves of nested exception groups.
 
-    A failure in a client's inbox is never permanent: that client also polls, and must not be able to stop the parent.
+    A failure to write to a client's inbox never counts as permanent. The client also finds new rounds by polling, and
+    one client's broken inbox must not be able to stop the parent.
     """
     if isinstance(error, ExceptionGroup):
         is_inbox_group = _INBOX_GROUP.search(error.message) is not None
@@ -280,7 +285,7 @@ def _report_failures(unfinished: dict[str, list[Failure]]) -> None:
         lines = []
         for name, failures in unfinished.items():
             lines += [f"{name}: {failure.message}" for failure in failures]
-        lines.append("Retrying cannot fix this. Fix the cause and rerun: the run resumes.")
+        lines.append("Retrying cannot fix this. Fix the cause, and run the command again to resume.")
         raise FedbucketError("\n".join(lines))
 
     for name, failures in unfinished.items():

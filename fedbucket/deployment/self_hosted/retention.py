@@ -5,8 +5,8 @@ It first records a round's updates in `rounds/R/pruned.json`, create-only, and r
 interruption. At a client, it removes the releases of closed rounds, after recording that in the privacy ledger,
 and the checkpoints and embeddings of ended federations, which are derived from rows without noise.
 
-This module is separate from the handlers, which are deployed and remove nothing. Elsewhere, the doctor removes its own
-probes, and a local run removes files that a power failure truncated.
+This module is separate from the event handlers, so that the deployed functions remove nothing. Elsewhere,
+`fedbucket doctor` removes its own test objects, and a local run removes files that a power failure truncated.
 """
 
 import logging
@@ -64,7 +64,7 @@ def prune(store: PrunableStore, federation: str, round_: int, updates: Sequence[
     An unreadable update cannot be recorded, and stays.
 
     Raises:
-        NotFound: the round has no cohort; nothing was removed.
+        NotFound: the round has no `cohort.json`, which lists its averaged updates; nothing was removed.
     """
     if read_pruned(store, federation, round_) is None:
         record = _build_pruned_record(store, federation, round_, updates)
@@ -120,7 +120,11 @@ def list_working_files(state: Store, name: str) -> dict[str, list[ObjectInfo]]:
 
 
 def erase_working_files(client: Client, name: str, has_ended: Callable[[str], bool] = lambda _: True) -> None:
-    """Delete the working files below `name` of each federation that has ended, if this client may delete."""
+    """Delete the checkpoints and embeddings of each federation that has ended, if this client may delete files.
+
+    Args:
+        name: a federation, or a consortium to cover all of its studies.
+    """
     if client.erasable_state is None:
         return
     for federation, files in list_working_files(client.state, name).items():
@@ -150,7 +154,10 @@ def remove_heartbeats(store: PrunableStore, heartbeats: Sequence[ObjectInfo]) ->
 
 @cache
 def _warn_once(state: str, federation: str) -> None:
-    message = "%s: could not delete its checkpoints and embeddings in %s: run `fedbucket client prune` with permission"
+    message = (
+        "%s: could not delete its checkpoints and embeddings in %s: "
+        "run `fedbucket client prune` with credentials that may delete them"
+    )
     log.warning(message, federation, state)
 
 
@@ -180,7 +187,8 @@ def _build_pruned_record(store: Store, federation: str, round_: int, updates: Se
 
 
 def _digest_update(store: Store, update: ObjectInfo, members: Mapping[str, StoredUpdate]) -> str:
+    """Return an update's SHA-256. `members` are the updates that the round's `cohort.json` lists, by key."""
     member = members.get(update.key)
     if member is not None and member.version == update.version and not update.forgeable:
-        return member.sha256  # computed for this version when it was recorded, which saves a second read
+        return member.sha256  # the bytes cannot have changed since they were hashed, so they need not be read again
     return digest_object(store, update.key, update.version, update.size)
