@@ -1,4 +1,7 @@
-"""The common test set of local.toml, declared and checked like a site's file."""
+"""Open and check the common test set that local.toml names for a local run.
+
+As for a site's table, a `[file]` section declares how the file is written.
+"""
 
 from fedbucket.client.data import data_source
 from fedbucket.protocol.errors import TaskError
@@ -23,7 +26,7 @@ def open_test_source(federation: FederationFolder, run: RunFolder) -> str | None
 
 
 def refuse_unfit_test(federation: FederationFolder, run: RunFolder, table: Table) -> None:
-    """Raise TaskError if the test set would be misread, with the lines that local.toml needs."""
+    """Raise TaskError if the test set would be misread. The message suggests lines to add to local.toml."""
     where = federation.path / "local.toml"
     if table.version == 1:
         if federation.local.file is not None:

@@ -20,7 +20,7 @@ from fedbucket.protocol.documents import Document
 from fedbucket.protocol.records import Metrics
 from fedbucket.reports.runs.folder import RunFolder
 
-_POOLED = ""  # the job of the pooled model; no client has an empty id
+_POOLED = ""  # stands for the pooled model among client ids; no client has an empty id
 _TEST_SET = ""  # the name of the common test set; the other evaluation sets are named after their clients
 
 
@@ -33,8 +33,9 @@ class Comparison(Document):
         pooled: the scores of one model trained on all clients' rows.
         alone: by client, the scores of its local-only model.
         personalized: by client, the scores of the final model adapted to its data. The models are not kept.
-        own: by client, the scores of its boosted trees and of its better local model. Only tables have them.
-        pooled_boosting: the scores of boosted trees fitted on all clients' rows. Only tables have them.
+        own: by client, the scores of boosted trees fitted on its rows, and of the better of those trees and an
+            additive model, by cross-validation. Only table studies have them.
+        pooled_boosting: the scores of boosted trees fitted on all clients' rows. Only table studies have them.
     """
 
     constant: dict[str, ConstantScores]
@@ -117,7 +118,7 @@ def _fit_own_models(
     pool: Executor, roster: Sequence[str], final_round: int, progress: Progress, seconds: float
 ) -> tuple[dict[str, OwnScores], dict[str, dict[str, Scores]]]:
     """Return each client's scores for `Comparison.own` and for `Comparison.personalized`."""
-    seconds_per_client = seconds / 2 / len(roster)  # as long as a local-only model
+    seconds_per_client = seconds / 2 / len(roster)  # the time that `_train_baselines` gives a local-only model
     jobs = {client: pool.submit("own_models", client, final_round, seconds_per_client) for client in roster}
     own_models = {}
     personalized = {}
@@ -147,7 +148,7 @@ def in_summary(comparison: Comparison, roster: Sequence[str]) -> dict[str, Any]:
     for model, scores in baselines.items():
         metrics[model] = _get_metrics(scores)
 
-    # A local model has metrics for each client, and the gain is over their average.
+    # Each client has its own local models. The federated model's gain is measured against the clients' average.
     local_scores = {client: comparison.list_local(client, _TEST_SET) for client in roster}
     local_models = LOCAL_MODELS if comparison.own else ("alone",)
     for model in local_models:

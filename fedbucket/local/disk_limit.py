@@ -35,24 +35,24 @@ class DiskLimit:
         return model_bytes * (models + updates)
 
     def enforce(self, newest: int) -> str | None:
-        """Prune the updates of old rounds, and return a note for the user the first time.
+        """Prune the updates of old rounds. Return a note for the user on the first pruning, and otherwise None.
 
-        All rounds before model `newest` must be in the journal already.
+        All rounds before model `newest` must already be recorded in the run's rounds.jsonl.
         """
         model_bytes = self._run.parent.stat(str(keys.Model(self._federation, newest))).size
         allowed_rounds = self._count_allowed_rounds(model_bytes)
         if newest - allowed_rounds <= self._pruned_below:
             return None
         is_first_time = self._pruned_below == 0
-        # Make room for several rounds at once, because pruning reads every ledger.
+        # Prune down to three quarters of the limit. Pruning reads every ledger, so it should not run in every round.
         self._pruned_below = newest - max(1, allowed_rounds * 3 // 4)
         self._prune_below(self._pruned_below)
         if not is_first_time or not self._run.is_lasting:
             return None
         last = "round" if allowed_rounds == 1 else f"{allowed_rounds} rounds"
         return (
-            f"from now on only the updates of the last {last} are kept, and each removal is recorded: all would "
-            f"take more than {size(self._keep_bytes)} (keep_bytes in local.toml)"
+            f"from now on only the updates of the last {last} are kept, and each removal is recorded. Keeping all "
+            f"updates would take more than {size(self._keep_bytes)} (keep_bytes in local.toml)"
         )
 
     def _count_allowed_rounds(self, model_bytes: int) -> int:

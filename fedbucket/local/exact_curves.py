@@ -1,4 +1,7 @@
-"""ROC and calibration from the held-out rows themselves, for a local run whose noised evaluation is withheld."""
+"""Compute ROC and calibration curves directly from the sites' held-out rows, without noise.
+
+A local run can read those rows, and uses these curves when its differentially private evaluation is withheld.
+"""
 
 import numpy as np
 from numpy.typing import NDArray
@@ -44,7 +47,7 @@ def measure_curves(federation: FederationFolder, run: RunFolder) -> Evaluation |
         return None
     rows = join_columns(rows_by_site)
 
-    # Of two classes, only the second is scored. More classes are pooled, each against the rest.
+    # With two classes, the second is the event. With more, all one-versus-rest predictions form one micro-average.
     first_class = 1 if len(model.classes) == 2 else 0
     predicted = np.concatenate(outputs)[:, first_class:].ravel()
     scored_classes = np.arange(first_class, len(model.classes))
@@ -78,7 +81,7 @@ def _compute_calibration(predicted: Floats, is_event: NDArray[np.bool_]) -> tupl
 
 def _summarize_bin(predicted: Floats, is_event: NDArray[np.bool_]) -> CalibrationBin:
     rows = len(predicted)
-    # The Agresti-Coull adjustment adds two events and two non-events. It keeps the error positive at a share of 0.
+    # Agresti-Coull: add two events and two non-events, so that a bin without events has a positive standard error.
     adjusted_rows = rows + 4
     adjusted_share = (is_event.sum() + 2) / adjusted_rows
     error = float(np.sqrt(adjusted_share * (1 - adjusted_share) / adjusted_rows))

@@ -18,7 +18,7 @@ from fedbucket.protocol.errors import RunStopped
 
 log = logging.getLogger(__name__)
 
-# A worker holds a model's files, weights, gradients and momentum, and sums and noise in float64.
+# A worker's memory, in multiples of the model's size: files, weights, gradients, momentum, and float64 sums and noise.
 _MODEL_COPIES = 12
 _OVERHEAD_BYTES = 2**28  # per worker: its share of torch, and the activations of a typical batch
 
@@ -61,7 +61,7 @@ class Executor(AbstractContextManager["Executor"], ABC):
         """Start slow imports before the first job.
 
         Args:
-            meanwhile: optional work, called if another process does the imports.
+            meanwhile: optional work to do while waiting. It is called only if the imports run in another process.
         """
 
     @abstractmethod
@@ -90,7 +90,7 @@ class Executor(AbstractContextManager["Executor"], ABC):
 
 
 def value_of(future: Future[JobResult]) -> Any:
-    """Return what a job returned; raises RunStopped if it failed, or its worker process died."""
+    """Wait for a job and return its value; raises RunStopped if it failed, or its worker process died."""
     try:
         outcome = future.result()
     except BrokenProcessPool as error:
@@ -105,7 +105,7 @@ def count_fitting_workers(workers: int, model: int, base: int) -> int:
 
     Args:
         model: bytes of a global model.
-        base: bytes of the weights that the task freezes; a worker holds them for training and for evaluation.
+        base: bytes of the task's frozen weights. A worker holds two copies, for training and for evaluation.
     """
     bytes_per_worker = _OVERHEAD_BYTES + _MODEL_COPIES * model + 2 * base
     fitting = max(1, min(workers, memory_bytes() // bytes_per_worker))

@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 
 _PARENT = "parent"  # the name of the parent bucket in events; a client's bucket has its client's id
 _PARALLEL_TICKETS = 8  # inboxes that are written concurrently: a disk syncs this many files as fast as one
-_MAX_THREADS = 4  # for aggregation; a single further thread hashes or writes all their output
+_MAX_THREADS = 4  # the limit on aggregation threads; one further thread must hash or write the output of all of them
 _TIMER_SECONDS = 0.5  # the pause between sweeps while the run is idle
 
 
@@ -77,20 +77,20 @@ class LocalFederation:
         )
         self._disk_limit = DiskLimit(run, self._settings.name, federation.clients, federation.local.keep_bytes)
         self._journal = Journal(run.rounds, run.parent, self._settings, time.time())
-        # Each running job has the event that triggered it or, if a timer did, the client's id.
+        # Maps each running job to the event that triggered it, or to the client's id if a timer triggered it.
         self._client_jobs: dict[Future[JobResult], Delivery[ObjectCreated] | str] = {}
-        self._evaluation_jobs: dict[Future[JobResult], int] = {}
-        self._answers: defaultdict[int, set[str]] = defaultdict(set)
+        self._evaluation_jobs: dict[Future[JobResult], int] = {}  # the round that each job evaluates
+        self._answers: defaultdict[int, set[str]] = defaultdict(set)  # by round, the clients that have a receipt
         self._timer_due = 0.0
         self._timer_failures: Counter[str] = Counter()  # consecutive failures
-        self._deaths = 0  # of workers, since a job last returned
-        self._pending_at_death: set[Future[JobResult]] = set()
+        self._deaths = 0  # how often a worker process has died since a job last returned
+        self._pending_at_death: set[Future[JobResult]] = set()  # the jobs that were pending when a worker last died
 
     def run(self, init: bytes | None) -> None:
         """Run until the final model exists.
 
         Args:
-            init: global model 0; None uses the task's own.
+            init: the weight file of global model 0; None uses the task's initial weights.
 
         Raises:
             RunStopped: a person must act before the run can continue. A rerun then resumes it from its buckets.
@@ -152,7 +152,10 @@ class LocalFederation:
         self._pool.fit(model_bytes)
 
     def _open_ledgers(self) -> None:
-        """Open the scratch ledgers. A client's real ledger must exist already: a new one would reset its budget."""
+        """Create throwaway ledgers, except for the clients in `named_state`, which use their real private state.
+
+        A real ledger must exist already, because creating a new one would reset the client's budget.
+        """
         if self._settings.guarantee:
             for client in self._run.named_state:
                 Ledger(self._run.state(client.id), client.dataset).read()  # raises if it is missing or damaged
@@ -163,9 +166,10 @@ class LocalFederation:
     def _report_existing_run(self, newest: int) -> None:
         """Report that the folder holds a run: a user who has changed the task or the data may expect a new one."""
         if exists(self._store, str(keys.Finished(self._settings.name))):
-            log.warning(  # a warning, so that a quiet run shows it too: a notebook's cell may have changed
-                "%s holds this run, finished: it is not run again; for a new one choose another folder with --out, or "
-                "remove that one",
+            # Use a warning, which a quiet run shows too: a notebook's user may have edited a cell and expect a new run.
+            log.warning(
+                "the run in %s has already finished, so it is not run again. For a new run, choose another folder "
+                "with --out, or remove that folder",
                 self._run.path,
             )
         else:
@@ -194,7 +198,7 @@ class LocalFederation:
             self._queue.retry(delivery, time.monotonic())
 
     def _record_span(self, key: str, started: float, ended: float) -> None:
-        """Record the time of the step that an object triggered. A step on a client's upload gets that client's id."""
+        """Record in the journal when the parent's step for the object `key` ran and, for an upload, who sent it."""
         parsed: Any = keys.parse(key)
         step = parent_rounds.STEPS.get(type(parsed))
         if step is not None:
@@ -207,9 +211,9 @@ class LocalFederation:
         """Post the event of a new object, and update the progress."""
         match keys.parse(key):
             case keys.UnmaskRequest():
-                self._timer_due = 0.0  # clients without an inbox find the request by their timers
+                self._timer_due = 0.0  # fire the timers now: clients without an inbox find the request only in a sweep
             case keys.Model(_, round_):
-                # Clients without an inbox find the model by their timers. Firing them early costs nothing here.
+                # Clients without an inbox find the model only in a sweep. Unlike in a cloud, an extra sweep is free.
                 self._timer_due = 0.0
                 if round_ > 0:
                     self._on_round_completed(round_ - 1)
@@ -357,7 +361,7 @@ class LocalFederation:
             raise RunStopped(outcome.error)
 
     def _record_timer_result(self, party: str, error: str | None) -> None:
-        """Leave a failure to the next sweep; raise RunStopped after `MAX_ATTEMPTS` consecutive failures."""
+        """Count a party's consecutive failed sweeps, and raise RunStopped at `MAX_ATTEMPTS`."""
         if not error:
             self._timer_failures[party] = 0
             return

@@ -34,7 +34,8 @@ def can_fork(federation: FederationFolder) -> bool:
 
     Forking is unsafe on macOS and while another thread may hold a lock. A fork cannot use this process's GPU.
     """
-    if any(client.dask for client in federation.clients.values()):  # a fork would lack the connection's thread
+    # A fork would not inherit the thread that serves the connection to Dask.
+    if any(client.dask for client in federation.clients.values()):
         return False
     is_safe = sys.platform == "linux" and threading.active_count() == 1
     return is_safe and all(client.device == "cpu" for client in federation.clients.values())
@@ -42,7 +43,10 @@ def can_fork(federation: FederationFolder) -> bool:
 
 @contextmanager
 def forking() -> Iterator[None]:
-    """Defer Ctrl-C until all new forks are recorded. Forks never receive Ctrl-C, because this process ends them."""
+    """Defer Ctrl-C while the caller starts forks, so that it knows all of them when it has to clean up.
+
+    The forks themselves never receive Ctrl-C. This process ends them instead.
+    """
     with deferring_interrupts(), warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         yield  # Python warns against forking with threads, but the idle threads of NumPy and torch hold no lock
 
@@ -105,8 +109,8 @@ def _run_jobs(worker: Worker, run: MemoryRun, jobs: Sequence[tuple[Any, ...]], c
     die_with_parent()
     np.random.seed()  # otherwise the tasks of all forks would draw the same numbers
     run.created.clear()
-    # GNU OpenMP keeps a thread pool per calling thread. The pool of the forking thread has lost its threads, and a task
-    # that asks torch for threads would wait for them forever. A new thread gets a new pool.
+    # GNU OpenMP keeps a thread pool per calling thread. A fork inherits the pool but not its threads, so a parallel
+    # torch operation would wait for them forever. Run the jobs in a new thread, which gets a new pool.
     with ThreadPoolExecutor(1, initializer=worker.learner.kind.set_threads, initargs=(1,)) as thread:
         outcomes = thread.submit(lambda: [worker.attempt("answer", *arguments) for arguments in jobs]).result()
     # A client's release and its update are the same bytes object, which is sent only once.

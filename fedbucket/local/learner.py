@@ -1,4 +1,4 @@
-"""The sites of a local run, and the comparisons between them."""
+"""The jobs that a local run's workers do on the sites' data: checking, training, fitting baselines and scoring."""
 
 import logging
 import time
@@ -27,7 +27,7 @@ from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 
 log = logging.getLogger(__name__)
 
-_CACHE_BYTES = 2**26  # for all clients' examples together, so that many small files are not read in every round
+_CACHE_BYTES = 2**26  # the memory for all clients' cached examples, so that small files are not reread in every round
 
 
 class LocalSites:
@@ -56,7 +56,7 @@ class LocalSites:
             self.kind.load_task()  # load now, so that a mistake in these functions raises here and not inside a job
 
     def close(self) -> None:
-        """Release the sites with their rows."""
+        """Drop the cached sites, to free the memory of their rows."""
         self._site.cache_clear()
 
     def training_of(self, client: str) -> Learn:
@@ -152,7 +152,7 @@ class LocalSites:
         return self._score(model, [client])
 
     def calibration_notices(self, round_: int) -> list[Notice]:
-        """Return a warning of the sites at which global model `round_` is clearly miscalibrated."""
+        """Return a warning that names the sites at which global model `round_` is clearly miscalibrated, if any."""
         model = self._first_site.open_model(self._read_model(round_))
         if model is None:
             return []

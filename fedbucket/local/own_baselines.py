@@ -1,4 +1,8 @@
-"""Boosted trees as baselines of a table model, and the better of each site's own models."""
+"""Score the additional baselines with which a local run compares a table model.
+
+A site's "own models" are boosted trees and an additive model, each fitted on that site's rows alone. The "better" model
+has the lower cross-validated loss. Boosted trees are also fitted on all sites' pooled rows.
+"""
 
 from collections.abc import Sequence
 from typing import Any
@@ -22,7 +26,7 @@ class OwnScores(Document):
 
 
 def score_own_models(site: Site[Any], test: str | None) -> OwnScores | None:
-    """Return the scores on the site's held-out rows and the test set; None without a table of enough rows."""
+    """Score a site's own models on its held-out rows and the test set; None if it has no table or too few rows."""
     models = site.find_own_models()
     if models is None:
         return None

@@ -1,4 +1,4 @@
-"""The executor of runs: worker processes train and evaluate, and a worker that dies is replaced."""
+"""The default executor of local runs: worker processes train and evaluate, and a worker that dies is replaced."""
 
 import logging
 import os
@@ -35,7 +35,10 @@ _SHUTDOWN_SECONDS = 5
 
 
 class _TrackingContext:
-    """A multiprocessing context whose processes clean up at their end, and are listed for termination."""
+    """A multiprocessing context that lists its processes, so that the pool can terminate them.
+
+    Each process runs inside `workers.serve`, which cleans up when the process ends.
+    """
 
     def __init__(self, context: BaseContext) -> None:
         self._context: Any = context
@@ -54,14 +57,14 @@ class Pool(Executor):
     """A pool of at most one worker per core and client, fewer if memory is short. Use it as a context manager.
 
     Args:
-        most: the largest number of workers worth starting; None for one per core.
+        most: the maximum number of workers; None sets no further limit.
     """
 
     def __init__(self, federation: FederationFolder, run: RunFolder, most: int | None = None) -> None:
         self._arguments = (federation, run, dict(os.environ))
         self.size = count_useful_workers(len(federation.clients), most)
         self._context = _TrackingContext(_choose_context(federation))
-        self._executor: ProcessPoolExecutor | None = None  # until a job needs one
+        self._executor: ProcessPoolExecutor | None = None  # created on first use
 
     def prepare(self, meanwhile: Callable[[], None]) -> None:
         if self._context.get_start_method() == "forkserver":
@@ -81,8 +84,8 @@ class Pool(Executor):
     def submit(self, method: str, *arguments: Any) -> Future[JobResult]:
         """Run a job in a worker process.
 
-        The future raises BrokenProcessPool if the worker died. The next call then starts half as many workers, because
-        the memory for a task's activations and data cannot be known in advance.
+        The future raises BrokenProcessPool if the worker died. The next call then starts half as many workers. Memory
+        may have run out, because `fit` cannot know how much a task's activations and data need.
         """
         with _starting_workers():  # a worker that starts here ignores Ctrl-C: this process decides when it ends
             if self._executor is None:
@@ -93,7 +96,10 @@ class Pool(Executor):
                 self._executor.shutdown(wait=False)
                 if self.size > 1:
                     self.size //= 2
-                    log.warning("a worker process died, perhaps out of memory: the run continues with %d", self.size)
+                    log.warning(
+                        "a worker process died, perhaps out of memory: the number of workers is reduced to %d",
+                        self.size,
+                    )
                 self._executor = self._create_executor()
                 return self._executor.submit(workers.attempt, method, *arguments)
 
@@ -116,8 +122,14 @@ class Pool(Executor):
             shutdown.join(_SHUTDOWN_SECONDS)
 
     def _create_executor(self) -> ProcessPoolExecutor:
-        with _starting_workers():  # multiprocessing unblocks Ctrl-C when it starts its resource tracker
-            return ProcessPoolExecutor(self.size, cast(BaseContext, self._context), workers.initialize, self._arguments)
+        # multiprocessing unblocks Ctrl-C when it starts its resource tracker. This context restores the signal mask.
+        with _starting_workers():
+            return ProcessPoolExecutor(
+                self.size,
+                mp_context=cast(BaseContext, self._context),
+                initializer=workers.initialize,
+                initargs=self._arguments,
+            )
 
 
 def _choose_context(federation: FederationFolder) -> BaseContext:
@@ -131,13 +143,16 @@ def _choose_context(federation: FederationFolder) -> BaseContext:
     context = get_context("forkserver")
     shared = [workers.__name__, "numpy.random", *federation.kind.preloads]
     if federation.settings.guarantee is not None:
-        shared.append("scipy.special")  # each worker would import it for its first noise
+        shared.append("scipy.special")  # otherwise each worker would import it when it first draws noise
     context.set_forkserver_preload([*shared, "fedbucket.local.preload"])  # no effect once the server runs
     return context
 
 
 def _can_create_socket() -> bool:
-    """Return whether the temporary folder can hold a socket. A long path or its file system can prevent that."""
+    """Return whether the fork server could create its Unix socket in the temporary folder.
+
+    That fails if the folder's path is too long, or if its file system does not support sockets.
+    """
     try:
         with TemporaryDirectory(prefix="pymp-") as folder, socket(AF_UNIX) as listener:
             listener.bind(f"{folder}/{_SOCKET_NAME}")

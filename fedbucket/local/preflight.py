@@ -17,7 +17,7 @@ _FLOAT32_BYTES = 4
 
 
 def check_clients(pool: Executor, roster: Sequence[str]) -> int:
-    """Log each client's notes, and return the size of all weights, frozen ones too, in bytes of float32.
+    """Check every client, and log its warnings. Return the model's size in bytes as float32, frozen weights included.
 
     Raises:
         RunStopped: lists every problem, by client.
@@ -78,6 +78,7 @@ def _compare_models(models: Mapping[str, PreflightResult]) -> list[str]:
             problems.append(f"{client}: its task's model() is not that of {first}: {details}")
         elif frozen != expected_frozen:
             problems.append(
-                f"{client}: its task's model() freezes other weights than that of {first}: use the same base model"
+                f"{client}: the frozen weights of its task's model() differ from those at {first}: "
+                "use the same base model"
             )
     return problems

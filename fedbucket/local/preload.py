@@ -1,6 +1,7 @@
-"""The fork server's last import. It exempts all earlier imports from garbage collection.
+"""The last module that the fork server of `pool.py` imports. It exempts all earlier imports from garbage collection.
 
-A collection in a worker would otherwise write to the pages that the workers share, and so copy them.
+The workers are forks that share memory pages until they write to them. A garbage collection in a worker would write to
+the imported objects, and so force a private copy of those pages.
 """
 
 import gc

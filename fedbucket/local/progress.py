@@ -14,7 +14,7 @@ _REDRAW_SECONDS = 0.1
 _CLEAR = "\r\x1b[K"  # return to the start of the line, and erase it
 _DEFAULT_COLUMNS = 1000  # for a terminal that reports no size
 _MAX_METRICS = 2  # the line shows this many metrics if accuracy is not measured
-_MAX_DOTS = 20  # with more clients, the line shows only their number
+_MAX_DOTS = 20  # the line shows one dot per client, unless there are more clients than this
 _LOGGED_ROUNDS = 5  # without a terminal, this many rounds get a line
 
 
@@ -39,7 +39,7 @@ class Progress:
         self._out = out
         self._is_terminal = out is not None and out.isatty()
         self._rounds = rounds
-        self._first_answer: tuple[int, float] | None = None  # its round and its time
+        self._first_answer: tuple[int, float] | None = None  # (round, time), to estimate the time left
         self._metrics: Metrics = {}
         self._drawn_at = 0.0
         self._logged_stages: set[str] = set()
@@ -62,7 +62,7 @@ class Progress:
         self._draw(f"{head}{dots}{answered}{tail}", f"{head}{answered}{tail}", f"{head}{answered}")
 
     def evaluated(self, round_: int, metrics: Metrics) -> None:
-        """Record a closed round with its model's metrics. Off a terminal, each fifth of the run gets a line."""
+        """Record a closed round's metrics. Without a terminal, print a line after each fifth of the rounds."""
         self._metrics = metrics or self._metrics
         part = _LOGGED_ROUNDS * (round_ + 1) // max(self._rounds, 1)
         if not self._is_terminal and part > self._logged_part:
@@ -76,7 +76,7 @@ class Progress:
         self.note(notice.line)
 
     def step(self, stage: str, done: int, total: int) -> None:
-        """Show the progress of a stage after the rounds. Off a terminal, only its start gets a line."""
+        """Show the progress of a stage after the rounds. Without a terminal, print only the stage's first step."""
         if self._is_terminal:
             self._draw(f"{stage}: {done}/{total}")
         elif stage not in self._logged_stages:
@@ -94,7 +94,7 @@ class Progress:
             self._write(_CLEAR)
 
     def _draw(self, *lines: str) -> None:
-        """Draw the first line that fits, or else the start of the last. A wrapped line could not be erased."""
+        """Draw the first of `lines` that fits, or else truncate the last, because a wrapped line cannot be erased."""
         columns = self._columns()
         fitting = [line for line in lines if len(line) <= columns]
         text = fitting[0] if fitting else lines[-1][:columns]

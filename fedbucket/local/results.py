@@ -60,7 +60,7 @@ _UNTUNED_BASELINES = Notice(
 Announce = Callable[[RunFolder, dict[str, Any]], None]
 """Called with a finished run and its summary, before the report is rendered."""
 
-_MIN_BASELINE_SECONDS = 60  # the baselines may train for this long, or for as long as the run took
+_MIN_BASELINE_SECONDS = 60  # the baselines may train for as long as the run took, but at least this long
 
 
 def write_results(
@@ -125,7 +125,7 @@ def write_results(
 def _try_to_write_report(run: RunFolder) -> None:
     try:
         write_report(run)
-    except Exception as error:  # noqa: BLE001 - a fault in a chart must not cost a finished run its results
+    except Exception as error:  # noqa: BLE001 - a bug in a chart must not make a finished run fail
         run.report.unlink(missing_ok=True)
         notice = Notice(
             "report-not-written",
@@ -155,11 +155,11 @@ def write_report(run: RunFolder) -> None:
 def _add_exact_evaluation(
     summary: RunSummary, federation: FederationFolder, run: RunFolder, pool: Executor, comparison: Comparison
 ) -> None:
-    """Add a table model's exact number of rows, and exact curves if its noised ones were withheld."""
+    """Add a table study's exact row count and, if its noised evaluation was withheld, exact ROC and calibration."""
     if not summary.evaluation:
         return
     if summary.by_client:
-        # The scores on the test set have the empty name, and are left out.
+        # Count only the clients' held-out rows. The common test set is stored under the name "", and is skipped.
         held_out = sum(scores.rows for client, scores in comparison.federated.items() if client)
         summary.exact_rows = pool.call("count_training_rows") + held_out
     if summary.evaluation.get("withheld"):
@@ -242,10 +242,11 @@ def _add_comparison(summary: RunSummary, comparison: Comparison, roster: Sequenc
 
 
 def _add_task(summary: RunSummary, federation: FederationFolder, run: RunFolder) -> None:
-    """Add the task's digest, and the path from the run's folder at which `fedbucket.load` finds the task.
+    """Add the task's digest, and its path relative to the run's folder, where `fedbucket.load` looks for it.
 
-    For a built-in task, the path names summary.json, which holds the settings that ran. federation.toml would not do,
-    because it may be edited and lacks the changes of `--set`. A task that was given as functions may have no file.
+    A built-in task is defined by the settings, so its path is summary.json, which holds the settings as they were run.
+    federation.toml may be edited later, and lacks the changes of `--set`. A task that was given as functions may have
+    no file, and then has no digest.
     """
     first_client = federation.clients[federation.settings.roster[0]]
     agreement = consent.require_agreement(first_client, federation.settings.name)

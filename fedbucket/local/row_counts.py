@@ -1,4 +1,7 @@
-"""Count the used and excluded rows of a local run whose clients send trained weights, which carry no counts."""
+"""Count the used and excluded rows of a local run that trains a neural network on tables.
+
+Its clients upload only trained weights, without row counts, so the counts are read directly from the clients' files.
+"""
 
 from collections import Counter
 from typing import Any
@@ -28,6 +31,6 @@ def count_local_rows(federation: FederationFolder, run: RunFolder, round_: int) 
         used = min(len(split.training), settings.declared(client.id).examples)
         counts.update(split.left_out._asdict())
         counts.update(undeclared=len(split.training) - used, used=used, held_out=len(split.held_out))
-    exact_counts = {category: estimate_from_sd(count, 0.0) for category, count in counts.items()}
-    absences = read_absences(run.parent, settings, (), round_)
+    exact_counts = {category: estimate_from_sd(count, error=0.0) for category, count in counts.items()}
+    absences = read_absences(run.parent, settings, plan=(), round_=round_)
     return describe_flow(settings, exact_counts, absences, is_local=True)

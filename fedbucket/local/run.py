@@ -95,7 +95,7 @@ def run_federation(
         folder = replace(folder, local=folder.local.model_copy(update={"baselines": False}))
     settings = folder.settings
     if settings.is_external:
-        folder.kind.load_task()  # raises, and names the commands that run such a federation
+        folder.kind.load_task()  # there is no task, so this raises an error that names the commands to use instead
     if tasks is None:
         refuse_differing_copies({client: folder.task_path(client) for client in settings.roster})
 
@@ -182,7 +182,7 @@ def _print_launch_notes(
     if learned:
         progress.note(learned)
     for notice in list_launch_notices(settings, with_terms=is_charged):
-        # Warn even in a quiet or resumed run, because a setting that the user changed has no effect.
+        # This notice says that a setting has no effect. Show it even in a quiet or resumed run.
         if notice.code == "unused-settings":
             log.warning("%s", notice.line)
         elif not has_started:
@@ -197,7 +197,9 @@ def _print_launch_notes(
 def _require_named_state(folder: FederationFolder) -> tuple[ClientSettings, ...]:
     missing = [name for name, client in folder.clients.items() if client.state is None]
     if missing:
-        raise RunStopped(f"--charge-ledgers needs `state` in the settings of every site; {series(missing)} name none")
+        raise RunStopped(
+            f"--charge-ledgers needs `state` in the settings of every site; it is missing for {series(missing)}"
+        )
     return tuple(folder.clients.values())
 
 

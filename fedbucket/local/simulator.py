@@ -17,9 +17,11 @@ from fedbucket.local.workers import Worker
 from fedbucket.reports.runs.folder import FederationFolder, RunFolder
 
 _EVALUATIONS = ("evaluate", "last_model")
-_MAX_THREADS = 4  # for an evaluation; a container may see far more cores than it gets
-_MIN_FORK_SECONDS = 0.3  # a shorter batch of work does not repay a fork's page faults and lost caches
-_FIRST_SUM_SECONDS = 0.02  # assumed for a client of a table study, until a batch has been measured
+_MAX_THREADS = 4  # the limit for an evaluation, because a container may see far more cores than it may use
+# A batch is the clients' jobs that one call of `work` runs. If it takes less time than this, forking costs more in page
+# faults and lost caches than it saves.
+_MIN_FORK_SECONDS = 0.3
+_FIRST_SUM_SECONDS = 0.02  # the assumed time of one client's job in a table study, until a batch has been measured
 
 
 class Simulator(Executor):
@@ -98,13 +100,13 @@ class Simulator(Executor):
     def _divide(self, jobs: list[Job]) -> list[list[Job]]:
         """Return the jobs of this process, and then those of each fork."""
         is_short = len(jobs) * self._seconds_per_client[0] < _MIN_FORK_SECONDS
-        # The task has asked for threads, which already use the cores.
+        # A task that has raised the number of threads already uses the other cores, so forks would not help.
         has_threads = self._learner.kind.get_threads() > 1
         if is_short or has_threads:
             return [jobs]
         parts = [part for part in _split_by_client(jobs, self._processes) if part]
-        # The parts take turns in this process. A client that always ran in a fork would parse its whole ledger in
-        # every round.
+        # Rotate which part runs in this process. A fork's caches are lost when it ends, so a client that always ran in
+        # a fork would parse its whole ledger in every round.
         turn = self._forked_batches % len(parts)
         self._forked_batches += 1
         return parts[turn:] + parts[:turn]
@@ -126,10 +128,10 @@ class Simulator(Executor):
 
 
 def _user_seconds() -> float:
-    """Return this process's CPU time in user mode.
+    """Return this process's CPU time in user mode, by which the simulator decides whether forking is worthwhile.
 
-    System time includes the page faults after a fork, so each fork would seem to justify the next one. Wall time
-    grows on a busy machine, where forks help least.
+    Other clocks would mislead. System time includes the page faults after a fork, so each fork would seem to justify
+    the next one. Wall time grows on a busy machine, where forks help least.
     """
     return os.times().user
 

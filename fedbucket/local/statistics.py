@@ -1,4 +1,9 @@
-"""A statistics study on this machine, charged to the ledgers of the federation that it describes."""
+"""Run a statistics study on this machine, or read a finished one from a bucket, and write its page.
+
+The study describes the columns of a federation's table, and is charged to that federation's ledgers. A column is
+"learned" if its range or its levels (categories) in the settings were taken from a client's data without noise. The
+study replaces them with private estimates where it can.
+"""
 
 from functools import partial
 from pathlib import Path
@@ -60,7 +65,7 @@ class Counted(NamedTuple):
     """The result of a counting round.
 
     Attributes:
-        state: the final model, with the noised counts of the rows of `clients` and of nobody else.
+        state: the study's final model, which holds the noised counts. They cover only the rows of `clients`.
         clients: the clients that could afford the round, and answered it.
     """
 
@@ -72,14 +77,14 @@ def count(folder: FederationFolder, home: Path, settings: FederationSettings, sh
     """Return the noised counts of the federation in `folder`; raises RunStopped if too few clients could take part.
 
     Args:
-        home: the folder of the federation's run: what is counted here is charged to its scratch ledgers,
-            unless a client names its own `state`.
+        home: the folder of the federation's run. The study is charged to the scratch ledgers there, or to a
+            client's real ledger if its settings have a `state`.
         settings: the settings of the statistics study.
     """
     clients = {name: _agree_to_count(client, folder.settings.name, settings) for name, client in folder.clients.items()}
     study = FederationFolder(folder.path, settings, clients, LocalSettings(baselines=False))
     with_real_ledger = tuple(client for client in clients.values() if client.state is not None)
-    run = RunFolder(home / settings.name, home, named_state=with_real_ledger)
+    run = RunFolder(home / settings.name, home=home, named_state=with_real_ledger)
     run.create()
     with lock_run(RunFolder(home)), lock_run(run), Pool(study, run, most=1) as pool:
         progress = Progress(show, settings.total_rounds)
@@ -123,11 +128,11 @@ def describe(
     per_site: bool = False,
     only_counts: bool = False,
 ) -> Statistics:
-    """Count the columns of a federation, write the page, and replace learned ranges and levels in its settings file.
+    """Compute a federation's column statistics, write the page, and update the learned columns in federation.toml.
 
     Args:
         out: the folder of the federation's run; runs/NAME if None.
-        baseline: the groups and columns of a baseline table, if one is wanted.
+        baseline: the groups and columns of a table of baseline characteristics ("Table 1"), if one is wanted.
         per_site: also release each site's own figures.
         only_counts: count only the eligible rows, and describe no column.
     """
@@ -174,13 +179,14 @@ def _plan_study(
 
 
 def forecast(federation: Path, epsilon: float, baseline: Baseline | None, per_site: bool) -> Forecast:
-    """Return the margins that `describe` would give. No rows are read, and nothing is charged."""
+    """Return the margins of error that `describe` would give. No rows are read, and nothing is charged."""
     settings = read_folder(federation).settings
     study = plan_statistics_study(settings, epsilon, _match_groups(baseline, settings), per_site=per_site)
     return forecast_study(study.settings)
 
 
 def _match_groups(baseline: Baseline | None, settings: FederationSettings) -> Baseline | None:
+    """Return `baseline` with its grouping column, `by`, spelled as in the table's settings."""
     if baseline is None or not baseline.by or settings.table is None:
         return baseline
     return baseline.model_copy(update={"by": match_name(baseline.by, settings.table.columns)})
@@ -193,13 +199,14 @@ def describe_published(parent: Store, federation: str, out: Path) -> Statistics:
         raise SettingsError(federation, ["expected a study that `fedbucket start --statistics` proposed"])
     finished = find(parent, str(keys.Finished(federation)), Finished)
     if finished is None or finished.round < settings.total_rounds:
-        state = "ended before it counted" if finished else "has not finished"
+        state = "ended before its counts were complete" if finished else "has not finished"
         raise RunStopped(f"{federation} {state}: see `fedbucket status`")
     read_counts(parent, settings)  # raises if nothing was counted
     study = Counting(settings, settings.table, settings.guarantee, count_error(settings))
     content = _build_content(parent, study, settings.table) | {"scratch_ledgers": []}
-    recorded = Recorded(*read_bucket(parent, federation), {})
-    return Statistics(content, recorded, _write_result(recorded, out), None)
+    summary, rounds = read_bucket(parent, federation)
+    recorded = Recorded(summary, rounds, scores={})
+    return Statistics(content, recorded, _write_result(recorded, out), folder=None)
 
 
 def _record_local_run(run: RunFolder, study: Counting, content: dict[str, Any], local: LocalSettings) -> Recorded:
@@ -221,7 +228,7 @@ def _record_local_run(run: RunFolder, study: Counting, content: dict[str, Any], 
     if notices:
         summary.add_notices(first=notices)
     write_run_summary(run.summary, summary)
-    return Recorded(summary.to_dict(), read_rounds(run.rounds), {})
+    return Recorded(summary.to_dict(), read_rounds(run.rounds), scores={})
 
 
 def _write_result(recorded: Recorded, out: Path) -> Path:

@@ -1,4 +1,4 @@
-"""What a local run reports to guide tuning: gradient norms, and whether the model beat the constant baseline."""
+"""Diagnostics that guide the tuning of a local run: gradient norms, and whether the model beats a constant."""
 
 import logging
 import math
@@ -18,14 +18,14 @@ log = logging.getLogger(__name__)
 
 NOT_PRIVATE = "not private: computed from the training rows without noise"
 
-_EXAMPLES = 96  # gradients per model, from all measured clients together
+_EXAMPLES = 96  # how many examples' gradients are measured for each model, over all clients together
 _MAX_CLIENTS = 8  # gradients are measured at no more than this many clients, spread evenly over the roster
-# The smallest gain that counts, as a share of the constant's error, or of the distance from its score to 1.
+# To count as better than the constant prediction, a model must close this fraction of the gap to a perfect score.
 _MIN_GAIN = 0.05
 
 
 def measure_gradients(pool: Executor, settings: FederationSettings, last_round: int) -> dict[str, Any]:
-    """Return the entry `gradients` of summary.json; nothing unless single examples' gradients were clipped."""
+    """Return the entry `gradients` of summary.json. It is empty unless training clipped per-example gradients."""
     guarantee = settings.guarantee
     if guarantee is None or guarantee.unit != "example" or settings.uses_sums:
         return {}
@@ -77,7 +77,7 @@ def is_near_constant(summary: Mapping[str, Any]) -> bool:
 
     gains = fields.gains.get("constant", {})
     for name in federated_values:
-        lowest_gain = gains.get(name, {}).get("low")
+        lowest_gain = gains.get(name, {}).get("low")  # the lower end of the gain's confidence interval
         is_significant = lowest_gain is None or lowest_gain > 0
         if is_significant and _is_better(name, fmean(federated_values[name]), fmean(constant_values[name])):
             return False

@@ -1,4 +1,4 @@
-"""A worker of a local run: it runs the clients' handlers and the learner's methods, and reports their outcome."""
+"""A worker of a local run. Each job calls a client's event handler or a method of `LocalSites`, the "learner"."""
 
 import os
 import sys
@@ -77,7 +77,7 @@ class Worker:
             return outcome(error=prefix + message, permanent=bool(permanent_errors))
 
     def answer(self, client: str, event: ObjectCreated | None) -> None:
-        """Let a client handle an event in its bucket, or its timer."""
+        """Let a client handle an event in its inbox, or run its sweep if `event` is None."""
         if event is None:
             rounds.sweep(self._clients[client])
         else:
@@ -91,7 +91,7 @@ class Worker:
             state=self._run.state(settings.id),
             learn=self.learner.training_of(settings.id),
             normals=system_normals,
-            time_limit=0,  # in a local run, a timer fires only while no job is running
+            time_limit=0,  # a sweep need not wait for earlier training: timers fire only while no client job runs
             pace=Pace(time.monotonic, _SAVE_EVERY),
             open_key=partial(open_key, self._federation.client_folder, os.environ),
             contents=self._contents,

@@ -1,4 +1,7 @@
-"""Find the two tools that the emulated Azure needs and that the extra `emulators` cannot always install."""
+"""Find the two tools that the emulated Azure needs: Azurite and the Azure Functions runtime.
+
+The extra `emulators` cannot always install them, so this module also provides the installation commands.
+"""
 
 import os
 import shlex

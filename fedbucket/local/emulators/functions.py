@@ -1,4 +1,7 @@
-"""The functions of an emulated federation: packaged as for the clouds, each in a process of its own, and subscribed."""
+"""Run the cloud functions of an emulated federation.
+
+Each party's functions are packaged as for a real cloud, started as local processes, and subscribed to bucket events.
+"""
 
 import os
 from collections.abc import Callable, Iterator, Mapping
@@ -23,7 +26,7 @@ from fedbucket.protocol.settings import ClientSettings, FederationSettings
 from fedbucket.tables.blocks.scratch import delete_abandoned, scratch_root
 
 _QUEUE = "objects"
-_TIMER_SECONDS = 5.0  # the time between two firings; a real cloud uses minutes, because each sweep costs money
+_TIMER_SECONDS = 5.0  # the time between two sweeps; a real cloud uses minutes, because each sweep costs money
 _POLL_SECONDS = "1"  # the polling interval of a client on its own hardware
 _ONE_THREAD = {"OMP_NUM_THREADS": "1"}  # as in a local run, so that torch adds its sums in the same order
 _PARENT_INSTANCES = 2  # two instances of the emulated Google function, so that they race as in the real cloud
@@ -35,7 +38,7 @@ class Functions:
     Args:
         environment: the variables that point the functions to the storage emulators.
         folder: where the packages are unpacked.
-        logs: a folder for their logs.
+        logs: the folder for the functions' logs.
         timer: seconds between two firings of each timer.
 
     Attributes:
@@ -61,7 +64,7 @@ class Functions:
 
     @contextmanager
     def running(self, published: FederationSettings) -> Iterator[None]:
-        """Run all functions within the context. The clients pin the `published` settings."""
+        """Run all functions within the context. The clients accept only the `published` settings."""
         with ExitStack() as running:
             with ThreadPoolExecutor(os.cpu_count()) as pool:
                 starts = pool.map(lambda start: start(running), self._list_starters(published))
@@ -92,7 +95,7 @@ class Functions:
         )
 
     def _unpack(self, cloud: Cloud, party: str) -> Path:
-        """Return the folder of a function: its package, unpacked."""
+        """Build and unpack a party's deployment package, and return the unpacked folder."""
         side = "parent" if party == "parent" else "client"
         uses_sums = self._placement.federation.settings.uses_sums
         tasks = []
@@ -154,7 +157,8 @@ def _lease_scratch(running: ExitStack) -> dict[str, str]:
     The folder holds the party's copies of its data, and gunicorn's socket.
     """
     folder = running.enter_context(private_scratch())
-    running.callback(delete_abandoned, scratch_root(folder))  # a killed client may have had its own `scratch`
+    # A killed client may leave copies outside this folder, in the folder that its `scratch` setting names.
+    running.callback(delete_abandoned, scratch_root(folder))
     return dict.fromkeys(("TMPDIR", "FEDBUCKET_SCRATCH", "XDG_RUNTIME_DIR"), str(folder))
 
 

@@ -37,7 +37,7 @@ _STALL_SECONDS = 90.0  # how long after an error a new model must appear; a func
 
 
 class LocalCloud:
-    """A storage emulator, the parent's functions and, unless users' scripts train, the clients' functions.
+    """Runs a storage emulator and all parties' functions. Clients that train with their own scripts get no functions.
 
     Args:
         say: called with each line for the user.
@@ -148,7 +148,7 @@ class LocalCloud:
             results.copy_buckets(self._placement, self._run)
 
     def _write_user_files(self) -> None:
-        """Write the environment and, for users' scripts, each client's settings with a scratch ledger."""
+        """Write environment.sh and, if users train with their own scripts, client settings with throwaway ledgers."""
         run = self._run
         settings = self.federation.settings
         run.environment_file.touch(0o600)  # Azurite's key is in it

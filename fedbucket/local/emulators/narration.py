@@ -15,7 +15,7 @@ from fedbucket.protocol.stores import Store
 from fedbucket.protocol.triggers.events import ObjectCreated
 from fedbucket.wording import join_first_few
 
-_REJECTION = ": rejected, "  # marks a rejected upload in the parent's log, which its receipt already reports
+_REJECTION = ": rejected, "  # marks a log line about a rejected upload. Such lines are skipped: the receipt is shown
 _MAX_NAMED_SITES = 6
 
 
@@ -52,7 +52,7 @@ class Narrator:
         return f"model {key.round} written: {consequence}"
 
     def _describe_step(self, key: keys.Key) -> str | None:
-        """Describe a new object of a round, or return None. Only a round's first ticket and request get a line."""
+        """Describe a round's new object, or return None. Only the first ticket and first unmask request get a line."""
         match key:
             case keys.Ticket() if self._increment("ticket", key.round) == 1:
                 clients = participants(self._parent, self._settings, key.round)
@@ -126,6 +126,7 @@ class LogFollower:
                 yield from self._select(path.stem, text)
 
     def _select(self, party: str, text: str) -> Iterator[tuple[bool, str]]:
+        """Yield (is_error, line) for each fedbucket warning or error in a log line that has not been reported yet."""
         for record in parse_log_line(text):
             severity = record.get("severity")
             message = str(record.get("message"))

@@ -19,7 +19,8 @@ Cloud = Literal["gcp", "azure"]
 Place = Literal["gcp", "azure", "own hardware"]
 _URL_PREFIXES = {"gcp": f"{GOOGLE.name}://", "azure": f"{AZURE.name}://{ACCOUNT}/", "own hardware": "s3://"}
 KEY = "FEDBUCKET_KEY"  # the variable with a client's private key for secure aggregation
-TIME_LIMIT = 60  # seconds that a function may run; short, because the sweep waits that long for a killed one
+# A function's time limit, in seconds. It is short, because the sweep waits this long to redo a killed function's work.
+TIME_LIMIT = 60
 
 
 @dataclass(frozen=True)
@@ -41,7 +42,7 @@ class Placement:
 
     @property
     def places(self) -> dict[str, Place]:
-        """Where each client runs; empty if users' own scripts train."""
+        """Where each client runs; empty if users run the clients themselves, with their own training scripts."""
         settings = self.federation.settings
         if settings.is_external:
             return {}
@@ -56,7 +57,7 @@ class Placement:
         return _URL_PREFIXES[self.parent] + self.parent_name
 
     def inbox(self, client: str) -> str | None:
-        """The URL of the client's bucket for tickets; on its own hardware it has none."""
+        """The URL of the client's bucket for tickets; None if the client does not run in a cloud."""
         if self.places.get(client) in self.clouds:
             return self._bucket(client, "inbox")
         return None
@@ -95,7 +96,7 @@ class Placement:
         original = self.federation.clients[client]
         agreement = original.agreement_on(published.name)
         if agreement is None:
-            raise SettingsError(f"{client}.toml", [f"agreement: expected one on {published.name}"])
+            raise SettingsError(f"{client}.toml", [f"agreement: expected one for the study {published.name}"])
         if agreement.task in BUILT_IN:
             task = agreement.task
         else:
@@ -138,7 +139,7 @@ class Placement:
         """Yield (key, file) of the data for the client's bucket.
 
         Nothing is yielded if the functions must read the data from the local disk. That is so if a file name is not a
-        valid key, or if the study has an encoder, whose rows may refer to other files.
+        valid key, or if the study has an encoder, because the table's rows may then refer to other files.
         """
         root = self.data_file(client)
         table = self.federation.settings.table

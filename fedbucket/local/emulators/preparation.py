@@ -1,4 +1,4 @@
-"""The checks of a local run, before any emulator starts."""
+"""Prepare an emulated run before any emulator starts, with the same preflight checks as a local run."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -23,10 +23,11 @@ from fedbucket.studies.propose.start import (
 def prepare_run(
     placement: Placement, run: RunFolder, init: Path | None, note: Callable[[str], None]
 ) -> tuple[FederationFolder, bytes]:
-    """Open scratch ledgers and check every client; return the federation as it is published, and global model 0.
+    """Create throwaway ledgers and check every client; return the federation as it is published, and global model 0.
 
     Args:
-        note: called with what the user should know before the run.
+        init: a weight file to start from, or None for the default initial weights.
+        note: called with each note or warning to show to the user before the run.
 
     Raises:
         SettingsError: a client's files are in a real bucket.
@@ -64,4 +65,4 @@ def _refuse_real_buckets(federation: FederationFolder) -> None:
     for file, values in sources.items():
         for source in values:
             if source and in_bucket(source) and not source.startswith("file:"):
-                raise SettingsError(file, [f"{source}: the emulators reach no real bucket: name a local copy"])
+                raise SettingsError(file, [f"{source}: an emulated run cannot read a real bucket: name a local copy"])

@@ -49,18 +49,18 @@ def run_emulated(
         out: the run's folder, from which an earlier emulated run is removed; runs/NAME if None.
         init: a weight file to start from, instead of the task's initial weights.
         chaos: the seed for delaying, repeating and reordering events; None delivers each once.
-        show: where progress goes.
+        show: the stream to which progress is printed; None prints nothing.
 
     Returns:
         The run's folder and the content of its summary.json.
 
     Raises:
         SettingsError: the settings are invalid.
-        RunStopped: the run makes no progress, or its folder holds something else.
+        RunStopped: the run makes no progress, or would overwrite files that no emulated run has written.
     """
     folder = read_folder(federation)
     if folder.settings.is_external:
-        folder.kind.load_task()  # raises, and names the commands that run such a federation
+        folder.kind.load_task()  # there is no task, so this raises an error that names the commands to use instead
     progress = Progress(show, folder.settings.total_rounds)
     placement = _choose_placement(folder, parent, progress)
     run = EmulatedRun((out or Path("runs") / folder.settings.name).resolve())
@@ -114,7 +114,10 @@ def _run_to_end(placement: Placement, run: EmulatedRun, model: bytes, watch: Buc
 
 
 def _compare_with_local(folder: FederationFolder, run: RunFolder, model: bytes, progress: Progress) -> dict[str, Any]:
-    """Run the federation in this process, and return whether the model is the same, and its accuracy."""
+    """Repeat the run without emulators, and return the comparison's fields of summary.json.
+
+    The fields call this second run "embedded". They give its accuracy, and whether both runs produced the same model.
+    """
     embedded = RunFolder(run.path / "embedded")
     embedded.path.mkdir()
     progress.note("running the study again without emulators, to compare the models")

@@ -36,11 +36,11 @@ class EmulatedRun(RunFolder):
 
     @property
     def dead_letters(self) -> Path:
-        """The events that no function could handle."""
+        """The file that lists the events that no function could handle."""
         return self.path / "dead-letters.jsonl"
 
     def trial_holdout_key(self, client: str, settings: FederationSettings) -> None:
-        """Return None, so that the client's ledger supplies the hold-out key.
+        """Return None, so that the client's ledger supplies the key that selects the held-out rows.
 
         The emulated clients split their rows by that key. Any other key would score models on training rows.
         """

@@ -1,4 +1,4 @@
-"""Start the storage emulators that a placement needs, and fill their buckets."""
+"""Start a storage emulator for each cloud that an emulated federation uses, and create and fill the buckets."""
 
 import os
 from collections.abc import Callable, Iterator, Mapping
@@ -23,13 +23,13 @@ def running_storage(
     """Run the emulators with all buckets, and point this process and its children at them.
 
     Args:
-        run: holds the clients' new ledgers. The ledgers and the clients' data are copied into the buckets.
+        run: the run's folder, with the clients' new ledgers. The ledgers and the data are copied into the buckets.
         on_created: called from an emulator's thread with each new object, after the router is notified.
     """
 
     def on_gcs_object(resource: Mapping[str, Any]) -> None:
         router.gcs_object(resource)
-        on_created(ObjectCreated(resource["bucket"], resource["name"], ""))
+        on_created(ObjectCreated(resource["bucket"], resource["name"], id=""))
 
     def on_azure_blob(event: Mapping[str, Any]) -> None:
         router.blob(event)

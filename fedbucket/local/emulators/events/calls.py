@@ -1,4 +1,4 @@
-"""Calling functions in their hosts over HTTP."""
+"""The event router's HTTP calls to function hosts, the local processes that serve emulated cloud functions."""
 
 import json
 import socket
@@ -12,12 +12,12 @@ from typing import Any, Literal
 from fedbucket.local.emulators.hosts.functions import Host
 
 Failed = Literal["raised", "lost", "nobody"]
-"""How a call failed: "raised" with an error status, "lost" without a response, or "nobody" listens on the port."""
+"""How a call failed: an error status ("raised"), no response ("lost"), or a refused connection ("nobody")."""
 
 
 @dataclass(frozen=True)
 class Request:
-    """What is posted to a host; `timeout` is in seconds."""
+    """An HTTP POST request to a host. `body` is sent as JSON, and `timeout` is in seconds."""
 
     path: str
     headers: Mapping[str, str]
@@ -34,7 +34,7 @@ class Caller:
         self._open_sockets: set[socket.socket] = set()
 
     def post(self, host: Host, request: Request) -> tuple[int, Failed | None]:
-        """Post to a host and wait for its answer; return the status (0 without one) and what failed."""
+        """Post to a host. Return the HTTP status (0 without a response) and the kind of failure (None on success)."""
         try:
             with self._connected(host, request.timeout) as connection:
                 connection.request("POST", request.path, json.dumps(request.body).encode(), dict(request.headers))

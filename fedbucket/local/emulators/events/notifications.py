@@ -64,7 +64,7 @@ def object_finalized(resource: Mapping[str, Any]) -> Notification:
 
 
 def blob_created(logged: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the Event Grid event of a line that `azurite.js` prints."""
+    """Return the Event Grid event for a new blob, given the JSON record that `azurite.js` has printed about it."""
     _, account, container, name = unquote(logged["path"]).split("/", 3)
     copied_fields = ("api", "clientRequestId", "requestId", "contentType", "contentLength", "blobType")
     return {
@@ -92,7 +92,7 @@ def event_grid(event: Mapping[str, Any]) -> Notification:
 
 
 def queue_message(event: Mapping[str, Any], copy: int, dequeue_count: int) -> dict[str, Any]:
-    """Return the message in which a storage queue holds an event, as the queue service hands it out.
+    """Wrap an event as a message of an Azure storage queue, in the format that the queue service returns.
 
     Args:
         copy: distinguishes the messages of an event that was delivered more than once.

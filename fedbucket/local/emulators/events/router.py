@@ -128,30 +128,30 @@ class Router:
     def idle(self) -> bool:
         """Whether no notification is pending and no function is running.
 
-        An emulator may be about to report an object that has just been created.
+        More work may still follow, because an emulator may not have reported its newest object yet.
         """
         with self._changed:
             return self._in_flight == 0 and self._queue.next_due is None
 
     def subscribe(self, subscription: Subscription) -> None:
-        """Deliver what is created in the subscription's bucket from now on."""
+        """Deliver a notification for each object that is created in the subscription's bucket from now on."""
         with self._changed:
             self._subscribed.append((subscription, ThreadPoolExecutor(subscription.concurrency)))
 
     def timer(self, host: Host, path: str, period: float) -> None:
-        """Call a function `period` seconds from now, and again that long after each time that it has ended.
+        """Call a function repeatedly, with a pause of `period` seconds before each call.
 
         Args:
-            path: "/" of a GCP function; "/admin/functions/NAME" of an Azure function.
+            path: the URL path to post to: "/" for a GCP function, "/admin/functions/NAME" for an Azure function.
         """
         self._start(lambda: self._tick(host, path, period))
 
     def gcs_object(self, resource: Mapping[str, Any]) -> None:
-        """Announce a new object of Cloud Storage. This is the callback for `gcs`."""
+        """Announce a new object of Cloud Storage. The GCS emulator takes this as its callback."""
         self._post(object_finalized(resource))
 
     def blob(self, event: Mapping[str, Any]) -> None:
-        """Announce a new blob, given its Event Grid event. This is the callback for `azure`."""
+        """Announce a new blob, given its Event Grid event. The Azure emulator takes this as its callback."""
         self._post(event_grid(event))
 
     def _post(self, notification: Notification) -> None:

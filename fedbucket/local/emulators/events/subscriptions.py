@@ -98,12 +98,12 @@ class PubSub:
 
 @dataclass(frozen=True)
 class StorageQueue:
-    """Azure Blob to an Azure function: Event Grid puts each event into a storage queue; the host fetches from there.
+    """Delivers blob events to an Azure function. Event Grid puts them into a storage queue, which the host polls.
 
     The host follows these settings of its host.json, with the defaults in parentheses:
 
     - A message is tried `maxDequeueCount` (5) times, and then moves to the poison queue.
-    - `visibilityTimeout` (0) passes between two tries.
+    - The wait between two tries is `visibilityTimeout` (0).
     - `batchSize` (16) plus `newBatchThreshold` (half of `batchSize`) calls run at the same time.
 
     Attributes:
@@ -113,8 +113,8 @@ class StorageQueue:
     bucket: str
     host: Host
     queue: str
-    timeout: float = 1800.0  # the default on Flex Consumption
-    lease: float = 600 * SCALE  # a message whose function was lost is visible again after ten minutes
+    timeout: float = 1800.0  # a function's default time limit on Azure's Flex Consumption plan, in seconds
+    lease: float = 600 * SCALE  # if the function never responds, its message is visible again after ten minutes
     poll: float = 60 * SCALE  # an idle host polls once a minute
     pulled = True
 

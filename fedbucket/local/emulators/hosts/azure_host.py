@@ -7,8 +7,8 @@ On Azure, a host written in C# drives it over gRPC. This file replaces that host
     POST /queue/QUEUE               calls a queue's function with a message in the queue service's format, and returns
                                     200, or 201 if the function has put the same message into its queue again
 
-Both return 500 if the function raised. The real host fetches messages itself; here the router sets their number and
-timing. This file imports nothing of fedbucket, so it needs only the app's requirements and the runtime.
+Both return 500 if the function raised. The real host fetches messages itself; here `events/router.py` posts them.
+This file imports nothing of fedbucket, so it needs only the app's requirements and the runtime.
 """
 
 import asyncio
@@ -27,7 +27,7 @@ from threading import Thread
 from types import SimpleNamespace
 from typing import Any, ClassVar
 
-# Messages. The runtime only sets and reads their attributes, so they need not be gRPC's.
+# Stand-ins for gRPC messages. The runtime only sets and reads their attributes, so plain objects are enough.
 
 
 class Message:
@@ -68,7 +68,7 @@ class App:
     """The function app in the working directory.
 
     Raises:
-        RuntimeError: it could not be indexed; the text has the traceback.
+        RuntimeError: the runtime could not load the app's functions. The message includes the traceback.
     """
 
     def __init__(self) -> None:
@@ -140,7 +140,7 @@ def _check(response: Any) -> None:
 
 def _check_bundle(app: App, settings: Mapping[str, Any]) -> None:
     if "extensionBundle" not in settings and any(app.trigger(name)["type"] == "queueTrigger" for name in app.functions):
-        raise RuntimeError("host.json: expected an extensionBundle; without it the real host knows no queue's trigger")
+        raise RuntimeError("host.json: expected an extensionBundle, which Azure's real host needs for queue triggers")
 
 
 def _expand_settings(text: str) -> str:
@@ -156,14 +156,18 @@ def queue_data(message: Mapping[str, Any], encoding: str) -> tuple[str, dict[str
     text = message["MessageText"]
     if encoding == "base64":
         text = base64.b64decode(text, validate=True).decode()
-    times = {"InsertionTime": "InsertionTime", "ExpirationTime": "ExpirationTime", "NextVisibleTime": "TimeNextVisible"}
+    time_fields = {  # from the name in the trigger metadata to the name in the queue message
+        "InsertionTime": "InsertionTime",
+        "ExpirationTime": "ExpirationTime",
+        "NextVisibleTime": "TimeNextVisible",
+    }
     metadata = {
         "Id": Message(string=message["MessageId"]),
         "PopReceipt": Message(string=message["PopReceipt"]),
         "QueueTrigger": Message(string=text),
         "DequeueCount": Message(json=json.dumps(message["DequeueCount"])),
     }
-    for name, field in times.items():
+    for name, field in time_fields.items():
         timestamp = parsedate_to_datetime(message[field]).isoformat()
         metadata[name] = Message(json=json.dumps(timestamp))
     return text, metadata
@@ -176,7 +180,7 @@ TIMER = {"Schedule": {"AdjustForDST": True}, "ScheduleStatus": None, "IsPastDue"
 
 
 class Handler(BaseHTTPRequestHandler):
-    """One connection."""
+    """Handles a POST request by calling the queue function or timer function that its path names."""
 
     app: ClassVar[App]
     encoding: ClassVar[str]
@@ -203,7 +207,7 @@ class Handler(BaseHTTPRequestHandler):
         elif enqueued == [(queue, text)]:
             self._respond(201)
         else:
-            self.send_error(501, "a function may put nothing but the message that called it into its own queue")
+            self.send_error(501, "this host only lets a function put its triggering message back into the same queue")
 
     def _respond(self, status: int) -> None:
         self.send_response(status)

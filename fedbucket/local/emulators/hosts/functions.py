@@ -27,7 +27,7 @@ class Host(Process):
         environment: additional environment variables.
         log: the file to which the output is appended.
         instances: how many requests are handled at the same time.
-        python: the interpreter; by default the one that runs this.
+        python: the Python executable; by default, the current interpreter.
 
     Attributes:
         name: the name of its log, without the suffix.
@@ -46,7 +46,7 @@ class Host(Process):
         self.log = log.resolve()
         self.port = free_port()
         self.instances = instances
-        arguments = [word.format(port=self.port) for word in program]
+        arguments = [argument.format(port=self.port) for argument in program]
         command = until_end_of_input(*arguments, python=python)
         environment = {"PYTHONUNBUFFERED": "1", **environment}  # so that a killed process loses no output
         super().__init__(log.stem, command, environment, self.port, self.folder, self.log)
@@ -70,10 +70,10 @@ def gcp_function(
 
     Args:
         target: the function's name. Its decorator (`cloud_event` or `http`) determines its argument.
-        instances: processes, each of which handles one request at a time, as is Cloud Run functions' default.
+        instances: the number of processes. Each handles one request at a time, which is Cloud Run functions' default.
 
     Raises:
-        RuntimeError: it did not start.
+        RuntimeError: the host did not start.
     """
     cloud_run = {
         "FUNCTION_TARGET": target,
@@ -91,10 +91,10 @@ def gcp_function(
 def azure_function(
     folder: Path, environment: Mapping[str, str], log: Path, python: Path | None = None
 ) -> Iterator[Host]:
-    """Run the function app of `folder`/function_app.py: its queue triggers and timers; see `azure_host.py`.
+    """Serve the queue and timer functions of `folder`/function_app.py, with `azure_host.py` as the host.
 
     Raises:
-        RuntimeError: it did not start: its functions could not be indexed.
+        RuntimeError: the host did not start, for example because it could not load the functions.
     """
     program = (str(_HERE / "azure_host.py"), "{port}")
     azure = {"FUNCTIONS_WORKER_RUNTIME": "python", "AzureWebJobsScriptRoot": str(folder.resolve())}

@@ -27,7 +27,7 @@ def wait_for(process: "subprocess.Popen[bytes]", port: int, name: str) -> None:
     """Return once `process` accepts connections on `port`.
 
     Raises:
-        RuntimeError: it ended, or a minute has passed.
+        RuntimeError: the process exited, or did not listen within a minute.
     """
     deadline = time.monotonic() + _START_TIMEOUT
     while time.monotonic() < deadline and process.poll() is None:

@@ -15,13 +15,13 @@ _QUOTED_LOG_LINES = 15
 
 
 class Process:
-    """One process, which runs within its context.
+    """A context manager that starts a child process on entry and kills it on exit.
 
     Args:
         name: its name in error messages.
-        command: a program that ends when its standard input does.
+        command: the program and its arguments. The program must exit when its standard input closes.
         environment: additional environment variables.
-        port: where it listens, each time that it is started; None for a process that serves nothing.
+        port: the port on which it listens, which `start` waits for; None if it is not a server.
         folder: its working directory; this process's if None.
         log: the file to which its output is appended; None makes its standard output a pipe.
     """
@@ -73,7 +73,7 @@ class Process:
             RuntimeError: it is already running, or did not start. The message quotes the end of its log.
         """
         if self._process is not None:
-            raise RuntimeError(f"{self.name} runs: kill it before it is started again")
+            raise RuntimeError(f"{self.name} is already running: kill it before it is started again")
         self._process = self._popen()
         try:
             if self._port is not None:
@@ -96,7 +96,7 @@ class Process:
         self._process = None
 
     def restart(self, changes: Mapping[str, str] | None = None) -> None:
-        """Kill the process and start it again, on the same port, with `changes` to its variables from then on."""
+        """Kill the process and start it again on the same port. `changes` permanently updates its environment."""
         self.kill()
         self._environment = {**self._environment, **(changes or {})}
         self.start()

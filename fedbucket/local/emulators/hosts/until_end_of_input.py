@@ -1,7 +1,8 @@
 """`python until_end_of_input.py PROGRAM ARGUMENT…`: run a module or a file until standard input ends.
 
-The program and its children, such as gunicorn's workers, are then killed. So a host never outlives its parent process.
-This file imports nothing of fedbucket: it also runs in environments that have none.
+The program and its children, such as gunicorn's workers, are then killed. Standard input is a pipe from the process
+that started the program, so the program never outlives that process.
+This file imports nothing of fedbucket, because it also runs in environments where fedbucket is not installed.
 """
 
 import os
@@ -14,7 +15,7 @@ from threading import Thread
 def _end_with_input() -> None:
     while os.read(0, 1024):  # not sys.stdin, whose lock a fork would inherit in the locked state
         pass
-    os.killpg(os.getpid(), signal.SIGKILL)  # started as the leader of its group
+    os.killpg(os.getpid(), signal.SIGKILL)  # this process leads its group, so its id is also the group's id
 
 
 def main() -> None:

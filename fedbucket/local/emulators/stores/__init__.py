@@ -1,1 +1,1 @@
-"""Storage: emulators behind the clouds' own SDKs, each a process on a free port."""
+"""Storage emulators, which the clouds' own SDKs connect to. Each is a process on a free port."""

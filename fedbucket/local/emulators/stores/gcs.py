@@ -5,8 +5,9 @@ with a download. This request handler adds atomic preconditions, a thread per co
 resumable uploads that can be cancelled and queried. It responds as Google's own test server does
 (https://github.com/googleapis/storage-testbench); `tests/local/emulators/test_gcs_answers.py` compares the two.
 
-For every created or overwritten object it prints one JSON line with the resource, as in a notification. With a folder,
-acknowledged objects survive a kill. The library's own persistence loses all of them if it is killed during a write.
+For every created or overwritten object, it prints the object's metadata (its "resource") as one JSON line. With FOLDER,
+acknowledged objects survive if the process is killed. gcp-storage-emulator's own persistence is not used, because it
+loses all objects if it is killed during a write.
 """
 
 import json
@@ -50,7 +51,10 @@ _HTTP_CANCELLED = 499
 
 
 class CheckingHandler(RequestHandler):  # type: ignore[misc]
-    """Handles one connection. It checks each request as Cloud Storage does, before the emulator serves it."""
+    """Handles one connection. It checks each request as Cloud Storage does, before gcp-storage-emulator serves it.
+
+    In the methods below, "the emulator" is that library, and `serve` is its handler for the request's HTTP method.
+    """
 
     protocol_version = "HTTP/1.1"
     path: str
@@ -325,7 +329,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         self.wfile.write(body)
 
     def send_response(self, code: int, message: str | None = None) -> None:
-        # After the checks above, the emulator refuses an upload only for its checksum.
+        # Other bad uploads were refused earlier, so the emulator's status 400 can only mean a wrong checksum.
         if code == HTTPStatus.BAD_REQUEST and "uploadType=" in self.path:
             code = HTTPStatus.PRECONDITION_FAILED
         super().send_response(code, message)

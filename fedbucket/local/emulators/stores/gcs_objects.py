@@ -12,7 +12,7 @@ class MemoryStorage(Storage):  # type: ignore[misc]
     """Storage in memory, which prints each new object and does not rewrite its whole index at every change.
 
     Attributes:
-        finished: by the id of a resumable upload, the object that it made.
+        finished: the metadata of the object that each completed resumable upload created, by upload id.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,7 @@
-"""Parse the parts of a Cloud Storage request that gcp-storage-emulator ignores or misreads."""
+"""Parse the parts of a Cloud Storage request that gcp-storage-emulator ignores or misreads, for the server in `gcs.py`.
+
+In Cloud Storage's API, a "resource" is JSON metadata, and a "composition" concatenates objects into a new object.
+"""
 
 import json
 import re
@@ -96,7 +99,13 @@ def resolve_range(wanted: str, size: int) -> str | None:
 
 
 def completes_upload(content_range: str, there: int, size: int) -> bool:
-    """Return whether a resumable upload that has received `there` bytes is complete with `size` more."""
+    """Return whether a chunk completes a resumable upload.
+
+    Args:
+        content_range: the chunk's Content-Range header, which ends with the object's total size if that is known.
+        there: the number of bytes received before this chunk.
+        size: the number of new bytes in this chunk.
+    """
     if not content_range or content_range.endswith("-*/*"):
         return True
     _, _, total = content_range.rpartition("/")

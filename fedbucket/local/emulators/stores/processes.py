@@ -1,4 +1,4 @@
-"""The emulators of storage, each as a process."""
+"""Run the emulators of S3, Cloud Storage and Azure Blob Storage as child processes."""
 
 import base64
 import json
@@ -25,7 +25,7 @@ Created = Callable[[Mapping[str, Any]], None]
 
 
 class Emulator(Process):
-    """A cloud's storage on one port.
+    """The process that emulates one cloud's storage, on a loopback port.
 
     Args:
         tell: called with each JSON line that the emulator prints, one line per new object.
@@ -55,7 +55,7 @@ class Emulator(Process):
 
 
 def s3_emulator() -> Emulator:
-    """Return moto's server, one request at a time. It keeps nothing when it is killed."""
+    """Return moto's S3 server, limited to one request at a time. It keeps its objects only in memory."""
     port = free_port()
     environment = {
         "AWS_ENDPOINT_URL": f"http://127.0.0.1:{port}",
@@ -70,7 +70,7 @@ def gcs_emulator(created: Created | None = None, folder: Path | None = None) -> 
     """Return gcp-storage-emulator with the preconditions and generations of Cloud Storage.
 
     Args:
-        created: gets the resource of each object that was created or overwritten.
+        created: called with the metadata of each object that was created or overwritten.
         folder: where objects are stored, so that they survive a restart; None keeps them in memory.
     """
     port = free_port()
@@ -87,7 +87,7 @@ def azure_emulator(created: Created | None = None, folder: Path | None = None) -
     """Return Azurite's blob service; raises FileNotFoundError if it is not installed.
 
     Args:
-        created: gets the Event Grid event of each blob that was created or overwritten.
+        created: called with the Event Grid event of each blob that was created or overwritten.
         folder: where blobs are stored, so that they survive a restart; None keeps them in memory.
     """
     azurite = find_azurite()
@@ -101,7 +101,7 @@ def azure_emulator(created: Created | None = None, folder: Path | None = None) -
             created(blob_created(json.loads(line)))
 
     command = ["node", str(TELLING_AZURITE), str(azurite), "--blobHost", "127.0.0.1", "--blobPort", str(port)]
-    # Both flags are required: telemetry needs the network, and the SDK uses a newer version of the protocol.
+    # Both flags are required: telemetry needs the network, and the SDK uses a newer API version than Azurite knows.
     command += ["--disableTelemetry", "--skipApiVersionCheck"]
     if folder is None:
         command.append("--inMemoryPersistence")
@@ -154,7 +154,7 @@ def _follow_output(output: IO[bytes] | None, on_line: Callable[[str], None]) -> 
 
 
 def _notify(line: str, on_line: Callable[[str], None]) -> None:
-    if not line.startswith("{"):  # Azurite's greeting
+    if not line.startswith("{"):  # not an event, such as Azurite's startup message
         return
     try:
         on_line(line)

@@ -1,7 +1,7 @@
 """moto's S3, one request at a time: `python -m fedbucket.local.emulators.stores.s3 PORT`.
 
 moto checks whether a key exists and then writes it, without a lock, so two conditional writes can both succeed. This
-adds the lock. A request's body is read first, so that a slow sender blocks no other.
+module adds the lock. A request's body is read before the lock is taken, so that a slow sender blocks no other request.
 """
 
 import logging
@@ -37,7 +37,7 @@ def one_at_a_time(application: _Application) -> _Application:
 
 
 def refuse_other_sites(application: _Application) -> _Application:
-    """Return the application behind a check of each request's Host and Origin."""
+    """Wrap the application so that it refuses requests from other web sites, judged by their Host and Origin."""
 
     def checked(environment: dict[str, Any], start_response: Any) -> Iterable[bytes]:
         if is_local_request(environment.get("HTTP_HOST", ""), environment.get("HTTP_ORIGIN")):
