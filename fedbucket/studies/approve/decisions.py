@@ -1,4 +1,7 @@
-"""The rules of a member's decisions: which study is meant, and when it may be approved, declined or left."""
+"""The rules for a consortium member's decisions: when it may approve, decline or withdraw from a study.
+
+This module also selects the study that a command refers to. The argument `source` is the file that error messages name.
+"""
 
 import math
 from collections.abc import Collection
@@ -26,7 +29,7 @@ from fedbucket.studies.members.member_access import (
     study_store,
 )
 
-LONGEST_LIFETIME = 3650 * 86400  # seconds for which an approval can be given
+LONGEST_LIFETIME = 3650 * 86400  # the maximum lifetime of an approval: ten years, in seconds
 DEFAULT_DAYS = 60  # the default lifetime of an approval
 
 
@@ -64,13 +67,13 @@ def select_study_to_review(member: Member, wanted: str | None, source: str) -> s
     if not waiting:
         message = f"no study waits for a decision of {member.id}: `fedbucket studies` lists all."
         if any(membership.relayed for membership in member.client.settings.consortium):
-            message += " A new study appears after the function's next sweep."
+            message += " A new study appears after the next sweep of your site's cloud function."
         raise NotFound(message)
     return select_federation(waiting, wanted=None, source=source, how="with --study")
 
 
 def require_undecided(member: Member, study: str) -> None:
-    """Raise ConsentRefused if the member has decided on a study, or it takes no more decisions."""
+    """Raise ConsentRefused if the member has already decided on a study, or if the study has started or ended."""
     decision = read_own_decision(member, study)
     if decision != "undecided":
         message = f"{member.id} has already decided on {study}: {decision}. That cannot be changed."
@@ -102,7 +105,7 @@ def approve(
         fingerprint: the member list's fingerprint, as the approver received it from the other members.
 
     Raises:
-        ConsentRefused: the study cannot be approved, or a question is open. Nothing was recorded.
+        ConsentRefused: the study cannot be approved, or a question is unconfirmed. Nothing was recorded.
     """
     require_approvable(review)
     _require_answers(review, confirmed)
@@ -122,7 +125,7 @@ def require_confirmable(member: Member, review: Review) -> None:
     require_approvable(review)
     if not review.table.can_confirm:
         remedy = describe_remedy(name, is_released=True)
-        raise ConsentRefused(f"{name} has had a release, so its table can no longer be changed. {remedy}")
+        raise ConsentRefused(f"an update was released for {name}, so its table can no longer be changed. {remedy}")
     if payment is not None and payment.is_other and payment.budget != approval.other_budget:
         raise ConsentRefused(
             f"nothing was recorded: the approval of {name} did not grant the budget of the ledger {payment.dataset!r}. "
@@ -137,7 +140,8 @@ def confirm_table(member: Member, review: Review, confirmed: Collection[Topic], 
         confirmed: the topics of `list_questions` to which the approver has said yes.
 
     Raises:
-        ConsentRefused, BudgetExceeded: the table cannot be confirmed, or a question is open. Nothing was recorded.
+        ConsentRefused, BudgetExceeded: the table cannot be confirmed, or a question is unconfirmed. Nothing was
+            recorded.
     """
     require_confirmable(member, review)
     _require_answers(review, confirmed)
@@ -206,7 +210,7 @@ def is_known_to_be_over(member: Member, study: str) -> bool:
 
 
 def _require_still_undecided(member: Member, review: Review) -> str:
-    """Check again that the study takes decisions, since a review can take hours, and return its name."""
+    """Return the study's name, after checking again that it awaits a decision, because a review can take hours."""
     name = review.settings.name
     refresh_study(member, name)
     require_undecided(member, name)

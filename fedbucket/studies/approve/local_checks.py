@@ -1,4 +1,7 @@
-"""Whether a member can run a study: its task and its data. A person sees the result, and nothing is sent."""
+"""Check, before an approval, that a member can run a study's task and that its data fit the study.
+
+Only the member's reviewer sees the results. Nothing is sent to the coordinator.
+"""
 
 import sys
 from collections.abc import Sequence
@@ -49,7 +52,7 @@ class LocalChecks:
     Attributes:
         task_problem: why the deployment cannot run the study's task; None if it can.
         data: "unreadable" if the reviewer cannot read the data, and "unchecked" if the study has no schema.
-        details: further findings about the data. They are exact, so they are left off the approval sheet.
+        details: further findings about the data. They have no noise, so they are left off the approval sheet.
         preflight: the outcome of trying the task on the data; None if the study trains no task.
         notices: the problems and the warnings, the problems first.
         weights: how many weights a round trains, for the forecast of its noise; None if it is unknown here.
@@ -134,7 +137,7 @@ def _try_task(
     if task_path is None:
         return Preflight("not run", ["the task, or PyTorch, is not installed on this machine (only tasks/ is tried)"])
     if verdict in {"unfit", "unreadable"}:
-        return Preflight("not run", ["it needs data that can be read and that fit"])
+        return Preflight("not run", ["the trial needs readable data that fit the study"])
     return run_preflight(client, folder, settings, task_path, cache, is_table_judged=True)
 
 
@@ -146,7 +149,8 @@ def _count_task_weights(settings: FederationSettings, task: Path | None) -> int 
 
 
 def _count_proposed_weights(member: Member, settings: FederationSettings) -> int | None:
-    # A deployed member's approvers cannot read the parent bucket.
+    """Count the initial weights that the coordinator has proposed; None if there are none, or they are unreadable."""
+    # If a member's client runs in the cloud, its approvers cannot read the parent bucket.
     if settings.uses_sums or is_deployed(member, settings.name):
         return None
     with suppress(FedbucketError):
@@ -159,7 +163,7 @@ def _check_task(member: Member, settings: FederationSettings) -> str | None:
     membership = member.membership(settings.name)
     installed = read_installed(member.state, membership.name)
     if installed is None and membership.relayed and not settings.uses_sums:
-        return "the function has not yet recorded which tasks it has: wait for its next sweep"
+        return "your site's cloud function has not yet recorded which tasks it has: wait for its next sweep"
     try:
         find_task(installed or installed_here(member), settings)
     except ConsentRefused as error:
@@ -200,7 +204,7 @@ def _check_data(
 
     details = [*describe_counts(findings, client.data), NOT_NOISED]
     if task_path is None and not settings.uses_sums:
-        details.append("not checked without PyTorch and the task: whether each row is encoded by itself")
+        details.append("not checked without PyTorch and the task: whether each row is encoded independently of others")
     verdict: DataVerdict = "fits" if findings.fits else "unfit"
     return LocalChecks(task_problem=None, data=verdict, details=details, notices=_list_table_notices(findings))
 
@@ -233,7 +237,7 @@ def _list_task_notices(preflight: Preflight) -> Sequence[Notice]:
 
 
 def _warn_of_function_memory(source: str, settings: FederationSettings) -> list[Notice]:
-    """Warn if a table is too large for a cloud function. This only warns, because the member may use a job instead."""
+    """Warn if a table is too large for a cloud function. It is no error, because the member may use a container job."""
     table = settings.table
     if table is None or not needs_streaming(source, table):
         return []
@@ -269,8 +273,8 @@ def _warn_of_repeats(client: ClientSettings, folder: Path, settings: FederationS
         Notice(
             "repeated-identifier",
             f"ε protects {unit}, but several have the same {repeat.column!r}.",
-            f"Up to {repeat.most_units} {units} share one, and are protected far less together.",
-            "If it identifies a person, ask for a study with that person column.",
+            f"Up to {repeat.most_units} {units} share one value, and as a group are far less protected.",
+            "If that column identifies a person, ask for a study with that person column.",
         )
         for repeat in repeats
     ]

@@ -18,11 +18,11 @@ ASK_FOR_FINGERPRINT = (
     "--show` prints for them"
 )
 ASK_TO_REQUIRE_PRIVACY = (
-    "Accept only studies with differential privacy? Then one without it cannot be approved by mistake"
+    "Accept only studies with differential privacy? Then a study without it cannot be approved by mistake"
 )
 ASK_FOR_MIN_ROWS = (
     "In a study without differential privacy, how many persons must each group have at least? You then refuse a study "
-    "with a smaller one. 0 sets no minimum"
+    "with a smaller group. 0 sets no minimum"
 )
 
 

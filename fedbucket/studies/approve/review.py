@@ -65,7 +65,7 @@ class Review:
         previous: the last study that this member approved.
         checks: the result of the local checks; None if they were not run.
         payment: the paying ledger; None without differential privacy, or without a budget for the study's unit.
-        refusals: the reasons why the study cannot be approved, whatever the flags.
+        refusals: the reasons why the study cannot be approved, whatever the approver confirms.
         decision: the member's decision so far, such as "undecided" or "approved" (see `read_own_decision`).
         without_dp: the studies that have used the member's data without differential privacy.
         is_deployed: whether cloud functions or a job run the rounds. They lack permission to delete private state.
@@ -89,7 +89,7 @@ class Review:
     revocation: Revocation | None = None
     without_dp: tuple[str, ...] = ()
     is_deployed: bool = False
-    table: TableReview = field(default_factory=lambda: TableReview(None, None))
+    table: TableReview = field(default_factory=lambda: TableReview(label=None, current=None))
     total: TotalEpsilon | None = None
 
     @property
@@ -116,12 +116,12 @@ def review_study(
     """Return the review of a study whose settings and member list have been copied to private state.
 
     Args:
-        other_epsilon: a budget to grant for the study's unit, if that is not the unit of client.toml.
+        other_epsilon: the ε to grant for the study's privacy unit, if client.toml's budget protects a different unit.
 
     Raises:
         LedgerError: a ledger is missing or damaged.
     """
-    assert settings.study is not None, "only a study is approved"
+    assert settings.study is not None, "only a consortium's study can be approved"
     membership = member.membership(settings.name)
     free_reservations(member)
     last_approval = _find_last_approval(member, membership.name, before=settings.name)
@@ -159,16 +159,16 @@ def _find_last_approval(member: Member, consortium: str, before: str) -> Approva
     for decision in list_approvals(member, consortium):
         if decision.federation == before:
             break
-        if decision.answer == "ready":
+        if decision.answer == "ready":  # an approval; any other answer is a refusal's code
             last_approval = decision
     return last_approval
 
 
 def approve_study(member: Member, review: Review, approver: str, lifetime: int) -> Approval:
-    """Open the paying ledger if it is new, reserve the rounds, and store an approval for `lifetime` seconds."""
+    """Open the paying ledger if it is new, reserve the privacy cost, and store an approval for `lifetime` seconds."""
     settings = review.settings
     payment = review.payment
-    assert settings.study is not None, "only a study is approved"
+    assert settings.study is not None, "only a consortium's study can be approved"
     _open_new_ledger(member, payment)
     now = int(member.clock())
     approval = Approval(
@@ -203,7 +203,7 @@ def _open_new_ledger(member: Member, payment: Payment | None) -> None:
 def decline_study(
     member: Member, settings: FederationSettings, code: DeclineCode, approver: str, lifetime: int
 ) -> Approval:
-    """Store a refusal. The parent learns only its code."""
+    """Store a refusal. The parent learns only `code`, the category of the reason."""
     refusal = build_refusal(member, settings.name, settings.sha256, code, approver, lifetime)
     record_approval(member, settings, refusal)
     return refusal
