@@ -1,4 +1,8 @@
-"""The interface of a learner whose rounds are bounded sums (`protocol.sums`), and a driver that runs one in memory."""
+"""The interface of a learner whose rounds are bounded sums (`protocol.sums`), and a driver that runs one in memory.
+
+In each round, every client sums one vector per row, which is the row's *contribution*. The parent uses the total of
+these sums to advance the *state*: the tensors of the global model. The *plan* lists all rounds in advance.
+"""
 
 import math
 from abc import ABC, abstractmethod
@@ -20,7 +24,9 @@ __all__ = ["State", "StudyParameters", "SumLearner", "Total", "run_in_memory", "
 # Contributions are scaled to this norm instead of 1. The margin covers the rounding of a sum over 10⁸ rows.
 ROW_NORM = 1 - 2.0**-10
 _MAX_MAGNITUDE = 1e100  # limits each value in the state, so that products and differences stay finite
-_MAX_TOTAL_PER_ROW = 1e9  # no honest total is larger, and beyond it a client could overflow the parent's arithmetic
+# The parent clips a total to this magnitude per declared row, so that a dishonest client cannot cause an overflow. No
+# honest total reaches the limit.
+_MAX_TOTAL_PER_ROW = 1e9
 
 FITTED_ROUNDS = "model.fitted_rounds"
 """The tensor of shape (1,) in which a learner counts its completed fitting rounds."""
@@ -58,15 +64,16 @@ class StudyParameters:
         return bool(self.noise_sd)
 
     def noise_at(self, share: float) -> float:
-        """Return the noise in one element of a total that spends `share` of the budget."""
+        """Return the noise's standard deviation in one element of a total that spends `share` of the budget."""
         return self.noise_sd / math.sqrt(share)
 
 
 def study_of(settings: FederationSettings) -> StudyParameters:
-    """Return the public quantities of a federation with `uses_sums`."""
+    """Return the public quantities of a study whose model is fitted from sums."""
     assert settings.table is not None, "only a table model is fitted from sums"
     whole_budget = SumRound(kind="", size=1, share=1.0)
-    # Only the asked clients add noise, and their total is then scaled up to represent all clients.
+    # A round may ask only a sample of the clients. Only they add noise, and their total is then scaled up to represent
+    # all clients.
     coverage = settings.asked / len(settings.client)
     noise_sd = client_noise_sd(settings, whole_budget) * math.sqrt(settings.asked) / coverage
     rows = sum(entry.examples for entry in settings.client)
@@ -180,7 +187,7 @@ class SumLearner(ABC):
         return self.sanitize({**state, **self.step(round_, state, total)})
 
     def sanitize(self, state: State) -> State:
-        """Return the state as finite float64 arrays; raises InvalidTensorFile for other names or shapes."""
+        """Return the state as finite float64 arrays; raises InvalidTensorFile for unexpected names or shapes."""
         shapes = {name: tensor.shape for name, tensor in state.items()}
         mismatches = sorted(name for name in {*shapes, *self._shapes} if shapes.get(name) != self._shapes.get(name))
         if mismatches:
@@ -189,7 +196,7 @@ class SumLearner(ABC):
                 f'expected a model of table.model = "{self.study.table.model}" with the agreed columns, but these '
                 f"tensors are missing, unexpected or of another shape: {examples}"
             )
-        with np.errstate(invalid="ignore"):  # a signalling NaN
+        with np.errstate(invalid="ignore"):  # converting a signalling NaN would cause a warning
             return {name: _make_finite(tensor.astype(np.float64)) for name, tensor in state.items()}
 
     @property

@@ -1,6 +1,8 @@
 """Convert a regression's scores to predictions, and compute the loss under the log link.
 
-That loss is half of Tweedie's deviance with power 1.5, which suits amounts with exact zeros and a long tail.
+Under the log link, a score is the logarithm of the prediction, and the target's values are called *amounts*: they are
+never negative, like costs. The loss is half of Tweedie's deviance with power 1.5, which suits amounts with exact zeros
+and a long tail. An *exposure*, such as the time under observation, multiplies a row's prediction.
 """
 
 from dataclasses import replace
@@ -44,11 +46,11 @@ def without_negative_amounts(table: Table, rows: Columns) -> Columns:
 
 
 def measure_tweedie_loss(log_means: Floats, amounts: Floats) -> tuple[Floats, Floats, Floats]:
-    """Return each row's loss, and its first and second derivative by the logarithm of the prediction."""
-    roots = np.exp(np.clip(log_means, -LARGEST_LOG, LARGEST_LOG) / 2)
-    losses = 2 * (roots - np.sqrt(amounts)) ** 2 / roots
-    slopes = roots - amounts / roots
-    curvatures = (roots + amounts / roots) / 2
+    """Return each row's loss, and its first and second derivatives with respect to the log of the prediction."""
+    sqrt_means = np.exp(np.clip(log_means, -LARGEST_LOG, LARGEST_LOG) / 2)
+    losses = 2 * (sqrt_means - np.sqrt(amounts)) ** 2 / sqrt_means
+    slopes = sqrt_means - amounts / sqrt_means
+    curvatures = (sqrt_means + amounts / sqrt_means) / 2
     return losses, slopes, curvatures
 
 
@@ -57,5 +59,5 @@ def find_balancing_shift(predicted: Floats, amounts: Floats) -> float:
 
     One mean prediction is added to both totals, which keeps the logarithm finite if all amounts are 0.
     """
-    prior = max(float(predicted.mean()), np.exp(-LARGEST_LOG))
-    return float(np.log((amounts.sum() + prior) / (predicted.sum() + prior)))
+    pseudo_amount = max(float(predicted.mean()), np.exp(-LARGEST_LOG))
+    return float(np.log((amounts.sum() + pseudo_amount) / (predicted.sum() + pseudo_amount)))

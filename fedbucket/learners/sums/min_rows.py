@@ -1,7 +1,9 @@
-"""A client's `min_rows`: how many persons an exact sum, and each group or level within it, must cover.
+"""Count the persons behind a client's sums, to enforce its setting `min_rows`.
 
-A *cell* is a group of rows that has its own sum, such as the rows of one level. If any cell is too small, the client
-refuses the whole study. Leaving out only that cell would give a wrong total, and would show that the cell exists.
+`min_rows` is the minimum number of persons that an exact sum (a sum without noise) must cover. It also applies to each
+*cell*: a group of rows that has its own sum, such as the rows with one level (value) of a categorical column. If any
+cell is too small, the client refuses the whole study. Leaving out only that cell would give a wrong total, and would
+show that the cell exists.
 """
 
 from collections import Counter
@@ -21,11 +23,11 @@ MAX_FOR_A_TERM = 20
 
 
 class SplitBy(NamedTuple):
-    """Up to two categories, by whose levels a study's sums are split.
+    """Up to two categorical columns. A study has a separate sum for each combination of their levels.
 
     Attributes:
         is_term: whether the levels are terms or outcomes of a model, and not groups with figures of their own.
-        counts_unlisted: whether the rows without a listed, non-empty level form a cell too.
+        counts_unlisted: whether the rows whose value is missing, or not a level in the schema, form a cell too.
         number: a column of numbers or dates. Only the rows that have a value in it count.
         is_binding: False if the counts are only shown in a review, and never cause a study to be refused.
     """
@@ -38,7 +40,7 @@ class SplitBy(NamedTuple):
 
 
 class CountedRows(NamedTuple):
-    """The rows of one level, or all summed rows.
+    """The size of one cell, or of all summed rows.
 
     Attributes:
         name: the condition that selects the rows, such as "ward = 'c'"; empty for all rows.
@@ -82,7 +84,7 @@ def _count_units(rows: Columns) -> int:
 
 
 def list_numbers(columns: Mapping[str, Column]) -> list[str]:
-    """Return the names of the columns of numbers and dates."""
+    """Return the names of the numeric and date columns."""
     return [name for name, column in columns.items() if column.kind != "category"]
 
 
@@ -112,7 +114,7 @@ def list_cells(table: Table, rows: Columns | Iterable[Columns], splits: Iterable
 
 
 class _Tally:
-    """The persons in each cell of one split."""
+    """Counts the persons in each cell of one `SplitBy`, over the parts of a table."""
 
     def __init__(self, split: SplitBy) -> None:
         self._split = split
@@ -137,9 +139,10 @@ class _Tally:
             return  # no value is missing, so the cells would duplicate the same split without `number`
         conditions = [] if split.number is None else [f"a value in {split.number}"]
         for levels, size in sorted(self._sizes.items()):
-            texts = [_find_level(table, name, level) for name, level in zip(split.columns, levels, strict=True)]
-            if split.counts_unlisted or all(texts):
-                name = " and ".join([*map(_name_level, split.columns, texts), *conditions])
+            labels = [_find_level(table, name, level) for name, level in zip(split.columns, levels, strict=True)]
+            if split.counts_unlisted or all(labels):
+                name = " and ".join([*map(_name_level, split.columns, labels), *conditions])
+                # Rows belong to at least one person, even if none has an identifier.
                 yield CountedRows(name, max(1, size), unit, split.is_term, split.is_binding)
 
 
@@ -154,6 +157,7 @@ def _group_by(rows: Columns, categories: Sequence[str]) -> Iterator[Columns]:
 
 
 def _find_level(table: Table, name: str, index: int) -> str:
+    """Return the label of a column's level, or "" for the index that marks missing and unlisted values."""
     levels: tuple[str, ...] = getattr(table.columns[name], "levels", ())
     return levels[index] if index < len(levels) else ""
 

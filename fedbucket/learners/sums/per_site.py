@@ -1,4 +1,7 @@
-"""Per-site results beside the overall ones. The parent reads each client's sum, so there is no secure aggregation."""
+"""Compute each site's own results beside the overall results, for a study with `table.per_site`.
+
+The parent must read each client's sum, so such a study has no secure aggregation.
+"""
 
 from collections.abc import Collection
 from copy import copy
@@ -21,7 +24,7 @@ _ANSWERED = "sites.answered"  # shape (sites,): 1 for each site that answered th
 def describe_disclosure(is_private: bool) -> Notice:
     """Return the notice to show before per-site results are approved."""
     if is_private:
-        noise = "so each adds its full noise"
+        noise = "so each site adds its full noise"
     else:
         noise = "and they have no noise"
     return Notice(
@@ -60,8 +63,8 @@ class PerSiteLearner(SumLearner):
             return self.learner.plan
         rounds = []
         for planned in self.learner.plan:
-            # The site's own sum is appended to the common sum. `undeclared` counts elements from the end of the vector,
-            # so it must grow to still cover the last elements of the common sum.
+            # The parent's norm check skips the last `undeclared` elements of a sum. The site's own sum is appended to
+            # the common sum, so that number must grow to still cover the last elements of the common sum.
             undeclared = planned.undeclared
             if undeclared:
                 undeclared += planned.size
@@ -86,11 +89,13 @@ class PerSiteLearner(SumLearner):
         return np.append(common_sum, site_sum)
 
     def finish_sum(self, round_: int, total: Floats) -> Floats:
-        sums = np.split(total, 2 if self._is_exact else 1)
+        sum_count = 2 if self._is_exact else 1  # an exact study sends the common sum and the site's own sum
+        sums = np.split(total, sum_count)
         return np.concatenate([self.learner.finish_sum(round_, part) for part in sums])
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
-        return self.row_sum(round_, state, Split(rows, rows.take(slice(0))))
+        no_rows = rows.take(slice(0))
+        return self.row_sum(round_, state, Split(training=rows, held_out=no_rows))
 
     def advance(self, round_: int, state: State, total: Total | None) -> State:
         state = self.sanitize(state)
@@ -107,13 +112,13 @@ class PerSiteLearner(SumLearner):
         updates = dict(self.learner.advance(round_, common, common_total))
 
         advances_sites = self._is_exact or is_last
-        parts = total.parts if total and advances_sites else {}
-        for site, part in parts.items():
+        sums_by_site = total.parts if total and advances_sites else {}
+        for site, site_sum in sums_by_site.items():
             site_state = _read_site(state, site) if self._is_exact else common
-            site_total = replace(part, values=part.values[-size:])
+            site_total = replace(site_sum, values=site_sum.values[-size:])
             updates |= _prefix_with_site(site, self.learner.advance(round_, site_state, site_total))
         if is_last:
-            updates[_ANSWERED] = np.array([site in parts for site in self.study.sites], np.float64)
+            updates[_ANSWERED] = np.array([site in sums_by_site for site in self.study.sites], np.float64)
         return updates
 
 

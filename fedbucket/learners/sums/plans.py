@@ -1,4 +1,7 @@
-"""The plan of a federation whose table model is fitted from bounded sums. All parties derive it from the settings."""
+"""Find the learner and the plan of a study that is fitted from bounded sums, and warn about its settings.
+
+The *plan* lists the study's rounds, each with its share of the privacy budget. All parties derive it from the settings.
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, cast
@@ -18,13 +21,13 @@ if TYPE_CHECKING:
 
 
 def sum_kind_of(settings: FederationSettings) -> "SumKind":
-    """Return the kind of a federation with `uses_sums`."""
+    """Return the kind of a study whose model is fitted from sums."""
     assert settings.uses_sums, "the settings name a model that is fitted from sums"
     return cast("SumKind", kind_of(settings))
 
 
 def learner_of(settings: FederationSettings) -> SumLearner:
-    """Return the learner of a federation with `uses_sums`; raises SettingsError if its table is too wide."""
+    """Return the learner of a study that is fitted from sums; raises SettingsError if its table is too wide."""
     return sum_kind_of(settings).learner
 
 
@@ -47,11 +50,12 @@ def spent_share(settings: FederationSettings, rounds: Sequence[int]) -> float:
     released = [learner_of(settings).plan[round_] for round_ in rounds]
     training_share = sum(planned.share for planned in released if not planned.held_out)
     held_out_share = sum(planned.share for planned in released if planned.held_out)
-    return min(1.0, max(training_share, held_out_share))  # the two sets of rows are disjoint
+    # The two sets of rows are disjoint, so their costs do not add up (parallel composition).
+    return min(1.0, max(training_share, held_out_share))
 
 
 def unused_settings(settings: FederationSettings) -> list[str]:
-    """Return a warning of settings that the federation's table model, or a client's script, does not read."""
+    """Return a warning about settings that the study's table model, or a client's training script, ignores."""
     if settings.is_external and not settings.protects_examples:
         return _warn_of_unused_training(settings)
     if settings.table is None or not settings.uses_sums:
@@ -88,13 +92,14 @@ def warn_of_superseded(settings: FederationSettings) -> list[Notice]:
     lines = [line for line, is_needed in needs_line.items() if is_needed]
     if not lines:
         return []
-    remedy = f"For a new one, set {series(lines)} in [table]."
+    remedy = f"For a new study, set {series(lines)} in [table]."
     return [Notice("superseded-method", "This study uses a superseded method.", remedy=remedy)]
 
 
 def _find_unused_settings(settings: FederationSettings) -> Iterator[str]:
     """Yield the names of the settings that differ from their defaults, although this model ignores them."""
-    uses_seed = settings.table is not None and settings.table.holdout == "secret"  # for a public hold-out key
+    # The secret hold-out rule can derive its key from `train.seed`, so the seed does not count as unused.
+    uses_seed = settings.table is not None and settings.table.holdout == "secret"
     seed = settings.train.seed if uses_seed else 0
     defaults = {
         "train": TrainSettings(learning_rate=DEFAULT_LEARNING_RATE, seed=seed),

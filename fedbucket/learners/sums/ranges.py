@@ -1,8 +1,11 @@
 """Range rounds: histograms that learn where the values of numeric columns lie, with no range known in advance.
 
-The first histogram uses a grid that fits any column. Each later one cuts the estimate so far into bins of about equal
-mass. A row adds a weight to one bin of each column. The squares of these weights add up to 1, which bounds the row's
-contribution.
+The first histogram uses a grid that fits any column. Each later histogram divides the estimated distribution into bins
+with about equal numbers of rows. A row adds a weight to one bin of each column. The squares of these weights add up to
+1, so the row's contribution has an L2 norm of at most 1.
+
+*Cuts* separate the *bins* of a histogram. *Edges* separate the *cells* of the estimate, and a cell's *mass* is its
+estimated number of rows.
 """
 
 import math
@@ -42,7 +45,7 @@ class _RangeState(StateView):
 
 
 class RangeFinder:
-    """The range rounds of some columns.
+    """Runs the range rounds for a learner: `sum_rows` at each client, and `step` at the parent.
 
     Args:
         share: the share of the study's budget for all range rounds together.
@@ -97,7 +100,8 @@ class RangeFinder:
             cuts = np.unique(padded_cuts)
             histogram = np.append(histogram[: len(cuts)], histogram[-1])  # the bins between repeated cuts are empty
             if previous is None:
-                estimates.append(from_grid(cuts, histogram[1:-1], noise_sd, self._rows))
+                counts_within_grid = histogram[1:-1]
+                estimates.append(from_grid(cuts, counts_within_grid, noise_sd, self._rows))
             else:
                 estimates.append(previous.refine(cuts, histogram, noise_sd))
         return {
@@ -142,7 +146,7 @@ class RangeFinder:
 
 
 def within_agreed_range(column: Numeric | Date, values: Floats) -> Floats:
-    """Fill in missing values and clip the values to the column's range, as far as the schema specifies either."""
+    """Fill in missing values if the schema gives a replacement, and clip the values if it gives a range."""
     if isinstance(column.missing, float):
         values = np.where(np.isnan(values), column.missing, values)
     if column.range is None:

@@ -44,7 +44,7 @@ class ReportKind(SumKind):
 
     @property
     def unit(self) -> str:
-        """What the study counts."""
+        """The plural noun for the study's counts: "persons" or "rows"."""
         if self.settings.protects_persons:
             return "persons"
         return "rows"

@@ -1,4 +1,8 @@
-"""Whether the sites' tables changed during a fit, judged by the counts that the global models already publish."""
+"""Detect whether the sites' tables changed during a fit.
+
+Each global model publishes how many rows were used, and how many were left out for each reason (see `row_flow`).
+Comparing these counts between models costs no privacy budget.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -44,11 +48,11 @@ def list_compared_models(plan: Sequence[SumRound], round_: int) -> list[int]:
 
 
 def counts_differ(earlier: State, later: State) -> bool:
-    """Return whether a count of the flow of rows differs between two models by more than its noise explains."""
+    """Return whether any row count differs between two models by more than its noise explains."""
     before = FlowState(earlier)
     after = FlowState(later)
     if before.coverage != 1 or after.coverage != 1:
-        return False
+        return False  # counts are comparable only if both include all sites
     # The later counts are an inverse-variance mean that includes the earlier ones, so the variances subtract.
     sds = np.sqrt(np.abs(np.square(before.noise_sds) - np.square(after.noise_sds)))
     differences = np.abs(after.counts - before.counts)
@@ -56,5 +60,8 @@ def counts_differ(earlier: State, later: State) -> bool:
 
 
 def _read_counts(store: Store, study: str, model: int) -> State:
-    values = read_all(open_model(store, study, model), [Piece(FLOW, 0, 2 * len(FATES)), Piece(FLOW_COVERAGE, 0, 1)])
+    """Read only the row counts and their coverage from global model number `model`."""
+    counts_and_noise_sds = Piece(FLOW, start=0, count=2 * len(FATES))
+    coverage = Piece(FLOW_COVERAGE, start=0, count=1)
+    values = read_all(open_model(store, study, model), [counts_and_noise_sds, coverage])
     return {FLOW: values[:-1].reshape(2, -1), FLOW_COVERAGE: values[-1:]}

@@ -5,9 +5,10 @@ aggregation shows only their totals. A left-out row adds 1 to the count of its r
 a small weight w to the count of used rows, and √(1 − w²) times its usual contribution to the fit. Either way, the row's
 vector has an L2 norm of at most 1. If persons are the protected unit, the same holds for each person.
 
-A row that is left out of the fit may later get its outcome, and then enter the evaluation as a held-out row. It would
-spend the budget twice. Under the secret hold-out rule, a left-out row is therefore counted with the weight √0.1, and
-the evaluation's sums are multiplied by √0.9. Such a row then spends at most 0.1 + 0.9 of the budget.
+The fit and the evaluation each spend the whole budget, because they normally read different rows. But a site may fill
+in the outcome of a left-out row during the study, and that row may then enter the evaluation as a held-out row. It
+would spend the budget twice. With `table.holdout = "secret"`, a left-out row is therefore counted with the weight √0.1,
+and the evaluation's sums are multiplied by √0.9. Such a row then spends at most 0.1 + 0.9 of the budget.
 """
 
 import math
@@ -76,7 +77,7 @@ class FlowCountingLearner(SumLearner):
         self._count_weights = np.ones(len(FATES))
         self._fit_weight = 1.0  # √(1 − w²)
         self._held_out_weight = 1.0
-        self._norm = 1.0
+        self._norm = 1.0  # with differential privacy, just below 1, as a margin for rounding
         if self.study.is_private:
             self._set_private_weights(counts_used)
 
@@ -149,7 +150,7 @@ class FlowCountingLearner(SumLearner):
         return self.sanitize({**state, **updates})
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
-        return self.row_sum(round_, state, Split(rows, rows))
+        return self.row_sum(round_, state, Split(training=rows, held_out=rows))
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
         """Return the updated counts.
@@ -173,7 +174,7 @@ class FlowCountingLearner(SumLearner):
         return {FLOW: np.array([counts, sds]), FLOW_COVERAGE: np.array([total.coverage])}
 
     def _count_units(self, rows: Columns) -> float:
-        """Return the number of rows or, if they are the protected unit, of persons."""
+        """Return the number of persons if differential privacy protects persons, and otherwise of rows."""
         if self.study.noise_sd and rows.persons is not None:
             return int(np.count_nonzero(np.bincount(rows.persons)))
         return float(rows.weights.sum())
@@ -189,7 +190,7 @@ def read_flow(state: State) -> dict[str, Estimate] | None:
         return None
     estimates = {}
     for fate, count, noise_sd in zip(FATES, flow.counts.tolist(), flow.noise_sds.tolist(), strict=True):
-        estimates[fate] = estimate_from_sd(count, noise_sd).within(0)
+        estimates[fate] = estimate_from_sd(count, noise_sd).within(least=0)
     return estimates
 
 

@@ -1,4 +1,7 @@
-"""Decide whether a study can run on a table larger than memory, using only the settings and the number of rows."""
+"""Decide whether a study can run on a table larger than memory, using only the settings and the number of rows.
+
+Such a table is split into *blocks*: files of parsed rows on the site's disk, which are summed separately.
+"""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -30,7 +33,10 @@ def find_block_obstacle(settings: FederationSettings, client: ClientSettings, is
     # A person's rows must fit into one block. If the parent chose the column, it could name one with few values, whose
     # "persons" would exhaust the memory. A local trial (a client without state) has no parent to distrust.
     if table.person is not None and client.person is None and client.state is not None:
-        return f"blocks by person need the site's own declaration; set `person` to {table.person!r} in client.toml"
+        return (
+            "only the site may choose the person column by which a table is split into blocks; "
+            f"set `person` to {table.person!r} in client.toml"
+        )
     person_mismatch = describe_other_person(client, settings)
     if person_mismatch:
         return person_mismatch
@@ -77,8 +83,8 @@ def warn_of_samples(shares: Mapping[str, float]) -> list[Notice]:
     if not sampled:
         return []
     detail = (
-        f"The share of the training rows is {series(sampled)}. On all rows they could be better, so gains over them "
-        "may be overstated. The federated model uses every training row, and every model is scored on all held-out "
-        "rows."
+        f"The share of the training rows is {series(sampled)}. These models could be better if fitted on all rows, so "
+        "gains over them may be overstated. The federated model uses every training row, and every model is scored on "
+        "all held-out rows."
     )
     return [Notice("sampled-baselines", "The models for comparison were fitted on a sample.", detail)]

@@ -1,4 +1,8 @@
-"""A site of a model that is fitted from bounded sums. It needs no torch."""
+"""The implementation of `Site` for models that are fitted from bounded sums. It needs no torch.
+
+A table is read in *parts*: a single part if it is held in memory, and otherwise *blocks* of parsed rows on disk. In an
+*encoder study*, a pretrained network turns each row's image or text into the model's inputs.
+"""
 
 from collections.abc import Iterator, Sequence
 from functools import cache, partial
@@ -103,7 +107,7 @@ class SumSite(Site[Predictor]):
     def check(self) -> PreflightResult:
         refuse_unfit(self.source, self.table)
         notes = [] if self.count_summed_rows() else [str(NO_USABLE_ROWS)]
-        return PreflightResult(notes, {}, None)
+        return PreflightResult(notes, shapes={}, frozen=None)
 
     def check_test_set(self, test: str) -> None:
         if not any(map(len, self.list_scored_rows(test))):
@@ -178,7 +182,7 @@ class SumSite(Site[Predictor]):
         """Yield all rows of a test set or, without one, the site's held-out rows, in parts."""
         if test is None:
             return (part.held_out for part in self.table_rows.parts())
-        return (join_columns(list(part)) for part in self._open_test_set(test).parts())
+        return (join_columns([part.training, part.held_out]) for part in self._open_test_set(test).parts())
 
     def predict_scored(self, model: Predictor, test: str | None = None) -> tuple[Floats, Columns]:
         """Return a model's outputs for `list_scored_rows`, and those rows with only their outcomes."""
@@ -241,7 +245,7 @@ class SumSite(Site[Predictor]):
         return self._sums.find_holdout_key(self.settings)
 
     def _find_source(self) -> str:
-        """Return the site's data. A deployed client leaves images in their bucket."""
+        """Return the location of the site's data. A deployed client leaves images in their bucket."""
         access = self.access
         encoder = self.table.encoder
         reads_images = encoder is not None and encoder.reads == "image"
@@ -250,13 +254,13 @@ class SumSite(Site[Predictor]):
         return locate_images(access.folder, access.client, access.cache, self._digests, self._after_download)
 
     def _after_download(self, stamp: bytes, content: bytes) -> None:
-        """Save a checkpoint if one is due. This is called after each image download for the hold-out split."""
+        """Save a checkpoint if it is due, after an image was downloaded to decide whether its row is held out."""
         self._save_if_due()
 
     def _save_if_due(self) -> None:
         def save() -> Checkpoint:
             self._save_caches()
-            # An empty checkpoint is a heartbeat: it shows that this process is still working.
+            # The progress is in the caches. The placeholder checkpoint only shows that this process is still working.
             return Checkpoint({"cached": np.zeros(1)}, {})
 
         self._saves.step_done(save)

@@ -1,4 +1,7 @@
-"""Class probabilities whose rounding does not depend on the other rows."""
+"""Compute class probabilities so that a row's floating-point rounding does not depend on the other rows.
+
+Differential privacy requires this: adding or removing one row must not change any other row's contribution to a sum.
+"""
 
 import numpy as np
 
@@ -29,8 +32,9 @@ def _two_class_probabilities(log_odds: Floats) -> Floats:
 def exp_nonpositive(values: Floats) -> Floats:
     """Return e^x for x ≤ 0 to about ten digits, and e^−36 for anything below −36.
 
-    A library's exp may round an element differently depending on its position in the array. A row could then move
-    another across the edge of a histogram bin. Additions and multiplications round the same everywhere.
+    A library's exp may round an element differently depending on its position in the array. Removing one row shifts
+    the later rows, and could then move one of their probabilities across the edge of a histogram bin. This function
+    uses only basic arithmetic, which rounds the same at every position.
     """
     # e^x = (e^(x / 2^k))^(2^k), with a Taylor polynomial in Horner's form for the inner power.
     reduced = np.maximum(values, _MIN_EXPONENT) / 2**_SQUARINGS

@@ -1,4 +1,8 @@
-"""A client's side of a table model that is fitted from bounded sums: it reads its file and sums over the rows."""
+"""A client's side of a table model that is fitted from bounded sums: it reads its file and sums over the rows.
+
+A table is summed in *parts*: a single part if it is held in memory, and otherwise *blocks* of parsed rows on disk. An
+*exact* sum has no noise, so the client sends it only if it covers at least `min_rows` persons.
+"""
 
 import logging
 from collections.abc import Callable
@@ -44,8 +48,8 @@ _NOTABLE_ROW_GAP = 10  # the smallest difference between declared and actual row
 NO_USABLE_ROWS = Notice(
     "no-usable-rows",
     "This site has no usable row.",
-    "None meets the inclusion criteria and has the outcome and every needed value. It still answers every round, and "
-    "adds nothing to the result.",
+    "No row meets the inclusion criteria and has the outcome and every needed value. The site still answers every "
+    "round, and adds nothing to the result.",
 )
 
 
@@ -58,7 +62,7 @@ class SiteFacts:
 
     @cached_property
     def cells(self) -> list[CountedRows]:
-        """The cells to which `min_rows` applies."""
+        """The size of each group of rows to which `min_rows` applies."""
         kind = self._kind
         summed = (kind.usable_rows(kind.table, part.training) for part in self.rows.parts())
         return list_cells(kind.table, summed, kind.list_splits())
@@ -70,7 +74,7 @@ class SiteFacts:
 
     @cached_property
     def summary(self) -> Floats:
-        """The total of the kind's `summarize_block`."""
+        """Counts over the whole table that a block's exact sum may need: the total of the kind's `summarize_block`."""
         return np.asarray(sum(self._kind.summarize_block(part.training) for part in self.rows.parts()))
 
 
@@ -103,13 +107,17 @@ class _PartSum:
 
 
 class TableSums:
-    """A client's `Learn` for bounded sums. The parsed rows stay in memory, or in blocks, until the file changes.
+    """Computes a client's sum for each round. The parsed rows stay in memory, or in blocks, until the file changes.
 
     Args:
         folder: the base of a relative data path.
         cache: the folder for data downloaded from a bucket.
-        state, holdout_key, is_deployed, is_function, shares_memory: as in `SiteAccess`.
-        find_source: returns the client's data in place of `client_source`.
+        state: the client's private store.
+        holdout_key: the hold-out key of a trial or a check. None uses the study's key.
+        find_source: returns the location of the client's data. The default is `client_source`.
+        is_deployed: False in a local run.
+        is_function: whether the client runs in a cloud function, and so cannot use blocks.
+        shares_memory: whether this process also holds the tables of the other sites.
     """
 
     def __init__(
@@ -170,7 +178,8 @@ class TableSums:
         total = next(part_sums)
         for part_sum in part_sums:  # in the order of the blocks, so that rounding does not depend on the workers
             total = total + part_sum
-            assignment.saves.step_done(lambda: Checkpoint({"cached": np.zeros(1)}, {}))  # lets a job shut down
+            # Give a job the chance to shut down between blocks. The checkpoint is only a placeholder.
+            assignment.saves.step_done(lambda: Checkpoint({"cached": np.zeros(1)}, {}))
         if has_blocks:
             total = learner.finish_sum(round_, total)
         return Learned({SUM: total}, is_sum=True)
@@ -184,7 +193,7 @@ class TableSums:
             raise
 
     def find_holdout_key(self, settings: FederationSettings) -> bytes:
-        """Return the key by which a study holds out rows."""
+        """Return the key of the hash that decides which rows a study holds out."""
         if settings.sha256 not in self._derived_keys:
             key = self._given_key or derive_holdout_key(settings, self._settings, self._state)
             self._derived_keys = {settings.sha256: key}
@@ -206,12 +215,13 @@ class TableSums:
         return [f"{entry.examples} examples are declared, and there are {trained} to train on; all of them are used"]
 
     def _apply_min_rows(self, assignment: Assignment, facts: SiteFacts) -> bool:
-        """Return whether the held-out rows may be summed; raises TaskError if the training rows may not."""
+        """Return whether there are enough held-out rows to sum; raises TaskError for too few training rows."""
         required = required_rows(self._settings, assignment.settings)
         if not required:
             return True
         for cell in facts.cells:
             is_subgroup = bool(cell.name)  # only the cell of all rows has no name
+            # A study that started before fedbucket applied `min_rows` to subgroups finishes under the old rule.
             is_exempt = is_subgroup and assignment.began_earlier
             if cell.is_too_small(required) and not is_exempt:
                 raise TaskError(_describe_refusal(self._settings, cell))
@@ -260,7 +270,13 @@ class TableSums:
         own_person = None
         if is_exact and client.min_rows and table.person is None:
             own_person = client.person
-        plan = RowPlan(table, settings.protects_persons, is_exact, self.find_holdout_key(settings), own_person)
+        plan = RowPlan(
+            table,
+            per_person=settings.protects_persons,
+            with_persons=is_exact,
+            holdout_key=self.find_holdout_key(settings),
+            own_person=own_person,
+        )
 
         columns = len(table.read_columns)
         declared_rows = sum(entry.examples for entry in settings.client)
@@ -286,6 +302,7 @@ class TableSums:
 
 
 def _note_negative_amounts(rows: TableRows, settings: FederationSettings) -> list[str]:
+    """Return a remark on negative targets, which a model with the log link replaces by 0."""
     table = settings.table
     if table is None or not table.has_log_link:
         return []
@@ -310,7 +327,7 @@ def _is_counted_differently(settings: FederationSettings, declared: int, trained
 
 
 def divide_as_declared(settings: FederationSettings, trained: int, held_out: int) -> tuple[int, int]:
-    """Return the numbers of training and held-out rows to pass to `ClientEntry.fits`.
+    """Return the numbers of training and held-out rows to compare with the site's declared size.
 
     A study that uses all rows may have inherited its declared size from a study that holds out a fifth. For the
     comparison, a fifth of its rows are therefore treated as held out.
@@ -321,7 +338,7 @@ def divide_as_declared(settings: FederationSettings, trained: int, held_out: int
 
 
 def required_rows(own: ClientSettings, settings: FederationSettings) -> int:
-    """Return the fewest persons that a sum may cover.
+    """Return the minimum number of persons that a sum must cover.
 
     With differential privacy this is 0, because refusing a small sum would itself reveal something about the data.
     """

@@ -1,7 +1,9 @@
 """Encode exact sums as 240-bit fixed-point numbers, so that secure aggregation neither rounds nor overflows them.
 
-Secure aggregation adds fixed-point words that hold about nine decimal digits before the point. Each value is therefore
-sent as eight words, each with one 30-bit digit. The digits of all clients add up exactly.
+Exact sums have no noise, and their rows are not clipped, so they can have any magnitude. Secure aggregation adds
+fixed-point words that hold about nine decimal digits before the point. Each value is therefore written in base 2³⁰,
+with four digits before the point and four after it, and each digit is sent as one word. The digits of all clients add
+up exactly.
 """
 
 import numpy as np
@@ -22,8 +24,8 @@ def widen(values: Floats) -> Floats:
     """Return the digits of `values`, shape (DIGITS × n,); raises TaskError for a value that could wrap around."""
     if not (np.abs(values) < _LIMIT).all():
         raise TaskError(
-            f"a sum over the rows is not below {_LIMIT:.1e}, so the total could wrap around. Nothing was sent: give "
-            "the table's largest column another unit, with `factor` in [file]"
+            f"a sum over the rows is not below {_LIMIT:.1e}, so the total could wrap around. Nothing was sent: scale "
+            "down the column with the largest values, with `factor` in [file]"
         )
     remainder = values.copy()
     digits = np.empty((DIGITS, len(values)))
