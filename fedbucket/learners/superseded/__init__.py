@@ -1,4 +1,4 @@
-"""Methods that no new study selects. They exist so that started studies resume and verify.
+"""Methods that no new study selects. They are kept so that existing studies can resume and be verified.
 
-Current methods do not import them. Only a kind's `methods` module does, which selects a study's method by its settings.
+Current methods do not import them. Only a kind's `methods` module does, to select a method by a study's settings.
 """

@@ -1,8 +1,11 @@
 """The evaluation rounds of `table.method = 1`, kept so that older studies can resume and be verified.
 
-Classification: for each output, a histogram of the predicted probability among the rows of its class and among the
-others. The first round has fixed bins, and the second places its bins by the first round's counts. Regression: the
-first round finds a threshold that covers nearly all errors, and the second adds up errors that are clipped to it.
+For classification, each output has two histograms of its predicted probability (the *risk*): one for the rows of its
+class, and one for all other rows. The first round has fixed bins, and the second places its bins by the first round's
+counts.
+
+For regression, the first round finds a threshold that covers nearly all errors. The second round clips the errors to
+that threshold, and adds up their squares.
 """
 
 import math
@@ -29,7 +32,7 @@ MOMENTS = 4  # a regression sums rows, deviations from the centre, their squares
 
 _EDGE_COUNT = 31
 _MIN_BINS = 4
-_OCCUPIED_RISK_SDS = 2.5  # a bin of risks counts as empty unless its count exceeds this many noise deviations
+_OCCUPIED_RISK_SDS = 2.5  # a bin of risks counts as empty unless its count exceeds this many SDs of the noise
 _OCCUPIED_ERROR_SDS = 3.5  # the same limit for a bin of errors
 _LOGITS = np.linspace(-10, 10, 21)  # the first round's edges, as logits of the predicted probability
 _ERROR_EDGES = 2.0 ** (np.arange(_EDGE_COUNT) / 2 - 4)  # the edges for errors, in standard deviations of the target
@@ -41,16 +44,17 @@ class FirstEvaluationSums:
     def __init__(self, table: Table) -> None:
         self._table = table
         self._outputs = count_outputs(table)
+        # A classifier has two histograms per output. A regression has one histogram of errors.
         self._shape = (self._outputs, 2, _EDGE_COUNT + 1) if table.classes else (_EDGE_COUNT + 1,)
         self.size = math.prod(self._shape)
 
     def initial_state(self) -> State:
-        """Return the tensors before the first round. `counts` is the newest result, and `counted_at` has its edges."""
+        """Return the tensors before the first round."""
         edges = pad(_expit(_LOGITS), _EDGE_COUNT) if self._table.classes else _ERROR_EDGES
         return {
-            "evaluation.edges": edges,
-            "evaluation.threshold": np.array([3.0]),
-            "evaluation.counted_at": edges,
+            "evaluation.edges": edges,  # the bin edges for the next round
+            "evaluation.threshold": np.array([3.0]),  # clips errors, in standard deviations of the target
+            "evaluation.counted_at": edges,  # the bin edges of the latest counts
             "evaluation.counts": np.zeros(self._shape if self._table.classes else MOMENTS),
             "evaluation.noise_sd": np.zeros(1),
             "evaluation.completed": np.zeros(1),
@@ -72,6 +76,7 @@ class FirstEvaluationSums:
         deviations = np.clip(deviations / threshold, -1, 1)
         errors = np.clip(errors / threshold, -1, 1)
         moments = np.array([np.ones(len(rows)), deviations, deviations**2, errors**2]) @ rows.weights
+        # A row adds at most 1 to each moment, so dividing by √MOMENTS bounds its norm by 1.
         return np.pad(moments / math.sqrt(MOMENTS), (0, self.size - MOMENTS))
 
     def step(self, index: int, state: State, total: Total) -> State:
@@ -117,8 +122,9 @@ def _next_edges(counts: Floats, noise_sd: float) -> Floats:
     """Return edges that divide the rows of a class and the other rows about evenly, as finely as the noise allows."""
     _, counts = used_bins(pad(_LOGITS, _EDGE_COUNT), counts)
     limits = np.concatenate([[_LOGITS[0] - 1], _LOGITS, [_LOGITS[-1] + 1]])
-    rows = counts.sum(axis=(0, 1))
-    noise = noise_sd * math.sqrt(2 * len(counts))
+    outputs = len(counts)
+    rows = counts.sum(axis=(0, 1))  # per bin, over both histograms of every output
+    noise = noise_sd * math.sqrt(2 * outputs)
     is_occupied = (rows > _OCCUPIED_RISK_SDS * noise) | (rows == rows.max())
     rows = np.where(is_occupied, np.abs(rows), 0.0) + 1e-9
     # The positives are taken as the model predicts them, because the counted positives are too noisy.
@@ -126,8 +132,8 @@ def _next_edges(counts: Floats, noise_sd: float) -> Floats:
     negatives = rows - positives
     balanced_cdf = np.append(0.0, np.cumsum(positives / positives.sum() + negatives / negatives.sum())) / 2
 
-    later_noise = noise_sd * math.sqrt(SHARES[0] / SHARES[1])
-    rows_per_noise = rows.sum() / len(counts) / (3 * later_noise + 1)
+    second_round_sd = noise_sd * math.sqrt(SHARES[0] / SHARES[1])  # SHARES has each round's share of the budget
+    rows_per_noise = rows.sum() / outputs / (3 * second_round_sd + 1)
     bins = int(np.clip(math.sqrt(rows_per_noise), _MIN_BINS, _EDGE_COUNT + 1))
     edge_logits = np.interp(np.arange(1, bins) / bins, balanced_cdf, limits)
     return pad(_expit(edge_logits), _EDGE_COUNT)
@@ -149,7 +155,10 @@ def _expit(logits: Floats) -> Floats:
 
 
 def read_first_evaluation(table: Table, state: State) -> Evaluation:
-    """Return the evaluation of method 1. Unlike later methods, it records no positions within bins or clipped rows."""
+    """Return the evaluation of method 1.
+
+    Unlike later methods, method 1 records neither where the risks lie within a bin, nor how many rows were clipped.
+    """
     stored = EvaluationState(state)
     if table.classes:
         edges, counts = used_bins(stored.counted_edges, stored.counts)

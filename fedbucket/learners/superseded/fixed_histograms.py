@@ -1,7 +1,8 @@
-"""The histograms of all columns as one vector of counts, which the counting task releases with noise.
+"""The histograms of all columns as one vector of counts, which `counting_task.py` releases with noise.
 
-Each row has one bin in every column, so adding or removing a row moves the vector by √columns. An agreed range has ten
-equal bins. A range that was learned from data is not used, and its column gets fixed edges: 1, 2, 5, 10, 20, …
+Each row falls into one bin of every column, so the vector's L2 sensitivity to adding or removing a row is √columns. A
+column with an agreed range gets ten equal bins. A range that was learned from data is ignored, and its column gets
+fixed edges: 1, 2, 5, 10, 20, …
 """
 
 import math
@@ -59,14 +60,14 @@ def bins(table: Table) -> dict[str, Bins]:
             size = len(column.levels) + 1
         else:
             edges = _edges(column, learned=name in table.learned)
-            size = len(edges) + 2
+            size = len(edges) + 2  # n edges make n + 1 bins, and missing values have another
         layouts[name] = Bins(start, edges, size)
         start += size
     return layouts
 
 
 def total(table: Table) -> int:
-    """Return how many bins all columns have."""
+    """Return the total number of bins, over all columns."""
     return sum(layout.size for layout in bins(table).values())
 
 

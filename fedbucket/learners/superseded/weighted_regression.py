@@ -1,6 +1,12 @@
-"""The private regression of version 1, kept so that its studies resume and verify. `clipped` replaces it.
+"""The private regression of version 1, kept so that its studies can resume and be verified.
 
-    (ranges × 3 →) gram → fit × rounds (→ curves)
+`regression.private_fit.clipped` replaces it. The rounds are, in order:
+
+1. Three range rounds, if the scale of any column is unknown.
+2. One round for the Gram matrix XᵀX. It gives the *whitening*, a linear map that decorrelates the model's terms.
+3. The fitting rounds. They sum the *score* (the log-likelihood's gradient) and the Fisher *information*, with the row
+   weights of `weighted_sums`.
+4. For a survival model, one round for the survival curves. Its hazard is constant on each *piece*, or time interval.
 
 The *early* half of the fitting rounds approaches the solution by damped Newton steps. The *late* half spends most of
 the budget: it measures the information once, and averages the end points of full Newton steps. The covariance of that
@@ -141,15 +147,16 @@ class PrivateLearner(SumLearner):
         return RoundShares(*(share / sum(budget) for share in budget))
 
     def _standardise(self, state: State) -> State:
-        """Return the state with each learned column's median as its centre, and a spread as its scale."""
+        """Return the state with a centre (the median) and a scale for each column of the range rounds."""
         centres = WeightedState(state).centres.copy()
         scales = WeightedState(state).scales.copy()
         for name, distribution in self._ranges.distributions(state).items():
-            least, low, median, high, most = distribution.quantiles(np.array([0.025, 0.16, 0.5, 0.84, 0.975]))
+            quantiles = distribution.quantiles(np.array([0.025, 0.16, 0.5, 0.84, 0.975]))
+            low_tail, low, median, high, high_tail = quantiles
             index = list(self._design.numbers).index(name)
             centres[index] = median
             # The first term is a normal distribution's standard deviation. The others help if most values are equal.
-            scales[index] = max((high - low) / 2, (most - least) / 6, abs(median) / 100)
+            scales[index] = max((high - low) / 2, (high_tail - low_tail) / 6, abs(median) / 100)
         return {**state, "design.centres": centres, "design.scales": scales}
 
     def _initialize_fit(self, state: State, total: Total) -> State:
@@ -167,7 +174,8 @@ class PrivateLearner(SumLearner):
 
         intercept, mean = self._fit_intercept(state, response, max(exposure, noise_sd, 1e-9), rows, noise_sd)
         weights = np.zeros(self._sums.parameters)
-        weights[: self._terms] = np.linalg.solve(whitening, intercept * np.eye(self._terms)[0])
+        coefficients = intercept * np.eye(self._terms)[0]  # term 0 is the intercept, and all slopes are 0
+        weights[: self._terms] = np.linalg.solve(whitening, coefficients)
 
         # Estimate the trace of one row's information under the model without inputs.
         family = self._table.family
@@ -205,7 +213,8 @@ class PrivateLearner(SumLearner):
         parts = self._shares_of_round(round_)
         full_total = total.extrapolated
         size = self._sums.parameters
-        # Clients scale each part by the root of its share, so undo that. A part with the share 0 is empty.
+        # Clients scale each part of the sum by the square root of its share, so undo that. A part with the share 0 is
+        # empty.
         scaled_sums = np.split(full_total.values, np.cumsum(parts.sizes(size))[:-1])
         score, information, meat, dispersion = (
             sums / np.sqrt(share or 1) for sums, share in zip(scaled_sums, parts, strict=True)
@@ -233,7 +242,7 @@ class PrivateLearner(SumLearner):
             "fit.weights": fit.weights + step / late_rounds,
             "fit.late": np.array([late_rounds, noise_variance, min(fit.late_coverage, total.coverage)]),
         }
-        if parts.meat:
+        if parts.meat:  # only the last round measures it
             if parts.dispersion:
                 scale = _estimate_dispersion(dispersion, full_total.noise_sd / np.sqrt(parts.dispersion))
             else:
@@ -244,7 +253,7 @@ class PrivateLearner(SumLearner):
         return state
 
     def _damp(self, step: Floats, score: Floats, score_sd: float) -> Floats:
-        """Return an early step, shortened by the share of the score that is noise (James and Stein), and limited."""
+        """Shrink an early step by the share of the score that is noise (James–Stein), and cap its length."""
         noise_share = len(score) * score_sd**2 / max(float(score @ score), 1e-300)
         step = step * max(_MIN_GAIN, 1 - noise_share)
         length = float(np.linalg.norm(step) / np.sqrt(self._terms))
@@ -279,7 +288,7 @@ class PrivateLearner(SumLearner):
         if fit.verdict != FitStatus.CONVERGED:
             ridge += _RIDGE * self.study.noise_sd
         penalty = np.eye(self._sums.parameters) * _PIECE_RIDGE * PIECE_SCALE**2 * (1 + self.study.noise_sd)
-        slopes = fit.whitening[1:]
+        slopes = fit.whitening[1:]  # maps the whitened weights to all coefficients except the intercept
         penalty[: self._terms, : self._terms] = ridge * slopes.T @ slopes
         return penalty
 
@@ -332,20 +341,20 @@ def _spectral_norm(noise_sd: float, size: int) -> float:
     return noise_sd * float(np.sqrt(2 * size))
 
 
-def _denoise(values: Floats, noise_norm: float) -> Floats:
+def _denoise(eigenvalues: Floats, noise_norm: float) -> Floats:
     """Estimate a matrix's true eigenvalues from its noised ones.
 
     An eigenvalue above `noise_norm` is corrected for the noise's upward bias. The others cannot be told from noise, so
     they share the remaining trace equally.
     """
-    is_clear = values > noise_norm
-    debiased = (values + np.sqrt(np.maximum(values**2 - noise_norm**2, 0))) / 2
-    clear = np.where(is_clear, debiased, 0.0)
-    rest = (values.sum() - clear.sum()) / max(np.count_nonzero(~is_clear), 1)
-    return np.where(is_clear, clear, np.clip(rest, noise_norm / 40, noise_norm / 2))
+    is_clear = eigenvalues > noise_norm
+    debiased = (eigenvalues + np.sqrt(np.maximum(eigenvalues**2 - noise_norm**2, 0))) / 2
+    clear_eigenvalues = np.where(is_clear, debiased, 0.0)
+    mean_of_others = (eigenvalues.sum() - clear_eigenvalues.sum()) / max(np.count_nonzero(~is_clear), 1)
+    return np.where(is_clear, clear_eigenvalues, np.clip(mean_of_others, noise_norm / 40, noise_norm / 2))
 
 
 def _estimate_dispersion(sums: Floats, noise_sd: float) -> float:
-    """Return the residual variance, with one standard deviation of its noise added to stay on the safe side."""
+    """Return the residual variance plus one standard deviation of its noise, so that intervals err on the wide side."""
     squared_scores, expected_squares = sums
     return float((max(squared_scores, 0) + noise_sd) / max(expected_squares, noise_sd, 1e-9))

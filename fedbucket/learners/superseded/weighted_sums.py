@@ -1,8 +1,10 @@
 """A client's sums for a private regression of version 1. Each row adds a vector of L2 norm at most 1.
 
-Rows are whitened, and each gets a weight that depends on its inputs alone: 1 over the largest norm that its score can
-have with any response. The weighted score still has mean 0 at the true coefficients, whereas clipping it would bias
-them. A survival model is a Poisson model with one count per *piece*, which is an interval of the time grid.
+`weighted_regression` fits the model from these sums. Rows are whitened, so that their terms are uncorrelated. A row's
+*score* is the gradient of its log-likelihood. Each row gets a weight that depends on its inputs alone: 1 over the
+largest norm that its score can have with any response. The weighted score still has mean 0 at the true coefficients,
+whereas clipping would bias the coefficients. A survival model is a Poisson model with one count per *piece*, which is
+an interval of the time grid.
 
 Products with the parent's tensors are summed in a fixed order, so a row's result does not depend on its position.
 """
@@ -29,16 +31,16 @@ _MAX_MAGNITUDE = 1e12  # limits the parent's whitening and coefficients
 
 
 class WeightedState(RegressionState):
-    """The state of a private regression of version 1."""
+    """The state of a private regression of version 1. The *late* rounds are the second half of the fitting rounds."""
 
     whitening = TensorField("fit.whitening")  # (terms, terms)
     weights = TensorField("fit.weights")  # (parameters,): the whitened coefficients, then one per time interval
     cap = Scalar("fit.cap")  # bounds the trace of one row's information
     information = TensorField("fit.information")
-    verdict = Scalar("fit.verdict")  # the `FitStatus` that the late measurement of the information supports
+    verdict = Scalar("fit.verdict")  # a `FitStatus`: whether the information is precise enough for intervals
     late_rounds = Scalar("fit.late", 0)
     late_noise_variance = Scalar("fit.late", 1)  # summed over the late rounds
-    late_coverage = Scalar("fit.late", 2)  # the smallest coverage of any late round
+    late_coverage = Scalar("fit.late", 2)  # the smallest share of the declared rows that any late round included
 
 
 class RoundShares(NamedTuple):
@@ -47,7 +49,7 @@ class RoundShares(NamedTuple):
     Attributes:
         score: Σ weight·residual·z, the weighted score, where z is a whitened row.
         information: Σ weight·variance·zzᵀ, the derivative of the weighted score.
-        meat: Σ weight²·variance·zzᵀ, the variance of the weighted score.
+        meat: Σ weight²·variance·zzᵀ, the variance of the weighted score, and the middle of the sandwich covariance.
         dispersion: the squared scores, and their expectation if the dispersion were 1.
     """
 
@@ -64,7 +66,7 @@ class RoundShares(NamedTuple):
 
 @dataclass(frozen=True)
 class PrivateSums(BoundedResponses):
-    """The sums of one table's model."""
+    """Computes a client's sums for the Gram round and the fitting rounds."""
 
     @property
     def pieces(self) -> int:
@@ -91,12 +93,13 @@ class PrivateSums(BoundedResponses):
         return 1.0 if self.pieces else (high - low) / 2
 
     def sum_gram(self, state: State, rows: Columns) -> Floats:
-        """Return the Gram matrix of the rows, each cut to norm 1, and the totals of rows, responses and exposures."""
+        """Return the Gram matrix of the rows, clipped to norm 1, and the totals of rows, responses and exposures."""
         rows = self.design.complete_rows(rows)
         table = self.design.table
         matrix = self.design.matrix(state, rows.values) / self.typical_norm
         matrix /= np.maximum(1, _norms(matrix))[:, None]
-        response = self.response(rows) / self.response_range[1]
+        _, largest_response = self.response_range
+        response = self.response(rows) / largest_response
         exposure = np.ones(len(rows))
         if table.survival is not None:
             times = rows.values[table.survival.time]
@@ -111,28 +114,29 @@ class PrivateSums(BoundedResponses):
         return np.concatenate([np.sqrt(GRAM_SHARE) * gram, np.sqrt(TOTAL_SHARE) * np.array(totals)])
 
     def sum_fit(self, parts: RoundShares, state: State, rows: Columns) -> Floats:
-        """Return the parts of a fitting round, each scaled by the root of its share."""
+        """Return the sums that `RoundShares` lists, concatenated. Each is scaled by the square root of its share."""
         rows = self.design.complete_rows(rows)
         terms = len(self.design.terms)
         fit = WeightedState(state)
         whitening = np.clip(fit.whitening, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
         weights = np.clip(fit.weights, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
         inputs = _multiply(self.design.matrix(state, rows.values), whitening)
-        linear = _multiply(inputs, weights[:terms, None])[:, 0]
+        linear_predictors = _multiply(inputs, weights[:terms, None])[:, 0]
         norms = _norms(inputs)
-        squares = np.square(norms)
+        squared_norms = np.square(norms)
         floored_norms = np.maximum(norms, 1)
         if self.pieces:
-            squares += PIECE_SCALE**2
-            evaluated = self._evaluate_hazards(rows, linear, weights[terms:], floored_norms)
+            squared_norms += PIECE_SCALE**2
+            evaluated = self._evaluate_hazards(rows, linear_predictors, weights[terms:], floored_norms)
         else:
-            evaluated = self._evaluate_glm(rows, linear, floored_norms)
+            evaluated = self._evaluate_glm(rows, linear_predictors, floored_norms)
         residuals, variances, max_variances, bounds = evaluated
 
         cap = float(np.clip(fit.cap, *CAPS))
-        bounds = np.maximum(bounds, max_variances * squares / cap)  # so that a row's information is within the cap
-        by_piece = PIECE_SCALE * residuals[:, : self.pieces]
-        scores = np.column_stack([inputs * residuals.sum(axis=1, keepdims=True), by_piece]) / bounds[:, None]
+        # A row's weight is 1 / bound. Raise the bound where the row's information would exceed the cap.
+        bounds = np.maximum(bounds, max_variances * squared_norms / cap)
+        piece_scores = PIECE_SCALE * residuals[:, : self.pieces]
+        scores = np.column_stack([inputs * residuals.sum(axis=1, keepdims=True), piece_scores]) / bounds[:, None]
         information = variances * (rows.weights / bounds / cap)[:, None]
 
         sums = []
@@ -145,7 +149,7 @@ class PrivateSums(BoundedResponses):
             sums.append(np.sqrt(parts.meat) * pack_symmetric(self._outer_sum(inputs, meat)))
         if parts.dispersion:
             squared_scores = np.square(_norms(scores))
-            expected_squares = np.minimum(variances.sum(axis=1) * squares / np.square(bounds), 1)
+            expected_squares = np.minimum(variances.sum(axis=1) * squared_norms / np.square(bounds), 1)
             dispersion = np.array([rows.weights @ squared_scores, rows.weights @ expected_squares]) / np.sqrt(2)
             sums.append(np.sqrt(parts.dispersion) * dispersion)
         return np.concatenate(sums)
@@ -167,14 +171,16 @@ class PrivateSums(BoundedResponses):
         variances = families.variance_of(family, mean)
         return residuals[:, None], variances[:, None], variances, norms * self.largest_residual(mean)
 
-    def _evaluate_hazards(self, rows: Columns, linear: Floats, pieces: Floats, norms: Floats) -> tuple[Floats, ...]:
+    def _evaluate_hazards(
+        self, rows: Columns, linear: Floats, piece_weights: Floats, norms: Floats
+    ) -> tuple[Floats, ...]:
         """Return the arrays of `_evaluate_glm`, with one column per interval. Time is in units of the whole grid."""
         survival = self.design.table.survival
         assert survival is not None
         ends = np.array([0.0, *survival.grid])
         times = rows.values[survival.time][:, None]
         widths = np.diff(ends)
-        rates = families.mean_of("poisson", linear[:, None] + PIECE_SCALE * pieces)
+        rates = families.mean_of("poisson", linear[:, None] + PIECE_SCALE * piece_weights)
         expected = rates * (np.clip(times - ends[:-1], 0, widths) / ends[-1])
         last_piece = np.maximum(np.searchsorted(ends, times) - 1, 0)
         events = np.where(last_piece == np.arange(self.pieces), self.response(rows)[:, None], 0.0)
@@ -185,18 +191,18 @@ class PrivateSums(BoundedResponses):
 
     def _outer_sum(self, inputs: Floats, weights: Floats) -> Floats:
         """Return Σ over rows and intervals of weight·aaᵀ, where a is the row with its interval's indicator."""
-        main = inputs.T @ (weights.sum(axis=1, keepdims=True) * inputs)
+        term_block = inputs.T @ (weights.sum(axis=1, keepdims=True) * inputs)
         if not self.pieces:
-            return np.asarray(main)
-        side = PIECE_SCALE * inputs.T @ weights
-        return np.block([[main, side], [side.T, np.diag(PIECE_SCALE**2 * weights.sum(axis=0))]])
+            return np.asarray(term_block)
+        cross_block = PIECE_SCALE * inputs.T @ weights
+        return np.block([[term_block, cross_block], [cross_block.T, np.diag(PIECE_SCALE**2 * weights.sum(axis=0))]])
 
 
 def _multiply(rows: Floats, matrix: Floats) -> Floats:
     """Return `rows @ matrix`, summed in a fixed order so that a row's result does not depend on its position."""
     product = np.zeros((len(rows), matrix.shape[1]))
-    for column, line in zip(rows.T, matrix, strict=True):
-        product += column[:, None] * line
+    for column, matrix_row in zip(rows.T, matrix, strict=True):
+        product += column[:, None] * matrix_row
     return product
 
 
