@@ -35,11 +35,12 @@ def record_import(source: TaskSource, table: Table | None, main: ModuleType) -> 
 
 @contextmanager
 def share_with_children(task: ImportedTask | None) -> Iterator[None]:
-    """Let processes that start within the block import a task. Pass None for a task of ordinary functions."""
+    """Let processes that start within the `with` block import a task. Pass None if it was not loaded from a file."""
     if task is None:
         yield
         return
-    # A class is sent to a child by its name, and a later load of the task may have taken over these module names.
+    # A class is sent to a child by its qualified name, so that name must resolve to this task's module. Restore the
+    # modules, in case a later load of the task has replaced them.
     sys.modules.update(task.modules)
     source = task.source
     table = task.table.to_bytes() if task.table else None

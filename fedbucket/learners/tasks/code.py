@@ -30,7 +30,7 @@ class HasPath(Protocol):
 
     @property
     def path(self) -> Path:
-        """Where its code is, for messages."""
+        """The path of the task's code, for error messages."""
 
 
 @dataclass(frozen=True)
@@ -67,11 +67,11 @@ def read_task(path: Path, expected: str, approved_sha256: str | None) -> TaskSou
     """Return a task's code. Every load of a task comes through here.
 
     Args:
-        expected: the functions that the task needs, for the error.
+        expected: the functions that the task must define, as text for the error message.
         approved_sha256: the digest that the code must have; None outside a consortium's study.
 
     Raises:
-        TaskError: it is not a Python file, or not the approved one.
+        TaskError: `path` is not a Python file or a task's folder, or its code is not the approved code.
     """
     if not is_task(path):
         raise TaskError(f"{path}: expected a Python file with {expected}, or a folder whose {MAIN_MODULE} has them")
@@ -123,7 +123,9 @@ def drop_undefined_metrics(metrics: Metrics, client: str) -> Metrics:
     undefined = sorted(name for name, value in metrics.items() if isnan(value))
     if undefined:
         log.warning(
-            "%s: not shared, as undefined on its validation rows: %s", client, escape_invisible(", ".join(undefined))
+            "%s: these metrics are not shared, because they are undefined on its validation rows: %s",
+            client,
+            escape_invisible(", ".join(undefined)),
         )
     return {name: value for name, value in metrics.items() if name not in undefined}
 
@@ -144,7 +146,8 @@ def refuse_unfit_metrics(task: HasPath, metrics: Metrics, stop: StopSettings, ca
     if invalid or len(metrics) > MAX_METRICS:
         raise TaskError(
             f"{task.path}: {call} gave {invalid or len(metrics)}, expected numbers below {LARGEST_METRIC:g} in "
-            f"magnitude, at most {MAX_METRICS}, with names of at most {MAX_METRIC_NAME} characters: these are shared"
+            f"magnitude, at most {MAX_METRICS}, with names of at most {MAX_METRIC_NAME} characters. These limits apply "
+            "because metrics are sent to the coordinator"
         )
 
 

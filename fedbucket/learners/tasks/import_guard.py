@@ -1,7 +1,7 @@
 """Keeps Python from loading anything from the folder of an approved task: source, bytecode, extensions or archives.
 
-The task's reviewed modules come from `imports`, which has their checked bytes. Whatever else lies in the folder was not
-reviewed, or may have changed since.
+The module `tasks.imports` loads the task's reviewed modules from memory, where it keeps the bytes whose digest was
+checked. Any file in the folder either was not reviewed, or may have changed since the review.
 """
 
 import inspect
@@ -16,7 +16,7 @@ from types import ModuleType
 from fedbucket.protocol.task_files import MAIN_MODULE
 
 PREFIX = "fedbucket_task_"
-"""Begins the name of every module of a task."""
+"""The prefix of the names of all modules of a task."""
 
 _PROGRAM_PATH = tuple(sys.path)  # before any task has run
 _STANDARD_LIBRARY = Path(os.__file__).parent
@@ -34,7 +34,7 @@ def guard_folder(folder: Path) -> None:
 
 
 def locate(path: str | os.PathLike[str], folder: Path) -> str | None:
-    """Return a path relative to a folder, as it is spelled or after following links; None if it lies outside."""
+    """Return `path` relative to `folder`; None if it lies outside, both before and after resolving symbolic links."""
     for normalize in (os.path.abspath, os.path.realpath):
         inner = Path(normalize(path))
         outer = Path(normalize(folder))
@@ -72,7 +72,7 @@ class _FolderGuard(MetaPathFinder, Loader):
 
         None leaves the import to Python's own search.
         """
-        if fullname.partition(".")[0] == "fedbucket":  # in a function's package, fedbucket lies beside the task
+        if fullname.partition(".")[0] == "fedbucket":  # a cloud function's package has fedbucket in the task's folder
             return None
         spec = PathFinder.find_spec(fullname, path)
         if spec is None or spec.origin is None or not is_guarded(spec.origin):

@@ -1,8 +1,9 @@
-"""Imports a task's own modules from the bytes that its digest covers.
+"""Imports a task's own modules from its *checked bytes*: the code in memory from which its digest was computed.
 
 The modules are imported into a private package, and only the task's code finds them under their plain names. So two
-tasks in one process can each have a `utils`, no library sees either, and no file on the Python path can replace them.
-The same holds for a subfolder that the task puts on `sys.path`, and for a module that the task loads by its path.
+tasks in one process can each have a module `utils`, no library imports either module by accident, and no file on the
+Python path can replace them. The same holds for a subfolder that the task puts on `sys.path`, and for a module that
+the task loads by its path.
 """
 
 import builtins
@@ -26,7 +27,7 @@ __all__ = ["PREFIX", "create_main_module"]
 
 
 def create_main_module(files: TaskFiles, preset: Mapping[str, Any]) -> ModuleType:
-    """Return the empty main module of a task. Its other modules will be run again when imported.
+    """Return the empty main module of a task. Modules from an earlier load of the task are discarded.
 
     Args:
         preset: globals that each module has before its code runs.
@@ -159,7 +160,8 @@ class _TaskImporter(MetaPathFinder, Loader):
                 continue
             module = f"{folder}/{top}".replace("/", ".")
             has_file = self._find_file(module) is not None
-            # As in Python, a file loses only to earlier entries, but a folder without __init__.py loses to any library.
+            # As in Python, only an earlier entry of sys.path takes precedence over a file. Any library takes
+            # precedence over a folder without __init__.py.
             preferred_entries = sys.path[:index] if has_file else sys.path
             if (has_file or self._has_folder(module)) and not self._is_library(top, preferred_entries):
                 return f"{self.package}.{folder.replace('/', '.')}"
@@ -175,7 +177,7 @@ class _TaskImporter(MetaPathFinder, Loader):
     def _import(
         self,
         name: str,
-        globals: Any = None,  # noqa: A002 - the names of __import__
+        globals: Any = None,  # noqa: A002 - the parameter names of __import__
         locals: Any = None,  # noqa: A002
         fromlist: Sequence[str] = (),
         level: int = 0,
@@ -197,6 +199,7 @@ class _TaskImporter(MetaPathFinder, Loader):
         return self._views.get(name, module)
 
     def _qualify(self, name: str) -> str:
+        """Prefix a module's name with its private package, if the module belongs to the task."""
         package = self._find_package(name)
         return f"{package}.{name}" if package else name
 
@@ -225,9 +228,9 @@ def _view_of(module: ModuleType, **replaced: Any) -> ModuleType:
 
 
 def _is_installed(name: str, unless_in: Path) -> bool:
-    """Return whether a top-level module or regular package of this name is found outside a folder."""
+    """Return whether a top-level module or regular package of this name is found outside the folder `unless_in`."""
     try:
         spec = importlib.util.find_spec(name)
-    except ValueError:  # it is imported, and has no spec
+    except ValueError:  # the module is already imported, and has no spec
         return True
     return spec is not None and spec.origin is not None and Path(spec.origin).resolve().parent != unless_in

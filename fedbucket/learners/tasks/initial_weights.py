@@ -1,4 +1,7 @@
-"""Reads the weights from which a federation starts: a safetensors file, a NumPy archive or a PEFT adapter."""
+"""Reads the weights from which a federation starts: a safetensors file, a NumPy archive or a PEFT adapter.
+
+A model's *base* is the weights that its task freezes. A weight file records only their digest.
+"""
 
 from pathlib import Path
 from typing import Any
@@ -16,10 +19,10 @@ from fedbucket.protocol.weights import layout
 def given_weights(path: Path) -> dict[str, NDArray[Any]]:
     """Return the weights in the file at `path`. A tied weight appears under each name that the metadata list.
 
-    A NumPy archive (.npz) keeps its own names. `numpy.savez` numbers arrays without names: arr_0, arr_1.
+    Arrays keep their names in a NumPy archive (.npz). `numpy.savez` calls unnamed arrays arr_0, arr_1 and so on.
 
     Raises:
-        InvalidTensorFile: the file is of neither kind, or damaged, or nothing in it can be trained.
+        InvalidTensorFile: the file is neither safetensors nor .npz, is damaged, or has no trainable weights.
     """
     try:
         weights, metadata = read_weight_file(path)
@@ -28,7 +31,7 @@ def given_weights(path: Path) -> dict[str, NDArray[Any]]:
     if PERSONALIZED in metadata:
         raise InvalidTensorFile(
             f"{path}: is a personalised model, which is not covered by differential privacy, and all parties can read "
-            "model 0: start from the global model"
+            "a study's initial model: start from the global model"
         )
     non_finite = [name for name, tensor in sorted(weights.items()) if not np.isfinite(tensor).all()]
     if non_finite:

@@ -47,9 +47,9 @@ class TaskKind(ModelKind):
         if init is None:
             raise TaskError(f"{self.settings.name} needs a task, or a file with its initial weights")
         if find_adapter(init) is not None:
-            raise InvalidTensorFile(f"{init}: is a PEFT adapter: pass --task too, whose model() it is loaded into")
+            raise InvalidTensorFile(f"{init}: is a PEFT adapter: pass --task too, to load it into the task's model()")
         weights = given_weights(init)
-        if "arr_0" in weights:
+        if "arr_0" in weights:  # the name that `numpy.savez` gives the first unnamed array
             raise InvalidTensorFile(f"{init}: has numbers in place of names: pass --task, which supplies the names")
         metadata = {"federation": self.settings.name, "round": "0"} | read_base(init.read_bytes())
         metadata |= make_buffer_metadata(self.settings, list_untrained(self.settings, weights))
@@ -57,13 +57,13 @@ class TaskKind(ModelKind):
 
     def describe(self) -> Description:
         table = self.settings.table
-        share = self.settings.metrics.share
+        metric_sharing = self.settings.metrics.share
         model = "A PyTorch model or NumPy task"
         if table is not None:
             model = f"{table.task.capitalize()} of {table.target!r} with the {table.model} model"
-        if share == "open":
+        if metric_sharing == "open":
             return Description(model, notices=(_OPEN_METRICS,))
-        return Description(model, (_SHARED_METRICS[share],))
+        return Description(model, (_SHARED_METRICS[metric_sharing],))
 
     def is_fitted(self, store: Store, round_: int) -> bool:
         try:
@@ -82,11 +82,12 @@ class TaskKind(ModelKind):
         if self.settings.guarantee is not None:
             results |= self._read_noise_results(store, round_)
         if self.settings.table is not None:
-            absences = read_absences(store, self.settings, (), round_)
-            results |= describe_flow(self.settings, None, absences)
+            absences = read_absences(store, self.settings, plan=(), round_=round_)
+            results |= describe_flow(self.settings, counts=None, absences=absences)
         return results
 
     def _read_noise_results(self, store: Store, round_: int) -> dict[str, Any]:
+        """Return any warnings that the noise was too large for the model, as fields of the results."""
         # Imported here, because the parent function's package has no client code.
         from fedbucket.client.privacy.noise_level import list_trained_noise_warnings
 

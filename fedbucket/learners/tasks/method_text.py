@@ -1,4 +1,7 @@
-"""The sentences of the methods paragraph that describe federated training, from the settings that ran."""
+"""Describe a study's federated training, from its settings, for the methods paragraph of its report.
+
+In an *external* study, the sites train with their own scripts instead of a task.
+"""
 
 from collections.abc import Iterator
 
@@ -20,7 +23,7 @@ _STRATEGIES = {
 
 
 def describe_training(settings: FederationSettings) -> Iterator[str]:
-    """Yield the sentences on the model, the rounds, the local steps and every clipping."""
+    """Yield the sentences that describe the model, the rounds, local training, clipping and privacy."""
     table = settings.table
     train = settings.train
     names = Names(settings)

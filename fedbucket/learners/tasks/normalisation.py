@@ -1,4 +1,8 @@
-"""Read from a weight file how batch normalisation was treated. The parent uses this too, so it needs no torch."""
+"""Read from a weight file how batch normalisation was treated. The parent uses this too, so it needs no torch.
+
+Batch statistics mix examples, which differential privacy does not allow. A layer therefore gets one of two
+*treatments*: it is converted to GroupNorm, or it keeps the initial model's running statistics.
+"""
 
 from collections.abc import Collection, Mapping
 
@@ -14,7 +18,8 @@ from fedbucket.wording import count
 GROUPS = "converted_to_group_norm"
 """The integer tensor that replaces a converted layer's statistics, and holds its number of groups.
 
-Unlike metadata, a tensor makes `load_state_dict` of the unconverted model fail, and every parent passes it on.
+It is a tensor, and not metadata, for two reasons: loading the file into an unconverted model then fails, and every
+version of the parent copies it to the next global model.
 """
 
 _VARIANCE = "running_var"
@@ -43,7 +48,7 @@ def read_treatments(store: Store, settings: FederationSettings, round_: int) -> 
         # Check that the statistics are really unchanged: a NumPy task may train tensors of this name.
         if keeps_statistics:
             first = open_model(store, settings.name, 0)
-            pieces = [Piece(variances[0].name, 0, variances[0].count)]
+            pieces = [Piece(variances[0].name, start=0, count=variances[0].count)]
             keeps_statistics = np.allclose(read_all(first, pieces), read_all(last, pieces))
     except NotFound:
         return {}

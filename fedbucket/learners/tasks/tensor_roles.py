@@ -1,7 +1,9 @@
-"""Find the tensors of a model that no gradient trains, and those that are tied, from their names and the settings.
+"""Find a model's untrained tensors and its tied weights, from their names and the settings.
 
-Sites that share their noise must all add it to the same tensors. So these rules are part of the protocol, and must not
-change for a started study.
+An *untrained* tensor gets no gradient. A *tied* weight is one array with several names.
+
+When each site adds only a share of the noise, all sites must add it to the same tensors. So these rules are part of the
+protocol, and must not change for a started study.
 """
 
 import re
@@ -47,7 +49,7 @@ def list_declared_untrained(settings: FederationSettings, names: Collection[str]
         else:
             matches = {name for name in names if fnmatchcase(name, pattern)}
         if not matches:
-            tensor_names = join_first_few([repr(name) for name in sorted(names)], 6)
+            tensor_names = join_first_few([repr(name) for name in sorted(names)], most=6)
             raise SettingsError(settings.name, [f"train.untrained: {pattern!r} matches no tensor of {tensor_names}"])
         untrained |= matches
     return untrained
@@ -98,6 +100,6 @@ def find_shared_memory(weights: Mapping[str, NDArray[Any]]) -> dict[str, str]:
 
 
 def list_trained(settings: FederationSettings, weights: Mapping[str, NDArray[Any]]) -> list[str]:
-    """Return the tensors that a script's gradients train, sorted. A tied weight has only its first name."""
+    """Return the sorted names of the tensors that gradients train. A tied weight has only its first name."""
     floating = {name for name, array in weights.items() if array.dtype.kind == "f"}
     return sorted(floating - list_untrained(settings, weights) - map_tied_names(settings, weights).keys())

@@ -36,7 +36,7 @@ class LazyTensors(Mapping[str, NDArray[Any]]):
         tied: for each name of a tied weight that the file leaves out, the name under which it stores that weight.
 
     Raises:
-        InvalidTensorFile: the file is of neither kind or is damaged, or a tensor does not fit into memory.
+        InvalidTensorFile: the file is neither safetensors nor .npz, is damaged, or has a tensor too large for memory.
     """
 
     def __init__(self, file: BinaryIO) -> None:
@@ -79,15 +79,17 @@ class LazyTensors(Mapping[str, NDArray[Any]]):
         header = layout.read_layout(self._read_range, file_size)
         self.metadata = dict(header.metadata)
         tensors = dict(header.tensors)
-        # safetensors.torch.save_model stores a tied weight once, and maps its other names to that one in the metadata.
-        # Skip fedbucket's own files: they have all names, and a federation may be called "weight".
+        # safetensors.torch.save_model stores a tied weight once. Its metadata map the other names to the stored name.
+        # Skip fedbucket's own files. They store every name, and the entry {"federation": "weight"} of a study called
+        # "weight" would look like a tie.
         if "federation" not in self.metadata:
             for name, stored_name in self.metadata.items():
                 if stored_name in header.tensors and name not in tensors:
                     tensors[name] = header.tensors[stored_name]
                     self.tied[name] = stored_name
         for name, tensor in tensors.items():
-            self.outline[name] = _outline(tensor.shape, layout.decode(tensor.dtype, b"").dtype)
+            numpy_dtype = layout.decode(tensor.dtype, b"").dtype
+            self.outline[name] = _outline(tensor.shape, numpy_dtype)
             self._readers[name] = partial(self._read_tensor, tensor, header.data_begin)
 
     def _read_tensor(self, tensor: layout.Tensor, data_begin: int) -> NDArray[Any]:
@@ -144,7 +146,8 @@ def _outline_member(archive: ZipFile, member: ZipInfo) -> NDArray[Any] | None:
     else:
         read_header = npy.read_array_header_2_0
     shape, _, dtype = read_header(header)
-    if dtype.kind not in "biuf" or dtype.itemsize > _MAX_ITEM_SIZE:
+    is_number = dtype.kind in "biuf"  # Boolean, signed integer, unsigned integer or float
+    if not is_number or dtype.itemsize > _MAX_ITEM_SIZE:
         return None
     return _outline(shape, dtype)
 
