@@ -1,8 +1,9 @@
-"""Two rounds of counts that place the bins of numbers and dates, and the bin of each row.
+"""Choose the bins of numeric and date columns for boosted trees, in two rounds of counts, and assign rows to bins.
 
-The first round counts on a floating-point grid that fits any column. The parent joins the occupied cells of that grid
-into *spans*, and the second round ("zoom") counts in finer cells within each span. Values are compared as float32, as
-in XGBoost and most other tools for trees.
+The first round counts the rows in the *cells* (intervals) of a floating-point grid that fits any column. The parent
+joins the occupied cells into *spans*, and the second round ("zoom") counts in finer cells within each span. From these
+counts the parent chooses the *cuts*: the boundaries between bins, at which a tree can split. Values are compared as
+float32, as in XGBoost and most other tools for trees.
 """
 
 import numpy as np
@@ -26,7 +27,7 @@ _INFINITY_BITS = 0x7F800000  # as an integer, this exceeds every finite positive
 _SPANS = 256  # the occupied cells of a column are joined into this many spans
 _MAX_ZOOMED_CELLS = 8192  # cells per column in the second round
 MAX_NUMBERS = (LARGEST_UPLOAD - OTHER_NUMBERS) >> _MIN_GRID_BITS
-"""The most numeric and date columns whose counts on the coarsest grid fit into one upload."""
+"""The maximum number of numeric and date columns whose counts on the coarsest grid fit into one upload."""
 
 
 def as_float32(column: Numeric | Date, values: Floats) -> Floats:
@@ -79,7 +80,8 @@ class BinFinder:
         self._numeric_inputs = len(self._columns) if table.classes else len(self._columns) - 1
         self._cuts_per_column = bins - 2  # k cuts make k + 1 bins, and missing values have one more
         cells_per_column = (LARGEST_UPLOAD - OTHER_NUMBERS) // max(1, len(self._columns))
-        self._grid = _make_grid(min(_MAX_GRID_BITS, cells_per_column.bit_length() - 1))
+        affordable_bits = cells_per_column.bit_length() - 1  # a grid of b bits has just under 2^b cells
+        self._grid = _make_grid(min(_MAX_GRID_BITS, affordable_bits))
         self._zoom_cells = min(_MAX_ZOOMED_CELLS, cells_per_column)
         self.grid_size = len(self._columns) * (len(self._grid) - 1)
         self.zoom_size = len(self._columns) * self._zoom_cells
@@ -90,7 +92,7 @@ class BinFinder:
             "bins.spans": np.zeros((len(self._columns), _SPANS, 3)),
             "model.cuts": np.full((self._numeric_inputs, self._cuts_per_column), LARGEST),
             "model.ranges": np.zeros((self._numeric_inputs, 2)),
-            "model.target": np.array([0.0, 1.0]),
+            "model.target": np.array([0.0, 1.0]),  # a numeric target's mean and standard deviation
         }
 
     def count_on_grid(self, rows: Parsed) -> Floats:
@@ -117,6 +119,7 @@ class BinFinder:
         return self._place_bins([(lows, highs, counts[: len(lows)]) for (lows, highs), counts in by_column])
 
     def _count(self, rows: Parsed, lower_edges: list[Floats], size: int) -> Floats:
+        """Return the row counts in each column's cells, padded to `size` and concatenated. NaN is not counted."""
         counts = np.zeros((len(self._columns), size))
         for histogram, (name, column), edges in zip(counts, self._columns.items(), lower_edges, strict=True):
             values = np.sort(as_float32(column, rows[name]))
@@ -130,11 +133,11 @@ class BinFinder:
         The parent's spans are not trusted, so the lower edges are forced into ascending order.
         """
         starts, ends, cell_counts = spans.T
-        parts = np.clip(cell_counts, 0, self._zoom_cells).astype(np.intp)
-        span_of_cell = np.repeat(np.arange(len(spans)), parts)[: self._zoom_cells]
-        first_cells = np.cumsum(parts) - parts
+        cells_per_span = np.clip(cell_counts, 0, self._zoom_cells).astype(np.intp)
+        span_of_cell = np.repeat(np.arange(len(spans)), cells_per_span)[: self._zoom_cells]
+        first_cells = np.cumsum(cells_per_span) - cells_per_span
         index_in_span = np.arange(len(span_of_cell)) - first_cells[span_of_cell]
-        widths = (ends[span_of_cell] - starts[span_of_cell]) / parts[span_of_cell]
+        widths = (ends[span_of_cell] - starts[span_of_cell]) / cells_per_span[span_of_cell]
         lows = np.maximum.accumulate(starts[span_of_cell] + index_in_span * widths)
         return lows, lows + widths
 
@@ -167,7 +170,8 @@ class BinFinder:
             if index == self._numeric_inputs:  # the target follows the inputs
                 state["model.target"] = _measure_mean_and_sd((lows + highs) / 2, highs - lows, counts)
                 continue
-            cuts = choose_cuts((highs[:-1] + lows[1:]) / 2, counts, self._cuts_per_column)
+            gap_midpoints = (highs[:-1] + lows[1:]) / 2
+            cuts = choose_cuts(gap_midpoints, counts, self._cuts_per_column)
             state["model.cuts"][index, : len(cuts)] = cuts
             state["model.ranges"][index] = lows[0], highs[-1]
         return state
@@ -182,7 +186,7 @@ def _make_grid(bits: int) -> Floats:
 
 
 def choose_cuts(gaps: Floats, counts: Floats, most: int) -> Floats:
-    """Choose up to `most` cuts that give bins of about equal mass. A frequent value fills only one bin.
+    """Choose up to `most` cuts that give bins of about equally many rows. A frequent value fills only one bin.
 
     Args:
         gaps: the candidate cuts, one between each two neighbouring occupied cells, shape (k − 1,).

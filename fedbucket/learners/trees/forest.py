@@ -1,7 +1,10 @@
-"""The trees in a global model's tensors, and the leaf of each row in each of them.
+"""Read the trees from a global model's tensors, and find each row's leaf in every tree.
 
-A tree is a list of splits. Split s divides the leaf `leaf[s]`: its left rows keep that number, and its right rows get
-the leaf s + 1. Each side adds an increment to its rows' scores, so the first k steps of a forest are a forest too.
+A tree is a list of splits. Split s divides the leaf numbered `leaves[s]`: its left rows keep that number, and its right
+rows get the number s + 1. Each side adds an *increment* to its rows' scores. A *step* is a completed fitting round, and
+adds splits to many trees. It changes no earlier increment, so the splits of the first k steps form a valid forest too.
+
+Which side each bin takes is stored as one bit per bin. These bits are packed into *words* of 48 bits.
 """
 
 import math
@@ -23,21 +26,21 @@ INCREMENT_STEP = 2.0**-24  # increments are multiples of it, so that their sums 
 
 _WORD_BITS = 48  # one float64 stores the sides of this many bins, one bit each
 _LARGEST_INCREMENT = 2.0**14
-_BLOCK_ROWS = 256  # rows whose candidate leaves stay in the processor's cache
+_BLOCK_ROWS = 256  # rows are processed in blocks of this size, which fit into the processor's cache
 
 
 def empty_forest(schedule: Schedule) -> dict[str, Floats]:
-    """Return the tensors of a forest without splits. `model.weights` has each side's curvature, for SHAP."""
-    splits = (schedule.trees, SPLITS)
+    """Return the tensors of a forest without splits. `model.weights` has each side's summed Hessian, for SHAP."""
+    shape = (schedule.trees, SPLITS)
     words = count_words(schedule.bins)
     return {
-        "model.columns": np.full(splits, float(UNUSED)),
-        "model.leaves": np.zeros(splits),
-        "model.steps": np.zeros(splits),
-        "model.sides": np.zeros((*splits, words)),
-        "model.increments": np.zeros((*splits, 2, schedule.outputs)),
-        "model.weights": np.zeros((*splits, 2)),
-        "model.gains": np.zeros(splits),
+        "model.columns": np.full(shape, float(UNUSED)),
+        "model.leaves": np.zeros(shape),
+        "model.steps": np.zeros(shape),
+        "model.sides": np.zeros((*shape, words)),
+        "model.increments": np.zeros((*shape, 2, schedule.outputs)),
+        "model.weights": np.zeros((*shape, 2)),
+        "model.gains": np.zeros(shape),
         "model.intercept": np.zeros(schedule.outputs),
     }
 
@@ -48,7 +51,7 @@ def count_words(bins: tuple[int, ...]) -> int:
 
 
 def pack_sides(goes_right: NDArray[np.bool_], words: int) -> Floats:
-    """Return one split's row of `model.sides`."""
+    """Pack one bit per bin into `words` numbers, which form one split's row of `model.sides`."""
     bits = np.zeros(words * _WORD_BITS)
     bits[: len(goes_right)] = goes_right
     return np.asarray(bits.reshape(words, _WORD_BITS) @ 2.0 ** np.arange(_WORD_BITS))
@@ -77,7 +80,7 @@ class Forest:
     @classmethod
     def from_state(cls, schedule: Schedule, state: State, steps: int) -> "Forest":
         """Return the forest after its first `steps`. The parent's tensors are clipped, so the trees are valid."""
-        trees = slice(schedule.started * steps)
+        trees = slice(schedule.started * steps)  # each step starts `schedule.started` trees
 
         def integers(name: str, low: int, high: int | Indices) -> Indices:
             return np.clip(state[f"model.{name}"][trees], low, high).astype(np.intp)
@@ -98,13 +101,13 @@ class Forest:
         )
 
     def goes_right(self, trees: Indices | int, split: int, bins: int) -> NDArray[np.bool_]:
-        """Return the side of each of the first `bins` at one split of some trees, shape (trees, bins)."""
+        """Return whether each of the first `bins` bins goes right at a split of the trees, shape (trees, bins)."""
         word, bit = np.divmod(np.arange(bins), _WORD_BITS)
         words = self.sides[trees, split][..., word]
         return np.asarray((words >> bit.astype(np.uint64)) & np.uint64(1), bool)
 
     def leaf_values(self, steps: int | None = None) -> Floats:
-        """Return what each leaf adds to the scores, shape (trees, LEAVES, outputs), after `steps` or after all."""
+        """Return each leaf's value after the first `steps` steps (default: all), shape (trees, LEAVES, outputs)."""
         increments = self.increments
         if steps is not None:
             is_made = self.steps < steps
@@ -124,13 +127,13 @@ class Forest:
         of a row's sets contains exactly its leaf (Lucchese et al., "QuickScorer", SIGIR 2015). This is so fast that a
         client need not cache the leaves between rounds.
         """
-        all_leaves, admitted = self._admitted_leaves
+        all_leaves, reachable = self._reachable_leaves
         rows = len(bins[0])
         leaves = np.empty((rows, len(all_leaves)), np.uint8)
         for start in range(0, rows, _BLOCK_ROWS):
             block = slice(start, start + _BLOCK_ROWS)
             candidates = np.tile(all_leaves, (len(leaves[block]), 1))
-            for column, sets in admitted.items():
+            for column, sets in reachable.items():
                 candidates &= sets[bins[column][block]]
             leaves[block] = _find_set_bit(candidates)
         return leaves
@@ -147,7 +150,7 @@ class Forest:
         return scores + self.intercept
 
     @cached_property
-    def _admitted_leaves(self) -> tuple[NDArray[np.int64], dict[int, NDArray[np.int64]]]:
+    def _reachable_leaves(self) -> tuple[NDArray[np.int64], dict[int, NDArray[np.int64]]]:
         """The bit sets that `find_leaves` intersects.
 
         The first has all leaves of each tree, shape (trees,). The second maps each used column to the leaves that a row
@@ -156,7 +159,7 @@ class Forest:
         tree_count = len(self.columns)
         width = max(self.bins)
         used_columns = np.unique(self.columns[self.columns != UNUSED])
-        admitted = np.full((len(used_columns), tree_count, width), -1, np.int64)  # −1 has all bits set
+        reachable = np.full((len(used_columns), tree_count, width), -1, np.int64)  # −1 has all bits set
 
         # Undo the splits from the last to the first. `descendants` has the final leaves below each current leaf.
         descendants = np.tile(np.int64(1) << np.arange(LEAVES, dtype=np.int64), (tree_count, 1))
@@ -166,11 +169,11 @@ class Forest:
             left = descendants[trees, leaves]
             right = descendants[trees, split + 1]
             excluded = np.where(self.goes_right(trees, split, width), left[:, None], right[:, None])
-            admitted[np.searchsorted(used_columns, self.columns[trees, split]), trees] &= ~excluded
+            reachable[np.searchsorted(used_columns, self.columns[trees, split]), trees] &= ~excluded
             descendants[trees, leaves] = left | right
 
         by_column = {}
-        for column, sets in zip(used_columns.tolist(), admitted, strict=True):
+        for column, sets in zip(used_columns.tolist(), reachable, strict=True):
             by_column[column] = np.ascontiguousarray(sets.T[: self.bins[column]])
         return descendants[:, 0], by_column
 

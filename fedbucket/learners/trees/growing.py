@@ -1,4 +1,8 @@
-"""The parent's step in a fitting round: it adds a level to every unfinished tree, and chooses the steps to keep."""
+"""The parent's work in a fitting round of boosted trees.
+
+Each completed fitting round is one *step*, which makes every unfinished tree one level deeper. The parent also adapts
+the learning rate, and decides from the held-out loss how many steps the model keeps (early stopping).
+"""
 
 from typing import NamedTuple
 
@@ -14,16 +18,16 @@ from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.encoding import Floats
 
 _SPLIT_TENSORS = ("columns", "leaves", "steps", "sides", "increments", "weights", "gains")
-# The rate is adapted so that the loss falls by this share of the decrease that a step's slope predicts. With a perfect
-# line search on a quadratic loss, the share would be ½.
+# The learning rate is adapted so that the loss falls by this share of the decrease that the gradient predicts for a
+# step. With a perfect line search on a quadratic loss, the share would be ½.
 _AIMED_SHARE = 0.55
-_MAX_GROWTH = 1.5  # the rate grows by at most this factor per step
+_MAX_RATE_FACTOR = 1.5  # the rate grows by at most this factor per step
 _MAX_SLOWDOWN = 64  # the rate never falls below the scheduled rate divided by this
 _MIN_HELD_OUT = 20  # early stopping needs at least this many held-out rows
 
 
 class _Losses(NamedTuple):
-    """The `LOSSES` of a set of rows: their number, and their summed loss after and before the last step."""
+    """The number of training or held-out rows, and their summed loss after and before the last step."""
 
     rows: float
     loss: float
@@ -58,7 +62,7 @@ def grow(table: Table, schedule: Schedule, state: State, total: Floats) -> State
 
     rate = _adapt_rate(schedule, state, training, is_squared=not table.classes)
     forest = Forest.from_state(schedule, state, step)
-    growths = schedule.growths(step)
+    growths = schedule.growths(step)  # the unfinished trees, each with the columns on which it may split
     grown = {name: state[f"model.{name}"].copy() for name in _SPLIT_TENSORS}
     are_categories = [isinstance(column, Category) for column in table.features.values()]
     predicted_decrease = 0.0
@@ -98,7 +102,7 @@ def _adapt_rate(schedule: Schedule, state: State, training: _Losses, is_squared:
     """Return this step's learning rate, adapted to how much the previous step lowered the loss.
 
     All growing trees correct the same residuals. If there are few columns, or a few dominant columns, the trees make
-    the same correction and together overshoot. The loss then falls by less than the step's slope predicted.
+    the same correction and together overshoot. The loss then falls by less than the gradient predicted.
     """
     rate = TreesState(state).rate
     predicted_decrease = TreesState(state).predicted_decrease
@@ -108,15 +112,15 @@ def _adapt_rate(schedule: Schedule, state: State, training: _Losses, is_squared:
         return rate
     actual_decrease = (training.earlier_loss - training.loss) / training.rows
     lost_share = 1 - actual_decrease / predicted_decrease  # proportional to the rate
-    factor = min(_MAX_GROWTH, (1 - _AIMED_SHARE) / max(lost_share, 1e-9))
+    factor = min(_MAX_RATE_FACTOR, (1 - _AIMED_SHARE) / max(lost_share, 1e-9))
     return float(np.clip(rate * factor, schedule.rate / _MAX_SLOWDOWN, schedule.rate))
 
 
 def _record_losses(state: State, step: int, training: _Losses, held_out: _Losses) -> dict[str, Floats]:
-    """Return the curves of the loss, and the steps to keep.
+    """Return the updated training and held-out loss curves, and the number of steps to keep.
 
-    Each new point is the previous point plus the change in loss, which is measured on one set of rows. A client that
-    misses a round therefore causes no jump in the curve.
+    Each new point is the previous point plus the change in loss. The losses before and after a step are measured in
+    the same round, on the same rows, so a client that misses a round causes no jump in the curve.
     """
     losses = TreesState(state).losses.copy()
     measured = TreesState(state).measured_steps.copy()

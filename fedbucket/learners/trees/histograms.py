@@ -1,4 +1,8 @@
-"""A client's sum in a fitting round: residuals, curvatures and rows per open node and bin, and the model's loss.
+"""A client's sum in a fitting round of boosted trees: the model's loss, and the histograms for choosing splits.
+
+Each completed fitting round is one *step*. An *open* node is a leaf that the step may split. For each open node and
+bin, a histogram has several *channels*: the summed residuals, the summed *curvatures* (second derivatives of the loss;
+only for classification) and the number of rows.
 
 Every row's values are rounded to multiples of `STEP`, which secure aggregation's fixed-point format represents exactly.
 Sums are therefore exact, and do not depend on the order of the rows, on how they are divided over sites, or on secure
@@ -21,8 +25,8 @@ from fedbucket.protocol.sums import State
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-STEP = 2.0**-20
-LOSSES = 3  # numbers per set of rows: their count, their loss, and their loss before the last step
+STEP = 2.0**-20  # the rounding unit of a row's values; unrelated to the steps of boosting
+LOSSES = 3  # the length of a loss summary: the number of rows, their loss, and their loss before the last step
 
 _LARGEST_RESIDUAL = 256.0  # residuals are clipped to this many standard deviations of the target
 _CHUNK_ROWS = 2**15
@@ -57,7 +61,7 @@ class StepSums:
         self._values_before = self._forest.leaf_values(step - 1)
 
     def sum_losses(self, rows: Columns) -> Floats:
-        """Return the `LOSSES` of some rows."""
+        """Return the rows' loss summary, shape (LOSSES,)."""
         total = np.zeros(LOSSES)
         for chunk in rows.chunks(_CHUNK_ROWS):
             leaves = self._forest.find_leaves(bin_rows(self._table, self._cuts, chunk.values))
@@ -66,7 +70,7 @@ class StepSums:
         return total
 
     def sum_histograms(self, rows: Columns, histograms: Floats) -> Floats:
-        """Add the rows to `histograms`, which are laid out as `split_histograms` reads them. Return their `LOSSES`."""
+        """Add the rows to `histograms`, in the layout of `split_histograms`. Return the rows' loss summary."""
         losses = np.zeros(LOSSES)
         growths = self._schedule.growths(self._step)
         by_tree = split_histograms(self._schedule, growths, histograms)
@@ -129,7 +133,7 @@ class StepSums:
         return [*histograms, row_counts]
 
     def _score(self, rows: Columns, leaves: NDArray[np.uint8]) -> tuple[Floats, Floats]:
-        """Return the rows' scores, and their `LOSSES`."""
+        """Return the rows' scores, and their loss summary."""
         targets = rows.values[self._table.target]
         now = self._forest.add_up(leaves, self._values_now)
         before = self._forest.add_up(leaves, self._values_before)
@@ -140,7 +144,8 @@ class StepSums:
         """Return each row's log loss, or its squared error in units of the target's variance."""
         if not self._table.classes:
             return self._residuals(scores, targets) ** 2
-        return -np.log(class_probabilities(scores)[np.arange(len(scores)), targets.astype(np.intp)])
+        true_class_probabilities = class_probabilities(scores)[np.arange(len(scores)), targets.astype(np.intp)]
+        return -np.log(true_class_probabilities)
 
     def _residuals(self, scores: Floats, targets: NDArray[np.generic]) -> Floats:
         with np.errstate(over="ignore"):
@@ -157,7 +162,8 @@ class StepSums:
         residuals = one_hot - risks
         curvatures = risks * (1 - risks)
         weights = _round(np.concatenate([residuals, curvatures]))
-        weights[len(classes)] += _COUNT_UNIT
+        first_curvature = len(classes)
+        weights[first_curvature] += _COUNT_UNIT
         return weights
 
 

@@ -32,7 +32,7 @@ _VALIDATION_STRIDE = 10  # every tenth row of a baseline is used for early stopp
 class TreesKind(SumKind):
     """Gradient-boosted trees for classification and regression."""
 
-    default_rounds = 26  # 30 together with the rounds that do not fit trees
+    default_rounds = 26  # the two binning and two evaluation rounds bring the total to 30
     keeps_full_quorum = True
     purposes = {**SumKind.purposes, "grid": "to find the values", "zoom": "to place bins"}  # noqa: RUF012
 
@@ -74,7 +74,7 @@ class TreesKind(SumKind):
     def fit_without_noise(self, rows: Columns) -> BoostedTrees:
         """Fit the federated algorithm to rows in memory. A tenth of the rows is set aside for early stopping."""
         is_validated = np.arange(len(rows)) % _VALIDATION_STRIDE == _VALIDATION_STRIDE - 1
-        split = Split(rows.take(~is_validated), rows.take(is_validated))
+        split = Split(training=rows.take(~is_validated), held_out=rows.take(is_validated))
         learner = TreesLearner(StudyParameters(self.table, self.settings.rounds, len(rows), noise_sd=0.0))
         state = learner.initial_state()
         for round_, planned in enumerate(learner.plan):

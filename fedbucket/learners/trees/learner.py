@@ -1,6 +1,9 @@
-"""The learner of boosted trees: its plan, and the dispatch of each round.
+"""The learner of boosted trees. It plans the rounds, and passes each round to the module that implements it.
 
-grid → zoom → fit × rounds → evaluation × 2
+1. "grid" counts each numeric column's values on a coarse grid, to find the *spans* (intervals) that contain values.
+2. "zoom" counts more finely within the spans, to place the bins.
+3. Each "fit" round sums losses and histograms. Unless it is void, it is one *step* of growing the trees.
+4. Two "evaluation" rounds score the model on the held-out rows.
 """
 
 from functools import cached_property
@@ -25,7 +28,7 @@ from fedbucket.protocol.sums import FIT, State, SumRound, Total
 from fedbucket.tables.rows.columns import Columns, Split
 from fedbucket.tables.rows.encoding import Floats
 
-_MAX_ROWS = 40_000_000  # with more declared rows, secure aggregation rounds more coarsely than `STEP`
+_MAX_ROWS = 40_000_000  # with more declared rows, secure aggregation cannot add the histograms without rounding
 _LARGEST_SUM = 2.0**50 * STEP  # limits one client's sum, so that the total of several is still exact in float64
 _LARGEST_TOTAL = 1e15  # keeps the parent's arithmetic finite, whatever a client sends
 _LARGEST_TARGET = 1e100  # keeps a standardised target finite, whatever scale the parent sends
@@ -57,7 +60,7 @@ class TreesLearner(SumLearner):
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
         classes = len(self.study.table.classes)
-        share = 1 / self._first_evaluation_round
+        share = 1 / self._first_evaluation_round  # equal shares: without noise, they do not affect the fit
         return (
             SumRound("grid", classes + self._bin_finder.grid_size, share),
             SumRound("zoom", classes + self._bin_finder.zoom_size, share),
@@ -85,6 +88,7 @@ class TreesLearner(SumLearner):
         # Limit the parent's step count: this round's upload has no room for the histograms of a later step.
         step = min(count_steps(self.schedule, state), round_ - BINNING_ROUNDS)
         sums = StepSums(self.study.table, self.schedule, state, step)
+        # The sum has a loss summary of the training rows, one of the held-out rows, and then the histograms.
         total = np.zeros(planned.size)
         histograms = total[2 * LOSSES :]  # a view, which the next line fills
         total[:LOSSES] = sums.sum_histograms(split.training, histograms)

@@ -2,6 +2,10 @@
 
 The federated learner grows many trees at once to save rounds. Its histograms are large, which makes it too slow for
 many local fits. This module instead adds one tree at a time. Both produce `BoostedTrees`.
+
+A *fit* is one of the models that are trained side by side: one on all rows, and one per fold. A *cut* is a boundary
+between two bins of a numeric column. A row's *curvature* is the second derivative of its loss. Under the log link, the
+target's values are called *amounts*.
 """
 
 from collections.abc import Sequence
@@ -44,6 +48,7 @@ class Effort(NamedTuple):
 
     Attributes:
         rate: the learning rate.
+        most_trees: the maximum number of trees.
         patience: boosting ends once this many consecutive trees have hardly lowered the validation loss.
         rows_per_cut: a numeric column gets about one cut for this many rows.
     """
@@ -64,8 +69,8 @@ def fit_boosting(
     """Return the trees fitted to all rows, and the out-of-fold scores of the validation rows.
 
     Args:
-        validated: the validation rows of each fold. The returned scores follow this order. For a numeric target they
-            are in its unit, and under the log link they are logarithms of the amount per unit of exposure.
+        validated: the validation rows of each fold. The returned scores follow this order. For a numeric target, they
+            are in the target's unit. Under the log link, they are logarithms of the amount per unit of exposure.
     """
     cuts = _place_cuts(table, rows, effort.rows_per_cut)
     random = default_rng(seed)
@@ -140,7 +145,8 @@ def _place_cuts(table: Table, rows: Columns, rows_per_cut: int) -> Floats:
             continue  # the exposure is an offset, so it gets no cuts to split on
         values = as_float32(column, rows.values[name])
         distinct, counts = np.unique(values[~np.isnan(values)], return_counts=True)
-        column_cuts = choose_cuts((distinct[:-1] + distinct[1:]) / 2, counts.astype(np.float64), max_cuts)
+        midpoints = (distinct[:-1] + distinct[1:]) / 2
+        column_cuts = choose_cuts(midpoints, counts.astype(np.float64), max_cuts)
         padded_cuts[: len(column_cuts)] = column_cuts
     return cuts
 
@@ -149,7 +155,7 @@ def _bin_inputs(table: Table, cuts: Floats, rows: Columns) -> BinnedRows:
     """Return the rows' bins. The empty bins that come from padding a column's cuts are removed."""
     is_category = np.array([isinstance(column, Category) for column in table.features.values()])
     widths = np.array(count_bins(table, cuts))
-    widths[~is_category] = (cuts < LARGEST).sum(axis=1) + 2
+    widths[~is_category] = (cuts < LARGEST).sum(axis=1) + 2  # k cuts make k + 1 bins, and missing values have one more
     bins = np.minimum(bin_rows(table, cuts, rows.values), widths[:, None] - 1)
     return BinnedRows(bins, widths, is_category)
 
@@ -192,13 +198,15 @@ def _differentiate(table: Table, scores: Floats, observed: Floats) -> tuple[Floa
     if not table.classes:
         return observed - scores, np.ones_like(scores)
     outputs = scores.shape[2]
-    risks = class_probabilities(scores.reshape(-1, outputs))[:, -outputs:].reshape(scores.shape)
+    probabilities = class_probabilities(scores.reshape(-1, outputs))
+    risks = probabilities[:, -outputs:].reshape(scores.shape)  # of two classes, only the second has a score
     return observed - risks, risks * (1 - risks)
 
 
 def _draw_sample(
     table: Table, is_fitted: NDArray[np.bool_], residuals: Floats, curvatures: Floats, random: Generator
 ) -> Sample:
+    """Draw the rows that choose the next tree's splits, with their curvatures and residuals in each fit."""
     _, row_count, outputs = residuals.shape
     is_drawn = random.random(row_count) < min(_ROW_SHARE, _MAX_SAMPLED_ROWS / row_count)
     fits, rows = np.nonzero(is_fitted & is_drawn)
@@ -233,7 +241,7 @@ def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[LeafSplit], 
     sides = np.zeros((*shape, words), np.uint64)
     increments = np.zeros((*shape, 2, len(intercept)))
     for tree, (splits, values) in enumerate(trees):
-        last_splits: dict[int, tuple[int, int]] = {}
+        last_splits: dict[int, tuple[int, int]] = {}  # by leaf: the split, and its side (0 is left, 1 is right)
         for split, (leaf, column, goes_right) in enumerate(splits):
             columns[tree, split] = column
             leaves[tree, split] = leaf

@@ -1,6 +1,8 @@
 """Grows one tree for each of several fits on the same rows, level by level, from histograms in memory.
 
-The fits, such as the folds of a cross-validation, share every NumPy call. That is what makes small tables fast.
+`local_boosting` calls this. A *fit* is one model, such as the model of one cross-validation fold. All fits share every
+NumPy call, which makes small tables fast. For that, the leaves of all fits are numbered consecutively, and are then
+called *nodes*. A row's *curvature* is the second derivative of its loss.
 """
 
 from dataclasses import dataclass
@@ -16,7 +18,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 L2_PENALTY = 3.0  # the ridge penalty on a leaf's value, in units of curvature
 
-_SPLITS_BY_LEVEL = (1, 2, 4, 6, 6, 6, 6)  # the most leaves that are split in each pass
+_SPLITS_BY_LEVEL = (1, 2, 4, 6, 6, 6, 6)  # the maximum number of leaves that each pass splits
 _COLUMN_SHARE = 0.5  # each level of a tree may split on this random share of the inputs
 _MIN_COLUMNS = 3
 _MAX_COLUMNS = 32
@@ -85,7 +87,7 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
     leaf_counts = np.ones(fits, np.intp)
     splits = []
     column_count = int(np.clip(round(_COLUMN_SHARE * inputs), _MIN_COLUMNS, _MAX_COLUMNS))
-    sample_indices = sample.fits * rows + sample.rows
+    sample_indices = sample.fits * rows + sample.rows  # flat indices into an array of shape (fits, n)
     sampled_bins = binned.bins.take(sample.rows, axis=1)
     for max_splits in _SPLITS_BY_LEVEL:
         nodes_per_fit = int(leaf_counts.max())
@@ -114,7 +116,7 @@ def grow_trees(binned: BinnedRows, sample: Sample, fits: int, random: Generator)
             splits.append(LeafSplit(leaf, column, goes_right.copy()))
         leaves = np.where(_route(binned, best, nodes), new_leaves.take(nodes), leaves)
         leaf_counts += is_split.sum(axis=1)
-    assert leaf_counts.max() <= LEAVES, "a forest has room for them"
+    assert leaf_counts.max() <= LEAVES, "a tree has no more leaves than a `Forest` can store"
     return leaves, splits
 
 
@@ -149,22 +151,22 @@ def _find_splits(
     is_unseen = np.zeros(ranks.shape, bool)
     for column, start, histogram in zip(columns.tolist(), starts.tolist(), histograms, strict=True):
         bins = histogram.shape[2]
-        span = slice(start, start + bins)
+        column_bins = slice(start, start + bins)
         curvatures = histogram[_CURVATURE]
         if binned.is_category[column]:
             expected_residuals = curvatures * totals[_FIRST_RESIDUAL] / (totals[_CURVATURE] + L2_PENALTY)
             level_effects = (histogram[_FIRST_RESIDUAL] - expected_residuals) / (curvatures + _LEVEL_PENALTY)
             order = level_effects.argsort(axis=1)
             ordered = histogram[:, nodes[:, None], order]
-            is_unseen[:, span] = curvatures == 0
+            is_unseen[:, column_bins] = curvatures == 0
         else:
             order = np.arange(bins)
             if is_missing_lowest:
-                order = (order - 1) % bins
+                order = (order - 1) % bins  # moves the last bin, of missing values, to the front
             ordered = histogram.take(order, axis=2)
-            is_unseen[:, span.stop - 1] = curvatures[:, -1] == 0
-        ordered.cumsum(axis=2, out=left[:, :, span])
-        ranks[:, span] = start + order.argsort(axis=-1)
+            is_unseen[:, column_bins.stop - 1] = curvatures[:, -1] == 0
+        ordered.cumsum(axis=2, out=left[:, :, column_bins])
+        ranks[:, column_bins] = start + order.argsort(axis=-1)
 
     right = totals - left
     is_allowed = np.minimum(left[_CURVATURE], right[_CURVATURE]) >= least_curvature
@@ -172,7 +174,8 @@ def _find_splits(
     best = merits.argmax(axis=1)
     gains = merits[nodes, best] - _measure_merit(totals)[:, 0]
 
-    # A level or a missing value that the node has not seen follows the heavier side.
+    # If the node has no rows with a category's level, or with a missing value, that bin goes to the side with the
+    # larger summed curvature.
     is_right_heavier = right[_CURVATURE, nodes, best] > left[_CURVATURE, nodes, best]
     goes_right = np.where(is_unseen, is_right_heavier[:, None], ranks > best[:, None])
     column_index = np.searchsorted(starts, best, "right") - 1

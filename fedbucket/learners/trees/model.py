@@ -28,7 +28,7 @@ def read_schedule(table: Table, state: State) -> Schedule:
 
 
 def count_bins(table: Table, cuts: Floats) -> tuple[int, ...]:
-    """Return the bins of each input, given the cuts of the numeric ones."""
+    """Return each input's number of bins. A numeric input with k cuts has k + 1 bins, and one for missing values."""
     return count_input_bins(table, numeric_bins=cuts.shape[1] + 2)
 
 

@@ -1,4 +1,8 @@
-"""Boosted trees as linked nodes with thresholds, the form that other tools take."""
+"""Convert boosted trees to linked nodes with thresholds, for the exports to ONNX and XGBoost.
+
+A `Forest` instead stores each tree as a list of splits on bins. Split s divides a numbered leaf: the left child keeps
+that number, and the right child gets the number s + 1.
+"""
 
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -20,7 +24,7 @@ class Link(NamedTuple):
 
 
 class Node(NamedTuple):
-    """One split. A number goes left if it is below the threshold.
+    """One split. A numeric value goes left if it is below the threshold.
 
     Attributes:
         column: the index of the input.
@@ -51,7 +55,7 @@ class Tree(NamedTuple):
 
 
 def list_trees(model: BoostedTrees) -> Iterator[Tree]:
-    """Yield the model's trees. Their leaves and the forest's intercept add up to `BoostedTrees.scores`."""
+    """Yield the model's trees. A row's leaf values and the forest's intercept add up to its score."""
     forest = model.forest
     inputs = model.table.features.values()
     numeric_indices = [index for index, column in enumerate(inputs) if not isinstance(column, Category)]
@@ -65,7 +69,7 @@ def list_trees(model: BoostedTrees) -> Iterator[Tree]:
             threshold: float | None = None
             levels: tuple[int, ...] = ()
             if column in cuts:
-                threshold = _find_threshold(cuts[column], goes_right[:-1])
+                threshold = _find_threshold(cuts[column], goes_right[:-1])  # the last bin holds missing values
             else:
                 levels = tuple(np.flatnonzero(goes_right).tolist())
             missing_goes_left = not goes_right[missing_bins[column]]
@@ -86,12 +90,17 @@ def _find_missing_bins(model: BoostedTrees) -> list[int]:
 
 
 def _find_threshold(cuts: Floats, goes_right: np.ndarray) -> float:
+    """Return the boundary between the last bin that goes left and the first bin that goes right."""
     edges = [-LARGEST, *cuts.tolist(), LARGEST]
     return float(edges[np.count_nonzero(~goes_right)])
 
 
 def _find_child(leaves: list[int], split: int, leaf: int) -> Link:
-    """Return the child that `split` gave the number `leaf`: a later split of that leaf, or else the final leaf."""
+    """Return the child of `split` that has the leaf number `leaf`: the next split of that leaf, or the leaf itself.
+
+    Args:
+        leaves: for each split of the tree, the number of the leaf that it divides.
+    """
     if leaf in leaves[split + 1 :]:
         return Link(leaves.index(leaf, split + 1), is_leaf=False)
     return Link(leaf, is_leaf=True)

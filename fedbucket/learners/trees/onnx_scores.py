@@ -30,11 +30,15 @@ _DUMMY_SPLIT = Node(
 
 
 def tree_scores(graph: Graph, model: BoostedTrees, parsed: dict[str, str]) -> str:
-    """Return the scores, as `TableModel.add_onnx_scores` specifies them."""
+    """Add the trees to the graph, and return the name of their scores: class logits, or a regression's values.
+
+    Args:
+        parsed: for each input column, the name of its parsed values in the graph.
+    """
     outputs = len(model.forest.intercept)
     trees = list(list_trees(model))
     if not trees:  # an ensemble needs a tree with a split
-        trees = [Tree(0, [_DUMMY_SPLIT], np.zeros((1, outputs)))]
+        trees = [Tree(number=0, nodes=[_DUMMY_SPLIT], values=np.zeros((1, outputs)))]
     attributes: defaultdict[str, list[Any]] = defaultdict(list)
     for tree in trees:
         for output in range(outputs):  # an ONNX leaf has only one output, so the tree is repeated for each
@@ -84,7 +88,7 @@ def _add_tree(attributes: defaultdict[str, list[Any]], tree: Tree, output: int) 
 
 
 def _as_input(graph: Graph, column: Numeric | Category | Date, values: str) -> str:
-    """Return a column as `binning.as_float32` does, or the indices of its levels, in float64."""
+    """Return a column as float64: a category's level indices, or numbers clipped and rounded to float32 precision."""
     if not isinstance(column, Category):
         values, missing = within_agreed_range(graph, column, values, fill=0.0)
         values = graph.op("Where", missing, np.nan, graph.op("Clip", values, -LARGEST / 2, LARGEST / 2))

@@ -1,7 +1,10 @@
-"""Which trees grow in which step, on which columns, and how large an upload is. All follows from the settings.
+"""The schedule of boosted trees: which trees grow in which step, on which columns, and how large each upload is.
 
-A step is a fitting round that was not void. Each step starts several trees and adds a level to every unfinished one.
-Nothing here depends on the number of rows, so that dividing the rows over sites cannot change a tree.
+A *step* is a fitting round that was not void. Each step starts several trees, and makes every unfinished tree one level
+deeper. Each level may split only on a pseudo-random *draw* of the columns.
+
+All parties derive the schedule from the settings. It does not depend on the number of rows, so that dividing the rows
+over sites cannot change a tree.
 """
 
 import hashlib
@@ -16,10 +19,10 @@ from fedbucket.protocol.settings import Category, Table
 DEPTH = 8
 SPLITS_PER_LEVEL = 8
 NODES = tuple(min(2**level, 2 * SPLITS_PER_LEVEL) for level in range(DEPTH))
-"""The most open nodes of a tree, by level. An *open* node is a leaf that the current step may split."""
+"""The maximum number of open nodes at each level of a tree. An *open* node is a leaf that the step may split."""
 SPLITS = sum(min(nodes, SPLITS_PER_LEVEL) for nodes in NODES)
-"""The most splits of a tree. A tree then has few enough leaves to give each one bit of a 64-bit word."""
-LARGEST_UPLOAD = 2_000_000  # the most numbers in one upload
+"""The maximum number of splits per tree. A set of a tree's leaves then fits into the bits of a 64-bit integer."""
+LARGEST_UPLOAD = 2_000_000  # the maximum number of elements in one upload
 MAX_ROUNDS = 200
 OTHER_NUMBERS = 64  # the part of an upload that is kept free for losses and counts of rows
 
@@ -70,8 +73,8 @@ class Schedule:
 
     Attributes:
         outputs: the number of scores per row: one per class if there are more than two classes, otherwise one.
-        channels: the number of sums per node and bin. They are the residuals, the curvatures (only for a
-            classification) and the row count.
+        channels: the number of sums per node and bin. They are the residuals, the second derivatives of the loss (only
+            for a classification) and the row count.
         started: how many trees each step starts.
         rate: the largest learning rate, as a share of a split's Newton step.
         bins: the number of bins of each input, in the order of their names.
@@ -123,7 +126,7 @@ class Schedule:
         return [int(size) for size in np.maximum.accumulate(needed)]
 
     def _choose_numeric_bins(self, table: Table) -> int:
-        """Return the most bins per numeric column with which even the widest draw of columns fits into an upload.
+        """Return the largest number of bins per numeric column with which every draw of columns fits into an upload.
 
         If even the minimum is too many, `_draw_columns` drops columns from the draws that are too wide.
         """
@@ -137,8 +140,8 @@ class Schedule:
 
     def _draw_columns(self, tree: int, level: int) -> tuple[int, ...]:
         """Draw a level's columns from a hash, so that all parties get the same ones."""
-        words = hashlib.shake_128(f"{tree}/{level}".encode()).digest(4 * len(self.bins))  # a 4-byte sort key per input
-        shuffled = np.argsort(np.frombuffer(words, "<u4"), kind="stable")
+        sort_keys = hashlib.shake_128(f"{tree}/{level}".encode()).digest(4 * len(self.bins))  # 4 bytes per input
+        shuffled = np.argsort(np.frombuffer(sort_keys, "<u4"), kind="stable")
         columns = []
         room = self._bins_per_node
         for column in shuffled[: self._columns_per_draw].tolist():

@@ -1,4 +1,9 @@
-"""The parent's choice of one tree's next splits, from the total of the clients' histograms."""
+"""The parent's choice of one tree's next splits, from the total of the clients' histograms.
+
+An *open* node is a leaf that may be split now. For each open node and bin, a histogram has several *channels*: the
+summed residuals, the summed *curvatures* (second derivatives of the loss; only for classification) and the number of
+rows. A candidate split puts a column's bins in some order, and sends those up to a *cut* to the left.
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
@@ -12,8 +17,9 @@ from fedbucket.tables.rows.encoding import Floats
 
 SMALLEST_LEAF = 10  # rows
 _RIDGE = 5.0  # the penalty on a leaf's value, in units of curvature
-_CATEGORY_RIDGE = 10.0  # the penalty on the mean residual by which levels are sorted
-# One order of a category's levels is tried for each of this many classes: the classes with the largest residuals.
+_CATEGORY_RIDGE = 10.0  # shrinks the mean residuals by which a category's levels are sorted
+# Each class's residuals sort a category's levels differently. The orders of this many classes are tried, starting with
+# the class that has the largest residuals.
 _CLASS_ORDERS = 3
 _MIN_GAIN = 1e-9
 _ROWS = -1  # the channel that counts rows
@@ -23,7 +29,7 @@ class NodeSplit(NamedTuple):
     """The best split of an open node.
 
     Attributes:
-        place: the index of the split's column in `Growth.columns`.
+        place: the index of the split's column in the `histograms` of `choose_splits`.
         values: shape (2, outputs): each side's Newton step.
         own_value: shape (outputs,): the node's Newton step.
         residuals: shape (2, outputs): each side's sum of residuals.
@@ -44,7 +50,7 @@ def choose_splits(histograms: Sequence[Floats], are_categories: Sequence[bool], 
     """Return the splits with the largest gains, at most one per node.
 
     Args:
-        histograms: one for each of `Growth.columns`, shape (channels, nodes, bins), with the rows in the last channel.
+        histograms: one for each column on which the tree may split, shape (channels, nodes, bins).
     """
     totals = histograms[0].sum(axis=2)
     nodes = np.flatnonzero(totals[_ROWS] >= 2 * SMALLEST_LEAF)
@@ -96,7 +102,15 @@ def _list_candidates(sums: Floats, is_category: bool, outputs: int) -> Iterator[
 
 
 def _assign_sides(order: Indices, cut: int, rows: Floats, side_rows: Floats, is_category: bool) -> NDArray[np.bool_]:
-    """Return whether each bin goes right. A level or missing value without rows here joins the larger side."""
+    """Return whether each bin goes right.
+
+    If the node has no rows with a category's level, or with a missing value, that bin joins the side with more rows.
+
+    Args:
+        cut: the position in `order` of the last bin that goes left.
+        rows: the node's number of rows in each bin.
+        side_rows: the numbers of rows on the left and on the right.
+    """
     goes_right = np.ones(len(rows), bool)
     larger_is_right = side_rows[1] > side_rows[0]
     left = order[: cut + 1]

@@ -1,4 +1,7 @@
-"""Locally fitted trees as tensors, whose shapes depend on no study's schedule."""
+"""Convert locally fitted trees to and from the tensors of a model file. `Forest` describes the arrays.
+
+Unlike in a global model, the tensors' shapes do not depend on a study's number of rounds.
+"""
 
 import numpy as np
 
@@ -28,23 +31,23 @@ def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
         raise InvalidTensorFile(f"{source} is damaged: expected trees, with the matrices 'columns' and 'cuts'")
 
     bins = count_bins(table, state["cuts"])
-    splits = (max(len(state["columns"]), 1), SPLITS)
+    split_shape = (max(len(state["columns"]), 1), SPLITS)
     outputs = len(table.classes) if len(table.classes) > 2 else 1
-    numbers = sum(not isinstance(column, Category) for column in table.features.values())
+    numeric_inputs = sum(not isinstance(column, Category) for column in table.features.values())
     shapes: dict[str, tuple[int, ...]] = {
-        "columns": splits,
-        "leaves": splits,
-        "sides": (*splits, count_words(bins)),
-        "increments": (*splits, 2, outputs),
+        "columns": split_shape,
+        "leaves": split_shape,
+        "sides": (*split_shape, count_words(bins)),
+        "increments": (*split_shape, 2, outputs),
         "intercept": (outputs,),
-        "cuts": (numbers, state["cuts"].shape[1]),
+        "cuts": (numeric_inputs, state["cuts"].shape[1]),
         "target": (2,),
     }
     check_tensors(file, shapes, source)
 
     limits: dict[str, tuple[int, int | Indices]] = {
         "columns": (UNUSED, len(bins) - 1),
-        "leaves": (0, np.arange(SPLITS)),
+        "leaves": (0, np.arange(SPLITS)),  # before split s, a tree has the leaves 0 to s
         "sides": (0, 2**53),  # bit masks, up to the limit of exact integers in float64
     }
     for name, (low, high) in limits.items():
@@ -53,7 +56,7 @@ def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
 
     columns = state["columns"].astype(np.intp)
     leaves = state["leaves"].astype(np.intp)
-    steps = np.zeros(splits, np.intp)
+    steps = np.zeros(split_shape, np.intp)
     sides = state["sides"].astype(np.uint64)
     forest = Forest(bins, columns, leaves, steps, sides, state["increments"], state["intercept"])
     centre, scale = state["target"].tolist()

@@ -46,9 +46,9 @@ class TreesTableModel(TableModel):
 
     @property
     def ranges(self) -> dict[str, tuple[float, float]]:
-        numbers = [name for name, column in self.table.features.items() if not isinstance(column, Category)]
+        numeric_inputs = [name for name, column in self.table.features.items() if not isinstance(column, Category)]
         ranges = TreesState(self.state).ranges.tolist()
-        return {name: (low, high) for name, (low, high) in zip(numbers, ranges, strict=True)}
+        return {name: (low, high) for name, (low, high) in zip(numeric_inputs, ranges, strict=True)}
 
     @property
     def averages(self) -> tuple[float, ...] | None:
@@ -163,7 +163,7 @@ def _list_notices(model: BoostedTrees, evaluation: Evaluation) -> tuple[Notice, 
     name, score_of_constant = ("auc", 0.5) if model.table.classes else ("r2", 0.0)
     if name not in evaluation.metrics:
         return ()
-    score_low, _ = evaluation.metrics[name].ends
-    if score_low <= score_of_constant:
+    lower_confidence_limit, _ = evaluation.metrics[name].ends
+    if lower_confidence_limit <= score_of_constant:
         return (NO_BETTER_THAN_CONSTANT,)
     return ()

@@ -21,7 +21,7 @@ _FORBIDDEN = str.maketrans("[]<", "()_")  # XGBoost rejects these characters in 
 
 
 def to_xgboost(model: BoostedTrees, state: State, attributes: Mapping[str, str]) -> bytes:
-    """Return the model's file. Inputs are in the order of their names, and a category is the index of its level.
+    """Return the model as XGBoost's JSON. Its inputs are sorted by name, and categories are coded by level index.
 
     Args:
         state: the model's tensors, with the gains and weights that importances and SHAP values need.
@@ -129,10 +129,10 @@ def _convert_tree(tree: Tree, values: list[float], state: State) -> dict[str, An
 
 
 def _reconcile_weights(tree: Tree, state: State) -> Floats:
-    """Return each side's curvature, shape (splits, 2).
+    """Return each side's weight (its summed Hessian), shape (splits, 2).
 
     SHAP needs a node's weight to equal the sum of its children's weights. The stored weights were measured in different
-    steps and do not add up, so each inner node's weight is recomputed from its leaves.
+    rounds and do not add up, so each inner node's weight is recomputed from its leaves.
     """
     if not tree.nodes:
         return np.ones((0, 2))
