@@ -1,4 +1,8 @@
-"""Predicted risks of classes: the evaluation sums of a training study, the Brier score, and counts at thresholds."""
+"""Validate predicted class probabilities (*risks*): the AUC, calibration, the Brier score, sensitivity and specificity.
+
+The *locating* round finds where the risks lie, to place the bins. The *measuring* round then computes the sums from
+which all figures follow. An *exact* study has no differential privacy.
+"""
 
 import math
 
@@ -27,6 +31,9 @@ _BRIER_WEIGHT = math.sqrt(0.12)
 _WIDEST_BRIER = 0.3  # a Brier score with a wider interval is withheld
 _BRIER_SUMS = 2  # the rows' Brier scores, and their squares (0 with differential privacy)
 
+_LOCATING_ROUND = 0  # the indices of the two rounds of `RiskSums`
+_MEASURING_ROUND = 1
+
 
 class ClassSums(OutcomeSums):
     """The sums for a classification.
@@ -51,24 +58,25 @@ class ClassSums(OutcomeSums):
         return self._evaluation.initial_state()
 
     def locate(self, state: State, predictions: Floats, rows: Columns) -> Floats:
-        return self._evaluation.sum_rows(0, state, *self._read_risks_and_outcomes(predictions, rows), rows.weights)
+        risks, outcomes = self._read_risks_and_outcomes(predictions, rows)
+        return self._evaluation.sum_rows(_LOCATING_ROUND, state, risks, outcomes, rows.weights)
 
     def read_location(self, state: State, total: Total) -> State:
-        return self._evaluation.step(0, state, total)
+        return self._evaluation.step(_LOCATING_ROUND, state, total)
 
     def measure(self, state: State, predictions: Floats, rows: Columns) -> Floats:
         """Return the sum of the measuring round, with the parts that the class's docstring lists."""
         risks, outcomes = self._read_risks_and_outcomes(predictions, rows)
         cell_of_row = np.searchsorted(self._thresholds, risks[:, 1], "right")
         if self._is_binary:
-            cell_of_row += self._cells_shape[1] * outcomes
+            cell_of_row += self._cells_shape[1] * outcomes  # the events' cells follow those of the other rows
         cells = np.bincount(cell_of_row, rows.weights, math.prod(self._cells_shape))
 
         one_hot = np.eye(risks.shape[1])[outcomes]
         # Each row's Brier score. Halving the sum over the classes keeps it within 1.
         errors = np.minimum(np.square(risks - one_hot).sum(axis=1) / 2, 1)
         squares = 0.0 if self.is_noised else np.square(errors) @ rows.weights
-        evaluation = self._evaluation.sum_rows(1, state, risks, outcomes, rows.weights)
+        evaluation = self._evaluation.sum_rows(_MEASURING_ROUND, state, risks, outcomes, rows.weights)
         parts = [
             _EVALUATION_WEIGHT * evaluation,
             _CELLS_WEIGHT * cells,
@@ -81,12 +89,13 @@ class ClassSums(OutcomeSums):
     def report(self, state: State, total: Total) -> Findings:
         """Return the AUC, the Brier score and the calibration.
 
-        Two classes also get observed over expected, and the sensitivity and specificity at each threshold.
+        With two classes, the findings also have the ratio of observed to expected events, and the sensitivity and
+        specificity at each threshold.
         """
         ends = np.cumsum([self._evaluation.size, math.prod(self._cells_shape), _BRIER_SUMS])
         evaluation_sums, cells, (errors, squares), fine = np.split(total.values, ends)
         evaluation_total = Total(evaluation_sums / _EVALUATION_WEIGHT, total.noise_sd / _EVALUATION_WEIGHT)
-        binned = read_risk_counts(self._evaluation.step(1, state, evaluation_total))
+        binned = read_risk_counts(self._evaluation.step(_MEASURING_ROUND, state, evaluation_total))
         evaluation = evaluate_risks(binned, largest_error=math.inf)
         counts = (cells / _CELLS_WEIGHT).reshape(self._cells_shape)
         noise_sd = total.noise_sd / _CELLS_WEIGHT
@@ -139,12 +148,12 @@ class ClassSums(OutcomeSums):
         mean), the largest variance that values from 0 to 1 can have.
         """
         mean = min(max(errors.value / max(rows.value, 1.0), 0.0), 1.0)
-        spread_bound = max(rows.value, 0.0) * mean * (1 - mean)
+        variance_bound = max(rows.value, 0.0) * mean * (1 - mean)
         if self.is_noised:
-            spread = spread_bound
+            variance_of_sum = variance_bound
         else:
-            spread = max(squares - errors.value * mean, 0.0)
-        ratio = divide_sums(errors, rows, offset=estimate_from_sd(0.0, math.sqrt(spread)))
+            variance_of_sum = max(squares - errors.value * mean, 0.0)
+        ratio = divide_sums(errors, rows, offset=estimate_from_sd(0.0, math.sqrt(variance_of_sum)))
         if ratio is None:
             return TOO_FEW
         if ratio.width > _WIDEST_BRIER:
@@ -160,7 +169,7 @@ def _read_metric(evaluation: Evaluation, name: str) -> Figure:
 
 
 def _invert(ratio: Estimate | None) -> Estimate | None:
-    """Turn predicted over observed into observed over expected; None if the ratio is missing or too imprecise.
+    """Invert the ratio of predicted to observed events; None if the ratio is missing or too imprecise.
 
     With many events, the resulting Fieller interval is narrower than the interval from `compare_events`.
     """

@@ -1,4 +1,8 @@
-"""Check the predictions to validate on one site's rows. The findings have no noise, and stay at the site."""
+"""Check whether a site's table suits a validation study. The findings have no noise, and stay at the site.
+
+The study's predictions come from a fitted model, from a column, or from a published formula (a *score*). An input is
+*unfamiliar* to a model if it is unexpectedly missing, an unlisted category, or far outside the range seen in training.
+"""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -21,12 +25,14 @@ from fedbucket.tables.checks.fitness import FREQUENT
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.wording import count, join_first_few
 
-_MAX_ZERO_SHARE = 0.85  # a validation scales errors by the outcome's deciles, which are all 0 from a share of 0.9
+# A validation scales errors by the distance between the outcome's first and last decile. That distance is 0 once 90 %
+# of the outcomes are 0, so the remark starts at a slightly smaller share.
+_MAX_ZERO_SHARE = 0.85
 _IMPLAUSIBLE_RATIO = 10.0  # if expected and observed events differ by this factor, a column may have the wrong unit
 
 
 class Remark(NamedTuple):
-    """A column, and a phrase that follows its name."""
+    """A finding about a column. The column's name followed by `text` makes a sentence."""
 
     column: str
     text: str
@@ -58,15 +64,15 @@ class ExclusionCounts:
     def add(self, rows: Columns) -> None:
         """Count more rows."""
         table = self._table
-        has_cells = np.ones(len(rows), np.bool_)
+        has_valid_inputs = np.ones(len(rows), np.bool_)
         for name, is_valid in find_valid_cells(table, rows).items():
-            has_cells &= is_valid
+            has_valid_inputs &= is_valid
             self._invalid[name] += int(np.count_nonzero(~is_valid))
         is_complete = find_complete(table, rows)
         complete = rows.take(is_complete)
         self.rows += len(rows)
         self.complete += len(complete)
-        self._invalid_risks += int(np.count_nonzero(has_cells & ~is_complete))
+        self._invalid_risks += int(np.count_nonzero(has_valid_inputs & ~is_complete))
         self._zero_outcomes += int(np.count_nonzero(complete.values[table.target] == 0))
 
         if self._model is not None:
@@ -105,6 +111,7 @@ class ExclusionCounts:
 
 
 def _list_sources(table: Table) -> list[str]:
+    """Return the columns from which the predictions come: a score's inputs, or the validated column."""
     section = section_of(table)
     if section.score:
         return sorted(section.score.kinds)
@@ -126,5 +133,5 @@ def _compare_events(table: Table, observed: int, expected: float) -> Iterator[Re
         sources = join_first_few([*map(repr, _list_sources(table))])
         mismatch = f"has {count(observed, 'event')} where the predictions expect {expected:,.0f}"
         yield Remark(
-            table.target, f"{mismatch}: unless the model fails so badly, check the unit and coding of {sources}"
+            table.target, f"{mismatch}: unless the model really is this poor, check the unit and coding of {sources}"
         )

@@ -1,4 +1,8 @@
-"""The AUC of two classes without noise, from bins fine enough for predictions near 0 or 1, or close together."""
+"""Compute the AUC of two classes in a validation study without differential privacy.
+
+Sites send histograms of the predicted risks. Rows in one bin count as ties, so the bins must be fine enough to separate
+risks that are near 0 or 1, or close together.
+"""
 
 import math
 
@@ -12,14 +16,14 @@ from fedbucket.learners.validation.outcomes import Figure
 from fedbucket.tables.rows.encoding import Floats
 
 _FIXED_EDGES = expit(np.linspace(-37, 37, 3701))  # beyond these log-odds, float64 cannot distinguish a risk from 1
-_LOCATED_EDGES = 4096
-SIZE = 2 * (len(_FIXED_EDGES) + _LOCATED_EDGES + 1)
+_LOCATED_EDGES = 4096  # the number of further edges, placed where the study's first round found the risks
+SIZE = 2 * (len(_FIXED_EDGES) + _LOCATED_EDGES + 1)  # one histogram for each outcome
 
 
 def count_finely(located: Floats, risks: Floats, outcomes: NDArray[np.intp], weights: Floats) -> Floats:
     """Return a histogram of the risks for each outcome.
 
-    The bins combine the fixed edges with a subdivision of `located`, the edges that the locating round has placed.
+    The bins combine the fixed edges with a subdivision of `located`, the edges that the study's first round has placed.
     """
     located = np.unique(np.clip(located, 0, 1))
     subdivision = np.interp(np.linspace(0, len(located) - 1, _LOCATED_EDGES), np.arange(len(located)), located)
@@ -36,7 +40,7 @@ def estimate_auc(histograms: Floats) -> Figure:
     others, events = counts
     other_rows, event_rows = counts.sum(axis=1)
     rarer_rows = min(other_rows, event_rows)
-    if rarer_rows < 0.5:
+    if rarer_rows < 0.5:  # one of the outcomes has no rows
         return TOO_FEW
 
     # DeLong's placement values of each bin. Ties count as one half.

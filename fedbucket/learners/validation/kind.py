@@ -1,4 +1,7 @@
-"""Validation studies as a kind of model. Nothing is fitted."""
+"""Validation studies as a kind of model. Nothing is fitted.
+
+The predictions to validate come from a fitted model, from a column, or from a published formula (a *score*).
+"""
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -70,7 +73,7 @@ class ValidationKind(ReportKind):
         if pinned is None:
             return super().initial_model(init)
         if init is None:
-            problem = f"expected the model that it pins, as {MODEL_FILE} beside federation.toml or with --init"
+            problem = f"expected the model to validate, as {MODEL_FILE} beside federation.toml or with --init"
             raise SettingsError(self.settings.name, [problem])
         self.load_task()
         data = init.read_bytes()
@@ -146,8 +149,8 @@ class ValidationKind(ReportKind):
         fields = results.to_fields()
         fields["reading"] = f"{self.describe().model}."
         fields |= store_notices(self._list_notices(state, results))
-        used = {site: findings.rows.within(0) for site, findings in sites.items() if findings}
-        flow = self.describe_rows(store, round_, state, {"used": results.overall.rows.within(0)}, used)
+        used_by_site = {site: findings.rows.within(least=0) for site, findings in sites.items() if findings}
+        flow = self.describe_rows(store, round_, state, {"used": results.overall.rows.within(least=0)}, used_by_site)
         return fields | flow | {"tables": [*fields["tables"], *flow["tables"]]}
 
     def _list_notices(self, state: State, results: ValidationResults) -> list[Notice]:
@@ -157,6 +160,7 @@ class ValidationKind(ReportKind):
             model = load_model(unpack_pinned(self.table, state))
             if any(site in self.settings.roster for site in model.sites):
                 notices.append(Notice("includes-site", INCLUDES_SITE))
+        # A withheld figure is a string that gives the reason.
         if all(isinstance(figure, str) for figure in results.overall.figures.values()):
             notices.append(Notice("withheld", "Every figure is withheld."))
         return notices
@@ -165,7 +169,11 @@ class ValidationKind(ReportKind):
         return present_validation(self.settings, fields)
 
     def count_fates(self, state: State, own: Mapping[str, Estimate]) -> dict[str, Estimate] | None:
-        """Return the flow of rows. An exact study also counts the complete rows that got no prediction."""
+        """Return how many rows were used, and how many were left out for each reason (their *fates*).
+
+        A study without differential privacy also counts the complete rows that got no prediction. They are the
+        difference between the usable rows in `state` and the rows that the validation measured, `own["used"]`.
+        """
         counts = super().count_fates(state, own)
         flow = read_flow(state)
         if counts is None or flow is None or self.settings.guarantee is not None:
@@ -211,7 +219,7 @@ class ValidationKind(ReportKind):
             yield Notice(
                 "training-overlap",
                 "It is not known which sites trained the model.",
-                "At those that did, its figures are optimistic.",
+                "Its figures are optimistic at any site that took part in training.",
             )
             return
         overlap = [site for site in self.settings.roster if site in trained_at]

@@ -1,6 +1,14 @@
 """The rounds of a validation study. All of them read all included rows, so none is marked as held out.
 
-classes: locate → measure        values: ranges × 3 → locate → measure        survival: measure
+The *locating* round finds where the predictions lie, and the *measuring* round computes the sums for the results. The
+rounds depend on the outcome:
+
+- Classes: locate, then measure.
+- A numeric outcome: three range rounds, locate, then measure.
+- Survival: only measure.
+
+A *pinned* model is a fitted model to validate, whose SHA-256 is in the settings. For such a model, the study also
+counts the rows with an *unfamiliar* input: an unlisted category, an outlier or an unexpected missing value.
 """
 
 import math
@@ -37,7 +45,7 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 _RANGE_SHARE = 0.15  # the share of the budget for learning the range of a numeric outcome
-_DECILE_SPAN = 2.5  # about the standard deviations between a normal distribution's first and last decile
+_DECILE_SPAN = 2.5  # a normal distribution's first and last decile are about this many standard deviations apart
 # The weights of the two parts of a row's vector, for a pinned model. Their squares add up to 1.
 _MEASURED_WEIGHT = math.sqrt(0.97)
 _UNFAMILIAR_WEIGHT = math.sqrt(0.03)
@@ -98,7 +106,8 @@ class ValidationLearner(SumLearner):
             rounds = []
         if self._sums.locating_size:
             remaining_share = 1 - math.fsum(planned.share for planned in rounds)
-            rounds.append(SumRound("locate", self._sums.locating_size, SHARES[0] * remaining_share))
+            locating_share, _ = SHARES
+            rounds.append(SumRound("locate", self._sums.locating_size, locating_share * remaining_share))
         remaining_share = 1 - math.fsum(planned.share for planned in rounds)
         return (*rounds, SumRound(FIT, len(self.groups) * self._size, remaining_share))
 
@@ -115,8 +124,8 @@ class ValidationLearner(SumLearner):
     def divide(self, rows: Columns) -> Iterator[Columns]:
         """Yield the chunks to sum.
 
-        An exact study has a single chunk, because the concordance and a baseline hazard need all rows at once. A site
-        without rows gets one empty chunk, so that it checks the model like every other site.
+        A study without noise has a single chunk, because the concordance and a baseline hazard need all rows at once.
+        A site without rows gets one empty chunk, so that it checks the model like every other site.
         """
         if self.study.noise_sd and len(rows):
             return rows.chunks()
@@ -145,9 +154,9 @@ class ValidationLearner(SumLearner):
         predictions = predictions[predicted_rows]
         if kind == "locate":
             return self._sums.locate(state, predictions, rows)
-        members = self._list_group_masks(rows)
+        group_masks = self._list_group_masks(rows)
         return np.concatenate(
-            [self._measure(state, predictions[in_group], rows.take(in_group)) for in_group in members]
+            [self._measure(state, predictions[in_group], rows.take(in_group)) for in_group in group_masks]
         )
 
     def _list_group_masks(self, rows: Columns) -> list[NDArray[np.bool_]]:
@@ -171,6 +180,7 @@ class ValidationLearner(SumLearner):
             hazards = score_rows(self._open_model(state), rows, is_private=False)[:, 0]
             for group, members in enumerate(self._list_group_masks(rows)):
                 pairs = sums.count_pairs(hazards[members], rows.take(members))
+                # The counts of pairs are the last elements of a survival sum.
                 totals[group, sums.size - len(pairs) : sums.size] = _MEASURED_WEIGHT * pairs
         return totals.ravel()
 

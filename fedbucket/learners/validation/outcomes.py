@@ -1,4 +1,7 @@
-"""The interface of a validation study's sums and findings. Each type of outcome implements it."""
+"""The interface of a validation study's sums and findings. Each type of outcome implements it.
+
+An optional *locating* round finds where the predictions lie. The last round computes the sums that give the findings.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
@@ -27,7 +30,7 @@ _SIGNIFICANT_SDS = 3.0  # standard deviations of noise
 
 
 class PredictionGroup(NamedTuple):
-    """Rows with similar predictions: a point of the calibration curve."""
+    """A point of the calibration curve: the rows with predictions from `predicted_from` up to `predicted_below`."""
 
     predicted_from: float
     predicted_below: float
@@ -40,8 +43,8 @@ class Findings(NamedTuple):
     """The results for one set of rows.
 
     Attributes:
-        unfamiliar: the share of the rows with an input that a pinned model does not know. Its interval covers only
-            the noise.
+        unfamiliar: the share of the rows with an input unlike the model's training data, such as an outlier. Its
+            interval covers only the noise.
         poolable: approximations to use when pooling over sites, for each figure whose interval is far from symmetric.
     """
 
@@ -54,7 +57,7 @@ class Findings(NamedTuple):
 
 
 def compare_events(observed: Estimate, expected: Estimate, rows: float) -> tuple[Figure, dict[str, Estimate]]:
-    """Return observed over expected, and the value for `Findings.poolable`.
+    """Return the ratio of observed to expected events, and the value for `Findings.poolable`.
 
     Whether the ratio is withheld depends only on the expected events. The observed count only selects the reason.
     """
@@ -64,7 +67,7 @@ def compare_events(observed: Estimate, expected: Estimate, rows: float) -> tuple
     _, most_expected = expected.ends
     if observed.value - _SIGNIFICANT_SDS * observed.error > max(most_expected, 0.5):
         return UNDERESTIMATED, {}
-    if observed.error or rows < 0.5:
+    if observed.error or rows < 0.5:  # the count is noisy, or there are no rows
         return TOO_FEW, {}
     return "the model expects no event", {}
 

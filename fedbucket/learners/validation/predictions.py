@@ -1,9 +1,11 @@
-"""The predictions that a validation study assesses: of a pinned model, of a column, or of a published score.
+"""Compute the predictions that a validation study assesses. They come from a pinned model, a column or a score.
 
-A *pinned* model is a model file whose SHA-256 is part of the study's settings.
+A *pinned* model is a model file whose SHA-256 is part of the study's settings. A *score* is a published formula, whose
+coefficients or points are written in the settings.
 
-The parent chooses the model and the bins. So with differential privacy, not even the last bit of a row's prediction may
-depend on other rows. Otherwise one row could move other rows across the edge of a bin.
+With differential privacy, not even the last bit of a row's prediction may depend on other rows. The parent chooses the
+model and the histograms' bins, so it could put many predictions right at a bin's edge. Adding one row could then move
+them all across that edge, and change the sum by more than the noise hides.
 """
 
 from functools import lru_cache
@@ -28,11 +30,11 @@ from fedbucket.tables.rows.encoding import Floats
 PINNED_MODEL_KEY = f"{SHARED_PREFIX}model"  # the state key of the model file, packed six bytes per float64
 NO_BASELINE_HAZARD = (
     "this Cox model has no baseline hazard, and one from a site's own rows cannot be used under differential privacy: "
-    "turn that off, or give the model as a score with `baseline_survival`"
+    "turn differential privacy off, or give the model as a score with `baseline_survival`"
 )
 _BYTES_PER_NUMBER = 6  # float64 holds integers of up to 53 bits exactly
 _LARGEST_NUMBER = 256.0**_BYTES_PER_NUMBER - 1
-_RANGE_MARGIN = 0.1  # a value is unfamiliar if it lies this share of a learned range beyond an end
+_RANGE_MARGIN = 0.1  # a value is an outlier if it lies outside the model's range by more than this share of its width
 
 
 def section_of(table: Table) -> Validation:
@@ -120,6 +122,7 @@ def check_model(table: Table, model: TableModel, is_private: bool) -> None:
     validates_survival = section.time is not None
     if model_table.target != table.target or predicts_survival != validates_survival:
         raise TaskError(f"the model to validate does not predict this study's outcome, {table.target!r}")
+    # `needs_own_rows` marks a Cox model whose baseline hazard must be estimated from the site's rows.
     if section.horizon is not None and not model.needs_own_rows:
         model.at_horizon(section.horizon)  # raises if the horizon is beyond the model's grid
     elif section.horizon is not None and is_private:
@@ -127,7 +130,7 @@ def check_model(table: Table, model: TableModel, is_private: bool) -> None:
 
 
 def find_valid_cells(table: Table, rows: Columns) -> dict[str, NDArray[np.bool_]]:
-    """Return for each column that the prediction needs, and for the time, which rows have a usable value."""
+    """Return a mask of the rows with a usable value, for each required input and for the survival time."""
     section = section_of(table)
     valid = {}
     for name in list_required(section):
@@ -235,7 +238,7 @@ def predict_from_column_or_score(table: Table, rows: Columns) -> Floats:
 
 
 def _apply_score(table: Table, score: Score, rows: Columns) -> Floats:
-    """Return a score's predictions, from elementwise additions and multiplications alone."""
+    """Return a score's predictions. Only elementwise arithmetic is used, so no row affects another's rounding."""
     total = np.full(len(rows), score.intercept)
     for name in sorted(score.kinds):
         column = table.columns[name]
@@ -262,6 +265,7 @@ def _apply_link(score: Score, total: Floats) -> Floats:
         return total
     exponential = _row_independent_exp(total)
     if score.baseline_survival is not None:
+        # A Cox model's risk is 1 − S₀^exp(total), where S₀ is the baseline survival.
         return 1 - exp_nonpositive(float(np.log(score.baseline_survival)) * exponential)
     if score.link == "logit":
         return exponential / (1 + exponential)
