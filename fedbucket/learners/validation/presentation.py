@@ -1,4 +1,8 @@
-"""The result of a validation: overall figures, a forest plot by site, calibration, and figures by group."""
+"""Present a validation's stored summary: overall figures, a forest plot by site, calibration, and figures by group.
+
+A validation measures how well given predictions fit the sites' data. A *figure* is one metric, such as the AUC, whereas
+the class `Figure` is a chart. A *part* is a set of rows with its own figures: all rows, one site, or one subgroup.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -29,6 +33,7 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.protocol.settings import FederationSettings
 from fedbucket.wording import SPACE, capitalize_first, format_compact, join_first_few, series
 
+# The result's opening sentence reports the first two of these figures that are available.
 _LEADING_FIGURES = ("auc", "concordance", "observed_over_expected", "r2", "mean_error")
 _RATIOS = ("auc", "concordance", "observed_over_expected", "r2")
 _IDEAL_VALUES = {"observed_over_expected": 1.0, "mean_error": 0.0}
@@ -38,7 +43,7 @@ TOO_NARROW = "The intervals take the rows of one person as independent, so they 
 
 
 def ignores_persons(settings: FederationSettings) -> bool:
-    """Return whether persons can have several rows that the intervals take as independent."""
+    """Return whether a person can have several rows, although the intervals assume that all rows are independent."""
     return settings.table is not None and settings.table.person is not None and not settings.protects_persons
 
 
@@ -106,18 +111,19 @@ class _ValidationView:
 
     @property
     def leading(self) -> list[str]:
-        """The figures that the answer is about, whether given or withheld."""
+        """The names in `_LEADING_FIGURES` that apply to this outcome, including those whose value is withheld."""
         overall = self.findings.overall
         return [name for name in _LEADING_FIGURES if name in overall.metrics or name in overall.withheld]
 
     @property
     def interval(self) -> str:
-        """What the intervals are called."""
+        """The label of the confidence intervals in headings and sentences."""
         if ignores_persons(self.names.settings):
             return f"too narrow {CI}"
         return CI
 
     def answer(self) -> Answer:
+        """Return the result's opening sentence, which reports up to two figures."""
         overall = self.findings.overall
         rows = describe_count(overall.rows, self.names.nouns)
         reported = [name for name in self.leading if name in overall.metrics] or list(overall.metrics)
@@ -158,19 +164,19 @@ class _ValidationView:
             )
 
     def list_withheld(self) -> Iterator[Notice]:
-        """Yield why leading figures are missing, overall or at a site."""
-        silent = [site for site, part in self.findings.sites.items() if part is None]
-        if silent:
-            yield Notice("missing-sites", f"{series(silent)} did not answer.")
+        """Yield a notice for the sites that did not answer, and one per reason why a leading figure is withheld."""
+        missing_sites = [site for site, part in self.findings.sites.items() if part is None]
+        if missing_sites:
+            yield Notice("missing-sites", f"{series(missing_sites)} did not answer.")
 
         parts = {"overall": self.findings.overall}
         parts |= {f"at {site}": part for site, part in self.findings.sites.items() if part}
         for name in self.leading:
-            places: dict[str, list[str]] = {}
+            places_by_reason: dict[str, list[str]] = {}
             for place, part in parts.items():
                 if name in part.withheld:
-                    places.setdefault(part.withheld[name], []).append(place)
-            for reason, affected_places in places.items():
+                    places_by_reason.setdefault(part.withheld[name], []).append(place)
+            for reason, affected_places in places_by_reason.items():
                 yield Notice(
                     "withheld", f"{capitalize_first(_phrase(name))} is withheld {series(affected_places)}: {reason}."
                 )
@@ -184,23 +190,24 @@ class _ValidationView:
             yield Figure(
                 "calibration-plot", "Calibration", (plot_calibration(points),), self.notes.get("calibration", ())
             )
-        occupied = {name: part for name, part in self.findings.groups.items() if _clearly_has_rows(part)}
-        if occupied:
-            yield self._tabulate("validation-by-group", "Performance by group", occupied)
+        nonempty_groups = {name: part for name, part in self.findings.groups.items() if _clearly_has_rows(part)}
+        if nonempty_groups:
+            yield self._tabulate("validation-by-group", "Performance by group", nonempty_groups)
 
     def list_details(self) -> Iterator[Table]:
         if self.findings.sites:
             yield self._tabulate("validation-by-site", "Performance by site", self.findings.sites)
-        sets: dict[str, Mapping[str, Part | None]] = {
+        parts_by_suffix: dict[str, Mapping[str, Part | None]] = {
             "": {"": self.findings.overall},
             "-by-site": self.findings.sites,
             "-by-group": self.findings.groups,
         }
-        for suffix, parts in sets.items():
+        for suffix, parts in parts_by_suffix.items():
             if any(part and part.calibration for part in parts.values()):
                 yield self._tabulate_calibration(f"calibration{suffix}", parts)
 
     def _tabulate(self, name: str, caption: str, parts: Mapping[str, Part | None]) -> Table:
+        """Return a table with a row per figure and a column per part."""
         overall = self.findings.overall
         # The leading figures come first.
         figures = sorted([*overall.metrics, *overall.withheld], key=lambda figure: figure not in _LEADING_FIGURES)
@@ -227,14 +234,16 @@ class _ValidationView:
             else:
                 label = "Random-effects mean"
             rows.append(Row(label, ("", _format(name, pooled.mean)), _mark(pooled.mean), is_strong=True))
-        stem = f"{name.replace('_', '-')}-by-site"
+        table_name = f"{name.replace('_', '-')}-by-site"
         axis = Axis(
             _heading(name),
             "log" if name == "observed_over_expected" else "linear",
             reference=_IDEAL_VALUES.get(name),
         )
         head = ("Site", capitalize_first(self.names.nouns), f"{_heading(name)} ({self.interval})")
-        return Table(stem, f"{_heading(name)} by site", head, tuple(rows), self.notes.get(stem, ()), axis, plotted=1)
+        return Table(
+            table_name, f"{_heading(name)} by site", head, tuple(rows), self.notes.get(table_name, ()), axis, plotted=1
+        )
 
     def _tabulate_calibration(self, name: str, parts: Mapping[str, Part | None]) -> Table:
         """Return the predicted and observed risk in each risk group, under a heading for each named part."""
@@ -249,9 +258,9 @@ class _ValidationView:
                     size = f"{group.rows:,.0f}"
                 else:
                     size = format_count(estimate_from_sd(group.rows, 0.0))
-                span = f"{100 * group.predicted_from:.3g} to {100 * group.predicted_below:.3g}{SPACE}%"
+                risk_range = f"{100 * group.predicted_from:.3g} to {100 * group.predicted_below:.3g}{SPACE}%"
                 cells = (size, format_percent(group.predicted, 1), format_share(group.observed))
-                rows.append(Row(span, cells, is_indented=bool(label)))
+                rows.append(Row(risk_range, cells, is_indented=bool(label)))
         head = ("Predicted risk", capitalize_first(self.names.nouns), "Mean predicted", f"Observed ({self.interval})")
         return Table(name, capitalize_first(name.replace("-", " ")), head, tuple(rows), self.notes.get(name, ()))
 
@@ -278,6 +287,7 @@ def _mark(estimate: Estimate | None) -> Mark | None:
 
 
 def _heading(name: str) -> str:
+    """Return a figure's name as a heading, such as "Sensitivity at a risk of 10 %"."""
     label = name_figure(name)
     measure, _, threshold = label.partition(" at ")
     if threshold:
@@ -286,6 +296,7 @@ def _heading(name: str) -> str:
 
 
 def _phrase(name: str) -> str:
+    """Return a figure's name for use within a sentence, such as "the AUC"."""
     if name == "observed_over_expected":
         return "observed over expected"
     label, _, _ = name_figure(name).partition(" (")  # without an explanation in brackets
@@ -340,10 +351,10 @@ def _describe_methods(names: Names) -> Iterator[str]:
         outcome += (
             f" up to {format_compact(section.horizon)} {unit}, with the Kaplan-Meier estimate as the observed risk"
         )
-    by = ""
+    subgroups = ""
     if section.by:
-        by = f", overall and by {names.phrase(section.by)}"
-    yield f"We validated {source}, without refitting, against {outcome}{by}."
+        subgroups = f", overall and by {names.phrase(section.by)}"
+    yield f"We validated {source}, without refitting, against {outcome}{subgroups}."
 
     noise = "privacy noise, binning and " if is_private else ""
     yield f"Confidence intervals include {noise}sampling error."

@@ -1,4 +1,8 @@
-"""The request for the validation of a fitted model, a published score or a column of predictions."""
+"""Turn the options `--validate` and `--validate-column` into the table settings of a validation study.
+
+The predictions to validate come from a fitted model, a published risk score or a column. The settings are proposed
+either from the sites' files, or from a schema that a consortium has agreed on.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -53,7 +57,7 @@ _FIGURE_OPTIONS = (
 
 @dataclass(frozen=True)
 class ValidationRequest(ValidationSpecification, ModelRequest):
-    """Discrimination and calibration of given predictions. `ValidationSpecification` describes the fields."""
+    """A request to measure how well given predictions fit. `ValidationSpecification` describes the fields."""
 
     title: ClassVar[str] = "External validation (AUC, calibration) of a model or a risk score"
     options: ClassVar[Sequence[Option]] = (
@@ -84,7 +88,7 @@ class ValidationRequest(ValidationSpecification, ModelRequest):
 
     @classmethod
     def from_options(cls, model: str | None, values: Mapping[str, Any], find_model: FindModel) -> Self:
-        """Read the score or the model that the value of `model` or `study` names."""
+        """Build the request, and load the score or model that `values["model"]` or `values["study"]` names."""
         fields = dict(values)
         source = fields.pop("model", None)
         study = fields.pop("study", None)
@@ -160,15 +164,20 @@ def propose_validation(
     include: Sequence[str],
     is_private: bool,
 ) -> SchemaProposal:
-    """Return the proposal; raises TaskError or SettingsError for options that do not fit the files.
+    """Propose a validation's table settings from the sites' files.
 
     Args:
+        target: the outcome's column. A model file or `request.event` overrides it.
+        person: the column that identifies a person.
         include: inclusion criteria. Their columns are kept.
+
+    Raises:
+        TaskError, SettingsError: the options do not fit the files.
     """
     names = sites.names
     target = request.choose_target(target)
     request = request.matched_with(names)
-    if target is None and request.column == names[-1]:
+    if target is None and request.column == names[-1]:  # the target would default to this last column
         raise RequestError("target", f"is missing: name the outcome that {request.column!r} predicts")
     _require_columns(sites, request)
 
@@ -195,7 +204,7 @@ def propose_validation(
 
     doubtful = {name: doubt for name, doubt in proposal.doubtful.items() if name in table.columns}
     model = None if request.model is None else load_model(request.model)
-    doubtful |= _judge_files(sites, table, model)
+    doubtful |= _check_files(sites, table, model)
     return replace(proposal, table=table, ignored={}, rare_levels=rare_levels, doubtful=doubtful)
 
 
@@ -211,20 +220,20 @@ def _require_columns(sites: Sites, request: ValidationSpecification) -> None:
             raise TaskError(f"{sites.files[0]}: expected a column {name!r} in every file, got {examples}")
 
 
-def _judge_files(sites: Sites, table: Table, model: TableModel | None) -> dict[str, str]:
+def _check_files(sites: Sites, table: Table, model: TableModel | None) -> dict[str, str]:
     """Check each file separately, and return the remarks by column.
 
     Raises:
         TaskError: in every file, a score or a column gives no usable prediction for most of the rows.
     """
-    files = [ExclusionCounts(table, model) for _ in sites.files]
-    for counts, source in zip(files, sites.sources, strict=True):
+    counts_by_file = [ExclusionCounts(table, model) for _ in sites.files]
+    for counts, source in zip(counts_by_file, sites.sources, strict=True):
         for rows in stream_rows(source, table):
             counts.add(rows)
 
-    total = sum(counts.rows for counts in files)
-    complete = sum(counts.complete for counts in files)
-    has_fitting_file = any(counts.rows > 0 and counts.complete >= counts.rows / 2 for counts in files)
+    total = sum(counts.rows for counts in counts_by_file)
+    complete = sum(counts.complete for counts in counts_by_file)
+    has_fitting_file = any(counts.rows > 0 and counts.complete >= counts.rows / 2 for counts in counts_by_file)
     if model is None and complete < total and not has_fitting_file:
         expected = "a risk from 0 to 1" if table.classes else "a predicted value"
         raise TaskError(
@@ -233,7 +242,7 @@ def _judge_files(sites: Sites, table: Table, model: TableModel | None) -> dict[s
         )
 
     remarks: dict[str, list[str]] = {}
-    for file, counts in zip(sites.files, files, strict=True):
+    for file, counts in zip(sites.files, counts_by_file, strict=True):
         for column, text in counts.list_remarks():
             remarks.setdefault(column, []).append(f"in {file} {text}")
     return {column: "; ".join(texts) for column, texts in remarks.items()}

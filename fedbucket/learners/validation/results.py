@@ -1,4 +1,9 @@
-"""The findings of a validation study as tables, and as the field `validation` of its summary."""
+"""Convert a validation's findings to the fields `validation` and `tables` of the study's stored summary.
+
+A *figure* is one metric, such as the AUC: either an estimate, or a string that gives the reason why it is withheld.
+A *part* is a site or a subgroup. An input is *unfamiliar* if it is missing, an unlisted category, or far outside the
+range that the model knows.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -39,7 +44,7 @@ class ValidationResults:
     Attributes:
         unit: "rows" or "persons".
         notes: sentences that belong below the overall figures.
-        caveats: sentences that belong below every figure.
+        caveats: sentences that belong below every table.
     """
 
     overall: Findings
@@ -50,7 +55,7 @@ class ValidationResults:
     caveats: tuple[str, ...] = ()
 
     def list_warnings(self) -> Iterator[Notice]:
-        """Warn of each site where many inputs are unknown to the model. If there is none, check all rows together."""
+        """Warn of each site with many unfamiliar inputs. If no single site has many, check all rows together."""
         doubtful = _find_often_unfamiliar({f" at {site}": findings for site, findings in self.sites.items()})
         if not doubtful:
             doubtful = _find_often_unfamiliar({"": self.overall})
@@ -174,14 +179,14 @@ class ValidationResults:
         return figures
 
     def _list_missing(self, name: str) -> dict[str, str]:
-        """Return why each site lacks a figure."""
+        """Return the sites that lack the figure `name`, each with the reason."""
         return {site: figure for site, figure in self._figures_by_site(name).items() if isinstance(figure, str)}
 
     def summarise(self, name: str) -> Pooled | None:
         """Return a figure's random-effects summary over the sites.
 
-        Returns None if fewer than two sites have the figure, or if a site lacks it for a reason in
-        `RESULT_DEPENDENT_REASONS`.
+        Returns None if fewer than two sites have the figure. Also returns None if a site lacks it for a reason in
+        `RESULT_DEPENDENT_REASONS`, because the mean of the remaining sites would be biased.
         """
         if any(reason in RESULT_DEPENDENT_REASONS for reason in self._list_missing(name).values()):
             return None
@@ -190,8 +195,8 @@ class ValidationResults:
         overall = self.overall.figures[name]
         if pooled is None or name not in self.overall.poolable or not isinstance(overall, Estimate):
             return pooled
-        # Event counts near 0 were raised, so that their logarithms exist. If all sites have such counts, the mean is
-        # too high. So extend its interval down to the lower end of the overall interval.
+        # In `Findings.poolable`, event counts near 0 are raised so that their logarithms exist. If all sites have such
+        # counts, the mean is too high. So extend its interval down to the lower end of the overall interval.
         low, high = pooled.mean.ends
         overall_low, _ = overall.ends
         mean = estimate_from_bounds(pooled.mean.value, min(low, overall_low), high)
@@ -237,7 +242,7 @@ def _name_range(group: PredictionGroup) -> str:
 
 
 def name_figure(name: str) -> str:
-    """Return a figure's name as people write it."""
+    """Return a figure's display name, such as "Brier score" for "brier"."""
     return _LABELS.get(name, name.replace("_", " "))
 
 

@@ -1,4 +1,4 @@
-"""A site of a validation."""
+"""A site's side of a validation study, with warnings about columns that do not suit the predictions."""
 
 from fedbucket.client.preflight import PreflightResult
 from fedbucket.learners.sums.site import SumSite

@@ -1,4 +1,8 @@
-"""The specification of a validation, and its translation into a `[table]`. No data are read."""
+"""The options of a validation, and their translation into the study's `[table]` settings. No data are read.
+
+`proposal.py` supplies the columns. Here, `content` is a table's settings as a plain dictionary, `section` is its part
+`[table.validation]`, and a *level* is one value of a categorical column.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -21,12 +25,19 @@ _FIELDS = {name: name for name in ("column", "score", "event", "time", "horizon"
 
 @dataclass(frozen=True)
 class ValidationSpecification:
-    """One of `model`, `score` and `column` gives the predictions.
+    """The options of a validation. Exactly one of `model`, `score` and `column` gives the predictions.
 
     Attributes:
         model: the bytes of a model file.
-        trained_at: the clients that fitted it; None if they are not known.
-        event: COLUMN or COLUMN=LEVEL: the outcome whose risk a score or a column gives.
+        trained_at: the sites that fitted the model; None if they are not known.
+        score: a published risk score.
+        column: a column that already holds the predictions.
+        event: the outcome whose risk a score or a column gives, as COLUMN or COLUMN=LEVEL.
+        time: for a survival outcome, the column with the follow-up time.
+        horizon: for a survival outcome, the time up to which the risk is predicted.
+        thresholds: the risks at which sensitivity and specificity are reported.
+        by: a categorical column whose levels define subgroups.
+        per_site: whether each site's own metrics are published.
     """
 
     model: bytes | None = None
@@ -86,14 +97,14 @@ def table_for_model(
             extra_columns[name] = column
     content["columns"] = extra_columns | content["columns"]
 
-    pinned = {
+    model_reference = {
         "kind": model_table.model,
         "sha256": sha256(request.model),
         "size": len(request.model),
         "trained_at": request.trained_at,
         "required": model.required_inputs,
     }
-    section: dict[str, Any] = {"model": pinned}
+    section: dict[str, Any] = {"model": model_reference}
     if len(model_table.classes) == 2:
         section["event"] = model_table.positive_class
         section["time"] = survival.time if survival else None
@@ -110,7 +121,11 @@ def table_for_model(
 
 
 def table_for_predictions(request: ValidationSpecification, content: dict[str, Any]) -> Table:
-    """Return the schema that validates a score or a column, from the content of a table with their columns."""
+    """Return the schema for validating a score or a column of predictions.
+
+    Args:
+        content: table settings that include the outcome and every column that the request names.
+    """
     columns = content["columns"]
     _, _, event_level = (request.event or "").partition("=")
     event = _match_level(event_level, columns[content["target"]].get("levels", ()))
@@ -150,7 +165,7 @@ def _match_levels(score: Score, columns: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _match_level(text: str, levels: Sequence[str]) -> str:
-    """Return the level that `text` spells, or `text` itself if there is none."""
+    """Return the level that equals `text` after normalisation, or `text` itself if there is none."""
     if text:
         for level in levels:
             if level_key(level) == level_key(text):

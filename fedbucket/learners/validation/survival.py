@@ -1,4 +1,8 @@
-"""Predicted risks of an event up to a horizon, against the Kaplan-Meier estimate in each risk group."""
+"""Validate survival predictions: compare the predicted risk up to a horizon with the Kaplan-Meier estimate.
+
+Each site calls `SurvivalSums.measure`, and the coordinator calls `report` on the total. A *risk group* has the rows
+whose predicted risk lies between two neighbouring thresholds. Counts are floats, so `count < 0.5` tests for zero.
+"""
 
 import math
 from itertools import pairwise
@@ -31,14 +35,16 @@ from fedbucket.protocol.sums import State, Total
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-_NOISED_INTERVALS = 3  # time intervals up to the horizon
+# The number of time intervals up to the horizon, with and without differential privacy.
+_NOISED_INTERVALS = 3
 _EXACT_INTERVALS = 2048
-_COUNTS_WEIGHT = math.sqrt(0.9)  # the weights of the two parts of a row's vector
+# The weights of the two parts of a row's vector. Their squares add up to 1, so the vector's norm is at most 1.
+_COUNTS_WEIGHT = math.sqrt(0.9)
 _RISKS_WEIGHT = math.sqrt(0.1)
 _PAIR_UNIT = 2.0**20  # pair counts are divided by this, so that secure aggregation cannot overflow
 _VARIANCE_UNIT = _PAIR_UNIT**1.5  # the pairs grow with rows², and their variance with rows³
 _SIGNIFICANT_SDS = 3.5  # each interval's survivors must exceed this many standard deviations of noise
-_WIDEST_RISK = 0.6  # a predicted risk or a risk group with a wider interval is withheld
+_WIDEST_RISK = 0.6  # a predicted risk or a risk group is withheld if its confidence interval is wider than this
 _PRIOR_EVENTS = 3.0  # the weight of the prior in `_count_effective_rows`, in events
 _NOT_FOLLOWED = "nobody is followed up to the horizon"
 
@@ -59,8 +65,12 @@ class _Risk(NamedTuple):
 class SurvivalSums(OutcomeSums):
     """The sums for a survival outcome.
 
-    For each risk group, a sum has the events and censorings by interval, the rows that reach the horizon, and the
-    predictions. Without privacy it ends with the concordant pairs, all pairs, and their variance.
+    A sum has these parts, in order:
+
+    1. For each risk group: the events per time interval, the censorings per interval, and the number of rows that
+       reach the horizon.
+    2. For each risk group: the sum of its predictions, as offsets from the middle of the group.
+    3. Only without differential privacy: the numbers of concordant and of comparable pairs, and a variance.
     """
 
     def __init__(self, table: Table, is_noised: bool) -> None:
@@ -83,40 +93,42 @@ class SurvivalSums(OutcomeSums):
         groups = np.searchsorted(self._group_edges[1:-1], risks, "right")
         intervals = np.searchsorted(np.linspace(0, horizon, self._intervals + 1)[1:-1], times)
         reaches_horizon = (times > horizon) | ((times == horizon) & ~events)
-        before_horizon = np.where(events, intervals, self._intervals + intervals)
-        cells = np.where(reaches_horizon, 2 * self._intervals, before_horizon)
-        counts = np.bincount(groups * self._shape[1] + cells, rows.weights, math.prod(self._shape))
+        cells_before_horizon = np.where(events, intervals, self._intervals + intervals)
+        cells = np.where(reaches_horizon, 2 * self._intervals, cells_before_horizon)
+        cells_per_group = self._shape[1]
+        counts = np.bincount(groups * cells_per_group + cells, weights=rows.weights, minlength=math.prod(self._shape))
 
         # A prediction is sent as its offset from the middle of its risk group, scaled to −1…1.
         offsets = np.clip((risks - self._middles[groups]) / self._radii[groups], -1, 1)
         sums = [
             _COUNTS_WEIGHT * counts,
-            _RISKS_WEIGHT * np.bincount(groups, offsets * rows.weights, len(self._middles)),
+            _RISKS_WEIGHT * np.bincount(groups, weights=offsets * rows.weights, minlength=len(self._middles)),
         ]
         if self.is_noised:
             return np.concatenate(sums)
         return np.concatenate([*sums, self.count_pairs(risks, rows)])
 
     def count_pairs(self, risks: Floats, rows: Columns) -> Floats:
-        """Return the last elements of an exact sum: concordant pairs, all pairs and a variance. Only ranks matter."""
+        """Return the concordance part of a sum without noise. It depends only on the ranking of `risks`."""
         events = rows.values[self.table.target] == event_of(self.table)
         concordant, pairs, variance = count_concordant(risks, rows.values[str(self.section.time)], events)
         return np.array([concordant / _PAIR_UNIT, pairs / _PAIR_UNIT, variance / _VARIANCE_UNIT])
 
     def report(self, state: State, total: Total) -> Findings:
         """Return the observed and predicted risk, their ratio, the calibration and, without noise, the concordance."""
-        cells, offsets, pairs = np.split(total.values, np.cumsum([math.prod(self._shape), len(self._middles)]))
+        part_ends = np.cumsum([math.prod(self._shape), len(self._middles)])
+        cells, offsets, pairs = np.split(total.values, part_ends)
         counts = (cells / _COUNTS_WEIGHT).reshape(self._shape)
         noise_sd = total.noise_sd / _COUNTS_WEIGHT
         group_offsets = self._radii * offsets / _RISKS_WEIGHT
 
         observed = self._estimate_risk(counts.sum(axis=0), noise_sd * math.sqrt(len(counts)))
-        offset = estimate_from_sd(
-            float(group_offsets.sum()), float(np.linalg.norm(self._radii)) * total.noise_sd / _RISKS_WEIGHT
-        )
+        # The mean prediction is (Σ group's middle × group's rows + Σ offsets) / all rows.
+        offset_sd = float(np.linalg.norm(self._radii)) * total.noise_sd / _RISKS_WEIGHT
+        offset = estimate_from_sd(float(group_offsets.sum()), offset_sd)
         variances = np.full(counts.shape, noise_sd**2)
         expected = estimate_ratio(
-            self._middles[:, None], np.ones(counts.shape), counts, variances, offset, sampled=True
+            self._middles[:, None], np.ones(counts.shape), counts, variances, added=offset, sampled=True
         )
         ratio, poolable = _compare_risks(observed, expected)
         figures: dict[str, Figure] = {
@@ -147,16 +159,21 @@ class SurvivalSums(OutcomeSums):
         return tuple(groups)
 
     def _estimate_risk(self, counts: Floats, noise_sd: float) -> _Risk | str:
-        """Return one minus the survival, or why it is withheld. The noise enters by the delta method.
+        """Return the Kaplan-Meier risk at the horizon, or the reason why it is withheld.
 
-        In the few intervals of a private study, a censored row is at risk for half of its interval.
+        The privacy noise is propagated by the delta method. A private study has only a few long intervals, so a
+        censored row counts as at risk for half of its interval.
+
+        Args:
+            counts: the events per interval, the censorings per interval, and the rows that reach the horizon.
+            noise_sd: the standard deviation of each count's noise.
         """
         events = counts[: self._intervals]
         censored = counts[self._intervals : -1]
         reached = float(counts[-1])
         censoring_discount = 0.5 if self.is_noised else 0.0
-        later_exits = np.cumsum((events + censored)[::-1])[::-1]
-        at_risk = later_exits + reached - censoring_discount * censored
+        exits_from_here_on = np.cumsum((events + censored)[::-1])[::-1]
+        at_risk = exits_from_here_on + reached - censoring_discount * censored
         survivors = at_risk - events
 
         if at_risk[0] < 0.5:
@@ -167,7 +184,7 @@ class SurvivalSums(OutcomeSums):
         if not self.is_noised and reached < 0.5:
             last = np.flatnonzero(at_risk > 0.5)[-1]
             if events[last] > at_risk[last] - 0.5:  # the last rows at risk all had the event
-                return _describe_risk(risk=1.0, rows=float(events.sum()), noise_sd=0.0)
+                return _risk_with_interval(risk=1.0, rows=float(events.sum()), noise_sd=0.0)
             return _NOT_FOLLOWED
 
         survival = float(np.prod(1 - events / at_risk))
@@ -175,7 +192,7 @@ class SurvivalSums(OutcomeSums):
         if self.is_noised:
             greenwood_terms = events / (at_risk * survivors)
             cumulative = np.cumsum(greenwood_terms)
-            # The derivatives of log S with respect to the events, the censorings and the rows that reach the horizon.
+            # The derivatives of log(survival) with respect to `events`, `censored` and `reached`.
             log_slopes = [
                 cumulative - 1 / survivors,
                 cumulative - censoring_discount * greenwood_terms,
@@ -187,14 +204,15 @@ class SurvivalSums(OutcomeSums):
             # The order of the events and censorings within an interval is unknown.
             ordering_error = survival * float(np.abs(greenwood_terms * censored).sum()) / 4
             error = math.hypot(noise_error, ordering_error)
-        return _describe_risk(1 - survival, _count_effective_rows(np.maximum(events, 0), at_risk), error)
+        effective_rows = _count_effective_rows(np.maximum(events, 0), at_risk)
+        return _risk_with_interval(1 - survival, effective_rows, error)
 
 
 def _count_effective_rows(events: Floats, at_risk: Floats) -> float:
     """Return the size of an uncensored sample whose binomial variance equals Greenwood's variance.
 
-    Greenwood's variance depends on when the events occur, which a few events hardly show. The result is therefore
-    averaged with a prior in which events are equally likely at all times.
+    Greenwood's variance depends on when the events occur, so it is unreliable if events are few. The result is
+    therefore averaged with a prior in which events are equally likely at all times.
     """
     survivals = np.cumprod(1 - events / at_risk)
     prior_rows = 1 / float(np.mean(np.append(1.0, survivals[:-1]) / at_risk))
@@ -206,7 +224,7 @@ def _count_effective_rows(events: Floats, at_risk: Floats) -> float:
     return (event_count * observed_rows + _PRIOR_EVENTS * prior_rows) / (event_count + _PRIOR_EVENTS)
 
 
-def _describe_risk(risk: float, rows: float, noise_sd: float) -> _Risk | str:
+def _risk_with_interval(risk: float, rows: float, noise_sd: float) -> _Risk | str:
     """Return a risk with Wilson's interval for `rows` rows, each end widened by the noise."""
     risk = min(max(risk, 0.0), 1.0)
     sampled = estimate_share(estimate_from_sd(risk * rows, 0.0), estimate_from_sd((1 - risk) * rows, 0.0))
@@ -224,6 +242,7 @@ def _unless_wide(estimate: Estimate, widest: float) -> Figure:
 
 
 def _compare_risks(observed: _Risk | str, expected: Estimate | None) -> tuple[Figure, dict[str, Estimate]]:
+    """Return the ratio of observed to expected risk, and its approximation for pooling over sites."""
     if isinstance(observed, str):
         return observed, {}
     if expected is None:
@@ -248,7 +267,8 @@ def _estimate_concordance(concordant: float, pairs: float, variance: float, even
     concordance = estimate_from_sd(concordant / pairs, concordant_sd / pairs).within(0, 1)
     if rows < 0.5:
         return concordance
-    # Widen it like the AUC of a sample with as many pairs. An event has at most `rows` pairs, so there are at least
-    # pairs / rows events, including those after the horizon.
+    # Widen the interval like that of an AUC with the same number of pairs. An event is in at most `rows` pairs, so
+    # there are at least pairs / rows events, including those after the horizon.
     events = max(events, pairs / rows)
-    return widen_auc(concordance, events, max(pairs / events, events))
+    non_events = max(pairs / events, events)
+    return widen_auc(concordance, events, non_events)

@@ -1,4 +1,8 @@
-"""Predicted values: the evaluation sums of a training study, which give r², and the mean errors."""
+"""Validate predictions of a numeric outcome: r², and the mean, mean absolute and root mean squared error.
+
+The sums take two rounds. The *locating* round finds the limit at which prediction errors are clipped, and the
+*measuring* round sums the clipped errors. Both build on the `ErrorSums` with which a training study is evaluated.
+"""
 
 import math
 
@@ -22,7 +26,7 @@ from fedbucket.protocol.sums import State, Total
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-TARGET = "validation.target"  # a centre and a scale of the outcome
+TARGET = "validation.target"  # the state's key for the centre and scale that standardise the outcome
 MIN_SCALE = 1e-12  # the scale of an outcome whose first and last deciles are both 0
 _NO_SCALE = "nearly all outcomes are 0, so their scale could not be learned: give the outcome a `range` in the settings"
 
@@ -30,6 +34,10 @@ _NO_SCALE = "nearly all outcomes are 0, so their scale could not be learned: giv
 _EVALUATION_WEIGHT = math.sqrt(0.7)
 _SIGNED_WEIGHT = math.sqrt(0.15)
 _ABSOLUTE_WEIGHT = math.sqrt(0.15)
+
+# The indices by which `ErrorSums` knows the two rounds.
+_LOCATING_ROUND = 0
+_MEASURING_ROUND = 1
 
 _EXTRA_SUMS = 3  # after the `ErrorSums`: the signed errors, the absolute errors and their fourth powers
 _MAX_CLIPPED = 0.05  # the mean errors are withheld if a significantly larger share of the rows is clipped
@@ -54,10 +62,11 @@ class ValueSums(OutcomeSums):
         return {**self._evaluation.initial_state(), TARGET: np.array([0.0, 1.0])}
 
     def locate(self, state: State, predictions: Floats, rows: Columns) -> Floats:
-        return self._evaluation.sum_rows(0, state, *self._standardize(state, predictions, rows), rows.weights)
+        predicted, observed = self._standardize(state, predictions, rows)
+        return self._evaluation.sum_rows(_LOCATING_ROUND, state, predicted, observed, rows.weights)
 
     def read_location(self, state: State, total: Total) -> State:
-        return self._evaluation.step(0, state, total)
+        return self._evaluation.step(_LOCATING_ROUND, state, total)
 
     def measure(self, state: State, predictions: Floats, rows: Columns) -> Floats:
         predicted, observed = self._standardize(state, predictions, rows)
@@ -66,13 +75,13 @@ class ValueSums(OutcomeSums):
         signed_sum = _SIGNED_WEIGHT * (errors @ rows.weights)
         absolute_sum = _ABSOLUTE_WEIGHT * (np.abs(errors) @ rows.weights)
         fourth_powers = 0.0 if self.is_noised else errors**4 @ rows.weights
-        evaluation = _EVALUATION_WEIGHT * self._evaluation.sum_rows(1, state, predicted, observed, rows.weights)
-        return np.append(evaluation, [signed_sum, absolute_sum, fourth_powers])
+        evaluation = self._evaluation.sum_rows(_MEASURING_ROUND, state, predicted, observed, rows.weights)
+        return np.append(_EVALUATION_WEIGHT * evaluation, [signed_sum, absolute_sum, fourth_powers])
 
     def report(self, state: State, total: Total) -> Findings:
         """Return r², the mean error, the mean absolute error and the root mean squared error."""
         evaluation_total = Total(total.values[:-_EXTRA_SUMS] / _EVALUATION_WEIGHT, total.noise_sd / _EVALUATION_WEIGHT)
-        moments = read_error_moments({**state, **self._evaluation.step(1, state, evaluation_total)})
+        moments = read_error_moments({**state, **self._evaluation.step(_MEASURING_ROUND, state, evaluation_total)})
         _, scale = state[TARGET].tolist()
         if scale <= MIN_SCALE:  # every error has been clipped to almost 0
             return Findings(moments.rows, dict.fromkeys(("r2", "mean_error", "mae", "rmse"), _NO_SCALE))
@@ -86,15 +95,16 @@ class ValueSums(OutcomeSums):
         signed = estimate_from_sd(signed_sum / _SIGNED_WEIGHT, total.noise_sd / _SIGNED_WEIGHT)
         absolute = estimate_from_sd(absolute_sum / _ABSOLUTE_WEIGHT, total.noise_sd / _ABSOLUTE_WEIGHT)
         squared = moments.squared_errors
-        squares = max(squared.value, 0.0) + squared.error  # noise may have lowered the sum of squares
-        if self.is_noised:  # the squares bound the fourth powers, which are not released
-            mean_square = _estimate_mean(squared, squares, moments, excess=3.0)
+        squares_bound = max(squared.value, 0.0) + squared.error  # noise may have lowered the sum of squares
+        if self.is_noised:
+            # The fourth powers are not released. The scaled errors lie in −1…1, so their squares are an upper bound.
+            mean_square = _estimate_mean(squared, squares_bound, moments, excess=3.0)
         else:
             mean_square = _allow_for_skew(_estimate_mean(squared, fourth_powers, moments, excess=3.0))
         if isinstance(mean_square, Estimate) and _has_heavy_tail(moments):
             mean_square = CLIPPED
-        mean_signed = _estimate_mean(signed, squares, moments, excess=1.0, widest=math.inf)
-        mean_absolute = _estimate_mean(absolute, squares, moments, excess=1.0)
+        mean_signed = _estimate_mean(signed, squares_bound, moments, excess=1.0, widest=math.inf)
+        mean_absolute = _estimate_mean(absolute, squares_bound, moments, excess=1.0)
 
         figures = {
             "r2": r2,
@@ -127,18 +137,19 @@ def _estimate_mean(
 
     Args:
         squares: the sum of the squares of the terms in `total`, or a bound on it.
-        excess: how much clipping may have removed from a clipped row's term. An error of twice the limit loses 1, and
-            its square loses 3.
+        excess: how much clipping may have removed from a clipped row's term. The callers allow for errors of twice the
+            limit: clipping lowers such an error by 2 − 1 = 1, and its square by 4 − 1 = 3.
         widest: the mean is withheld if its interval is wider. This is infinite for a mean that is pooled over sites.
     """
     rows = moments.rows.value
     clipped = moments.clipped_rows
-    if total.error:
-        sampling = squares
+    if total.error:  # the total has privacy noise
+        sampling_variance = squares
     else:
-        sampling = max(squares - total.value**2 / max(rows, 1.0), 0.0)
-    allowance = math.hypot(math.sqrt(sampling), excess * max(clipped.value, 0.0), excess * clipped.error / 2)
-    mean = divide_sums(total, moments.rows, offset=estimate_from_sd(0.0, allowance))
+        sampling_variance = max(squares - total.value**2 / max(rows, 1.0), 0.0)
+    # Besides its noise, the total is uncertain through sampling, clipping, and the noise in the count of clipped rows.
+    extra_sd = math.hypot(math.sqrt(sampling_variance), excess * max(clipped.value, 0.0), excess * clipped.error / 2)
+    mean = divide_sums(total, moments.rows, offset=estimate_from_sd(0.0, extra_sd))
     if mean is None or rows < 2:
         return TOO_FEW
     if clipped.value > _MAX_CLIPPED * rows + 2 * clipped.error:
@@ -170,7 +181,7 @@ def _allow_for_skew(mean: Figure) -> Figure:
 
 
 def _rescale(mean: Figure, limit: float, least: float = -math.inf, power: float = 1.0) -> Figure:
-    """Convert a mean from units of `limit` to the outcome's unit, after flooring it and raising it to `power`."""
+    """Return `limit * max(mean, least) ** power`, which converts a mean to the outcome's unit."""
     if isinstance(mean, str):
         return mean
     mean = mean.within(least)
