@@ -122,7 +122,7 @@ def test_risks_in_percent_are_refused_at_that_site(cli):
     assert "'risk' in c.csv is not a risk from 0 to 1" in cli(f"new study --validate-column risk --target died {files}")
     cli("check study/clients/a.toml")
     assert "declare `factor = 0.01`" in cli("check study/clients/c.toml", status=1)
-    assert "no risks from 0 to 1" in cli(f"run {FEDERATION_FILE}", status=1)
+    assert "not risks from 0 to 1" in cli(f"run {FEDERATION_FILE}", status=1)
     with Path("study/clients/c.toml").open("a") as file:
         file.write("\n[file.columns.risk]\nfactor = 0.01\n")
     assert "WARNING" not in cli("check study/clients/c.toml")

@@ -1,4 +1,8 @@
-"""Check a site's file against the agreed `[table]`. The findings stay at the site and are never uploaded."""
+"""Compare a site's file with the study's schema, its `[table]` settings, and count what does not fit.
+
+The *agreed* columns, ranges and levels (a category's values) are those in the schema. The counts stay at the site and
+are never uploaded.
+"""
 
 import math
 from collections import Counter
@@ -34,7 +38,7 @@ class CheckedColumn(Document):
 
     Attributes:
         far_outside: the cells outside the range even after it is widened to powers of ten, or for dates to decades.
-        negative: the negative values of a target that is predicted as never negative.
+        negative: the number of negative values in the target, if the model never predicts a negative value.
     """
 
     missing: int = 0
@@ -45,7 +49,9 @@ class CheckedColumn(Document):
 
     def is_mostly_unfit(self, rows: int) -> bool:
         """Return whether most non-missing cells are outside or unreadable, in a table of `rows` rows."""
-        return rows - self.missing < 2 * (self.outside + self.unreadable)
+        present = rows - self.missing
+        unfit = self.outside + self.unreadable
+        return 2 * unfit > present
 
 
 class Checked(Document):
@@ -63,11 +69,12 @@ class Checked(Document):
         strays: for each column, the counts of its most frequent texts that are not an agreed level, number or date.
         quartiles: for each numeric column that has a unit or a plausible range, its three quartiles.
         skipped_lines: the numbers of the malformed lines that `file.skip_malformed` left out.
-        levels: for each category, the number of rows of each agreed level, whatever the criteria.
+        levels: for each category, the number of rows of each agreed level, including excluded rows.
         contents: for an encoder study, maps the digest of each text or image to its number of usable rows.
         persons: the number of persons in the whole file; None without `table.person`.
         unidentified: the number of rows that lack a person's identifier; None if no column names persons.
-        raw_durations: the columns with typed durations that neither the study nor the site converts.
+        raw_durations: the columns that the file stores as durations, and for which neither the study sets a unit of
+            time nor the site a conversion factor.
     """
 
     missing_columns: tuple[str, ...]
@@ -93,9 +100,9 @@ class Checked(Document):
 
     @property
     def indistinguishable(self) -> int:
-        """The most identical rows that could belong to one person unnoticed.
+        """The maximum number of identical rows that could be one person's without any identifier showing it.
 
-        If a column identifies persons, these can only be one identified row and the rows without an identifier.
+        If a column identifies persons, such a group has at most one identified row and all rows without an identifier.
         """
         if self.unidentified is None:
             return self.alike
@@ -159,6 +166,7 @@ class _CellCounts:
         self._totals: Counter[str] = Counter()
         self._invalid = {name: Counter[str]() for name in table.columns}
         self._strays = {name: Counter[str]() for name in table.columns}
+        # A category's last count is for the cells that match no level.
         self._levels = {
             name: np.zeros(len(column.levels) + 1, np.int64)
             for name, column in table.columns.items()
@@ -171,8 +179,8 @@ class _CellCounts:
         self._totals.update(_count_rows(self._table, block))
         for name, column in self._table.columns.items():
             possible = _find_possible_range(self._table, name)
-            is_amount = name == self._table.target and (self._table.has_log_link or self._table.never_negative)
-            invalid = _count_invalid_cells(column, block[name], self._strays[name], possible, is_amount=is_amount)
+            counts_negatives = name == self._table.target and (self._table.has_log_link or self._table.never_negative)
+            invalid = _count_invalid_cells(column, block[name], self._strays[name], possible, counts_negatives)
             self._invalid[name].update(invalid)
             if isinstance(column, Category):
                 indices = parse_level_indices(column, block[name])
@@ -259,13 +267,14 @@ def _count_invalid_cells(
     cells: Sequence[str],
     strays: Counter[str],
     possible: tuple[float, float] | None,
-    is_amount: bool,
+    counts_negatives: bool,
 ) -> dict[str, int]:
     """Count the missing, outside and unreadable cells, and add the unrecognised texts to `strays`.
 
     Args:
         possible: the range that the column's role allows, which replaces its agreed range.
-        is_amount: whether negative numbers are counted apart, so that they never make the table unfit.
+        counts_negatives: count negative numbers as "negative" instead of "outside". They then cannot make the table
+            fail the check.
     """
     if isinstance(cells, ParsedCells):
         missing = cells.missing
@@ -281,7 +290,7 @@ def _count_invalid_cells(
         low, high = possible or _expected_range(column)
         is_stray = np.isnan(numbers) & ~missing
         counts = {"unreadable": int(is_stray.sum())}
-        if is_amount:
+        if counts_negatives:
             counts["negative"] = int((numbers < 0).sum())
             numbers = numbers[numbers >= 0]
         counts["outside"] = int(((numbers < low) | (numbers > high)).sum())
@@ -295,14 +304,14 @@ def _count_invalid_cells(
 
 
 def _widen_range(column: Numeric | Date, low: float, high: float) -> tuple[float, float]:
-    """Widen a range outwards to powers of ten or, for dates, to multiples of ten years. `verdict` explains why."""
+    """Widen a range outwards to powers of ten or, for dates, to multiples of ten years. `verdict.py` explains why."""
     if isinstance(column, Date):
         return _DAYS_PER_DECADE * np.floor(low / _DAYS_PER_DECADE), _DAYS_PER_DECADE * np.ceil(high / _DAYS_PER_DECADE)
     return -_round_up_to_power(-low), _round_up_to_power(high)
 
 
 def _round_up_to_power(value: float) -> float:
-    """Return the least of 0, ±10ᵏ and infinity that is not below `value`."""
+    """Round up to a power of ten or its negative: 42 gives 100, and −42 gives −10. Zero and infinity are unchanged."""
     if value == 0 or math.isinf(value):
         return value
     exponent = math.log10(abs(value))

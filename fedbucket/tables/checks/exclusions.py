@@ -1,6 +1,7 @@
-"""Warnings of rows that a study leaves out although they meet its criteria.
+"""Warn of bias when a study leaves out rows that meet its inclusion criteria but lack a value that the model needs.
 
-The warnings contain exact counts, so they stay at the site.
+Such a row is *lost*, and a cell without a usable value is a *gap*. The warnings contain exact counts, so they stay at
+the site.
 """
 
 import math
@@ -70,7 +71,8 @@ class OutcomeLosses:
 
     def add(self, rows: Columns, usable: Columns) -> None:
         """Count the next `rows`. `usable` is the subset that the model can use."""
-        self._all.add(rows.values[self._table.target].copy())  # a view would keep its whole block
+        # Copy the outcomes, because a view would keep the rows' other columns in memory too.
+        self._all.add(rows.values[self._table.target].copy())
         self._usable.add(usable.values[self._table.target].copy())
         self._gaps.update(_count_gaps(self._table, rows))
         self._gaps.subtract(_count_gaps(self._table, usable))
@@ -119,7 +121,10 @@ class OutcomeLosses:
                 yield lost_share, other_lost_share, outcome
 
     def _list_outcomes(self) -> Iterator[tuple[str, float, float]]:
-        """Yield each class, or both ends of a numeric outcome, with its bounds for `Tally.count_between`."""
+        """Yield a label and the bounds for `Tally.count_between` of each group of outcomes to compare.
+
+        The groups are the classes or, for a numeric outcome, the lowest and the highest quarter.
+        """
         name = self._table.target
         for index, level in enumerate(self._table.classes):
             yield f"{name!r} = {level!r}", index - 1, index  # the lower bound is exclusive
@@ -138,7 +143,7 @@ def _count_gaps(table: Table, rows: Columns) -> Counter[str]:
     for name, column in table.columns.items():
         cells = rows.values[name]
         if isinstance(column, Category):
-            is_gap = cells == len(column.levels)
+            is_gap = cells == len(column.levels)  # the index for a cell that matches no level
         else:
             is_gap = np.isnan(cells)
         gaps[name] = int(np.count_nonzero(is_gap))

@@ -1,10 +1,11 @@
-"""Decide whether a site's table is fit to train on, for `check` and before a local run.
+"""Decide whether a site's table is fit to train on, for `fedbucket check` and before a local run.
 
-The result can depend on a single cell, so it must stay at the site. A deployed client never computes it. The parent
-sees the outcome of `join` and `approve`, so under differential privacy these commands use the module `verdict` instead.
+The result can depend on a single cell, so it must stay at the site. A deployed site never computes it in a round. The
+coordinator sees whether `join` and `approve` succeed, so under differential privacy they use `verdict.py` instead.
 
-A *loss* is a description of how a column's cells would be unusable. A *stray* is a text that is not an agreed level, a
-number or a date.
+The *declaration* is the `[file]` section of client.toml, which states how the site's file is written. A *loss* is a
+message that explains why a column's cells are unusable. A *stray* is a cell's text that is neither a number, a date,
+nor one of the category values (levels) in the study's schema.
 """
 
 from collections import Counter
@@ -24,7 +25,7 @@ from fedbucket.tables.detect.survey import Survey
 from fedbucket.tables.formats.sources import Source, declaration_of
 from fedbucket.wording import capitalize_first, count
 
-FREQUENT = 20  # a value or a fault no longer counts as rare from this many rows
+FREQUENT = 20  # a value or a fault that occurs in at least this many rows is not rare
 # An unknown class with this many times the rows of an agreed class is probably a different spelling of that class.
 _MISSPELLING_RATIO = 10
 _MIN_CLASS_ROWS = 5  # a stray outcome may be a misspelled class if it has this many rows, or a tenth of all outcomes
@@ -38,7 +39,7 @@ class Fitness:
         checked: the counts, under the proposed declaration if the given one misreads the file.
         problems: why the table must not be used as it is.
         notes: what a person should check.
-        proposed: a declaration that differs from the given one.
+        proposed: a corrected declaration; None if detection changed nothing.
         warnings: the problems for which `verdict.judge_table` does not refuse a table, because the refusal could reveal
             a single row. It is None in the result of `assess`.
     """
@@ -119,7 +120,7 @@ def list_format_problems(detection: Detection, checked: Checked) -> list[str]:
     """Return the ambiguous columns, a declaration that misreads the file, and the missing columns."""
     problems = []
     for name, (reason, setting, guess) in detection.ambiguous.items():
-        remedy = f"declare `{setting} = {toml_value(guess)}`, or the other reading, in {column_heading(name)}"
+        remedy = f"declare `{setting} = {toml_value(guess)}`, or the alternative, in {column_heading(name)}"
         problems.append(f"{name!r} {reason}: {remedy}")
     if detection.is_needed:
         problems.append("the file is not written as client.toml declares: `fedbucket check --fix` updates [file]")
@@ -132,7 +133,11 @@ def list_format_problems(detection: Detection, checked: Checked) -> list[str]:
 def detect_and_check(
     source: Source, table: Table, least_cells: int = 1, *, holdout_key: bytes = b""
 ) -> tuple[Detection, Checked]:
-    """Return the detected format and the counts under it. A file that is written as declared is read only once."""
+    """Detect a file's format, and check the file in that format. A correctly declared file is read only once.
+
+    Args:
+        least_cells: how many cells must show a decimal mark, a date format or an encoding before it is detected.
+    """
     survey = Survey({name: Counter() for name in table.columns})
     checked = None
     try:
@@ -179,7 +184,7 @@ def _describe_loss(checked: Checked, table: Table, name: str) -> str | None:
         return f"{invalid} values are negative or not numbers: correct them, or declare `missing` codes"
     has_many_outside = counts.outside >= FREQUENT or 2 * counts.outside > present
     if name == table.risk_column and has_many_outside:
-        return f"{counts.outside} values are no risks from 0 to 1: for percentages, declare `factor = 0.01`"
+        return f"{counts.outside} values are not risks from 0 to 1: for percentages, declare `factor = 0.01`"
     if table.survival is not None and name == table.outcome and strays:
         return f"has unknown event codes, such as {_quote_strays(strays)}: correct them, or declare their `levels`"
     if isinstance(column, Category):
@@ -268,7 +273,11 @@ def _loses_many_rows(checked: Checked, table: Table, name: str) -> bool:
 
 
 def _describe_unfit(column: Numeric | Date, unreadable: str) -> str:
-    """Describe a mostly unusable column. `unreadable` quotes such cells, and is empty if the range is at fault."""
+    """Describe a mostly unusable column, with the remedy.
+
+    Args:
+        unreadable: quoted examples of cells that cannot be parsed; empty if most bad cells are outside the range.
+    """
     if isinstance(column, Date):
         if unreadable:
             cause = f"such as {unreadable}, are not dates"

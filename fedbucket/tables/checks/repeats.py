@@ -1,7 +1,9 @@
 """Find identifiers that occur in several protected units, such as a patient number in several rows.
 
-ε protects one unit, so a person who spans several units has weaker protection. The columns are guessed from their names
-and values. The result only informs the person who reviews a study, and stays at the site.
+ε protects one unit, so a person who spans several units has weaker protection. Identifier columns are guessed from
+their names and values. The result only informs the person who reviews a study, and stays at the site.
+
+An *attribute* is a column that is constant for a person, such as sex. A *block* is a batch of consecutive rows.
 
 All thresholds in this module are heuristics.
 """
@@ -25,10 +27,11 @@ from fedbucket.tables.formats.raw import RawColumn
 from fedbucket.tables.formats.sources import RawBlock, Source, declaration_of, locate_columns, read_names, read_raw
 from fedbucket.tables.schema.persons import are_measurements, names_person
 
+# Column names that suggest the identifier of a relative, a household or a case (German: Fall).
 _RELATIVES = re.compile(
     r"(?i)(mother|father|parent|child|baby|family|household|hh|case|fall)[\W_]*(id|no|nr|num|code)?"
 )
-_PLACES = re.compile(r"(?i)zip|post|plz|fips")
+_PLACES = re.compile(r"(?i)zip|post|plz|fips")  # names of columns with postal or county codes
 _CODE = re.compile(r"(?i)[a-z][a-z_ /-]*\d[\d_/-]*")  # such as P-00417
 _TOKEN = re.compile(
     r"(?i)(?=.*\d)(?=.*[a-z])[a-z\d+/=_-]{8,}"  # letters mixed with digits
@@ -36,10 +39,11 @@ _TOKEN = re.compile(
     r"|\S+@\S+"  # an email address
     r"|\d{2,}(-\d{2,})+"  # groups of digits
 )
+# Dates and periods that resemble identifiers, such as 20261231, 2026-W05 or 31DEC2026.
 _DATE = re.compile(r"(?i)(19|20)\d\d-?(0\d|1[0-2]|w\d\d)(-?[0-3]\d)?|\d\d?-?([a-z]{3}|\d\d?-)-?(19|20)?\d\d")
-_SAMPLED_VALUES = 1000  # the form of a column's values is judged by this many distinct ones
+_SAMPLED_VALUES = 1000  # a column's pattern is judged by its first distinct values, up to this many
 _MANY_VALUES = 30  # a column with this many distinct values is not a plain category
-_MIN_FORM_SHARE = 0.9  # the share of values that must have one form
+_MIN_FORM_SHARE = 0.9  # the share of a column's values that must follow a pattern
 _ATTRIBUTE_COLUMNS = 50  # a person's fixed attributes are sought among this many leading columns
 _MAX_IDENTIFIER_LENGTH = 128  # characters
 _MAX_SERIAL_DIGITS = 29
@@ -48,10 +52,11 @@ _MIN_LONG_SERIAL = 1000  # serial numbers that do not count from 1 are expected 
 _FIRST_YEAR = 1850
 _LAST_YEAR = 2100
 _EVEN_DISPERSION = 0.25  # values repeat evenly if the variance of their repeats is below this share of the mean
-# As the identifier grows, a person's attribute must return to an earlier value at this share of the steps or more.
+# See `_determine_an_attribute`: the minimum share of distinct identifiers at which an attribute changes back to a value
+# that it had before.
 _MIN_RETURN_SHARE = 0.25
 
-Codes = NDArray[np.integer]  # a column of the first block, with a number for each distinct value
+Codes = NDArray[np.integer]  # a column of the first block, with each cell encoded as the index of its distinct value
 
 
 class Repeat(NamedTuple):
@@ -77,13 +82,15 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
     positions = locate_columns(header, study_columns, declared)
     name_in_file = {name: header[indices[0]] for name, indices in positions.items() if indices}
     unit = name_in_file.get(person) if person else None
-    unique = [name for name, indices in locate_columns(header, header, source.declared).items() if len(indices) == 1]
+    unique_names = [
+        name for name, indices in locate_columns(header, header, source.declared).items() if len(indices) == 1
+    ]
     study_variables = {name for name in name_in_file.values() if not _has_identifier_name(name)}
-    candidates = [name for name in unique if name != unit and name not in study_variables]
+    candidates = [name for name in unique_names if name != unit and name not in study_variables]
     if not candidates:
         return []
 
-    leading = unique[:_ATTRIBUTE_COLUMNS]
+    leading = unique_names[:_ATTRIBUTE_COLUMNS]
     inspected = list(dict.fromkeys([*leading, *candidates]))
     first_block = next(read_raw(source, inspected), None)
     if first_block is None:
@@ -110,7 +117,12 @@ def find_repeats(source: str | Path, person: str | None, agreed: Collection[str]
 def _find_identifiers(
     columns: dict[str, list[str]], units: list[str] | None, attributes: Sequence[Codes], *, only_repeated: bool
 ) -> list[Repeat]:
-    """Return the columns whose cells look like identifiers. `units` has each row's protected unit, if there is one."""
+    """Return the columns whose cells look like identifiers.
+
+    Args:
+        units: each row's person; None if each row is its own protected unit.
+        only_repeated: leave out the columns in which no value is shared by two units.
+    """
     repeats = []
     for name, cells in columns.items():
         once_per_unit = cells
@@ -118,7 +130,7 @@ def _find_identifiers(
             distinct_pairs = dict.fromkeys(zip(cells, units, strict=True))
             once_per_unit = [cell for cell, _ in distinct_pairs]
         counts = Counter(cell for cell in once_per_unit if cell)
-        # If most persons have a 1, the column numbers each person's visits.
+        # If most persons have a row with the value 1, the column is a visit number and not an identifier.
         if units is not None and 2 * counts["1"] > len(set(units)):
             continue
         most_units = max(counts.values(), default=0)
@@ -161,7 +173,7 @@ def _drop_units(pairs: Tally, source: Source) -> Tally:
     """Turn a tally of (identifier, unit) pairs into a tally that counts each identifier once per unit."""
     identifiers = Tally(source)
     for distinct, _ in pairs:
-        identifiers.add(distinct.view(np.int64)[::2])
+        identifiers.add(distinct.view(np.int64)[::2])  # the first hash of each pair
     return identifiers
 
 
@@ -201,6 +213,7 @@ def _list_keys(column: RawColumn, source: Source) -> list[str]:
 
 
 def _may_identify(name: str, cells: Sequence[str]) -> bool:
+    """Return whether a column's name or first cells justify reading more of it."""
     counts = Counter(cell for cell in cells if cell)
     if are_measurements(counts):
         return False
@@ -230,7 +243,8 @@ def _are_identifiers(name: str, counts: Counter[str], cells: Sequence[str], attr
         return False
     if all(text.isdecimal() and len(text) <= _MAX_SERIAL_DIGITS for text in counts):
         return _are_serial_numbers(counts, cells, attributes)
-    prefixes = {re.sub(r"\d+", "", text) for text in sample}  # identifiers have few prefixes, and diagnosis codes many
+    # Without their digits, a series of identifiers (P-001, P-002) leaves few prefixes. Diagnosis codes leave many.
+    prefixes = {re.sub(r"\d+", "", text) for text in sample}
     max_prefixes = 4 if _repeat_evenly(counts) else 2
     is_series = len(prefixes) <= max_prefixes
     if _are_mostly(sample, _TOKEN.fullmatch):
@@ -280,8 +294,8 @@ def _repeat_evenly(counts: Counter[str]) -> bool:
 def _determine_an_attribute(cells: Sequence[str], attributes: Sequence[Codes]) -> bool:
     """Return whether rows with the same integer always agree in some other column, as a person's rows agree in sex.
 
-    An age also determines its age group. To rule that out, the other column must often return to earlier values as the
-    integer grows.
+    An age also determines its age group, but is no identifier. With the rows sorted by the integer, an age group never
+    returns to an earlier value, whereas sex often does. So the other column must have many such returns.
     """
     if not attributes:
         return False

@@ -1,4 +1,7 @@
-"""The counts of `check` that compare rows with each other. They cover every row, in bounded memory."""
+"""The counts of `checking.check` that compare rows with each other: duplicates, the hold-out split and quartiles.
+
+They cover every row, in bounded memory.
+"""
 
 from collections import Counter
 from pathlib import Path
@@ -60,9 +63,9 @@ class RowGroups:
         """Return the counts as fields of `Checked`."""
         if not self._is_streamed:
             self._count_split()
-        alike = self._row_hashes.summarise().largest
+        most_identical = self._row_hashes.summarise().largest
         held_out = self._held_out
-        if alike > 1 and self._is_streamed and self._splits_identical_rows():
+        if most_identical > 1 and self._is_streamed and self._splits_identical_rows():
             with open_rows(self._source, self._table, holdout_key=self._holdout_key) as rows:
                 held_out = rows.counts.held_out
         trained_persons = None
@@ -72,23 +75,23 @@ class RowGroups:
             "trained": self._rows - held_out,
             "held_out": held_out,
             "trained_persons": trained_persons,
-            "alike": alike,
+            "alike": most_identical,
             "contents": dict(self._contents),
             "quartiles": {name: _find_quartiles(numbers) for name, numbers in self._numbers.items() if numbers.total},
         }
 
     def _splits_identical_rows(self) -> bool:
-        """Return whether identical rows may get different sides of the hold-out split.
+        """Return whether one of two identical rows may be held out while the other is trained on.
 
-        A row's side then depends on how many copies precede it in the whole table, so splitting each block separately
-        would give a wrong count.
+        A row's assignment then depends on how many copies precede it in the whole table, so splitting each block
+        separately would give a wrong count.
         """
         table = self._table
         needs_split = table.holdout != "secret" or bool(self._holdout_key)  # a caller without the key ignores the split
         return needs_split and table.holds_out_rows and table.person is None
 
     def _count_split(self) -> None:
-        """Count the splitter's rows, and forget them."""
+        """Add the splitter's rows to the counts, and replace it with an empty splitter."""
         table = self._table
         is_held_out = self._splitter.held_out()
         parsed = self._splitter.parsed()
@@ -97,7 +100,9 @@ class RowGroups:
         self._contents.update(digest for digest in self._splitter.contents() if digest)
         if table.person:
             self._trained_persons.add(np.concatenate(self._persons)[~is_held_out])
-        for name in table.embedded:  # rows with an empty input are left out, so they cannot be duplicates
+        # Hash the texts or image paths that an encoder reads. The study leaves out rows in which they are empty, so
+        # such rows do not count as duplicates.
+        for name in table.embedded:
             has_input = np.array([bool(cell) for cell in parsed[name]], np.bool_)
             parsed[name] = np.array([text_code(cell) for cell in parsed[name]])
             parsed = {column: values[has_input] for column, values in parsed.items()}

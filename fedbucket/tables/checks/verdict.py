@@ -1,14 +1,14 @@
-"""Whether `join` and `approve` accept a table under differential privacy.
+"""Decide whether `fedbucket join` and `fedbucket approve` accept a site's table under differential privacy.
 
-The parent chooses the schema, and sees the outcome without any privacy charge. It must not be able to choose a schema
-under which one person's row changes the outcome. So a refusal depends only on the header, the declaration and these
-counts:
+The coordinator chooses the schema, and sees the decision without any privacy charge. It must not be able to choose a
+schema under which one person's row changes the decision. So a refusal depends only on the header, the site's
+*declaration* of its file format (`[file]` in client.toml), and these counts:
 
-- whether a single value of a category has `FREQUENT` rows. Totals over several levels are not used, because the parent
-  could choose the levels so that their total lies just at the threshold.
-- how many numbers or dates are unreadable, or outside the range after it is widened to a fixed, coarse grid. A
-  risk's range is always 0 to 1.
-- how many lines are malformed, and how many cells show another format.
+- whether a single value (level) of a category has at least `FREQUENT` rows. Totals over several levels are not used,
+  because the coordinator could choose the levels so that their total lies just at the threshold.
+- how many numbers or dates are unreadable, or outside the range. The range is first widened to a fixed, coarse grid, so
+  that its ends cannot be aimed at one person's value. A predicted risk's range is always 0 to 1.
+- how many lines are malformed, and how many cells contradict the declaration.
 
 Any other problem that `fitness.assess` finds becomes a warning for the person who approves the study.
 """
@@ -32,7 +32,7 @@ from fedbucket.tables.detect.file_section import column_heading
 from fedbucket.tables.formats.sources import Source, declaration_of
 from fedbucket.wording import count
 
-# The settings that `assess` detects from the lines, whatever the schema.
+# The `[file]` settings for splitting text into rows. `assess` detects them independently of the schema.
 _LAYOUT = ("quoting", "multiline", "skip_malformed")
 
 
@@ -67,7 +67,7 @@ def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -
 
 
 def _propose_format(declared: FileFormat, detected: FileFormat, strict: FileFormat | None) -> FileFormat | None:
-    """Combine the detected format with the strict check's layout of lines; None if the result is declared already."""
+    """Return `detected` with the `_LAYOUT` settings that `_assess_strictly` found; None if that equals `declared`."""
     cell_format = detected.model_dump(exclude={"skip_malformed"}, exclude_defaults=True)
     layout = (strict or declared).model_dump(include=set(_LAYOUT), exclude_defaults=True)
     proposed = FileFormat.model_validate(cell_format | layout)
@@ -82,7 +82,7 @@ def skipping_malformed(source: str | Path) -> Source:
 
 
 def has_too_many_malformed(malformed: int, rows: int) -> bool:
-    """Return whether so many lines, more than a quarter, are malformed that the file is not what was declared."""
+    """Return whether more than a quarter of the lines, and at least `FREQUENT`, are malformed."""
     lines = rows + malformed
     return malformed >= FREQUENT and 4 * malformed > lines
 
@@ -98,6 +98,7 @@ def _assess_strictly(source: str | Path, table: Table, checked: Checked) -> Fitn
 
 
 def _list_refused_losses(checked: Checked, table: Table, declared: FileFormat) -> dict[str, str]:
+    """Return a message for each column that causes a refusal. Columns with `accept = true` never do."""
     described = dict(list_losses(checked, table))
     generic = "many values are not as agreed: correct or declare them"
     remedy = ""
