@@ -1,4 +1,8 @@
-"""Build a table's blocks, and the manifest that marks them as complete."""
+"""Convert a table that is too large for memory into blocks: files of parsed rows that are read one at a time.
+
+The rows are first divided into temporary files, the partitions. Each partition is then converted to one or more blocks.
+A manifest is written last, and marks the build as complete.
+"""
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
@@ -43,7 +47,7 @@ def map_here(function: Callable[[Item], Result], items: Sequence[Item], /) -> It
 
 
 class Manifest(BaseModel):
-    """A complete build. `build` is its folder, whose name is random so that two builds are never mixed."""
+    """The index of a table's blocks. `build` is their folder, whose name is random so that two builds never mix."""
 
     build: str
     blocks: list[BlockInfo]
@@ -94,7 +98,8 @@ def build_blocks(source: str | Path, plan: RowPlan, folder: Path, engine: Engine
     blocks, left_out_persons = _encode_partitions(source, partitioner.finish(), engine)
     for leftover in build.glob("unfinished-*"):  # left by a worker that died
         leftover.unlink(missing_ok=True)
-    # `statuses` is indexed like the fields of `LeftOut`. The first, malformed lines, never reach the partitioner.
+    # `statuses` counts rows in the order of `LeftOut`'s fields. The first field is for malformed lines. The partitioner
+    # never sees those, so their count comes from `skipped`.
     left_out_rows = LeftOut(len(skipped), *partitioner.statuses[1:USED].tolist())
     manifest = Manifest(
         build=build.name,
@@ -116,7 +121,7 @@ def _write_empty_block(build: Path, plan: RowPlan) -> BlockInfo:
 
 
 def with_progress(source: str | Path, results: Iterator[Result], sizes: Sequence[int]) -> Iterator[Result]:
-    """Pass on one result per block, and report the progress by the blocks' sizes in bytes."""
+    """Yield `results`, one per block, and report the progress. `sizes` has each block's size in bytes."""
     total = sum(sizes)
     done = 0
     with track_reading(Path(f"blocks of {Path(source).name}"), total) as advance:

@@ -1,4 +1,8 @@
-"""The file of one block: its columns one after another, each with the training rows first."""
+"""Write and read a block: one of the files in which a site keeps the parsed rows of a table too large for memory.
+
+The file has no header. It stores the columns one after another, each with the training rows first, and each padded to a
+whole number of 64-bit words. The row counts are in the manifest, which `building.py` writes.
+"""
 
 import math
 from pathlib import Path
@@ -20,7 +24,8 @@ class BlockInfo(NamedTuple):
 
     Attributes:
         training, held_out: the numbers of rows.
-        training_units, held_out_units: the summed weights of these rows, which count the protected units.
+        training_units, held_out_units: the summed weights of these rows. This is the number of persons if the study
+            protects persons, and otherwise the number of rows.
         size: the file's size in bytes.
         checksum: the sum of the file's 64-bit words, which detects accidental damage.
     """
@@ -35,7 +40,7 @@ class BlockInfo(NamedTuple):
 
 
 class BlockFile(NamedTuple):
-    """All that a process needs to read a block. The whole table's `left_out` counts go with its first block."""
+    """A block's location and layout. `left_out` has the whole table's counts in the first block, and else zeros."""
 
     folder: Path
     plan: RowPlan
@@ -43,10 +48,10 @@ class BlockFile(NamedTuple):
     left_out: LeftOut
 
     def read(self, with_persons: bool = False) -> Split:
-        """Return the rows; raises BlockLost.
+        """Return the block's rows; raises BlockLost if the file is missing or damaged.
 
         Args:
-            with_persons: keep the table's persons, even if the plan does not.
+            with_persons: return each row's person index even if `plan.keeps_persons` is false.
         """
         plan = self.plan
         info = self.info

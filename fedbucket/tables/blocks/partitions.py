@@ -1,8 +1,11 @@
-"""Divide a table's rows among files, so that all rows of a person, or else all identical rows, are in one file.
+"""Divide a large table's rows among temporary files, the *partitions*, and convert those to blocks for `building.py`.
 
-The hash is keyed, so that the parent cannot choose columns that send many distinct rows to one file. A file may still
-get any number of identical rows, so it is read in pieces, and only its distinct rows are kept in memory. No person's
-identifier is written to disk.
+A partition stores each row as a *record* of 64-bit words, whose layout is defined in `plan.py`. A hash assigns all rows
+of a person to the same partition. In a table without persons, it keeps identical rows together instead.
+
+The hash is keyed, so that the coordinator cannot choose columns that send many distinct rows to one file. A file may
+still get any number of identical rows, so it is read in pieces, and only its distinct rows are kept in memory. No
+person's identifier is written to disk.
 """
 
 from collections.abc import Iterator
@@ -44,7 +47,7 @@ class Partition(NamedTuple):
             yield np.fromfile(self.path, np.uint64, count * width, offset=record_bytes * start).reshape(count, width)
 
     def read_pieces(self) -> Iterator[Words]:
-        """Yield the records of a partition that groups identical rows, after deciding which are held out."""
+        """Yield the records in pieces that fit into memory. Sets `IS_HELD_OUT` if rows are held out by their cells."""
         plan = self.plan
         duplicates = DuplicateCounter()
         for records in self.read(self.piece_rows):
@@ -53,8 +56,10 @@ class Partition(NamedTuple):
                 column_count = len(plan.cell_types)
                 parsed = dict(zip(plan.cell_types, cells[:column_count], strict=True))
                 codes = dict(zip(plan.categories, cells[column_count:], strict=True))
-                indices = duplicates.index(cells)
-                records[:, IS_HELD_OUT] = hold_out_by_content(plan.table, parsed, codes, plan.holdout_key, indices)
+                duplicate_indices = duplicates.index(cells)
+                records[:, IS_HELD_OUT] = hold_out_by_content(
+                    plan.table, parsed, codes, plan.holdout_key, duplicate_indices
+                )
             yield records
 
 
@@ -97,8 +102,8 @@ class Partitioner:
         """Return the partitions that have rows."""
         if self._plan.table.person is not None or self._plan.own_person is None:
             return self._list_partitions()
-        # Partition a second time. The hold-out split needs identical rows in one file, and afterwards the `min_rows`
-        # check needs each person of the site's own person column in one file.
+        # Partition a second time. The first pass grouped identical rows, as the hold-out split requires. This pass
+        # groups the rows by the site's own person column, so that the `min_rows` check counts each person once.
         by_person = Partitioner(self._stem.with_suffix(".own"), self._plan, len(self._paths), self._piece_rows)
         for partition in self._list_partitions():
             for records in partition.read_pieces():
@@ -156,7 +161,7 @@ def write_records(path: Path, plan: RowPlan, records: Words) -> BlockInfo:
     held_out = np.flatnonzero(is_used & is_held_out)
     records = records[np.append(training, held_out)]
 
-    # The codes of the categories' texts follow the cells, and are not needed any more.
+    # A record may end with hashes that only the hold-out split needed. The non-strict `zip` drops them.
     typed = zip(plan.cell_types.items(), _list_cells(records), strict=False)
     values = {name: cells.astype(dtype, copy=False) for (name, dtype), cells in typed}
     persons = None

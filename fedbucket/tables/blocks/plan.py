@@ -1,4 +1,8 @@
-"""How a table's rows are read, and how they are laid out while they are partitioned."""
+"""The options with which a site reads its table, and the binary layout of a row while a large table is partitioned.
+
+A table that is too large for memory is first divided into temporary files, the *partitions*. They are then converted to
+*blocks*, the files of parsed rows that a study reads one at a time.
+"""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,7 +16,7 @@ from fedbucket.tables.rows.columns import Split, read_split
 
 # A record stores a row as 64-bit words: the four fields at these indices, then the bits of the parsed cells from
 # `FIRST_CELL` on, and then the `text_code` of each category.
-STATUS = 0
+STATUS = 0  # whether the row is used, or why it is left out; see `left_out.find_statuses`
 IS_HELD_OUT = 1
 PERSON = 2  # from the study's column `table.person`
 OWN_PERSON = 3  # from the site's own person column, `RowPlan.own_person`; 0 for a row without an identifier
@@ -46,7 +50,7 @@ class RowPlan:
 
     @property
     def digest(self) -> str:
-        """A digest of everything besides the data that decides the content of blocks."""
+        """A digest of the plan and the file format. Together with the data, they determine the blocks' content."""
         fields = vars(self) | {"table": self.table.to_bytes()}
         return sha256(repr([_FORMAT_VERSION, fields]).encode())
 
@@ -69,17 +73,17 @@ class RowPlan:
 
     @property
     def categories(self) -> list[str]:
-        """The categories, in the order of their names."""
+        """The sorted names of the categorical columns."""
         return [name for name, dtype in self.cell_types.items() if dtype is np.int32]
 
     @property
     def keeps_persons(self) -> bool:
-        """Whether the rows that a learner sums include each row's person."""
+        """Whether the rows are returned with each row's person index."""
         return self.table.needs_persons or (self.with_persons and self.table.person is not None)
 
     @property
     def groups_persons(self) -> bool:
-        """Whether each block must have all rows of its persons."""
+        """Whether all rows of a person must be in the same block."""
         return self.table.person is not None or self.own_person is not None
 
     @property
@@ -95,5 +99,5 @@ class RowPlan:
 
     @property
     def disk_per_row(self) -> int:
-        """The most bytes that a row takes during a build, when it may be in both a partition and a block."""
+        """A row's maximum disk space in bytes. While blocks are built, it may be in both a partition and a block."""
         return 2 * WORD_BYTES * self.record_width

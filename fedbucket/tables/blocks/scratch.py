@@ -1,4 +1,4 @@
-"""Private folders for copies of a site's data, which do not outlive their use.
+"""Private scratch folders for temporary copies of a site's data. They are deleted after use, even after a crash.
 
 Every process that uses a folder holds a shared lock on it, and the last process to leave deletes the folder. The
 operating system releases the locks of a process that dies. So an unlocked folder was left by a crash, unless it is
@@ -25,7 +25,7 @@ from fedbucket.protocol.errors import ScratchError
 with suppress(ImportError):  # on Windows, the command line must still start, to say that it needs WSL
     from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, flock
 
-VARIABLE = "FEDBUCKET_SCRATCH"
+VARIABLE = "FEDBUCKET_SCRATCH"  # the environment variable that sets the default location
 
 _IN_USE = "in-use.lock"
 _WRITING = "writing.lock"
@@ -39,7 +39,7 @@ _OTHER_FOLDER = f"name another folder with `scratch` in client.toml or with {VAR
 
 def scratch_root(configured: str | Path | None = None) -> Path:
     """Return this user's scratch folder, inside `configured`, $FEDBUCKET_SCRATCH or the system's temporary folder."""
-    default = os.environ.get(VARIABLE) or tempfile.gettempdir()  # noqa: TID251 - a fact of the machine, as TMPDIR is
+    default = os.environ.get(VARIABLE) or tempfile.gettempdir()  # noqa: TID251 - a per-machine setting, like TMPDIR
     return Path(configured or default).absolute() / f"fedbucket-{os.geteuid()}"
 
 
@@ -88,7 +88,7 @@ class Lease:
 @contextmanager
 def temporary_folder(root: Path) -> Iterator[Path]:
     """Yield a new private folder. It is deleted afterwards or, after a crash, by the next command."""
-    lease = Lease(root, _draw_name())
+    lease = Lease(root, _random_name())
     try:
         (lease.path / "files").mkdir(0o700)
         yield lease.path / "files"
@@ -102,12 +102,12 @@ def staging_folder(parent: Path) -> Iterator[Path]:
     """Yield a folder as `temporary_folder` does, but in `parent`, so that a file can be renamed into its place."""
     for earlier in parent.glob(f"{_STAGING_PREFIX}*"):
         _delete_if_own(earlier)
-    folder = parent / f"{_STAGING_PREFIX}{_draw_name()}"
+    folder = parent / f"{_STAGING_PREFIX}{_random_name()}"
     with ExitStack() as stack:
         stack.callback(_forget_location, folder)
         folder.mkdir(0o700)
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
-        # Continue if the file system has no locks. Cleaning up needs a lock too, so it never deletes a folder there.
+        # Continue if the file system has no locks. That is safe: another process deletes only folders that it can lock.
         with suppress(OSError):
             stack.enter_context(_lock_for_use(folder))
             _note_location(folder)
@@ -131,10 +131,10 @@ def list_folders(root: Path, prefix: str = "") -> list[Path]:
 
 
 def delete_abandoned(root: Path) -> None:
-    """Delete what crashed processes have left."""
+    """Delete the folders that crashed processes left in `root`, or that its note files point to."""
     for path in list_folders(root):
         if path.name.startswith(_NOTE_PREFIX) and not path.is_dir():
-            _follow_note(path)
+            _delete_noted_folder(path)
         else:
             _delete_if_unused(path)
 
@@ -158,7 +158,7 @@ def require_space(folder: Path, size: int) -> None:
 
 @contextmanager
 def explaining_disk_errors(root: Path) -> Iterator[None]:
-    """Raise an OSError as a ScratchError with its remedy."""
+    """Convert an OSError to a ScratchError that tells the user what to do."""
     try:
         yield
     except OSError as error:
@@ -171,7 +171,7 @@ def explaining_disk_errors(root: Path) -> Iterator[None]:
         ) from error
 
 
-def _draw_name() -> str:
+def _random_name() -> str:
     return uuid4().hex[:_NAME_LENGTH]
 
 
@@ -190,7 +190,7 @@ def _note_location(folder: Path) -> None:
             note.write_bytes(bytes(folder.absolute()))
 
 
-def _follow_note(note: Path) -> None:
+def _delete_noted_folder(note: Path) -> None:
     """Delete the folder that a note names, if it is unused, and then the note."""
     with suppress(OSError):
         folder = Path(os.fsdecode(note.read_bytes()))
@@ -200,6 +200,7 @@ def _follow_note(note: Path) -> None:
 
 
 def _forget_location(folder: Path) -> None:
+    """Delete a folder's note file if the folder no longer exists."""
     with suppress(OSError):
         if not folder.exists():
             _locate_note(folder).unlink()
@@ -237,9 +238,9 @@ def _is_current(lock: BinaryIO, folder: Path) -> bool:
         return False
 
 
-def _release(folder: Path, lock: BinaryIO, process: int, is_kept: bool) -> None:
+def _release(folder: Path, lock: BinaryIO, owner_pid: int, is_kept: bool) -> None:
     with lock, suppress(OSError):
-        if process != os.getpid():  # a fork has inherited the lease
+        if owner_pid != os.getpid():  # a fork has inherited the lease
             return
         if is_kept and _list_contents(folder):
             (folder / _KEPT).touch(0o600)

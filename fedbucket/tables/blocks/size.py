@@ -1,4 +1,4 @@
-"""The size of a table, found without parsing a cell."""
+"""Count a table's rows without parsing its cells, to decide whether it fits into memory."""
 
 from collections.abc import Iterator
 from itertools import accumulate
@@ -16,7 +16,7 @@ _SMALL_FILE = 2**23
 
 
 def rows_within(values: int, columns: int) -> int:
-    """Return how many rows of this width take the memory of `values` values."""
+    """Return how many rows of `columns` columns fit into a memory budget of `values` cells; at least 1."""
     return max(1, values // max(columns, _MIN_VALUES_PER_ROW))
 
 
@@ -30,7 +30,7 @@ def is_large(source: str | Path, columns: int, most_values: int | None = None) -
 
 
 def count_rows(source: str | Path) -> int:
-    """Return an upper bound on a table's rows: in text, every line counts. Raises TaskError."""
+    """Return an upper bound on a table's rows. A text file counts one row per line. Raises TaskError."""
     return sum(_count_in_steps(source))
 
 

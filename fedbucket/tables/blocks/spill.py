@@ -15,7 +15,11 @@ from fedbucket.tables.formats.sources import scratch_of
 
 
 class SpillFile:
-    """An anonymous file in the scratch folder of `source`, which vanishes even after a crash; raises ScratchError."""
+    """An unnamed temporary file for arrays, which vanishes even after a crash. Its methods raise ScratchError.
+
+    Args:
+        source: the table that the arrays come from, which determines the scratch folder.
+    """
 
     def __init__(self, source: str | Path) -> None:
         self._root = scratch_root(scratch_of(source))
@@ -42,7 +46,7 @@ class SpillFile:
 
 
 class ScratchTable(NamedTuple):
-    """A table's file or folder, which lasts as long as its lease."""
+    """A table's file or folder in the scratch folder. It is deleted once `lease` is released."""
 
     path: Path
     lease: Lease

@@ -1,4 +1,7 @@
-"""A table's rows part by part, for counts that need neither persons nor the hold-out."""
+"""Read a table's rows in parts, so that proposals and checks can count them in bounded memory.
+
+Unlike `table.open_rows`, streaming neither groups a large table's rows by person nor splits off held-out rows.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -17,7 +20,7 @@ from fedbucket.tables.rows.parsing import read_blocks
 
 
 def needs_streaming(source: str | Path, table: Table) -> bool:
-    """Return whether a table is too large for memory, and of a kind that can be counted block by block."""
+    """Return whether a table is too large for memory. Tables of version 1 or with an encoder are never streamed."""
     return table.version > 1 and table.encoder is None and is_large(source, len(table.read_columns))
 
 
@@ -32,7 +35,7 @@ def stream_rows(source: str | Path, table: Table) -> Iterator[Columns]:
 
 
 class StoredRows:
-    """The parts of `stream_rows`, which can be iterated again and again without parsing them."""
+    """Parsed rows that can be iterated repeatedly. Each function in `parts` loads one part from memory or disk."""
 
     def __init__(self, parts: Sequence[Callable[[], Columns]]) -> None:
         self._parts = parts

@@ -1,4 +1,8 @@
-"""A site's rows behind one interface, whether they are in memory or in blocks."""
+"""One interface to a site's parsed rows, whatever the table's size. `open_rows` chooses the implementation.
+
+A small table stays in memory. A large table is stored as *blocks*: files in a scratch folder that are read one at a
+time. A `Lease` keeps that folder from being deleted while it is in use.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
@@ -59,7 +63,7 @@ class TableRows(ABC):
         whole table's `left_out`.
 
         Args:
-            with_persons: return the persons' indices if the blocks store them, even if the sums do not need them.
+            with_persons: return each row's person index if the blocks store it, even if the model does not need it.
         """
 
     def map(self, function: Callable[[Split], Result]) -> Iterator[Result]:
@@ -92,7 +96,7 @@ class TableRows(ABC):
         """Return whether all parts are still there."""
         return True
 
-    def close(self) -> None:  # noqa: B027 - rows in memory hold nothing else
+    def close(self) -> None:  # noqa: B027 - rows in memory have no files to release
         """Release the files. Garbage collection does that too."""
 
     def __enter__(self) -> Self:
@@ -103,7 +107,7 @@ class TableRows(ABC):
 
 
 class MemoryRows(TableRows):
-    """Rows in one part."""
+    """Rows that are held in memory, as a single part."""
 
     def __init__(self, split: Split) -> None:
         self._split = split
@@ -155,14 +159,14 @@ class BlockRows(TableRows):
             parsed_rows=manifest.parsed_rows,
             skipped_lines=manifest.skipped_lines,
         )
-        sampled = rows_within(limits.SAMPLE_VALUES, len(plan.table.columns))
-        self.sampled_share = sampled / max(self.counts.training + self.counts.held_out, sampled)
+        max_sample_rows = rows_within(limits.SAMPLE_VALUES, len(plan.table.columns))
+        self.sampled_share = max_sample_rows / max(self.counts.training + self.counts.held_out, max_sample_rows)
 
     def parts(self, with_persons: bool = False) -> Iterator[Split]:
         return self._track(file.read(with_persons) for file in self._files)
 
     def map(self, function: Callable[[Split], Result]) -> Iterator[Result]:
-        return self._track(self._engine(partial(_apply, function), self._files))
+        return self._track(self._engine(partial(_apply_to_block, function), self._files))
 
     def is_intact(self) -> bool:
         return read_manifest(self._lease.path) == self._manifest
@@ -171,7 +175,7 @@ class BlockRows(TableRows):
         self._lease.release()
 
     def _track(self, results: Iterator[Result]) -> Iterator[Result]:
-        """Pass on the blocks' results with progress. If a block is damaged, delete all so that they are rebuilt."""
+        """Yield the blocks' results and report progress. If a block is damaged, delete all, to force a rebuild."""
         try:
             yield from with_progress(self._source, results, [file.info.size for file in self._files])
         except BlockLost:
@@ -192,7 +196,10 @@ def open_rows(
     own_person: str | None = None,
     scratch: str | Path | None = None,
 ) -> TableRows:
-    """Return the rows of `read_split`: in memory or, if they are many, in temporary blocks below `scratch`."""
+    """Open a table's rows in memory or, if the table is large, as temporary blocks below the folder `scratch`.
+
+    `read_split` describes the other arguments.
+    """
     plan = RowPlan(table, per_person, with_persons, holdout_key, own_person, partition_key=holdout_key)
     if table.version == 1 or table.encoder is not None or not is_large(source, len(plan.wanted)):
         return MemoryRows(plan.read(source))
@@ -202,7 +209,7 @@ def open_rows(
 
 
 def name_blocks(source: str | Path, plan: RowPlan, data_version: object) -> str:
-    """Return a name that changes whenever the blocks would."""
+    """Return the name of a table's block folder. It changes with the data, the settings and fedbucket's version."""
     identity = [__version__, plan.digest, declaration_of(source).to_bytes(), data_version]
     return sha256(repr(identity).encode())[:32]
 
@@ -218,13 +225,14 @@ def _draw_persons(rows: Columns, share: float, first_row: int) -> Columns:
         rows = replace(rows, persons=units)
     else:
         units = first_row + np.arange(len(rows))
-        if rows.own_persons is not None:  # negative row numbers cannot collide with the persons' codes
+        if rows.own_persons is not None:
+            # Code 0 means no identifier. Such a row gets its negated row number, which no person's code can equal.
             units = np.where(rows.own_persons == 0, -units, rows.own_persons)
     uniform = hash_rows_by_key([units], b"sample") / 2.0**64  # scales a 64-bit hash to 0…1
     return rows.take(np.flatnonzero(uniform <= share))
 
 
-def _apply(function: Callable[[Split], Result], file: BlockFile) -> Result:
+def _apply_to_block(function: Callable[[Split], Result], file: BlockFile) -> Result:
     return function(file.read())
 
 

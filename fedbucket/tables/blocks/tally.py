@@ -1,4 +1,8 @@
-"""Exact counts of more distinct values than fit into memory, by an external merge sort."""
+"""Exact counts of more distinct values than fit into memory, by an external merge sort.
+
+The table checks use this to count repeated rows and identifiers. Whenever the buffer is full, it is written to disk as
+a *run*: sorted records of a value and its count. A run is divided into *pages*, so that it can be read in ranges.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -81,10 +85,10 @@ class Tally:
         for low, high in zip(bounds, [*bounds[1:], None], strict=True):
             records = np.concatenate([self._read_range(run, low, high) for run in self._runs])
             values, indices = np.unique(records["value"], return_inverse=True)
-            yield values, np.bincount(indices, records["count"]).astype(np.int64)
+            yield values, np.bincount(indices, weights=records["count"]).astype(np.int64)
 
     def summarise(self) -> Groups:
-        """Return how the values so far repeat."""
+        """Return the numbers of distinct and of all values, and the count of the most frequent value."""
         distinct = 0
         largest = 0
         for _, counts in self:
@@ -113,16 +117,16 @@ class Tally:
         self._spilled = self.total
 
     def _read_range(self, run: _Run, low: Any, high: Any) -> NDArray[Any]:
-        """Return the records of a run from `low` on, and below `high` unless that is None."""
-        assert self._file is not None, "a run is in the file"
-        record = _record_type(run.page_starts)
+        """Return the records of a run with `low <= value < high`. A `high` of None sets no upper limit."""
+        assert self._file is not None, "writing a run creates the file"
+        record_type = _record_type(run.page_starts)
         first_page = max(int(np.searchsorted(run.page_starts, low)) - 1, 0)
         start = _PAGE * first_page
         if high is None:
             stop = run.length
         else:
             stop = min(_PAGE * int(np.searchsorted(run.page_starts, high)), run.length)
-        records = self._file.read(run.offset + start * record.itemsize, record, stop - start)
+        records = self._file.read(run.offset + start * record_type.itemsize, record_type, stop - start)
         is_wanted = records["value"] >= low
         if high is not None:
             is_wanted &= records["value"] < high
