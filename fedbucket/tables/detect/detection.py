@@ -1,6 +1,7 @@
-"""Detect how a file writes numbers, dates and text, and propose its `[file]` section.
+"""Detect how a file writes numbers, dates and text, and propose its *declaration*: `[file]` in the site's client.toml.
 
-Detection compares rows, so it runs only in `new`, `check` and before a local run, never during a round.
+Detection works on a `Survey`, the counts of each column's distinct texts. It lets one row affect how the others are
+read, so it runs only while a study is prepared or a file is checked, and never during a round.
 """
 
 import math
@@ -25,7 +26,7 @@ _ENCODINGS = ("cp1250", "mac_roman", "cp850", "cp1251", "cp1253", "cp1254", "cp1
 # A *sentinel* is a number that commonly stands for a missing value.
 _SENTINELS = frozenset({-1, -7, -8, -9, -77, -88, -99, -888, -999, -9999, -99999, 99, 777, 888, 999, 9999, 99999})
 _PROBED_DATES = 20  # a format is tried on a whole column only if it reads one of this many most frequent texts
-_MIN_ORDINARY_VALUES = 10  # distinct other numbers that a column needs before a sentinel can stand out
+_MIN_ORDINARY_VALUES = 10  # sentinels are sought only in a column with at least this many other distinct numbers
 
 
 class Ambiguity(NamedTuple):
@@ -89,7 +90,7 @@ def detect(
         """Return the columns to examine: those that occur exactly once under a candidate declaration."""
         names = read_names(candidate)
         positions = locate_columns(names, agreed or names, candidate.declared)
-        return [name for name, places in positions.items() if len(places) == 1]
+        return [name for name, matches in positions.items() if len(matches) == 1]
 
     proposed = detect_header(source, agreed)
     if survey is None or proposed.declared.model_dump() != source.declared.model_dump():
@@ -97,13 +98,13 @@ def detect(
     detection = Detection(proposed, survey, least_cells=least_cells)
     detection.is_needed = proposed.declared.model_dump() != source.declared.model_dump()
     if table is None:
-        numbers = [name for name in survey.values if survey.holds_numbers(name, 0.5)]
+        numbers = [name for name in survey.values if survey.holds_numbers(name, share=0.5)]
         dates: dict[str, str | None] = {name: None for name in survey.values if name not in numbers}
     else:
         _detect_encoding(detection, table)
-        kinds = {name: table.columns[name] for name in survey.values}
-        numbers = [name for name, column in kinds.items() if column.kind == "numeric"]
-        dates = {name: column.format for name, column in kinds.items() if column.kind == "date"}
+        columns = {name: table.columns[name] for name in survey.values}
+        numbers = [name for name, column in columns.items() if column.kind == "numeric"]
+        dates = {name: column.format for name, column in columns.items() if column.kind == "date"}
     _detect_decimal(detection, numbers)
     _detect_dates(detection, dates, is_agreed=table is not None)
     for name in numbers:
@@ -127,7 +128,7 @@ def _detect_decimal(detection: Detection, names: Sequence[str]) -> None:
     if is_undeclared and proving_columns:
         if proving_columns[","] > proving_columns["."]:
             detection.declare(None, decimal=",")
-        elif separator == ";":  # undeclared, such a file would read 1,234 as 1.234
+        elif separator == ";":  # without a declared mark, a file with semicolons has its 1,234 read as 1.234
             detection.declare(None, decimal=".")
 
     has_no_clue = is_undeclared and not proving_columns and separator != ","
@@ -141,7 +142,8 @@ def _resolve_ambiguous_numbers(
     """Decide how a column's cells such as 1,234 are read, or record that a person must decide.
 
     Args:
-        evidence: an example of each kind of `decimal_evidence` in the column.
+        evidence: an example cell for each kind of evidence in the column. The keys "." and "," mean that a cell proves
+            this decimal mark, and "?." and "?," that a cell such as 1.234 or 1,234 is ambiguous.
         original: the declaration before any decimal mark was detected.
         has_no_clue: whether neither the declaration, the other columns nor the separator suggest a decimal mark.
     """
@@ -160,7 +162,7 @@ def _resolve_ambiguous_numbers(
         return
 
     is_read_as_thousands = thousands_mark(detection.declared, name, separator) in ambiguous
-    has_thousands = bool(ambiguous.keys() - proven_marks)
+    has_thousands = bool(ambiguous.keys() - proven_marks)  # a mark other than the proven decimal mark groups digits
     is_misread = is_read_as_thousands != has_thousands
     if proven_marks and is_misread:
         detection.declare(name, decimal=proven_marks.pop())
@@ -197,10 +199,10 @@ def _detect_dates(detection: Detection, agreed: Mapping[str, str | None], is_agr
 
     Args:
         agreed: the columns to examine, each with the study's date format, if it has one.
-        is_agreed: whether a schema states that these columns hold dates. Fewer of their cells must then parse.
+        is_agreed: whether a schema states that these columns hold dates. If so, only half of their cells must parse.
     """
     required_share = 0.5 if is_agreed else MOSTLY
-    proven = set()
+    proven_formats = set()
     undecided = {}
     for name, form in agreed.items():
         texts = detection.survey.present(name)
@@ -219,22 +221,22 @@ def _detect_dates(detection: Detection, agreed: Mapping[str, str | None], is_agr
         best = [candidate for candidate in candidates if dates_read[candidate] == most_read]
         if len(best) == 1:
             detection.declare(name, date_format=best[0])
-            proven.add(best[0])
+            proven_formats.add(best[0])
             detection.is_needed = True
         else:
             undecided[name] = texts
 
     # If the file's other date columns all prove one format, assume it for the undecided columns too.
     for name, texts in undecided.items():
-        if len(proven) == 1:
-            detection.declare(name, date_format=next(iter(proven)))
+        if len(proven_formats) == 1:
+            detection.declare(name, date_format=next(iter(proven_formats)))
         else:
             reason = f"has dates such as {next(iter(texts))!r}, in which day and month cannot be told apart"
             detection.ambiguous[name] = Ambiguity(reason, "date_format", _guess_date_format(texts))
 
 
 def _need_no_format(texts: Mapping[str, int]) -> bool:
-    """Return whether all texts are dates without a format. Dotted dates do not count: they may be month first."""
+    """Return whether all texts are dates that need no format. Dotted dates may need one, to put the month first."""
     cells = sum(texts.values())
     if cells == 0 or count_dates(texts, None) != cells:
         return False
@@ -278,7 +280,7 @@ def _detect_encoding(detection: Detection, table: Table) -> None:
 
 
 def _list_unmatched_texts(detection: Detection, table: Table) -> Iterator[tuple[str, set[str]]]:
-    """Yield each column name and level that a wrong encoding may have spoiled, with the keys that it should match."""
+    """Yield each column name and category value that may be wrongly decoded, with the normalised texts it may mean."""
     missing_keys = {level_key(name) for name in table.columns if name not in detection.survey.values}
     if missing_keys:
         for name in read_names(detection.source):

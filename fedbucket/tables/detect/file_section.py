@@ -1,4 +1,4 @@
-"""Write a site's `[file]` section into its client.toml."""
+"""Write a site's *declaration* into its client.toml: the `[file]` section, which states how its table is written."""
 
 import json
 import re
@@ -65,7 +65,7 @@ def place_headings(text: str, table: str) -> str:
 
 
 def update_declaration(text: str, declared: FileFormat, table: str = DEFAULT_TABLE) -> str:
-    """Return a client.toml in which a table has the settings of `declared`. Its comments and other settings stay."""
+    """Return the client.toml `text` with `declared` as the format of `table`. Comments and other settings are kept."""
     document: Any = tomlkit.parse(text)
     if table != DEFAULT_TABLE:
         _merge(document["tables"][table], {"file": declared.model_dump(mode="json", exclude_defaults=True)})

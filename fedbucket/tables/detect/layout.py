@@ -1,4 +1,8 @@
-"""Detect the layout of a file: its sheet, title lines, row names, quoting and footer. This never runs in a round."""
+"""Detect the layout of a file: its sheet, title lines, row names, quoting and footer. This never runs in a round.
+
+`detection.detect` adds the result to the site's *declaration*, the `[file]` section of client.toml. *Title lines*
+precede the header. *Row names* are a first column that has no cell in the header, as R writes it.
+"""
 
 import math
 from collections import Counter
@@ -36,7 +40,7 @@ def detect_header(source: Source, agreed: Sequence[str] = ()) -> Source:
 
 
 def _find_sheet(path: Path, declared: FileFormat, agreed: Sequence[str]) -> dict[str, Any]:
-    """Choose the sheet with most agreed names near its top and, among those, most cells."""
+    """Return the settings for the sheet whose top rows name most of the study's columns. Ties go to the largest."""
     sheets = [declared.sheet] if declared.sheet else list_sheets(path)
     agreed_keys = set(map(name_key, agreed))
     scores = {}
@@ -49,8 +53,8 @@ def _find_sheet(path: Path, declared: FileFormat, agreed: Sequence[str]) -> dict
     sheet = max(sheets, key=lambda name: scores[name])
 
     top = top_rows[sheet]
-    used = [place for place, cells in enumerate(zip(*top, strict=True)) if any(cells)]
-    settings = _find_header([[row[place] for place in used] for row in top])
+    filled_columns = [index for index, cells in enumerate(zip(*top, strict=True)) if any(cells)]
+    settings = _find_header([[row[index] for index in filled_columns] for row in top])
     if sheet != sheets[0]:
         settings["sheet"] = sheet
     return settings
@@ -70,7 +74,7 @@ def _split_first_lines(path: Path, declared: FileFormat) -> list[list[str]]:
     splits = []
     for separator in declared.separator or SEPARATORS:
         rows = (split_row(line, separator, declared.quoting) for line in lines)
-        splits.append([row if isinstance(row, list) else [] for row in rows])
+        splits.append([row if isinstance(row, list) else [] for row in rows])  # a string reports a quoting error
     return max(splits, key=_find_usual_width)
 
 
@@ -106,7 +110,7 @@ def _find_header(rows: list[list[str]]) -> dict[str, Any]:
             break  # a data row
         below = filled_rows[index + 1 :]
         if len(row) < width and not _has_number(below[0]):
-            continue  # a short line above a row without numbers, which is more likely the header
+            continue  # probably a title too: it is short, and the next row looks like a header
 
         settings: dict[str, Any] = {}
         if index > 0:
@@ -122,7 +126,7 @@ def _count_filled(row: list[str]) -> int:
 
 
 def _start_with_row_names(rows: list[list[str]], width: int) -> bool:
-    """Return whether the rows' extra cell is a distinct name at the start, and not an empty one at the end."""
+    """Return whether the cell that the header lacks is a unique first cell in each row, and not an empty last one."""
     if len(rows) <= 2 or any(len(row) != width for row in rows):
         return False
     first_cells = {row[0] for row in rows}
@@ -134,7 +138,7 @@ def _has_number(row: list[str]) -> bool:
 
 
 def survey_rows(source: Source, select: Callable[[Source], Sequence[str]], files: int = 1) -> tuple[Source, Survey]:
-    """Return the source with a declaration under which all its rows can be read, and their survey.
+    """Return the source with a declaration under which all its rows can be read, and the counts of their values.
 
     Args:
         select: returns the columns to count.
@@ -177,7 +181,7 @@ def _is_plausible(declared: FileFormat, other: FileFormat, survey: Survey) -> bo
         return False
     if declared.quoting and not other.quoting:
         # If several cells still have quotation marks at both ends, the file does use quoting.
-        texts = list(survey.values)
+        texts = list(survey.values)  # the column names, to which each column's distinct texts are added
         for counts in survey.values.values():
             texts += counts
         quoted = [text for text in texts if len(text) > 1 and text.startswith('"') and text.endswith('"')]
@@ -185,6 +189,6 @@ def _is_plausible(declared: FileFormat, other: FileFormat, survey: Survey) -> bo
     if declared.skip_malformed:
         return True
     # Lines may be skipped only if they are a footer: a few single cells after the last row.
-    last_row_line = survey.rows + 1 + other.title_lines
+    last_row_line = survey.rows + 1 + other.title_lines  # the 1 is the header
     is_footer = all(skipped.cells == 1 and skipped.line > last_row_line for skipped in survey.skipped)
     return is_footer and len(survey.skipped) <= _MAX_FOOTER_LINES

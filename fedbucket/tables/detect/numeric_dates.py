@@ -4,6 +4,7 @@ import re
 from collections import Counter
 from typing import NamedTuple
 
+# Matches column names that suggest a date, such as "visit_date", "dob" or "created_at", but not "candidate".
 _DATE_NAME = re.compile(
     r"(?i:(?<!candi)date|datum|fecha|stamp|birth_?day|admitted|admission|discharged|onset|(^|[\W_])(dt|dob|dod|day|at|on)$)"
 )
@@ -41,7 +42,7 @@ _ENCODINGS = (
 
 
 def describe_numeric_dates(name: str, numbers: Counter[float]) -> str | None:
-    """Return a remark if nearly all of a column's numbers lie where encoded dates would."""
+    """Return a remark if nearly all of a column's numbers lie in the range of one date encoding."""
     if len(numbers) < _MIN_VALUES:
         return None
     for encoding in _ENCODINGS:

@@ -1,4 +1,7 @@
-"""The distinct values of a file's columns, from which `new` and `check` detect its format. Nothing is uploaded."""
+"""Count the distinct texts in each column of a file, or in a sample of its rows. Nothing is uploaded.
+
+`fedbucket new` and `fedbucket check` detect the file's format from this *survey*.
+"""
 
 import math
 from collections import Counter
@@ -15,11 +18,11 @@ from fedbucket.tables.formats.sources import RawBlock, Source, read_raw
 
 _MAX_DISTINCT = 1500  # distinct values, beyond which a column is sampled
 _SAMPLE_ROWS = 100  # rows that are counted per block, once a column is sampled
-_LARGE_DISTINCT = 150_000  # distinct values that are kept of a large table, over all columns
+_LARGE_DISTINCT = 150_000  # the budget of distinct values for a large table, shared by all its columns
 # The bounds on one column's share of `_LARGE_DISTINCT`.
 _MIN_KEPT = 3000
 _MAX_KEPT = 20_000
-_MIN_SAMPLED = 300  # distinct values per column and file, however many files there are
+_MIN_SAMPLED = 300  # a sampled column may keep at least this many distinct values per file, however many files exist
 
 
 @dataclass
@@ -31,7 +34,7 @@ class Survey:
         sampled: the columns with so many distinct values that only some rows were counted.
         durations, categories: the columns that have these types in a typed file, such as Parquet. Durations are
             counted in days.
-        orders: by column, each order of levels that a part of the file declares.
+        orders: by column, each order of a category's values that a typed file states. Its parts may state several.
         is_large: whether the table is too large for memory. Each row is then equally likely to be in a column's sample.
         files: the number of files that are surveyed together. The limit on distinct values is divided among them.
     """
@@ -46,7 +49,7 @@ class Survey:
     orders: dict[str, set[tuple[str, ...]]] = field(default_factory=dict)
     is_large: bool = False
     files: int = 1
-    _rates: dict[str, float] = field(default_factory=dict)
+    _rates: dict[str, float] = field(default_factory=dict)  # each column's sampling rate, for a large table
     _random: Generator = field(default_factory=lambda: default_rng(0), compare=False)
     _present: dict[str, Counter[str]] = field(default_factory=dict)
 
@@ -63,7 +66,7 @@ class Survey:
         counts = self.values[name]
         cells = self._read_type(name, cells)
         if self.is_large:
-            self._add_evenly(name, cells)
+            self._add_random_sample(name, cells)
             return
         # Start sampling once the earlier blocks, or the first cells of this block, have too many distinct values.
         if name not in self.sampled and self.rows + len(cells) > _MAX_DISTINCT * 2:
@@ -77,7 +80,7 @@ class Survey:
             cells = cells.take(np.unique(evenly_spaced))
         self._count(name, cells)
 
-    def _add_evenly(self, name: str, cells: RawColumn) -> None:
+    def _add_random_sample(self, name: str, cells: RawColumn) -> None:
         """Count a random sample of the cells.
 
         Whenever the column has too many distinct values, its sampling rate is halved, and so are the earlier counts.
@@ -88,17 +91,17 @@ class Survey:
             cells = cells.take(np.flatnonzero(self._random.random(len(cells)) < rate))
         self._count(name, cells)
         counts = self.values[name]
-        while len(counts) > self._limit_distinct(name):
+        while len(counts) > self._max_distinct(name):
             thinned = self._random.binomial(np.array(list(counts.values())), 0.5).tolist()
             counts = Counter({text: rows for text, rows in zip(counts, thinned, strict=True) if rows})
             rate /= 2
             self.sampled.add(name)
-        if has_empty:  # keep empty cells in the sample, however rare: the proposal must allow for them
+        if has_empty:  # keep empty cells in the sample, however rare, so that a proposed schema allows missing values
             counts.setdefault("", 1)
         self.values[name] = counts
         self._rates[name] = rate
 
-    def _limit_distinct(self, name: str) -> int:
+    def _max_distinct(self, name: str) -> int:
         """Return how many distinct values of a column this file may keep."""
         column_limit = min(max(_LARGE_DISTINCT // len(self.values), _MIN_KEPT), _MAX_KEPT)
         if name in self.sampled:
@@ -133,7 +136,7 @@ class Survey:
         return self._present[name]
 
     def holds_numbers(self, name: str, share: float) -> bool:
-        """Return whether at least that share of a column's values are numbers."""
+        """Return whether the fraction of a column's non-missing cells that are numbers is at least `share`."""
         present = self.present(name)
         numbers = sum(rows for text, rows in present.items() if not math.isnan(parse_number(text)))
         required = share * present.total()
