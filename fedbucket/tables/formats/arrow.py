@@ -1,4 +1,8 @@
-"""Columns in Apache Arrow: Parquet files, and a faster path for CSV text that has only one possible reading."""
+"""Read cells with Apache Arrow: Parquet files, and CSV text whose lines are all well formed.
+
+The classes are faster versions of `RawColumn`, which documents their methods. `sources.py` and `delimited.py` import
+this module only when it is needed, because pyarrow is optional.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -81,7 +85,7 @@ class ArrowText(ArrowColumn):
 
 
 class ArrowDurations(ArrowText):
-    """Cells in an Arrow array of durations. For compatibility, their texts are the stored numbers of ticks."""
+    """Cells in an Arrow array of durations. For compatibility, their texts are the stored counts of the time unit."""
 
     def __init__(self, cells: Any) -> None:
         super().__init__(cells.cast(pa.string()))
@@ -108,7 +112,7 @@ class ArrowNumbers(ArrowColumn):
 
     def plain_numbers(self, thousands: str) -> tuple[NDArray[np.float64], Indices]:
         is_exact = pa.types.is_float64(self._cells.type) or pa.types.is_integer(self._cells.type)
-        # Through text, a float32 of 1.1 becomes 1.1 and not 1.100000024.
+        # Convert other types via text, so that a float32 of 1.1 becomes 1.1 and not 1.100000024.
         cells = self._cells if is_exact else self._cells.cast(pa.string())
         return _to_floats(cells), np.empty(0, np.intp)
 
@@ -139,7 +143,7 @@ def split_lines(text: str, separator: str, quoting: bool, width: int, places: Se
         return None
     names = [str(place) for place in range(width)]
     used = [names[place] for place in dict.fromkeys(places)]
-    # Arrow refuses a row that is longer than a block. The caller then splits the lines itself.
+    # Arrow refuses a row that is longer than `block_size`. The caller then splits the lines itself.
     first_line_bytes = data.find(b"\n")
     block_size = max(_CACHED_BYTES, min(_MIN_PARSED_LINES * first_line_bytes, len(data) + 1))
     quote = '"' if quoting else False
@@ -163,10 +167,10 @@ def split_lines(text: str, separator: str, quoting: bool, width: int, places: Se
 
 def _has_regular_quotes(data: bytes, separator: str) -> bool:
     """Return whether each cell either has no quotation mark, or is quoted as a whole within its line."""
-    mark = f"\\x{ord(separator):02x}"
+    escaped_separator = f"\\x{ord(separator):02x}"
     quoted_cell = '"(?:[^"\\n]|"")*"'
-    bare_cell = f'[^"\\n{mark}]*'
-    pattern = f"\\A(?:(?:{quoted_cell}|{bare_cell})[{mark}\\n])*\\z"
+    bare_cell = f'[^"\\n{escaped_separator}]*'
+    pattern = f"\\A(?:(?:{quoted_cell}|{bare_cell})[{escaped_separator}\\n])*\\z"
     (matches,) = compute.match_substring_regex(pa.array([data]), pattern).to_pylist()
     return bool(matches)
 
@@ -211,7 +215,7 @@ def open_parquet(path: Path) -> RawTable:
 
 
 def _list_categoricals(schema: Any) -> set[str]:
-    """Return the columns that pandas wrote as categorical. Parquet itself keeps that only for strings."""
+    """Return the columns that pandas wrote as categorical. Arrow restores that type only for string columns."""
     try:
         columns = schema.pandas_metadata["columns"]
         return {column["field_name"] for column in columns if column["pandas_type"] == "categorical"}

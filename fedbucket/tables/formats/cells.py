@@ -1,12 +1,16 @@
-"""Parse one cell of `[table] version = 1` as a number, a date or a category, independently of all other cells."""
+"""Parse one cell as a number, a date or a category, independently of all other cells.
+
+These are the rules of older studies, with `[table] version = 1`. `normalising.py` has the rules of version 2.
+"""
 
 import math
 import re
 from datetime import date, datetime
 from functools import lru_cache
 
-_UNKNOWN = {"", "na", "n/a", "nan", "null", "<na>", "#n/a", "?"}
-_ABSENT = _UNKNOWN | {"none", "nil", "-", "."}  # missing among numbers, but a valid category: "severity: none"
+_UNKNOWN = {"", "na", "n/a", "nan", "null", "<na>", "#n/a", "?"}  # markers of a missing value in any column
+# A numeric column has further markers. In a category, they are valid values, as in "severity: none".
+_ABSENT = _UNKNOWN | {"none", "nil", "-", "."}
 # Grouped digits: 1,234.5 or 1.234.567 or 1.234,5. A plain 1.234 is a decimal number.
 _THOUSANDS = re.compile(r"[-+]?[1-9]\d{0,2}((,\d{3})+(\.\d*)?|(\.\d{3}){2,}|(\.\d{3})+,\d*)")
 _INTEGER_AS_FLOAT = re.compile(r"(-?\d+)\.0+")
@@ -28,7 +32,7 @@ def cell_to_number(cell: str) -> float:
     """Return the number in a cell; NaN if there is none.
 
     A comma is a decimal mark (3,14), unless it separates thousands (1,234). In a semicolon-separated file it is always
-    a decimal mark, which `reading` has already replaced with a point.
+    a decimal mark, and `reading.py` has already replaced it with a point.
     """
     try:
         value = float(cell)

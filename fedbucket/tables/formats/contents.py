@@ -1,4 +1,7 @@
-"""Digests that identify an encoder's images and texts by content, whatever their path, label or position."""
+"""Hash the images or texts that a study feeds to its encoder, a pretrained model.
+
+The digests identify copies whatever their path, label or row, so that copies can be counted and held out together.
+"""
 
 import hashlib
 from collections.abc import Iterable

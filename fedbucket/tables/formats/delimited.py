@@ -1,4 +1,4 @@
-"""CSV and other delimited text, plain or compressed, as a site declared it.
+"""Read CSV and other delimited text, plain or compressed, in the format that `[file]` in client.toml declares.
 
 A row is one line unless `multiline` is declared, so that a stray quotation mark cannot swallow other rows. The standard
 library's reader is not used because it refuses a long cell, by a limit that is global to the process.
@@ -36,7 +36,7 @@ _BYTE_ORDER_MARKS = {
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
-_INSIDE_QUOTES = re.compile(r'(?:[^"]++|"")*+')
+_INSIDE_QUOTES = re.compile(r'(?:[^"]++|"")*+')  # text that does not close a quoted cell
 _FIX_HINT = "`fedbucket check --fix` proposes the [file] section of client.toml"
 
 
@@ -50,10 +50,11 @@ def open_bytes(path: Path, stored: IO[bytes] | None = None) -> Iterator[IO[bytes
     try:
         with ExitStack() as stack:
             file: IO[bytes] = stored or stack.enter_context(path.open("rb"))
-            head = re.sub(rb"^BZh\d", b"BZh9", file.read(8))  # bzip2's signature contains its block size
+            # bzip2's signature contains the block size as a digit. Replace it with the 9 that `_COMPRESSED` expects.
+            head = re.sub(rb"^BZh\d", b"BZh9", file.read(8))
             file.seek(0)
             opener = match_signature(head, _COMPRESSED)
-            if head.startswith(b"PK\x03\x04"):
+            if head.startswith(b"PK\x03\x04"):  # a zip archive
                 archive = stack.enter_context(zipfile.ZipFile(file))
                 members = [name for name in archive.namelist() if not name.endswith("/") and "__MACOSX" not in name]
                 if len(members) != 1:
@@ -82,12 +83,12 @@ def open_text(path: Path, encoding: str | None, stored: IO[bytes] | None = None)
 
 @lru_cache
 def _cell_pattern(separator: str) -> re.Pattern[str]:
-    mark = re.escape(separator)
+    escaped_separator = re.escape(separator)
     space = "" if separator == " " else " *+"
     content = r'(?P<quoted>(?:[^"]++|"")*+)'
-    closing_quote = rf'"{space}(?={mark}|\Z)'
+    closing_quote = rf'"{space}(?={escaped_separator}|\Z)'
     quoted_cell = rf'"{content}(?:{closing_quote}|(?P<unclosed>\Z))'
-    bare_cell = rf'(?!")[^{mark}]*+'
+    bare_cell = rf'(?!")[^{escaped_separator}]*+'
     return re.compile(rf"{space}(?:{quoted_cell}|{bare_cell})")
 
 
@@ -115,20 +116,20 @@ def split_row(line: str, separator: str, quoting: bool = True) -> list[str] | st
 def _find_header_line(file: IO[str], declared: FileFormat) -> tuple[str, str | None, int]:
     """Skip titles and blank lines. Return the header's first line, the separator if known, and the line's number."""
     separator = declared.separator
-    number = 0
+    line_number = 0
     while line := file.readline(MAX_ROW):
-        number += 1
+        line_number += 1
         excel_hint = re.fullmatch(r'"?sep=(.)"?[,;]*\n', line)
-        if number == 1 and excel_hint:
+        if line_number == 1 and excel_hint:
             separator = separator or excel_hint[1]
-        elif number > declared.title_lines and line.strip(f' \n"{SEPARATORS}'):
+        elif line_number > declared.title_lines and line.strip(f' \n"{SEPARATORS}'):
             break
-    return line, separator, number
+    return line, separator, line_number
 
 
 def _read_header(path: Path, file: IO[str], declared: FileFormat) -> tuple[list[str], str, int]:
     """Return the names, the separator, and the number of the header's last line."""
-    line, separator, number = _find_header_line(file, declared)
+    line, separator, line_number = _find_header_line(file, declared)
     other_format = _name_other_format(line)
     if other_format:
         raise TaskError(f"{path}: expected a table with a header, got {other_format}: export it as CSV or Parquet")
@@ -137,22 +138,23 @@ def _read_header(path: Path, file: IO[str], declared: FileFormat) -> tuple[list[
 
     candidates = separator or SEPARATORS
     while True:
-        splits = {mark: split_row(line.rstrip("\n"), mark, declared.quoting) for mark in candidates}
+        splits = {candidate: split_row(line.rstrip("\n"), candidate, declared.quoting) for candidate in candidates}
         if "open" not in splits.values() or len(line) > _MAX_CONTINUED_HEADER:
             break
         continuation = file.readline(MAX_ROW)  # a column name contains a line break
         if not continuation:
             break
         line += continuation
-        number += 1
-    headers = {mark: cells for mark, cells in splits.items() if isinstance(cells, list)}
+        line_number += 1
+    headers = {candidate: cells for candidate, cells in splits.items() if isinstance(cells, list)}
     if not headers:
-        raise TaskError(f"{path}, line {number}: expected a header, got an unmatched quotation mark")
-    best = max(headers, key=lambda mark: len(headers[mark]))
+        raise TaskError(f"{path}, line {line_number}: expected a header, got an unmatched quotation mark")
+    best = max(headers, key=lambda candidate: len(headers[candidate]))
     if len(headers[best]) == 1 and separator is None:
-        return headers[best], "\t", number  # a single column: use the tab, so that a comma does not split its cells
-    row_names = [""] if declared.row_names else []
-    return row_names + headers[best], best, number
+        # A single column: use the tab, so that a comma does not split its cells.
+        return headers[best], "\t", line_number
+    row_names = [""] if declared.row_names else []  # a column of row names has no cell in the header
+    return row_names + headers[best], best, line_number
 
 
 def _name_other_format(line: str) -> str | None:
@@ -202,7 +204,13 @@ def _read_chunks(path: Path, file: IO[str]) -> Iterator[str]:
 
 
 class _RowSplitter:
-    """Splits consecutive chunks of a file into columns."""
+    """Splits consecutive chunks of a file into columns.
+
+    Args:
+        width: the number of columns in the header.
+        line: the number of the header's last line.
+        skipped: receives the malformed lines that are left out.
+    """
 
     def __init__(
         self, path: Path, declared: FileFormat, separator: str, width: int, line: int, skipped: list[Skipped]
@@ -218,6 +226,7 @@ class _RowSplitter:
         self._blank_lines = 0
 
     def split(self, text: str, places: Sequence[int]) -> list[RawColumn]:
+        """Return the columns at the positions `places`. Arrow splits the chunk if it can, because it is faster."""
         if self._width > 1 and not self._pending and find_spec("pyarrow"):
             from fedbucket.tables.formats.arrow import split_lines
 
@@ -239,7 +248,10 @@ class _RowSplitter:
             raise self._line_error(first_line, "a quoted cell is never closed: remove the stray quote")
 
     def _parse_line(self, line: str) -> Iterator[list[str]]:
-        """Yield the row that this line completes, if any. With one column, preceding blank lines come first."""
+        """Yield the row that this line completes, if any.
+
+        In a table of one column, first yield an empty row for each blank line that preceded it.
+        """
         self._line += 1
         if self._pending and _INSIDE_QUOTES.fullmatch(line):
             self._continue_row(line)

@@ -8,6 +8,7 @@ from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.progress import Advance
 from fedbucket.tables.formats.raw import BLOCK_ROWS, RawColumn, RawTable
 
+# The names of the table's two columns.
 IMAGE = "image"
 CLASS = "class"
 # Some of these formats cannot be decoded. Such files still count as rows, so that `check` reports them.
@@ -46,7 +47,7 @@ def find_manifest(folder: Path) -> Path | None:
 
 
 def without_classes(paths: Sequence[str], classes: Sequence[str]) -> list[str]:
-    """Return paths without a first folder that names a class, so that a relabelled image keeps its identity."""
+    """Strip the class folder from each path, so that an image keeps its identity when it moves to another class."""
     class_keys = set(map(level_key, classes))
     shortened = []
     for path in paths:

@@ -1,19 +1,21 @@
-"""Size limits of `[table] version = 2`."""
+"""Size limits for reading a site's table, in studies with `[table] version = 2`."""
 
 MAX_COLUMNS = 20_000  # columns of a file, used or not
 MAX_CELL = 1_000  # characters; a longer cell counts as missing
-MAX_CONTENT = 20_000  # characters of an encoder's text; the rest is not read
+MAX_CONTENT = 20_000  # characters of a text that a pretrained encoder embeds; the rest is not read
 MAX_IMAGE = 64 * 2**20  # bytes of an image file; a larger one counts as missing
 MAX_ROW = 2**25  # characters of a row of text
 MAX_TEXT = 2**36  # characters of a text file, after decompression
 MAX_WORKBOOK = 2**30  # bytes of a workbook, after decompression: a sheet is held in memory
-# Rows before the inclusion criteria. The margin in `ROW_NORM` covers the rounding error of a sum of this many rows.
+# Rows before the inclusion criteria. Rows are scaled by `ROW_NORM`, slightly below 1, and that margin covers the
+# rounding error of a sum of this many rows.
 MAX_ROWS = 10**8
 
 # The following limits count values: rows × used columns. A value takes up to 8 bytes.
 MAX_VALUES = 250_000_000  # the largest table that is held in memory
 LARGE_VALUES = 12_000_000  # a larger table is kept in blocks on disk, wherever that is possible
-# If the sites of one process together declare more values than this, each table over `SAMPLE_VALUES` counts as large.
+# One process may simulate several sites. If they together declare more values than this, each of their tables with more
+# than `SAMPLE_VALUES` values counts as large.
 CROWDED_VALUES = 18_000_000
 BLOCK_VALUES = 2_000_000  # the size of one block
 SAMPLE_VALUES = 3_000_000  # the sample of a large table, for computations that need all their rows in memory

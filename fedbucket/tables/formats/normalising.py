@@ -1,4 +1,8 @@
-"""Parse one cell of `[table] version = 2` as a number, a date or a category, independently of all other cells."""
+"""Parse one cell as a number, a date or a category, independently of all other cells.
+
+These are the rules of `[table] version = 2`; `cells.py` has those of version 1. A *mark* is a punctuation character in
+a number or date. A *key* is a normalised spelling, by which column names or a category's values (levels) are compared.
+"""
 
 import math
 import re
@@ -6,17 +10,20 @@ import unicodedata
 from collections.abc import Collection
 from datetime import date, datetime
 
+# Markers of a missing value in any column.
 _UNKNOWN = frozenset(
     {"", "na", "n/a", "nan", "nat", "null", "(null)", "\\n", "<na>", "?"}
     | {"#n/a", "#null!", "#div/0!", "#value!", "#ref!", "#num!", "#name?"}
 )
-_NO_NUMBER = _UNKNOWN | {"none", "nil", "-", "--", ".", "n.a."}  # as a category, "none" is a value
+# Numbers and dates have further markers. In a category, they are valid values, as in "severity: none".
+_NO_NUMBER = _UNKNOWN | {"none", "nil", "-", "--", ".", "n.a."}
 _DASHES = "−‐‑‒–—"
 _APOSTROPHES = "‘’ʼ"
 _INVISIBLE = "\0\xad\u200b\u200e\u200f\u2060\ufeff"
 _PUNCTUATION = str.maketrans(dict.fromkeys(_DASHES, "-") | dict.fromkeys(_APOSTROPHES, "'") | dict.fromkeys(_INVISIBLE))
 _DECIMAL = re.compile(r"(-?\d+)[.,](\d+)")
 _CURRENCY = r"(?:(?:us|[acr])?[$€£¥₹₩₽₺₪]|usd|eur|gbp|chf|jpy|cad|aud|sek|nok|dkk|pln|czk|inr|kr\.?|zł)"
+# A number with any comparison sign, currency or percent sign around it, such as <0.6, -$1,200 or 12 %.
 _DECORATED = re.compile(
     r"(?:[<>]=?|[≤≥~])? ?"  # a limit of detection, or an approximation
     rf"(?P<outer_sign>[-+]?) ?{_CURRENCY}? ?(?P<inner_sign>[-+]?)"
@@ -167,7 +174,7 @@ def _split_number(cell: str) -> tuple[str, str, str]:
     if _RAISED_OR_LOWERED_DIGIT.search(cell):  # folding would turn 10⁵, or 10 with footnote 5, into 105
         return "", "", ""
     text = fold_text(cell).removeprefix("'")
-    if text.startswith('="') and text.endswith('"'):  # how exports keep Excel from converting a value
+    if text.startswith('="') and text.endswith('"'):  # exports write ="007" to keep Excel from converting the value
         text = text[2:-1]
     in_brackets = text.startswith("(") and text.endswith(")")
     if in_brackets:
@@ -184,12 +191,13 @@ def _split_number(cell: str) -> tuple[str, str, str]:
 
 
 def parse_day(cell: str, form: str | None = None) -> float:
-    """Return the calendar day in a cell as an ordinal, or NaN. A time of day and a time zone do not move it.
+    """Return the calendar day in a cell as an ordinal, or NaN. Any time of day and time zone are ignored.
 
     Dates that start with the year, dates with a month name and 31.12.2026 need no format. 01/02/2026 needs one.
 
     Args:
-        form: a `strptime` format, whose order of day, month and year also applies to other punctuation; or "excel".
+        form: a `strptime` format, or "excel" for Excel's day numbers. A format's order of day, month and year also
+            applies to dates with other punctuation.
     """
     try:
         day = _parse_date(cell, form)
@@ -225,17 +233,17 @@ def _read_field_order(form: str) -> str:
 def _arrange_date(parts: re.Match[str], form: str | None) -> date | None:
     """Decide which of three parts are the day, the month and the year; None if their order is unknown."""
     first, mark, second, third = parts.groups()
-    declared = _read_field_order(form or "")
+    declared_order = _read_field_order(form or "")
     starts_with_year = len(first) == 4 and first.isdigit()
     is_dotted_with_year = mark.startswith(".") and len(third) == 4  # such as 31.12.2026
     if starts_with_year:
         order = "ymd"
     elif first in _MONTHS:
         order = "mdy"
-    elif second in _MONTHS and (declared != "ymd" or len(third) == 4):
+    elif second in _MONTHS and (declared_order != "ymd" or len(third) == 4):
         order = "dmy"
-    elif len(declared) == len("dmy"):
-        order = declared
+    elif len(declared_order) == len("dmy"):
+        order = declared_order
     elif is_dotted_with_year:
         order = "dmy"
     else:

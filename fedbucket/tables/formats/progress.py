@@ -20,7 +20,7 @@ _LOG_INTERVAL = 30  # the least number of seconds between two progress lines in 
 _CLEAR = "\r\x1b[K"  # moves a terminal's cursor to the start of the line, and erases the line
 _MAX_NAME_LENGTH = 30  # characters of a file name, so that the line fits a narrow terminal
 
-# Not an argument of the readers, because they may be called through a task's own data().
+# A context variable instead of an argument, because a task's own `data()` may call the readers and cannot pass it on.
 _report: ContextVar[Report | None] = ContextVar("report", default=None)
 
 
@@ -52,7 +52,7 @@ def report_reading(report: Report) -> Iterator[None]:
 def show_reading(out: TextIO | None, clock: Callable[[], float] = time.monotonic) -> Iterator[None]:  # noqa: TID251 - only a default
     """Show progress: a live line on a terminal, and an occasional line anywhere else.
 
-    The live line is erased after each pass, since a run's workers share it.
+    The live line is erased after each pass over a table, because a run's worker processes all write to the same line.
     """
     is_drawn = False
     logged_at = clock()

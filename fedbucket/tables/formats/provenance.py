@@ -1,7 +1,7 @@
 """Find out which SQL query made a table. `fedbucket extract` stores the query's SHA-256 in the Parquet footer.
 
-The footer is searched without pyarrow, so that every installation finds the same digest. It is Thrift's compact
-encoding, in which a key-value pair is the key, a field header, the value's length and the value.
+The footer is searched without pyarrow, so that the result does not depend on whether pyarrow is installed. The footer
+uses Thrift's compact encoding, in which a key-value pair is the key, a field header, the value's length and the value.
 """
 
 import re
@@ -22,7 +22,7 @@ _digests: dict[tuple[str, str, str, int], str | None] = {}
 
 
 def read_file_digest(path: Path) -> str | None:
-    """Return the digest of the query that made a file; None unless it is an extract."""
+    """Return the digest of the query that made a file; None unless `fedbucket extract` wrote the file."""
     with path.open("rb") as file:
 
         def read(offset: int, length: int) -> bytes:
@@ -33,7 +33,7 @@ def read_file_digest(path: Path) -> str | None:
 
 
 def read_object_digest(store: Store, info: ObjectInfo) -> str | None:
-    """Return the digest of the query that made an object, whose footer is read once for each version."""
+    """Return the digest of the query that made an object in a bucket. The result is cached per object version."""
 
     def read(offset: int, length: int) -> bytes:
         buffer = bytearray(length)
@@ -51,7 +51,7 @@ def read_object_digest(store: Store, info: ObjectInfo) -> str | None:
 
 
 def combine_digests(digests: set[str | None]) -> str | None:
-    """Combine the query digests of a folder's files into one; None if no file is an extract.
+    """Combine the query digests of a folder's files into one; None if no file has a digest.
 
     The result depends on which queries made the files, but not on the number of files per query.
     """
@@ -67,11 +67,12 @@ def _find_digest(read: Callable[[int, int], bytes], size: int) -> str | None:
     if size < _TRAILER_BYTES:
         return None
     trailer = read(size - _TRAILER_BYTES, _TRAILER_BYTES)
-    length = int.from_bytes(trailer[:4], "little")
-    if trailer[4:] != _MAGIC or length > size - _TRAILER_BYTES:
+    footer_length = int.from_bytes(trailer[:4], "little")
+    if trailer[4:] != _MAGIC or footer_length > size - _TRAILER_BYTES:
         return None
-    footer = read(size - _TRAILER_BYTES - length, length)
+    footer = read(size - _TRAILER_BYTES - footer_length, footer_length)
     matches: list[bytes] = _PAIR.findall(footer)
     if not matches:
         return None
-    return matches[-1].decode()  # the last, because the columns' statistics come earlier and may quote such a text
+    # Take the last match. The columns' statistics come earlier in the footer, and may quote a cell that also matches.
+    return matches[-1].decode()

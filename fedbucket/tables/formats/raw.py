@@ -1,4 +1,7 @@
-"""A file's cells before they are parsed: the interface between the file formats and `parsing`."""
+"""A file's cells before they are parsed: the interface between the file formats and `rows/parsing.py`.
+
+A *typed* file, such as Parquet or a workbook, stores numbers and dates as such, and not as text.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -23,7 +26,8 @@ class RawColumn:
     """Consecutive cells of a column. A subclass may be faster, but must give each cell the same value.
 
     Attributes:
-        is_category, level_order: what a typed file declares about the column. Only a proposal reads them.
+        is_category, level_order: whether a typed file marks the column as categorical, and its order of the values.
+            They are used only to propose a study's schema.
     """
 
     is_category = False
@@ -137,7 +141,7 @@ def thousands_mark(declared: FileFormat, name: str, separator: str = "") -> str:
 
 
 def typed_text(value: Any) -> str:
-    """Return a typed value as text that reads the same under every declaration."""
+    """Return a typed value as text that parses the same, whatever decimal mark or date format the site declares."""
     if value is None or value != value:  # NaN and NaT differ from themselves
         return ""
     if isinstance(value, float):

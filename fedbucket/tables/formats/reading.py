@@ -1,7 +1,10 @@
 """Read a file of `[table] version = 1` as blocks of text: CSV with a common separator and encoding, or Parquet.
 
-A cell's value depends only on the cell, the header and the agreed schema: under unit "example", a row must not change
-how other rows are read. So the separator is detected from the header alone, and each cell is decoded independently.
+Version 1 is used by older studies; `sources.py` reads version 2.
+
+Differential privacy for single rows requires that no row changes how other rows are read. So a cell's value depends
+only on the cell, the header and the study's schema: the separator is detected from the header alone, and each cell is
+decoded independently.
 """
 
 import codecs
@@ -91,7 +94,7 @@ def read_text_blocks_to_score(
     """Yield every row of a table in blocks: the `wanted` columns, and the `kept` ones exactly as written.
 
     Unlike in `read_text_blocks`, a row counts even if all its cells are empty, and a table may have a single
-    column. There, a blank line is an empty cell, except at the end of the file.
+    column. In such a table, a blank line is an empty cell, except at the end of the file.
 
     Raises:
         TaskError: the file is not a table, lacks a column, or has a row with more or fewer cells than the header.
@@ -137,7 +140,7 @@ def describe_missing(missing: Sequence[str], names: Sequence[str]) -> str:
 
 
 def _open_table(path: Path, wanted: Sequence[str] | None = None, every_row: bool = False) -> _OpenTable:
-    """Open a table. Cells outside the `wanted` columns may be left empty."""
+    """Open a table. Cells outside the `wanted` columns may be left empty. `every_row` keeps empty rows too."""
     try:
         with path.open("rb") as file:
             head = file.read(4096)
@@ -232,7 +235,8 @@ def _read_records(
         while True:
             line += 1
             if size and line % _REPORTED_LINES == 0:
-                advance(os.lseek(file.fileno(), 0, os.SEEK_CUR) / size)
+                bytes_read = os.lseek(file.fileno(), 0, os.SEEK_CUR)  # `file.tell()` is disabled during iteration
+                advance(bytes_read / size)
             try:
                 cells = next(rows, None)
             except (csv.Error, UnicodeError) as error:
@@ -262,7 +266,7 @@ def _without_nul(file: TextIO) -> Iterator[str]:
 
 
 def _trim_row(path: Path, line: int, cells: list[str], width: int) -> list[str]:
-    """Return the cells of a row, without empty ones beyond the last name; raises TaskError for too few or too many."""
+    """Return a row without empty cells beyond the header's `width`; raises TaskError if its width still differs."""
     if len(cells) == width:
         return cells
     if len(cells) < width or any(cells[width:]):

@@ -1,4 +1,8 @@
-"""A site's table of `[table] version = 2`: one file of any supported format, or a folder of shards or images."""
+"""Open a site's table and read its unparsed cells, whatever the file format.
+
+A table is one file, a folder of images, or a folder of *shards*: files that each hold some of the rows. This reader
+serves studies with `[table] version = 2`. Older studies use `reading.py`.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -43,7 +47,7 @@ class Source(str):
     """
 
     declared = FileFormat()
-    images: RemoteImages | None = None  # where the images are, if the folder has only their names
+    images: RemoteImages | None = None  # access to the images, if the local folder has only their names
     scratch: Path | None = None  # `scratch` in the site's client.toml
 
     @classmethod
@@ -87,7 +91,7 @@ class RawBlock(NamedTuple):
 def list_shards(path: Path) -> list[Path]:
     """Return the file itself, or the table files below a folder, without hidden, empty and metadata files.
 
-    A folder of images is one table: its manifest if it has one, and otherwise the folder itself.
+    A folder of images has a single shard: the table file that lists the images, or else the folder itself.
     """
     if not path.is_dir():
         return [path]
@@ -102,8 +106,8 @@ def list_shards(path: Path) -> list[Path]:
 
 def _is_shard(folder: Path, file: Path) -> bool:
     for part in file.relative_to(folder).parts:
-        is_partition = "=" in part
-        if part.startswith((".", "_", "~$")) and not is_partition:
+        is_partition = "=" in part  # a Hive partition, such as year=2026
+        if part.startswith((".", "_", "~$")) and not is_partition:  # hidden files, metadata, Excel's lock files
             return False
     return file.suffix.lower() not in _NOT_TABLES and file.is_file() and file.stat().st_size > 0
 
@@ -162,8 +166,8 @@ def require_readable_width(source: str | Path, columns: int) -> None:
 
 
 def tidy_names(labels: Iterable[object]) -> list[str]:
-    """Return the names by which a study knows the columns of a file or a data frame."""
-    return [tidy_text(str(label)) or default_column_name(place) for place, label in enumerate(labels, start=1)]
+    """Return a header's labels as tidied column names. An empty label gets a default name from its position."""
+    return [tidy_text(str(label)) or default_column_name(position) for position, label in enumerate(labels, start=1)]
 
 
 def _read_partitions(folder: Path, shard: Path) -> dict[str, str]:
@@ -199,20 +203,20 @@ def locate_columns(names: Sequence[str], wanted: Sequence[str], declared: FileFo
 
     A name is matched exactly if possible, and otherwise without regard to case and punctuation.
     """
-    exact: dict[str, list[int]] = {}
-    folded: dict[str, list[int]] = {}
-    for place, name in enumerate(names):
-        exact.setdefault(name, []).append(place)
-        folded.setdefault(name_key(name), []).append(place)
+    by_exact_name: dict[str, list[int]] = {}
+    by_normalised_name: dict[str, list[int]] = {}
+    for position, name in enumerate(names):
+        by_exact_name.setdefault(name, []).append(position)
+        by_normalised_name.setdefault(name_key(name), []).append(position)
     local_names = {name: tidy_text(declared.column(name).name or name) for name in wanted}
     claimed_names = set(local_names.values())
     positions = {}
     for name, local_name in local_names.items():
-        if local_name in exact:
-            positions[name] = exact[local_name]
+        if local_name in by_exact_name:
+            positions[name] = by_exact_name[local_name]
         else:  # a column that matches another wanted name exactly is not available
-            similar = folded.get(name_key(local_name), [])
-            positions[name] = [place for place in similar if names[place] not in claimed_names]
+            similar = by_normalised_name.get(name_key(local_name), [])
+            positions[name] = [position for position in similar if names[position] not in claimed_names]
     return positions
 
 
@@ -255,19 +259,19 @@ def _read_shard(
     table = open_file(shard, declared)
     partitions = {name: value for name, value in _read_partitions(path, shard).items() if name not in table.names}
     header = [*table.names, *partitions]
-    stored = {}
+    stored_positions = {}
     constants = {}
-    for name, place in _require_columns(shard, header, wanted, declared).items():
-        if place < len(table.names):
-            stored[name] = place
+    for name, position in _require_columns(shard, header, wanted, declared).items():
+        if position < len(table.names):
+            stored_positions[name] = position
         else:
-            constants[name] = partitions[header[place]]
+            constants[name] = partitions[header[position]]
 
-    positions = list(stored.values()) or [0]  # one column is needed to count the rows
+    positions = list(stored_positions.values()) or [0]  # one column is needed to count the rows
     for block in table.read(positions, advance):
         rows = len(block[0])
         if rows:
-            columns = dict(zip(stored, block, strict=False))
+            columns = dict(zip(stored_positions, block, strict=False))
             columns |= {name: RawColumn([value] * rows) for name, value in constants.items()}
             yield RawBlock(columns, table.separator)
     if skipped is not None:
@@ -275,11 +279,12 @@ def _read_shard(
 
 
 def _require_columns(path: Path, names: list[str], wanted: Sequence[str], declared: FileFormat) -> dict[str, int]:
+    """Return each wanted column's position in the header; raises TaskError if a column is missing or repeated."""
     positions = locate_columns(names, wanted, declared)
-    missing = [name for name, places in positions.items() if not places]
+    missing = [name for name, matches in positions.items() if not matches]
     if missing:
         raise TaskError(f"{path}: {describe_missing(missing, names)}")
-    duplicates = [name for name, places in positions.items() if len(places) > 1]
+    duplicates = [name for name, matches in positions.items() if len(matches) > 1]
     if duplicates:
         raise TaskError(f"{path}: expected the column {duplicates[0]!r} once in the header, got it twice: rename one")
-    return {name: place for name, (place,) in positions.items()}
+    return {name: position for name, (position,) in positions.items()}

@@ -1,4 +1,8 @@
-"""Refuse folders whose files contain deleted rows, duplicated rows, or only a part of the table."""
+"""Refuse folders whose files contain deleted rows, duplicated rows, or only a part of the table.
+
+`sources.list_shards` treats every data file in a folder as a piece of the table, a *shard* (Spark calls it a *part*).
+That would be wrong for a versioned table (Delta, Iceberg, Hudi), and for an export that is unfinished or overwritten.
+"""
 
 import json
 import re
@@ -11,7 +15,7 @@ LOG_FOLDERS = ("_delta_log", ".hoodie")
 """The folders that mark the root of a Delta and of a Hudi table."""
 VERSIONED = ".part-of-a-versioned-table"
 """A marker file in a downloaded folder that is part of a Delta, Iceberg or Hudi table whose log was not downloaded."""
-_JOB = re.compile(r"-tid-(-?\d+)-")  # in the name of each part that Databricks writes
+_JOB = re.compile(r"-tid-(-?\d+)-")  # matches the job's id in the name of each file that Databricks writes
 _EXPORT_AGAIN = "export the table again into an empty folder"
 
 

@@ -12,6 +12,7 @@ from fedbucket.tables.formats.limits import MAX_WORKBOOK
 from fedbucket.tables.formats.progress import Advance
 from fedbucket.tables.formats.raw import BLOCK_ROWS, RawColumn, RawTable, TypedCells, require_library, typed_text
 
+# Maps a file's suffix to the format's name in pyreadstat's `read_*` functions.
 STATISTICAL = {".sav": "sav", ".zsav": "sav", ".dta": "dta", ".sas7bdat": "sas7bdat", ".xpt": "xport"}
 _ZIP_SIGNATURE = b"PK\x03\x04"
 _OLD_EXCEL_SIGNATURE = b"\xd0\xcf\x11\xe0"
@@ -67,17 +68,17 @@ def _find_first_filled(rows: Sequence[Sequence[Any]]) -> int | None:
 def open_workbook(path: Path, declared: FileFormat) -> RawTable:
     """Open the declared sheet of a workbook; raises TaskError."""
     rows = read_sheet(path, declared.sheet)[declared.title_lines :]
-    header = _find_first_filled(rows)
-    if header is None:
+    header_index = _find_first_filled(rows)
+    if header_index is None:
         raise TaskError(f"{path}: expected a table, got an empty sheet: declare `sheet` in [file] of client.toml")
 
-    def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
-        for start in range(header + 1, len(rows), BLOCK_ROWS):
+    def read(positions: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
+        for start in range(header_index + 1, len(rows), BLOCK_ROWS):
             advance(start / len(rows))
             block = rows[start : start + BLOCK_ROWS]
-            yield [TypedCells([row[place] for row in block]) for place in places]
+            yield [TypedCells([row[position] for row in block]) for position in positions]
 
-    return RawTable(list(map(typed_text, rows[header])), read)
+    return RawTable(list(map(typed_text, rows[header_index])), read)
 
 
 def open_statistical(path: Path, declared: FileFormat) -> RawTable:
@@ -92,8 +93,8 @@ def open_statistical(path: Path, declared: FileFormat) -> RawTable:
         except (pyreadstat.ReadstatError, pyreadstat.PyreadstatError, UnicodeError, OverflowError) as error:
             raise TaskError(f"{path}: expected an intact {path.suffix} file: {error}") from error
 
-    def read(places: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
-        wanted = [names[place] for place in places]
+    def read(positions: Sequence[int], advance: Advance) -> Iterator[list[RawColumn]]:
+        wanted = [names[position] for position in positions]
         values, metadata = load(usecols=list(dict.fromkeys(wanted)))
         labels = metadata.variable_value_labels if declared.value_labels else {}
         rows = len(values[wanted[0]])
@@ -107,6 +108,7 @@ def open_statistical(path: Path, declared: FileFormat) -> RawTable:
 
 
 def _label_cells(values: Sequence[Any], labels: dict[Any, str]) -> RawColumn:
+    """Replace each code by its value label, if it has one, and record the labels' order by numeric code."""
     cells = RawColumn([typed_text(labels.get(value, value)) for value in values])
     numeric_codes = sorted(code for code in labels if not isinstance(code, str))
     cells.level_order = [labels[code] for code in numeric_codes]
