@@ -1,4 +1,4 @@
-"""A table file as one array per agreed column."""
+"""Read a site's table into memory as one array per column of the study, split into training and held-out rows."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -17,8 +17,8 @@ from fedbucket.tables.rows.left_out import LeftOut, LeftOutCounter
 from fedbucket.tables.rows.parsing import ParsedCells, parse_identifiers, read_blocks
 
 Parsed = Mapping[str, NDArray[Any]]
-"""By column name, an array of shape (n,). Numbers and dates (as ordinal days) are float64, with NaN where a cell has no
-value. A category is the index of its level, or the number of levels for any other text."""
+"""Maps a column's name to an array of shape (n,). Numbers and dates (as ordinal days) are float64, with NaN where a
+cell has no value. A categorical cell is its index in the column's `levels`, or `len(levels)` for any other text."""
 
 _CHUNK_ROWS = 16_384  # limits the size of intermediate arrays, and the rounding error of their sums
 
@@ -57,7 +57,7 @@ class Columns:
 
 @dataclass(frozen=True)
 class Split:
-    """A client's rows, divided into two disjoint sets. Iterating yields these two."""
+    """A site's rows, divided into two disjoint sets. Iterating yields `training` and then `held_out`."""
 
     training: Columns
     held_out: Columns
@@ -86,9 +86,9 @@ def read_split(
     """Return the training and held-out rows of a file. Rows without a target are left out.
 
     Args:
-        path: a file or a folder of shards. A `Source` carries the site's declaration.
+        path: a table file or a folder of them. If it is a `Source`, the site's `[file]` settings apply.
         per_person: give each of a person's k rows the weight 1/k, so that a person contributes as much as one row.
-        with_persons: keep the person of each row, if the table names one, also for a model that does not need it.
+        with_persons: fill `Columns.persons` if the table has a person column, even if the model does not need it.
         holdout_key: the secret that decides which rows are held out.
         own_person: the site's own person column, for `Columns.own_persons`.
 
@@ -101,10 +101,10 @@ def read_split(
     wanted = list(table.read_columns)
     if own_person and own_person not in wanted:
         wanted.append(own_person)
-    codes = [np.empty(0, np.int64)]
+    own_person_codes = [np.empty(0, np.int64)]
     for block in read_blocks(path, table, wanted, skipped):
         if own_person is not None:
-            codes.append(code_persons(block[own_person])[select_rows(table, block)])
+            own_person_codes.append(code_persons(block[own_person])[select_rows(table, block)])
         splitter.add(block)
         counter.add(block)
     is_held_out = splitter.held_out()
@@ -117,7 +117,7 @@ def read_split(
         splitter.parsed(),
         weights,
         persons=splitter.persons() if keeps_persons else None,
-        own_persons=np.concatenate(codes) if own_person else None,
+        own_persons=np.concatenate(own_person_codes) if own_person else None,
     )
     return Split(
         training=rows.take(~is_held_out),

@@ -4,6 +4,10 @@ A number or date is mapped linearly from its agreed range to [−1, 1]. A catego
 divided by √columns, so that no row has a norm above 1. Thus `clip_norm = 1` clips few gradients on any table, and one
 learning rate suits all tables.
 
+The module also selects the rows that a study uses, and `Splitter` decides which of them are held out. A *block* is a
+batch of consecutive rows, stored by column. Its cells are plain text for `[table] version = 1`, and `ParsedCells` for
+version 2. A *level* is one of a category's listed values. An *encoder* is a pretrained model for texts or images.
+
 Users' copies of the built-in table task import `read_rows`, `encoded_width` and `range_ends`, so these names must stay.
 """
 
@@ -89,13 +93,13 @@ def _read_rows(path: str, cache_key: object, table_json: bytes, format_json: byt
     table = Table.from_bytes(table_json, "[table]")
     source = Source.of(path, FileFormat.from_bytes(format_json, "[file]"))
     splitter = Splitter(table, source)
-    total = 0
+    encoded_values = 0
     # The width is rounded down to a power of two. Otherwise the parent could choose the number of levels so that one
     # more row exceeds the limit, and the failure would reveal that row.
     coarse_width = 2 ** (encoded_width(table).bit_length() - 1)
     for block in read_blocks(source, table, table.read_columns):
-        total += len(block[table.target]) * coarse_width
-        if table.version > 1 and total > MAX_VALUES:
+        encoded_values += len(block[table.target]) * coarse_width
+        if table.version > 1 and encoded_values > MAX_VALUES:
             raise LimitExceeded(
                 f"{path}: expected at most {MAX_VALUES:,} encoded values (rows × inputs), and a row has "
                 f"{encoded_width(table):,} inputs: use fewer levels"
@@ -106,7 +110,7 @@ def _read_rows(path: str, cache_key: object, table_json: bytes, format_json: byt
 
 
 def _parse_once(table: Table, block: Block) -> Block:
-    """Return a block of version 1 whose cells are parsed, so that each use does not parse them again."""
+    """Parse the cells of a version 1 block up front, so that later steps do not each parse them again."""
     if table.version > 1:
         return block
     parsed = {name: parse_column(column, block[name]) for name, column in table.columns.items()}
@@ -114,7 +118,7 @@ def _parse_once(table: Table, block: Block) -> Block:
 
 
 class Splitter:
-    """Parses a file's blocks and splits the usable rows into training and held-out rows, by the table's version.
+    """Parses a file's blocks, and splits the usable rows into training and held-out rows by the study's rule.
 
     Args:
         source: the table's path, to which its image paths are relative.
@@ -190,16 +194,17 @@ class Splitter:
             return self._hold_out_by_key(self._holdout_key)
         if self._table.person is not None:
             return held_out_persons(list(self._person_indices))[self.persons()]
-        # Treat each text or image path like a person's identifier, so that its rows stay together.
+        # An older rule with an encoder: treat each text or image path like a person's identifier, so that its rows stay
+        # together.
         encoder = self._table.encoder
-        assert encoder is not None, "rows with the same text or image stay together"
+        assert encoder is not None, "a table with neither persons nor an encoder was handled above"
         cells = self.parsed()[encoder.column].tolist()
         if encoder.reads == "image":
             cells = without_classes(cells, self._table.classes)
         return held_out_persons(cells)
 
     def text_codes(self) -> dict[str, Floats]:
-        """Return, by category, the `text_code` of each row so far. Only a table without a person column has them."""
+        """Return each categorical column's cells as hashes (`text_code`). They are empty if the table has persons."""
         return {name: np.concatenate(codes) for name, codes in self._codes.items()}
 
     def contents(self) -> list[bytes]:
@@ -215,7 +220,7 @@ class Splitter:
             return held_out_by_key(identifiers, key)[self.persons()]
         contents = self.contents()
         has_content = np.array([bool(content) for content in contents], np.bool_)
-        # Rows without content stay in the training set, where the row flow counts them as excluded.
+        # Rows without a text or image stay in the training set, where the study's row counts report them as excluded.
         return held_out_by_key(contents, key) & has_content
 
 
@@ -289,7 +294,8 @@ def _require_parsed(cells: Sequence[str]) -> ParsedCells:
 def select_rows(table: Table, block: Block) -> NDArray[np.bool_]:
     """Return which rows of a block a study uses.
 
-    A row is selected by its own cells and before the split, so one more row changes one set by at most one row.
+    Selection depends only on a row's own cells, and precedes the hold-out split. So adding a row to the file changes
+    either the training set or the held-out set, by at most one row.
     """
     return has_target(table, block) & is_included(table, block)
 
@@ -334,13 +340,14 @@ def _canonical_texts(column: Numeric | Category | Date, cells: Sequence[str]) ->
     texts = cells.raw.texts() if isinstance(cells, ParsedCells) else cells
     if isinstance(column, Numeric) and _are_canonical_numbers(texts):
         return texts
-    bits, indices = np.unique(parse_values(column, cells).view(np.int64), return_inverse=True)  # as bits, −0 is not 0
+    # Compare the values' bits, so that −0 and 0 keep their different spellings.
+    bits, indices = np.unique(parse_values(column, cells).view(np.int64), return_inverse=True)
     distinct_texts = [_format_canonical(value) for value in bits.view(np.float64).tolist()]
     return [distinct_texts[index] for index in indices.tolist()]
 
 
 def _are_canonical_numbers(texts: Sequence[str]) -> bool:
-    """Check all cells with one match, which is faster than formatting their numbers again."""
+    """Return whether all texts are already canonical. One regex match is faster than formatting every number."""
     lines = "\n".join(texts) + "\n"
     return lines.count("\n") == len(texts) and _SHORTEST_FORMS.fullmatch(lines) is not None
 
@@ -365,7 +372,7 @@ def parse_values(column: Numeric | Date, cells: Sequence[str]) -> Floats:
 def range_ends(column: Numeric | Category | Date) -> tuple[float, float]:
     """Return the agreed range of a numeric or date column, as numbers or ordinal days."""
     assert not isinstance(column, Category), "a category has no range"
-    assert column.range is not None, "the settings require a range of every model that asks for one"
+    assert column.range is not None, "the settings ensure a range if the model needs one"
     if isinstance(column, Numeric):
         return column.range
     first, last = column.range
@@ -376,8 +383,9 @@ def parse_level_indices(column: Category, cells: Sequence[str]) -> NDArray[np.in
     """Return the index of each cell's level; the number of levels for any other text."""
     if isinstance(cells, ParsedCells):
         return cells.values
-    exact = {level.strip(): place for place, level in enumerate(column.levels)}
-    normalised = {cell_to_level(level): place for level, place in exact.items() if cell_to_level(level) or not level}
+    exact = {level.strip(): index for index, level in enumerate(column.levels)}
+    # A non-empty level that normalises to the empty text must match exactly, or it would capture every missing cell.
+    normalised = {cell_to_level(level): index for level, index in exact.items() if cell_to_level(level) or not level}
     texts = [cell.strip() for cell in cells]
     indices = dict(exact)
     for text in set(texts) - exact.keys():
@@ -388,7 +396,7 @@ def parse_level_indices(column: Category, cells: Sequence[str]) -> NDArray[np.in
 def _count_column_inputs(column: Numeric | Category | Date) -> int:
     if isinstance(column, Category):
         return len(column.levels) + 1  # the last input stands for any other text
-    return 2 if column.missing == "column" else 1
+    return 2 if column.missing == "column" else 1  # the second input indicates a missing value
 
 
 def _encode_numbers(column: Numeric | Date, numbers: Floats) -> Floats:

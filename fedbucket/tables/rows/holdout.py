@@ -4,14 +4,14 @@ With `holdout = "secret"`, a keyed hash decides whether a row is held out. It ha
 
 - the person's identifier;
 - the content of the image or text;
-- all agreed cells, together with the row's index among identical rows.
+- the row's cells in all of the study's columns, together with the row's index among identical rows.
 
 The key makes these choices independent, within a site and between sites. docs/specification/privacy-proofs.md proves
 that a row then bears the privacy cost of either training or evaluation, but not both.
 
-The two earlier rules are kept for started studies. "inputs" hashes a row's inputs, so that rows with the same inputs
-stay together. "divided" hashes the agreed cells and the index among identical rows, without a key, so that all sites
-make the same choices.
+Two earlier rules remain for studies that started with them. "inputs" hashes a row's inputs, so that rows with the same
+inputs stay together. "divided" hashes the row's cells and its index among identical rows, without a key, so that all
+sites make the same choices.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -30,7 +30,7 @@ _GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # the increment of SplitMix64
 
 
 def held_out_by_key(messages: Iterable[bytes], key: bytes) -> NDArray[np.bool_]:
-    """Return whether each message's person, content or row is held out, by the message's keyed BLAKE2b."""
+    """Return which messages are held out, by their keyed BLAKE2b. A message identifies a person, content or row."""
     keyed = blake2b(key=key, digest_size=8)
     digests = bytearray()
     for message in messages:
@@ -46,9 +46,10 @@ def _select_by_hash(hashes: Words) -> NDArray[np.bool_]:
 
 
 def encode_rows(columns: Sequence[NDArray[Any]], indices: Words | None = None) -> Iterator[bytes]:
-    """Yield a message for each row: its cells, and its index among identical rows. `columns` have shape (n,).
+    """Yield each row's message for `held_out_by_key`: its cells, and its index among identical rows.
 
     Args:
+        columns: the cells as numbers, each column of shape (n,).
         indices: each row's index among identical rows, from a `DuplicateCounter`. With None, it is computed from these
             rows.
     """
@@ -58,13 +59,13 @@ def encode_rows(columns: Sequence[NDArray[Any]], indices: Words | None = None) -
 
 
 class DuplicateCounter:
-    """Numbers identical rows that arrive in pieces. Its memory grows with the distinct rows alone."""
+    """Numbers identical rows 0, 1, 2, … across several batches. It stores each distinct row only once."""
 
     def __init__(self) -> None:
         self._counts: dict[bytes, int] = {}
 
     def index(self, columns: Sequence[NDArray[Any]]) -> Words:
-        """Return how many rows with the same cells came before each of the next rows."""
+        """Return, for each row of the next batch, how many identical rows came before it."""
         counts = self._counts
         indices = []
         for row in _pack_rows(columns):
@@ -75,7 +76,7 @@ class DuplicateCounter:
 
 
 def _pack_rows(columns: Sequence[NDArray[Any]], indices: Words | None = None) -> Iterator[bytes]:
-    """Yield each row as bytes: a little-endian word per cell, and then one for its index, if given."""
+    """Yield each row as bytes: 8 little-endian bytes per cell, and 8 more for the row's entry in `indices`, if any."""
     for start in range(0, len(columns[0]), _PACKED_ROWS):
         part = slice(start, start + _PACKED_ROWS)
         words = [_bits(column[part]) for column in columns]
@@ -83,7 +84,7 @@ def _pack_rows(columns: Sequence[NDArray[Any]], indices: Words | None = None) ->
             words.append(indices[part])
         rows = np.ascontiguousarray(np.column_stack(words), "<u8")
         row_bytes = rows.itemsize * len(words)
-        one_value_per_row = rows.view(f"V{row_bytes}")
+        one_value_per_row = rows.view(f"V{row_bytes}")  # NumPy's raw type, which `tolist` converts to bytes
         yield from one_value_per_row.ravel().tolist()
 
 
@@ -94,8 +95,8 @@ def held_out_rows(
 
     Args:
         columns: the cells of the agreed columns as numbers, in the order of their names, each of shape (n,).
-        levels: further columns in which identical rows must agree. They are not hashed, so that a study with other
-            levels has the same split.
+        levels: each category's level indices, which must also be equal for rows to count as identical. They are not
+            hashed, so that a study that lists other levels has the same split.
         indices: each row's index among identical rows. With None, it is computed from these rows.
     """
     hashes = _hash_rows(columns)
@@ -110,7 +111,7 @@ def held_out_inputs(inputs: Sequence[NDArray[Any]]) -> NDArray[np.bool_]:
 
 
 def held_out_persons(identifiers: Sequence[str]) -> NDArray[np.bool_]:
-    """Return which persons are held out with all their rows. Each is decided by the identifier alone."""
+    """Return which persons the earlier rules hold out, with all their rows, by an unkeyed hash of the identifier."""
     return np.array([text_code(identifier) % HELD_OUT == 0 for identifier in identifiers], np.bool_)
 
 
