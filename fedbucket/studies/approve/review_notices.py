@@ -1,4 +1,7 @@
-"""The notices of a review. The terminal, the console, the approval sheet and the JSON output all show these."""
+"""The warnings and notes that a member sees when it reviews a study, before approving it.
+
+The terminal, the console, the approval sheet and the JSON output all show these notices. "Our" means the member's.
+"""
 
 from collections.abc import Iterator
 
@@ -17,8 +20,8 @@ from fedbucket.wording import join_first_few
 
 _NOT_IN_FUNCTIONS = Notice(
     "task-requirements",
-    "Our functions do not train this study.",
-    "Our script needs their identity to reach the buckets.",
+    "Our cloud functions do not train this study.",
+    "Our own script must run under their cloud identity to reach the buckets.",
 )
 
 
@@ -91,7 +94,7 @@ def _list_budget_notices(review: Review) -> Iterator[Notice]:
             "partial-budget",
             f"The budget pays for only {review.affordable_rounds} of {settings.total_rounds} rounds.",
             f"{review.client} would skip the rest, and the other parties are told. The study does not start "
-            f"unless a quorum approves the first {count_rounds_for_model(settings)}.",
+            f"unless a quorum approves the first {count_rounds_for_model(settings)} of its rounds.",
         )
 
 
@@ -117,8 +120,8 @@ def _list_charged_weakenings(review: Review) -> list[str]:
     if not weakenings or previous.guarantee is None or review.total is None:
         return weakenings
 
-    before = compute_total_epsilon(review.client, previous, review.total.delta)
-    earlier = _with_charged_epsilon(previous, before)
+    previous_total = compute_total_epsilon(review.client, previous, review.total.delta)
+    earlier = _with_charged_epsilon(previous, previous_total)
     later = _with_charged_epsilon(review.settings, review.total)
     weakenings = list_weakenings(earlier, later)
     if earlier.guarantee and later.guarantee and earlier.guarantee.in_words == later.guarantee.in_words:

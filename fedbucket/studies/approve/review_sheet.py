@@ -15,14 +15,15 @@ from fedbucket.studies.approve.review_notices import list_review_notices, warn_o
 from fedbucket.studies.approve.review_text import describe_decision, format_time, list_sections
 from fedbucket.studies.approve.study_text import describe_coordinator, describe_study
 
-# By the length of the text in characters: the largest font size, in points, at which it fits one A4 or Letter page.
+# Maps a text's maximum length in characters to the largest font size, in points, that fits it on one A4 or Letter page.
 _FONT_SIZES = {2700: 9.5, 3700: 8.5}
 _SMALLEST_FONT_SIZE = 7.5
-_ANNEX = ("Columns", "Settings", "Labels")
+_ANNEX_HEADINGS = ("Columns", "Settings", "Labels")
 _DRAFT = Notice(
     "draft",
     "This study has not been proposed.",
-    "Its sites, quorum and secure aggregation are chosen then, and each member gets a final sheet with its own budget.",
+    "Its sites, quorum and secure aggregation are chosen when it is proposed. Each member then gets a final sheet "
+    "with its own budget.",
 )
 Sections = Mapping[str, Sequence[str | Notice]]
 
@@ -76,7 +77,7 @@ def _write(path: Path, settings: FederationSettings, client: str | None, section
     from fedbucket.reports.render.html import fill  # imports Jinja
 
     complete = describe_study(settings, brief=False)
-    annex = {heading: complete[heading] for heading in _ANNEX if complete[heading]}
+    annex = {heading: complete[heading] for heading in _ANNEX_HEADINGS if complete[heading]}
     exceptions = privacy_statement(settings).outside
     if exceptions:
         annex["Outside the guarantee"] = [f"{subject}: {explanation}." for subject, explanation in exceptions]
@@ -91,5 +92,5 @@ def _write(path: Path, settings: FederationSettings, client: str | None, section
         written=format_time(now),
         version=__version__,
     )
-    with replacing(path) as draft:
-        draft.write_text(page, encoding="utf-8")
+    with replacing(path) as temporary_file:
+        temporary_file.write_text(page, encoding="utf-8")

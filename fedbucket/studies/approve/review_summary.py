@@ -1,4 +1,4 @@
-"""The first screen of a review, which a person reads in a minute. `review_text` has everything else.
+"""The short summary that a member sees first when it reviews a study. `review_text` has the full review.
 
 Only the purpose and the organisation's name are free text from the coordinator. All other lines are derived from the
 settings, and use the columns' real names. The coordinator's labels and units are not shown, because they could make
@@ -108,7 +108,7 @@ def summarize_study(settings: FederationSettings, notices: Sequence[Notice] | No
 
 
 def summarize_review(review: Review) -> ReviewSummary:
-    """Return the summary for one member. It may quote what was found in the data, so it is not for the sheet."""
+    """Return the summary for one member. It may quote the local data, so it must not go on the printable sheet."""
     common = summarize_study(review.settings, list_review_notices(review))
     facts = common.facts | {TABLE: _describe_table(review), COSTS: _describe_guarantee(review.settings, review.total)}
     if review.payment is not None:
@@ -119,7 +119,7 @@ def summarize_review(review: Review) -> ReviewSummary:
 
 
 def name_kind(settings: FederationSettings) -> str:
-    """Return what a study's result is called, such as "Odds ratios"."""
+    """Return the title of a study's result, such as "Odds ratios"."""
     return kind_of(settings).present({}).title
 
 
@@ -211,11 +211,11 @@ def _describe_table(review: Review) -> SummaryLine:
     return SummaryLine(table.name, f" ({table.source}){columns}")
 
 
-def _describe_cost(review: Review, payment: Payment, guarantee: str) -> SummaryLine:
+def _describe_cost(review: Review, payment: Payment, guarantee_text: str) -> SummaryLine:
     """Return the line on the study's cost: its share of the budget or, if no share is known, the new total ε."""
     cost = payment.cost
     ledger_title = repr(payment.dataset)
-    notes: tuple[str, ...] = (guarantee,)
+    notes: tuple[str, ...] = (guarantee_text,)
     for balance in review.balances:
         if balance.dataset == payment.dataset:
             ledger_title = balance.title

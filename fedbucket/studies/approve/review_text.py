@@ -1,4 +1,7 @@
-"""A review in words. The terminal and the sheet for the data protection officer show the same sections."""
+"""The full text of a member's review of a study.
+
+The terminal and the *sheet*, a printable page for the data protection officer, show the same sections.
+"""
 
 import sys
 from collections.abc import Iterator
@@ -26,10 +29,10 @@ _DATA_VERDICTS = {
     "unchecked": "The local data were not checked against a schema: a custom task has none.",
 }
 _OFFER_ANOTHER = (
-    "If the study is about another table, offer that: `fedbucket offer client.toml --table {name} --data PATH`."
+    "If the study needs another table, offer that table: `fedbucket offer client.toml --table {name} --data PATH`."
 )
 _SHEET_CHANGES = 6  # the most changes that the one-page sheet lists
-_SHEET_VALUE = 40  # the most characters of a changed value on the sheet
+_SHEET_VALUE_LENGTH = 40  # the most characters of a changed value on the sheet
 
 
 def list_sections(review: Review, brief: bool = False) -> dict[str, list[str]]:
@@ -73,9 +76,9 @@ def describe_budget(review: Review) -> Iterator[str]:
     payment = review.payment
     for balance in review.balances:
         yield f"Ledger {balance.title}: {balance}."
-    uncovered = describe_without_dp(review.without_dp)
-    if uncovered and not review.balances:  # a balance states this itself
-        yield f"{capitalize_first(uncovered)}."
+    without_dp_caveat = describe_without_dp(review.without_dp)
+    if without_dp_caveat and not review.balances:  # otherwise the balances above already include the caveat
+        yield f"{capitalize_first(without_dp_caveat)}."
     if guarantee is None:
         yield "No budget limits what this study reveals. The ledger only notes that it took place."
         return
@@ -108,7 +111,7 @@ def describe_decision(review: Review) -> str:
     if approval is None:
         return "Not decided."
     when = f"by {approval.approver} on {format_time(approval.decided_at)}"
-    if approval.answer != "ready":
+    if approval.answer != "ready":  # the record holds a refusal
         return f"{capitalize_first(review.decision)} {when}."
     extent = ""
     if approval.rounds:
@@ -205,7 +208,7 @@ def _describe_working_files(review: Review) -> list[str]:
     else:
         files = "training checkpoints"
     if review.is_deployed:
-        return [f"{review.client}'s function may not delete the {files}: run `fedbucket client prune` after the study."]
+        return [f"{review.client}'s function cannot delete the {files}: run `fedbucket client prune` after the study."]
     return [f"{review.client} deletes the {files} when the study or its approval ends."]
 
 
@@ -213,7 +216,7 @@ def _describe_changes(review: Review, brief: bool) -> list[str]:
     previous = review.previous
     if previous is None:
         return [f"{review.client} has approved no earlier study of this consortium."]
-    changes = describe_changes(previous, review.settings, _SHEET_VALUE if brief else None)
+    changes = describe_changes(previous, review.settings, longest=_SHEET_VALUE_LENGTH if brief else None)
     if not changes:
         return [f"Since {previous.name}: none."]
     if not brief:

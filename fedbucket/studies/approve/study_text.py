@@ -1,4 +1,7 @@
-"""What a study's settings mean, in words. These sections are the same for every member, and for a draft."""
+"""Describe a study's settings in words, for a member's review and for its printable one-page sheet.
+
+These sections depend only on the settings, so they are the same for every member, and for a study not yet proposed.
+"""
 
 import json
 import math
@@ -13,7 +16,7 @@ from fedbucket.protocol.settings.tables.cohort import describe_criteria
 from fedbucket.wording import join_first_few
 
 SHEET_NAMES = 30  # the most names in one list that still let the sheet fit one page
-_SHEET_TIMES = SHEET_NAMES // 3  # the most times of a survival model's grid that the sheet lists
+_SHEET_TIMES = SHEET_NAMES // 3  # the maximum number of a survival model's time points that the sheet lists
 _MAX_EXPLAINED_EPSILON = 20  # beyond this, the factor e^ε is too large to mean anything to a reader
 _UNITS = {"example": "one row", "person": "one person's rows", "client": "one organisation's data"}
 _ONLY_FOR_TASKS = ("train", "strategy", "stop", "metrics")  # sections that a model fitted from sums does not use
@@ -79,7 +82,7 @@ def _describe_columns(settings: FederationSettings, brief: bool) -> Iterator[str
         groups = f", by {survival.group!r}" if survival.group else ""
         yield f"Events are counted over the time {survival.time!r}, up to {grid}{groups}."
     if table.baseline is not None and table.baseline.by is not None and table.model == "statistics":
-        yield f"The statistics are divided by {table.baseline.by!r}."
+        yield f"The statistics are grouped by {table.baseline.by!r}."
     if table.person:
         yield f"{table.person!r} groups a person's rows. Its values are never sent."
 
@@ -103,7 +106,8 @@ def _describe_privacy(settings: FederationSettings) -> Iterator[str]:
         if settings.guarantee is not None and not settings.shares_noise:
             yield "Each site adds all of its noise, so ε is the same if secure aggregation fails."
     yield from kind_of(settings).describe().disclosures
-    if settings.uses_sums and settings.table is not None and settings.table.method > 1:
+    counts_left_out_rows = settings.uses_sums and settings.table is not None and settings.table.method > 1
+    if counts_left_out_rows:
         protection = "within ε" if settings.guarantee else "without noise"
         yield f"The numbers of rows that are used and left out are shared, {protection}."
     if statement.outside:
@@ -160,9 +164,9 @@ def _list_settings(settings: FederationSettings) -> Iterator[str]:
     yield _format_values({name: value for name, value in content.items() if name not in sections})
     yield from (f"{name}: {_format_values(section)}" for name, section in sections.items() if section)
     yield from (f"column {name!r}: {_format_values(column)}" for name, column in columns.items())
-    validated = {entry.id: entry.validation_examples for entry in settings.client if entry.validation_examples}
-    if validated:
-        yield f"validation_examples: {_format_values(validated)}"
+    validation_sizes = {entry.id: entry.validation_examples for entry in settings.client if entry.validation_examples}
+    if validation_sizes:
+        yield f"validation_examples: {_format_values(validation_sizes)}"
     if settings.study is not None:
         yield f"study: wait = {settings.study.wait}"
 
@@ -175,9 +179,9 @@ def _describe_labels(settings: FederationSettings) -> Iterator[str]:
     if table.noun is not None:
         yield f"One row is called “{table.noun}”."
     for name, column in table.columns.items():
-        words = column.model_dump(include={"label", "unit"})
-        if words:
-            labels = " and ".join(f"the {setting} “{text}”" for setting, text in words.items())
+        display_texts = column.model_dump(include={"label", "unit"})
+        if display_texts:
+            labels = " and ".join(f"the {setting} “{text}”" for setting, text in display_texts.items())
             yield f"{name!r} has {labels}."
 
 
