@@ -1,4 +1,7 @@
-"""Synthetic rows, and the global models that a hostile parent could publish to a table learner."""
+"""Synthetic rows, and the global models that a hostile parent could publish to a table learner.
+
+The audit in `sum_rounds` uses them to test that no row or person can change a sum by more than the claimed bound.
+"""
 
 from collections.abc import Iterator
 from typing import Any
@@ -28,10 +31,10 @@ def generate_rows(table: Table, count: int, generator: np.random.Generator, extr
     for name, column in table.columns.items():
         is_input = name != table.target
         if isinstance(column, Category):
-            codes = len(column.levels)
+            num_codes = len(column.levels)
             if is_input:
-                codes += 1  # for a value that is not a listed level
-            values[name] = generator.integers(codes, size=count, dtype=np.int32)
+                num_codes += 1  # for a value that is not a listed level
+            values[name] = generator.integers(num_codes, size=count, dtype=np.int32)
             continue
         numbers = generator.normal(50, 20, count)
         if isinstance(column, Date):

@@ -50,7 +50,7 @@ def _run_round(
     mechanism: Mechanism, client: str, num_weights: int, present: bool, normals: NoiseSource
 ) -> NDArray[np.float64]:
     """Run one round from a model of `num_weights` zeros, with or without the canary, and return the new model."""
-    assert mechanism.canary_norm is not None, "there is a single release to try"
+    assert mechanism.canary_norm is not None, "only a mechanism with one release per round is tested with canaries"
     secrets = {name: X25519PrivateKey.generate() for name in mechanism.settings.roster}
     settings = _with_keys(mechanism.settings, secrets)
     parent = _start_parent(settings, num_weights)
@@ -119,7 +119,10 @@ def _make_client(
 
 
 def _with_keys(settings: FederationSettings, secrets: Mapping[str, X25519PrivateKey]) -> FederationSettings:
-    """Return the settings with the audit's own keys, and with the plain mean: a server optimizer would hide the sum."""
+    """Return the settings with the audit's own masking keys, and with plain FedAvg.
+
+    The audit reads the sum from the next global model, and a server optimizer would distort it.
+    """
     mean = FedAvg(name="fedavg", weights=getattr(settings.strategy, "weights", "examples"))
     roster = tuple(
         entry.model_copy(update={"key": public_line(secrets[entry.id]), "inbox": None}) for entry in settings.client

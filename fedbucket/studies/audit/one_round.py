@@ -8,7 +8,8 @@ The other gives zero or, under replace-one, the opposite update.
 The training games test that bound on the norm, if ε protects an example. A client trains on data sets that differ in
 one row. It starts from a *probe*: a model with weights that a hostile parent could choose
 (`learners.neural.privacy.audit_probes`). The game uses the probe under which the two updates differ most. The general
-gradient path, for models that cannot be vectorised, has its own game. Its probes try to remember a row.
+gradient path, for models that cannot be vectorised, has its own game. Its probes keep state, to let one row affect the
+gradients of other rows.
 
 Every update takes the production path, and is read back from the parent bucket. Its score is its inner product with
 the difference of the two noiseless updates. For Gaussian noise, that is the likelihood-ratio test.
@@ -90,7 +91,7 @@ def audit_round(
     canary_bound = None
     has_single_release = mechanism.canary_norm is not None
     if not has_single_release:
-        log.info("the steps sample their examples: there is no single release to test with canaries")
+        log.info("skipping the canary test: it needs a single release per round, but each step draws its own sample")
     elif settings.secure_aggregation is None:
         canary_bound = audit(_canary_game(mechanism, client, normals), trials, delta, canary_confidence)
     else:
@@ -127,17 +128,17 @@ def audit_round(
 
 def _canary_game(mechanism: Mechanism, client: str, normals: NoiseSource) -> Callable[[bool], float]:
     """Return the game that releases the canary or its neighbour, and scores the upload along the canary."""
-    assert mechanism.canary_norm is not None, "there is a single release to try"
+    assert mechanism.canary_norm is not None, "only a mechanism with one release per round is tested with canaries"
     canary = np.zeros(_CANARY_DIMENSION)
     canary[0] = _canary_length(mechanism, mechanism.canary_norm)
     if mechanism.privacy.adjacency == "replace-one":
-        absent = -canary
+        neighbour = -canary
     else:
-        absent = np.zeros(_CANARY_DIMENSION)
+        neighbour = np.zeros(_CANARY_DIMENSION)
     model = {"weights": np.zeros(_CANARY_DIMENSION)}
 
     def play(present: bool) -> float:
-        learned = Learned({"weights": canary if present else absent})
+        learned = Learned({"weights": canary if present else neighbour})
         upload = _upload(mechanism, client, model, lambda _: learned, normals)
         return float(upload["weights"] @ canary)
 
@@ -165,7 +166,7 @@ def _training_game(
     mechanism: Mechanism, client: str, candidates: list[Probe], normals: NoiseSource, uniforms: NoiseSource
 ) -> Callable[[bool], float]:
     """Return the game under the probe that separates the two data sets most, which an attacker would choose."""
-    mechanism = _shrink_mechanism(mechanism, client, len(candidates[0].inputs))
+    mechanism = _shrink_mechanism(mechanism, client, rows=len(candidates[0].inputs))
     pairs = [_NeighbouringData(mechanism, client, probe, normals, uniforms) for probe in candidates]
     worst_pair = max(pairs, key=lambda pair: np.linalg.norm(pair.difference))
 
@@ -225,7 +226,8 @@ class _NeighbouringData:
         settings = self._mechanism.settings
         model = layout.dump(self._model, {})
         agreement = client_settings(self._mechanism, self._client).agreement[0]
-        assignment = Assignment(agreement, settings, 0, model, self._mechanism.whole_step, NO_CHECKPOINTS)
+        full_batch = self._mechanism.whole_step
+        assignment = Assignment(agreement, settings, round=0, model=model, mechanism=full_batch, saves=NO_CHECKPOINTS)
         return _flatten(self._noiseless[present](assignment).difference, like=self._model)
 
 

@@ -1,4 +1,7 @@
-"""The result of auditing one round."""
+"""The result of auditing one round with `fedbucket privacy audit`.
+
+A *canary* is a planted contribution whose presence the simulated attacker tries to detect.
+"""
 
 import math
 from dataclasses import dataclass

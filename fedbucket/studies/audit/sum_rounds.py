@@ -1,10 +1,11 @@
-"""The audit of a table model that is fitted from bounded sums, in one round of each kind.
+"""Audit the privacy of a table model that is fitted from bounded sums. One round of each kind is tested.
 
-Canaries test the noise: every element of a sum is at the bound in one data set and zero in its neighbour. Elements
-have independent noise, so each is one trial. With secure aggregation, the attacker sees a total with the noise shares
-of the fewest honest clients that the guarantee allows. Each share is rounded to fixed point, like a masked update.
+*Canaries*, planted contributions that the attacker tries to detect, test the noise. Every element of a sum equals the
+sensitivity bound in one data set, and zero in its neighbour (under replace-one, minus the bound). Elements have
+independent noise, so each is one trial. With secure aggregation, the attacker sees a total to which as few honest
+clients have added noise as the guarantee allows. Each client's part is rounded to fixed point, like a masked update.
 
-Synthetic neighbouring data test the bound itself, under the global models of a hostile parent.
+Synthetic neighbouring data test the sensitivity bound itself, under the global models of a hostile parent.
 """
 
 import math
@@ -30,7 +31,7 @@ from fedbucket.tables.rows.encoding import Floats
 
 _ROWS = 200  # rows that both neighbouring data sets have
 _PROBES = 40  # hostile global models that are tried in each round
-_GAMES = 100  # releases per data set, for the pair of data sets whose sums differ most
+_RELEASES = 100  # releases per data set, for the pair of data sets whose sums differ most
 
 
 class _NeighbouringSums(NamedTuple):
@@ -122,8 +123,8 @@ def _audit_round(
         claimed=epsilon(mechanism.events, privacy.delta),
         confidence=confidence,
         found=audited_epsilon(with_canary, without_canary, privacy.delta, confidence_per_bound),
-        trained=audit(play, _GAMES, privacy.delta, confidence_per_bound),
-        trainings=_GAMES,
+        trained=audit(play, _RELEASES, privacy.delta, confidence_per_bound),
+        trainings=_RELEASES,
         if_masks_fail=epsilon_without_masks(mechanism.events, privacy.delta),
         round=(round_, mechanism.planned.kind),
         largest_move=float(np.linalg.norm(difference)),
@@ -137,12 +138,12 @@ def _release(mechanism: SumMechanism, values: Floats, normals: NoiseSource) -> F
         return release[SUM]
 
     step = sum_fixed_point(mechanism.settings, mechanism.planned).step
-    total_steps = np.zeros(len(values))
+    fixed_point_total = np.zeros(len(values))  # in multiples of `step`
     for client in range(mechanism.event.shared_by):
         client_sum = values if client == 0 else np.zeros(len(values))  # the other clients add only their noise
         share, _ = mechanism.release_share({SUM: client_sum}, normals)
-        total_steps += np.floor(share[SUM] / step + 0.5)
-    return step * total_steps
+        fixed_point_total += np.floor(share[SUM] / step + 0.5)
+    return step * fixed_point_total
 
 
 def _find_furthest_sums(
