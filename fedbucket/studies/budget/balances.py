@@ -1,4 +1,7 @@
-"""What a client's privacy ledgers have spent and reserved, and what is left."""
+"""Compute how much of a client's privacy budget is spent, reserved for approved studies, and left.
+
+A *share* of a budget is measured in μ² of Gaussian differential privacy. Unlike ε values, shares add up.
+"""
 
 import math
 from bisect import bisect_right
@@ -37,7 +40,7 @@ _MAX_STUDIES = 100  # `count_further_studies` stops counting here
 
 @dataclass(frozen=True)
 class FurtherStudies:
-    """How many more studies with the cost of the study `like` a budget allows."""
+    """The number of further studies that a budget allows, if each costs as much as the study named in `like`."""
 
     like: str
     count: int
@@ -55,7 +58,7 @@ class FurtherStudies:
 
 @dataclass(frozen=True)
 class StudyCost:
-    """What one study has spent of a ledger, together with what it has reserved.
+    """The privacy cost that one study has spent or reserved in a ledger.
 
     Attributes:
         epsilon: the ε of this study alone; None if it has steps of DP-SGD, whose ε takes long to compute.
@@ -77,8 +80,9 @@ class Balance:
         charged_rounds: by federation, how many rounds were charged.
         largest_next: the largest ε of one more study with Gaussian noise; None if the ledger has DP-SGD steps.
         without_dp: the federations and studies that used the same data without differential privacy.
-        true_bound: the larger, valid ε if an outdated hold-out rule makes `spent` too small; otherwise None.
-        tables: the member's own names of the tables that it covers.
+        true_bound: the corrected ε if `spent` is too small; otherwise None. Under an outdated rule for holding out
+            rows, a study's training and evaluation costs must be added up (see `holdout_rules`).
+        tables: the tables that the ledger covers, by the names that the member gave them.
         spent_share, committed_share: `spent` and `committed` as shares of the budget; None with steps of DP-SGD.
         costs: each study's cost, in the order of the first charges. Their shares add up to `committed_share`.
         open_metrics: the private federations and studies that also shared metrics without noise.
@@ -143,7 +147,7 @@ class Balance:
         return "; ".join([self.describe_total(), *self.caveats])
 
     def describe_total(self) -> str:
-        """Return what is spent and reserved, without the `caveats`."""
+        """Describe the spent and the reserved ε, without the `caveats`."""
         unit = self.budget.in_words
         text = f"ε = {self.spent:.4g} of {self.budget.epsilon:g} is spent ({unit})"
         text += if_masks_fail(self.spent_if_masks_fail, unit)
@@ -238,8 +242,8 @@ def list_studies_without_dp(member: Member, tables: Sequence[str] = ()) -> list[
     for approval in _list_all_approvals(member):
         if not _has_started_without_dp(member, approval):
             continue
-        bound = find_bound_table(member, approval.federation)
-        ledger = bound.ledger if bound else client.dataset
+        approved_table = find_bound_table(member, approval.federation)
+        ledger = approved_table.ledger if approved_table else client.dataset
         if not tables or ledger in ledgers:
             names.add(approval.federation)
     return sorted(names)
@@ -260,7 +264,7 @@ def _has_started_without_dp(member: Member, approval: Approval) -> bool:
 
 
 def count_further_studies(member: Member, balance: Balance) -> FurtherStudies | None:
-    """Return how many more studies like a ledger's newest one fit in its budget; None if the ledger has no study.
+    """Return how many more studies the budget allows if each costs as much as the newest; None without a study.
 
     Reserved rounds count as spent.
     """
@@ -284,11 +288,11 @@ def count_further_studies(member: Member, balance: Balance) -> FurtherStudies | 
 
 
 def _find_newest_study(member: Member, dataset: str) -> FederationSettings | None:
-    """Return the settings of the last study with this member on its roster that the ledger `dataset` would pay."""
+    """Return the settings of the newest study that lists this member and would be charged to the ledger `dataset`."""
     client = member.client.settings
     proposals = []
     for membership in client.consortium:
-        with suppress(FedbucketError, OSError):  # the list of studies reports an unreachable bucket
+        with suppress(FedbucketError, OSError):  # an unreachable bucket is reported where the studies are listed
             store = study_store(member, membership.name)
             for name in list_studies(store, membership.name):
                 with suppress(UpgradeNeeded):
@@ -317,8 +321,8 @@ def list_grants(member: Member) -> dict[str, Budget]:
     for approval in sorted(_list_all_approvals(member), key=lambda approval: approval.decided_at):
         if approval.other_budget is None:
             continue
-        bound = find_bound_table(member, approval.federation)
-        ledger = bound.ledger if bound else dataset_for(client, approval.other_budget)
+        approved_table = find_bound_table(member, approval.federation)
+        ledger = approved_table.ledger if approved_table else dataset_for(client, approval.other_budget)
         if ledger not in configured_ledgers:
             budgets[ledger] = approval.other_budget
     return budgets
@@ -333,8 +337,8 @@ def _largest_next_epsilon(events: list[PrivacyEvent], committed: float, budget: 
         return None
     if not committed:
         return budget.epsilon
-    mu_squared = gaussian_mu(budget.epsilon, budget.delta) ** 2 - gaussian_mu(committed, budget.delta) ** 2
-    if mu_squared <= 0:
+    mu_squared_left = gaussian_mu(budget.epsilon, budget.delta) ** 2 - gaussian_mu(committed, budget.delta) ** 2
+    if mu_squared_left <= 0:
         return 0.0
-    largest = gaussian_epsilon(math.sqrt(mu_squared), budget.delta)
+    largest = gaussian_epsilon(math.sqrt(mu_squared_left), budget.delta)
     return math.floor(100 * largest) / 100

@@ -34,7 +34,7 @@ def format_epsilon(epsilon: float | str, terms: Budget | Guarantee) -> str:
 
 
 def describe_total_epsilon(total: TotalEpsilon, guarantee: Guarantee) -> str:
-    """Return a study's cost with its unit and δ, and with the ε that remains without secure aggregation."""
+    """Return a study's cost with its unit and δ, and with the larger ε that holds if secure aggregation fails."""
     text = format_epsilon(round_epsilon(total.epsilon), guarantee.model_copy(update={"delta": total.delta}))
     if total.if_masks_fail is None:
         return text

@@ -19,8 +19,8 @@ from fedbucket.protocol.settings import FederationSettings
 def find_uncharged(member: Member, must_reach: str | None = None) -> list[Uncharged]:
     """Return the studies whose charges are missing from the member's ledgers.
 
-    The ledgers are compared with each consortium's bucket. For a relayed member, its cloud function does that, and
-    the function's stored findings are returned.
+    The ledgers are compared with each consortium's bucket. If only the member's cloud function can read the bucket
+    (`relayed`), that function does the comparison, and its stored findings are returned.
 
     Args:
         must_reach: the consortium for which an unreachable bucket is an error. None means all, and "" means none.
@@ -46,7 +46,7 @@ def ask_to_restore(studies: list[Uncharged]) -> str:
         f"{study.federation} ({study.approved_rounds} rounds approved, {len(study.uploaded_rounds)} updates found)"
         for study in studies
     )
-    return f"Charge the whole approved cost of {listed}, and leave any that still runs? This cannot be undone."
+    return f"Charge the whole approved cost of {listed}, and withdraw from any that still runs? This cannot be undone."
 
 
 def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
@@ -72,7 +72,7 @@ def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
 
     ledger = Ledger(member.state, dataset, member.client.entries)
     if dataset != member.client.settings.dataset and not any(member.state.list(keys.ledger(dataset))):
-        # The lost ledger was opened after the backup.
+        # This ledger was first opened after the backup was taken, so it is missing entirely.
         ledger.open(guarantee.unit, guarantee.adjacency, nonce=os.urandom(32))
     spendings = plan_spending(member.id, settings, ledger.chain())[: study.approved_rounds]
     # `compare_ledger` detects the loss by the rounds that have an upload, or else by round 0. These are charged last,
@@ -87,7 +87,7 @@ def restore_charges(member: Member, study: Uncharged, approver: str) -> None:
 
 def _find_paying_ledger(member: Member, settings: FederationSettings) -> str:
     """Return the ledger that was recorded at approval. If that record is lost too, use the current table's ledger."""
-    bound = find_bound_table(member, settings.name)
-    if bound:
-        return bound.ledger
+    approved_table = find_bound_table(member, settings.name)
+    if approved_table:
+        return approved_table.ledger
     return ledger_for(select_table(member.client.settings, settings), settings)
