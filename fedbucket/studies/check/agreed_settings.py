@@ -1,4 +1,4 @@
-"""Find the settings of a federation that a client has agreed to, also before the federation has started."""
+"""Find the settings that a client has agreed to, even before the study starts, for commands such as `check`."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -22,7 +22,7 @@ def find_agreed_settings(path: Path, client: ClientSettings, federation: str | N
         federation: a federation's name, or the path of a federation.toml; None for the client's only agreement.
 
     Raises:
-        SettingsError: no settings were found, or a local file differs from the pinned digest.
+        SettingsError: no settings were found, or a local file does not match the agreement's `settings_sha256`.
         ConsentRefused: the client has no agreement with that federation.
     """
     names = [agreement.federation for agreement in client.agreement]
@@ -31,7 +31,8 @@ def find_agreed_settings(path: Path, client: ClientSettings, federation: str | N
     if client.consortium and federation not in names:
         return _find_study(path, client, federation)
     if federation is None and len(names) != 1:
-        raise SettingsError(str(path), [f"agreement: expected one, or --study with one of {', '.join(names)}"])
+        problem = f"agreement: expected exactly one agreement, or --study with one of {', '.join(names)}"
+        raise SettingsError(str(path), [problem])
     agreement = require_agreement(client, federation or names[0])
     if agreement.parent is not None:
         with suppress(NotFound):  # it has not started
@@ -70,6 +71,7 @@ def find_task_file(folder: Path, client: ClientSettings, settings: FederationSet
 
 def _find_study(path: Path, client: ClientSettings, wanted: str | None) -> FederationSettings:
     """Return the settings of the named study, else of the newest one, else the draft beside the client.toml."""
+    # A study that the user names must be found even if its settings need a newer version of fedbucket.
     studies = list_own_studies(client, with_newer=wanted is not None)
     draft = path.resolve().with_name("federation.toml")
     if not studies and wanted is None:
@@ -112,6 +114,7 @@ def _read_nearby(path: Path, agreement: Agreement) -> FederationSettings:
 
 
 def _check_pin(path: Path, settings: FederationSettings, agreement: Agreement) -> FederationSettings:
+    """Return the settings; raises SettingsError if the agreement requires settings with a different digest."""
     if agreement.settings_sha256 not in {None, settings.sha256}:
         problem = f"has the digest {settings.sha256}, but settings_sha256 pins {agreement.settings_sha256}"
         raise SettingsError(str(path), [f"{problem}: use the agreed file, or update the pin"])

@@ -30,7 +30,7 @@ class Preflight:
     Attributes:
         messages: the notes of a task that passed, or the reason for another outcome.
         round_seconds, total_seconds: the estimated computing time of one round and of all; None if it is unknown.
-        notices: what a person must know before deciding. Each notice's text is also in `messages`.
+        notices: the warnings to show before a study is approved. Each notice's text is also in `messages`.
     """
 
     outcome: Outcome
@@ -104,7 +104,10 @@ def run_preflight(
 
 
 def _check_and_time(site: Site[Any]) -> Preflight:
-    """Run the site's checks and estimate a round's time. If ε protects an example, refuse dependent rows."""
+    """Run the site's checks and estimate a round's time.
+
+    If ε protects an example, refuse a task whose preprocessing lets one row affect others.
+    """
     notes = list(site.check().notes)
     guarantee = site.settings.guarantee
     dependence = None
@@ -121,13 +124,13 @@ def _check_and_time(site: Site[Any]) -> Preflight:
         round_seconds = float(f"{estimate.seconds:.2g}")  # two significant digits
         total_seconds = round(round_seconds * site.settings.rounds, 3)
         if estimate.seconds > deadline:
-            notes.append(f"a round may take longer than round.deadline, {duration(deadline)}: agree on a later one")
+            notes.append(f"a round may take longer than round.deadline, {duration(deadline)}: agree on more time")
         notes += estimate.notes
     return Preflight("passed", notes, round_seconds, total_seconds, _to_notices(site, notes))
 
 
 def _to_notices(site: Site[Any], notes: list[str]) -> tuple[Notice, ...]:
-    """Turn each note into a notice. If the model has a warning with the same text, use it to keep its code."""
+    """Turn each note into a notice. If a model warning has the same text, reuse that warning to keep its `code`."""
     if not notes:
         return ()
     model_warnings = {notice.sentence: notice for notice in site.list_model_notices()}

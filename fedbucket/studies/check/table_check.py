@@ -1,4 +1,8 @@
-"""Check a client's table against a federation's schema and declared counts, for `check` and `approve`."""
+"""Check a client's table against a federation's schema and declared counts, for `check` and `approve`.
+
+An *exact* study sends sums without noise. A site's `min_rows` is the smallest group of rows that such a sum may cover.
+In `TableFindings.cells`, a *cell* is such a group, as in a contingency table. Elsewhere it is one value in the file.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -18,7 +22,7 @@ from fedbucket.tables.rows.holdout import HELD_OUT
 from fedbucket.wording import count, join_first_few, percent, series
 
 _SIZE_TOLERANCE = 0.1  # the share by which a declared size may differ from the true size
-_ROUNDING_STEP = 10  # `join` rounds a declared size up to at least a multiple of this
+_ROUNDING_STEP = 10  # `join` rounds a declared size up to a multiple of this, or more coarsely
 _INVALID_CELLS_SHOWN = 3  # examples of invalid cells per column
 
 
@@ -97,7 +101,7 @@ def _declares_whole_table(declared: int, checked: Checked, settings: FederationS
     target = checked.columns.get(settings.table.target)
     if target:
         labelled_rows -= target.missing
-    training_rows = labelled_rows - labelled_rows // HELD_OUT
+    training_rows = labelled_rows - labelled_rows // HELD_OUT  # one row in HELD_OUT is held out
     smallest = (1 - _SIZE_TOLERANCE) * training_rows
     largest = max((1 + _SIZE_TOLERANCE) * checked.rows, checked.rows + _ROUNDING_STEP)
     return smallest <= declared <= largest
@@ -115,7 +119,7 @@ def _describe_copies(checked: Checked, table: Table) -> Iterator[str]:
         return
     is_split_by_content = table.holdout == "secret" or table.encoder.reads == "text"
     if table.person is None and is_split_by_content:  # copies then fall on the same side of the split
-        effect = "narrow the intervals"
+        effect = "make the confidence intervals too narrow"
     else:
         effect = "can be both trained on and held out"
     yield (
@@ -204,7 +208,7 @@ def _describe_minimum(findings: TableFindings) -> Iterator[str]:
     else:
         yield f"{covered}, which meets min_rows = {min_rows}"
         if 0 < findings.checked.held_out < min_rows:
-            yield f"the {findings.checked.held_out} held-out rows are fewer than min_rows, and enter no sum"
+            yield f"the {findings.checked.held_out} held-out rows are fewer than min_rows, so they are not used"
 
 
 def _describe_rows(findings: TableFindings) -> Iterator[str]:
@@ -247,9 +251,9 @@ def _describe_invalid_cells(checked: Checked) -> Iterator[str]:
         if not shares:
             continue
         line = f"{name}: {series(shares)}"
-        strays = list(checked.strays.get(name, ()))
-        if strays:
-            examples = ", ".join(repr(cell) for cell in strays[:_INVALID_CELLS_SHOWN])
+        invalid_texts = list(checked.strays.get(name, ()))
+        if invalid_texts:
+            examples = ", ".join(repr(cell) for cell in invalid_texts[:_INVALID_CELLS_SHOWN])
             line += f" (such as {examples})"
         yield line
 
@@ -258,6 +262,7 @@ def _describe_repeated_rows(findings: TableFindings) -> Iterator[str]:
     """Yield the groups of rows that may belong to one person, and the ε of the largest group."""
     checked = findings.checked
     guarantee = findings.settings.guarantee
+    # `people` maps each identifier column to the largest number of rows that share one of its values.
     group_sizes = {f"the same {name}": rows for name, rows in checked.people.items() if rows > 1}
     if checked.indistinguishable > 1:
         group_sizes["the same cells, and no identifier that tells them apart"] = checked.indistinguishable

@@ -1,4 +1,8 @@
-"""The findings of a check of a client's table, with the verdict and the notices that follow from them."""
+"""The findings of `check_table` on a client's table, with the verdict and the notices that follow from them.
+
+An *exact* study sends sums without noise. Each group of rows that it sums over, such as one ward, is a *cell*. A site's
+`min_rows` sets the minimum size of a cell.
+"""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -55,7 +59,7 @@ class TableFindings:
 
     @property
     def invalid_columns(self) -> list[str]:
-        """The columns in which most cells do not match the schema."""
+        """The columns in which most values do not match the schema."""
         return [name for name, column in self.checked.columns.items() if column.is_mostly_unfit(self.checked.rows)]
 
     @property
@@ -67,7 +71,7 @@ class TableFindings:
 
     @property
     def small_cells(self) -> list[CountedRows]:
-        """The cells for which `min_rows` refuses the study."""
+        """The cells that violate `min_rows`, and so make the site refuse the study."""
         return [cell for cell in self.cells if cell.is_too_small(self.min_rows or 0)]
 
     @property
@@ -95,9 +99,10 @@ class TableFindings:
         settings = self.settings
         fitness = self.fitness
         counts = self.fitness.checked
-        is_private_check = fitness.warnings is not None  # only `judge_table` sets that field
+        is_private_check = fitness.warnings is not None  # set only by `judge_table`, the check for private studies
         is_unfit = bool(fitness.problems)
-        if self.table.version == 1 and not is_private_check:  # version 1 encodes an unknown category as "other"
+        if self.table.version == 1 and not is_private_check:
+            # Schema version 1 encodes an unknown category as "other", so only other kinds of column can be unfit.
             is_unfit = any(self.table.columns[name].kind != "category" for name in self.invalid_columns)
         if is_unfit or counts.missing_columns or self.row_dependence or self.small_cells:
             return False
@@ -199,7 +204,7 @@ def _warn_of_duration(name: str) -> Notice:
     return Notice(
         "data-doubt",
         f"{name!r} holds durations, which this study does not read as days.",
-        "A Parquet file gives its stored ticks, such as nanoseconds.",
+        "From a Parquet file, they are read in the stored unit, such as nanoseconds.",
         'Export it as numbers in the agreed unit, or ask for a study with duration = "days" for this column.',
     )
 
@@ -224,14 +229,14 @@ def _warn_of_growth(findings: TableFindings) -> Iterator[Notice]:
         units = "persons" if settings.protects_persons else "rows"
         yield Notice(
             "outgrown-offer",
-            "The table has outgrown its declared size, so the study may be paid for and give no result.",
+            "The table has outgrown its declared size, so the study may spend budget and give no result.",
             f"It has {size:,} {units}, and {declared:,} are declared.",
             f"Run `fedbucket {command}` again, and ask for a new study.",
         )
 
 
 def _warn_of_crossed_cells(findings: TableFindings) -> Iterator[Notice]:
-    """Yield a notice of the cells that are below `min_rows`, but of a kind for which a study is not refused."""
+    """Warn of small cells within groups, for which `min_rows` is not enforced (their `is_binding` is false)."""
     min_rows = findings.min_rows or 0
     small = [str(cell) for cell in findings.cells if not cell.is_binding and cell.size < min_rows]
     if small and not findings.small_cells:
