@@ -55,13 +55,13 @@ def new_federation(
         raise SettingsError("--epsilon", [f"expected at least {_SMALLEST_EPSILON:g}, got {epsilon:g}"])
 
     if epsilon is None:
-        sizes = _share_rows(sites, scale=1)
+        sizes = _divide_examples(sites, scale=1)
         texts = _format_settings(path.name, sizes, template)
     else:
         private = _find_private_settings(template)
         if mechanism:
             private = private._replace(mechanism=mechanism)
-        sizes = _share_rows(sites, private.scale)
+        sizes = _divide_examples(sites, private.scale)
         texts = _format_settings(path.name, sizes, template)
         private_keys: dict[str, str] = {}
         public_keys: dict[str, str] = {}
@@ -79,7 +79,7 @@ def new_federation(
     return [path / name for name in files] + key_files
 
 
-def _share_rows(sites: int, scale: int) -> dict[str, int]:
+def _divide_examples(sites: int, scale: int) -> dict[str, int]:
     """Divide the synthetic examples among the sites. `scale` multiplies their total."""
     weights = list(islice(cycle(_RELATIVE_SIZES), sites))
     total_rows = scale * sum(_RELATIVE_SIZES)
@@ -110,7 +110,7 @@ def _format_settings(name: str, sizes: Mapping[str, int], template: TaskTemplate
 def _find_private_settings(template: TaskTemplate | None) -> PrivateSettings:
     private = PRIVATE_WITHOUT_TEMPLATE if template is None else template.private
     if private is None:
-        reason = "a NumPy task trains itself, so single examples cannot be protected"
+        reason = "a NumPy task runs its own training loop, so single examples cannot be protected"
         raise SettingsError("--epsilon", [f"{reason}: use a PyTorch template, or --from with your tables"])
     return private
 

@@ -26,7 +26,7 @@ def flower_task(app: str, project: Path) -> str:
     """Return the text of a task that runs a Flower ClientApp: a NumPy task for a NumPyClient, else a PyTorch task.
 
     Args:
-        app: MODULE:APP.
+        app: the ClientApp's location as MODULE:APP, such as quickstart.client_app:app.
         project: the app's pyproject.toml, whose run config the task hands to the app.
 
     Raises:
@@ -43,13 +43,13 @@ def flower_task(app: str, project: Path) -> str:
     server_app = str(section.get("components", {}).get("serverapp", ""))
     server_module, _, _ = server_app.partition(":")
 
-    client = parse_module(module_name)
-    train_config = infer_train_config(client, parse_module(server_module), run_config)
+    client_ast = parse_module(module_name)
+    train_config = infer_train_config(client_ast, parse_module(server_module), run_config)
     if train_config:
         log.warning(
             "TRAIN_CONFIG in the task was inferred; compare it with your ServerApp: %s", json.dumps(train_config)
         )
-    missing = list_missing_keys(client, run_config | train_config)
+    missing = list_missing_keys(client_ast, run_config | train_config)
     if missing:
         keys = escape_invisible(", ".join(missing))
         notice = Notice(
@@ -58,7 +58,7 @@ def flower_task(app: str, project: Path) -> str:
         )
         log.warning("%s", notice.line)
 
-    if uses_numpy_client(client):
+    if uses_numpy_client(client_ast):
         template = "flower_numpy_task.py"
     else:
         template = "flower_task.py"

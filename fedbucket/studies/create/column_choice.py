@@ -1,4 +1,4 @@
-"""Leave out the columns that a study should not even consider."""
+"""Drop unneeded columns from the sites' tables, before a schema and a model are proposed for a new study."""
 
 import re
 from collections.abc import Collection
@@ -16,7 +16,11 @@ _SEPARATORS = re.compile(r"^log\(|\)$|[:=<>!]| (?:not )?in | is ")
 
 
 def narrow_columns(sites: Sites, request: ModelRequest, scope: Scope) -> None:
-    """Leave out the columns that only name the site or are not in `scope.columns`, unless an option refers to them."""
+    """Remove columns from `sites` in place, except those that an option refers to.
+
+    A column is removed if it only names the site. If the user listed the inputs, all other columns are removed too,
+    apart from a column that identifies persons.
+    """
     referenced = _find_referenced_columns(sites.names, request, scope)
     site_columns = [name for name in sites.names if name not in referenced and sites.names_site(name)]
     for name in site_columns:

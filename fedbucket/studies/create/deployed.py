@@ -1,4 +1,4 @@
-"""`fedbucket new --deployed`: the settings of a federation whose clients have sent their cards."""
+"""`fedbucket new --deployed`: write the settings of a federation from its clients' Terraform cards."""
 
 import json
 import tomllib
@@ -27,7 +27,7 @@ def deployed_federation(path: Path, cards: Path) -> Path:
         raise SettingsError(str(path), ["already exists; expected a new folder"])
     inboxes = {card.stem: _read_inbox(card) for card in sorted(cards.glob("*.json"))}
     if not inboxes:
-        raise SettingsError(str(cards), ["expected the sites' cards, each under the site's id: hospital-a.json"])
+        raise SettingsError(str(cards), ["expected the sites' cards, each named after its site: hospital-a.json"])
     clients = "\n".join(_format_entry(client, inbox) for client, inbox in inboxes.items())
     text = fill("federation.toml", name=path.name, quorum=str(min(_DEFAULT_QUORUM, len(inboxes))), clients=clients)
     validate(FederationSettings, tomllib.loads(text), str(cards))

@@ -79,7 +79,9 @@ class ExternalRequest:
         sampling_probability: with unit "example", the share of the examples in each round; None proposes one.
         quorum: how many clients a round needs; None for all under secure aggregation, and otherwise a majority.
         share_metrics: whether scripts send their metrics, without noise.
-        untrained, tied: as in the [train] section. The ties that a weight file records replace `tied`.
+        untrained: the names of the tensors that are not trained, as in the [train] section.
+        tied: the groups of tensor names that share their weights. In a private study whose `weights` is a path, the
+            groups are read from that file instead.
     """
 
     weights: Path | bytes
@@ -97,7 +99,7 @@ class ExternalRequest:
 
 
 def write_external_federation(path: Path, request: ExternalRequest) -> FederationSettings:
-    """Write the folder at `path`, and return its settings. Nothing is left of it after an error.
+    """Write the folder at `path`, and return its settings. After an error, the folder is removed again.
 
     Raises:
         SettingsError: the folder exists, or a name or a setting is invalid.
@@ -149,7 +151,7 @@ def _read_initial_weights(request: ExternalRequest) -> tuple[bytes, ExternalRequ
         request = replace(request, tied=group_tied_names(find_shared_memory(weights)))
     metadata = {}  # the user's other metadata is dropped
     if request.unit == "example":
-        metadata = read_base(source.read_bytes())
+        metadata = read_base(source.read_bytes())  # only the digest of the frozen base model, if there is one
     return layout.dump(weights, metadata), request
 
 

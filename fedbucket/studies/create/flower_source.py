@@ -1,4 +1,8 @@
-"""Inspect a Flower app's source without running it, to find its API and the config that its server sends."""
+"""Inspect a Flower app's source without running it, to find its API and the config that its server sends.
+
+`fedbucket bridge` uses the results to generate a task. The *run config* is `[tool.flwr.app.config]` in the app's
+pyproject.toml. The arguments `client` and `server` are the syntax trees of the ClientApp's and the ServerApp's modules.
+"""
 
 import ast
 import re
@@ -8,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-_ROUND_KEYS = {"server-round", "server_round", "current_round"}  # the task sends these itself
+_ROUND_KEYS = {"server-round", "server_round", "current_round"}  # the generated task supplies these keys itself
 _SYNONYMS = {"lr": "learningrate", "epochs": "localepochs", "numepochs": "localepochs"}
 _MAX_STEPS = 5  # the longest chain of assignments that `_resolve` follows from a name to its value
 
@@ -120,7 +124,7 @@ def _list_definitions(name: str, tree: ast.Module) -> Iterator[ast.AST]:
                 yield node
 
 
-def _resolve(node: ast.AST, server: ast.Module, run_config: Mapping[str, Any], steps: int = _MAX_STEPS) -> Any:
+def _resolve(node: ast.AST, server: ast.Module, run_config: Mapping[str, Any], steps_left: int = _MAX_STEPS) -> Any:
     """Return the value of an expression; None unless it is a constant or an entry of the run config."""
     match node:
         case ast.Constant(bool() | int() | float() | str() as value):
@@ -128,13 +132,13 @@ def _resolve(node: ast.AST, server: ast.Module, run_config: Mapping[str, Any], s
         case ast.Subscript(config, ast.Constant(str() as key)) if _last_name(config) == "run_config":
             return run_config.get(key)
         case ast.Call(ast.Name("float" | "int" as cast), [argument]):
-            number = _resolve(argument, server, run_config, steps)
+            number = _resolve(argument, server, run_config, steps_left)
             if isinstance(number, int | float):
                 return float(number) if cast == "float" else int(number)
-        case ast.Name(name) if steps > 0:
+        case ast.Name(name) if steps_left > 0:
             definitions = list(_list_definitions(name, server))
             if len(definitions) == 1:
-                return _resolve(definitions[0], server, run_config, steps - 1)
+                return _resolve(definitions[0], server, run_config, steps_left - 1)
     return None
 
 

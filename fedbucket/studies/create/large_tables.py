@@ -1,4 +1,4 @@
-"""The notices of `new` about tables that are too large for memory."""
+"""The notices that `fedbucket new` shows for tables that are too large for memory."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -35,7 +35,8 @@ def note_sampling(proposal: SchemaProposal, sites: Sites, checked: Mapping[str, 
     notice = Notice(
         "sampled-proposal",
         "Parts of this proposal rest on a sample, because the data are large.",
-        f"It suggested {series(choices)}. The counts of rows and persons, and the study itself, use every row.",
+        f"The sample determined {series(choices)}. The counts of rows and persons, and the study itself, "
+        "use every row.",
     )
     return replace(proposal, notices=(*proposal.notices, notice))
 
@@ -43,7 +44,11 @@ def note_sampling(proposal: SchemaProposal, sites: Sites, checked: Mapping[str, 
 def judge_sizes(
     proposal: SchemaProposal, settings: FederationSettings, sources: Mapping[str, Source]
 ) -> SchemaProposal:
-    """Return the proposal with a warning if a large table must stay in memory; raises LimitExceeded if it cannot."""
+    """Return the proposal with a warning if the study must hold a large table in memory.
+
+    Raises:
+        LimitExceeded: a table has more rows than the study can handle.
+    """
     notices = []
     for client, source in sources.items():
         client_settings = ClientSettings.model_construct(id=client, data=source, person=proposal.table.person)

@@ -1,4 +1,7 @@
-"""Warn of the rows that a proposed study would leave out."""
+"""Warn of the rows that a study proposed by `fedbucket new --from` would leave out.
+
+In this module, a *loss* is a row that is left out, and not the loss of a model.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -55,7 +58,9 @@ def note_left_out_rows(
 
 
 def _warn_of_targets(proposal: SchemaProposal, checked: Mapping[str, Checked], has_warned: bool) -> Iterator[Notice]:
-    """Yield warnings of rows without a usable target or exposure, however few, and of negative amounts.
+    """Warn of rows without a usable target or exposure, however few, and of unexpected negative targets.
+
+    The exposure of a rate model is the quantity by which the target is divided, such as the time at risk.
 
     Args:
         has_warned: whether another notice already warns of excluded rows. Missing targets alone then add no warning.
@@ -73,7 +78,8 @@ def _warn_of_targets(proposal: SchemaProposal, checked: Mapping[str, Checked], h
         yield Notice("rows-left-out", f"The study leaves out {count(unusable_rows, 'row')} without a usable {needed}.")
     excluded = sum(site.excluded for site in checked.values())
     if excluded and table.exposure_column is not None:
-        others = ", or outside the criteria" if len(table.include) > 1 else ""
+        has_other_criteria = len(table.include) > 1  # one criterion requires a positive exposure
+        others = ", or outside the criteria" if has_other_criteria else ""
         sentence = f"The study leaves out {count(excluded, 'row')} without a usable {table.exposure_column!r}{others}."
         yield Notice("rows-left-out", sentence, "An exposure must be positive.")
     negative = sum(site.columns[table.target].negative for site in checked.values() if site.columns)

@@ -32,7 +32,12 @@ def format_privacy(epsilon: float | None, unit: str, mechanism: str = MECHANISM)
 
 
 def format_masks(is_optional: bool, fallback_quorum: int | None) -> str:
-    """Return the `[secure_aggregation]` section."""
+    """Return the `[secure_aggregation]` section.
+
+    Args:
+        is_optional: whether secure aggregation may be turned off later, with a warning, if the study cannot use it.
+        fallback_quorum: the quorum in that case; None omits the setting.
+    """
     text = "\n[secure_aggregation]    # the coordinator sees only the total of all sites\n"
     if not is_optional:
         return text

@@ -1,4 +1,4 @@
-"""The share of the examples that `new` proposes for each private round."""
+"""Choose the sampling probability (`share`) of a private study for `fedbucket new`, and write it into the settings."""
 
 import tomllib
 from importlib.util import find_spec
@@ -15,7 +15,7 @@ _LARGEST_RISE = 1.5  # the factor by which sampling may raise the ε that holds 
 
 
 def add_sampling(text: str, share: float | None) -> str:
-    """Return the federation.toml of a full-batch study with sampled rounds; raises SettingsError.
+    """Add sampling to `text`, the federation.toml of a full-batch study, and return the result; raises SettingsError.
 
     Args:
         share: the share of the examples in each round; 1 for no sampling, and None to use `propose_share`.
@@ -29,7 +29,7 @@ def add_sampling(text: str, share: float | None) -> str:
         return text
     lines = [
         f"sampling_probability = {share}   # the share of the examples in each round's secret sample",
-        "# Computed. If you change ε, the share, the rounds or who must answer, delete the rest of this section.",
+        "# The rest of this section is computed. Delete it if you change ε, the share, the rounds or who must answer.",
         *(f"{name} = {value}" for name, value in calibrate_rounds(settings, share).items()),
     ]
     section_start = text.index("\n[privacy]")

@@ -16,13 +16,13 @@ _SETTING_COMMENTS = {
     "site_effects": "     # an intercept per site, which shows each site's size and outcome rate",
     "link": '            # effects multiply; with "identity" they add up',
     "never_negative": "   # no prediction is below 0",
-    "event_first": "      # predictions list the event, which is the target's last level, first",
+    "event_first": "      # predictions list the event first, although it is the target's last level",
 }
 _LEARNED_COMMENT = """\
 # These columns' ranges or levels were read from real data. Replace them with public values and remove the columns from
 # `learned`, or estimate them privately with `fedbucket statistics`.
 """
-# The same comment in files that earlier releases wrote. It is removed with the setting too.
+# Earlier releases wrote this wording of the comment. `replace_learned_columns` removes both wordings.
 _EARLIER_LEARNED_COMMENT = """\
 # Of these columns the range or the levels come from somebody's data. Agree on public ones, and take the names out; or
 # let `fedbucket statistics` put ranges and levels with noise in their place.
@@ -78,7 +78,10 @@ def _format_section(path: str, content: Mapping[str, Any]) -> list[str]:
 
 
 def replace_learned_columns(text: str, table: Table) -> str:
-    """Return the federation.toml in `text`, with each column that it lists in `learned` redefined as in `table`."""
+    """Return the federation.toml in `text`, with each column that it lists in `learned` redefined as in `table`.
+
+    The setting `learned` lists the columns whose ranges or levels were read from real data.
+    """
     if not table.learned:
         text = text.replace(_LEARNED_COMMENT, "").replace(_EARLIER_LEARNED_COMMENT, "")
     document = tomlkit.parse(text)

@@ -63,9 +63,7 @@ def protect_task(
     terms = f'mechanisms = ["{private.mechanism}"]\nmax_epsilon = {epsilon}'
     if epsilon_if_masks_fail(settings) is not None:
         limit = limit_unmasked_epsilon(settings)
-        terms += (
-            f"\nmax_epsilon_if_masks_fail = {limit}    # the most if the coordinator ever saw this site's own updates"
-        )
+        terms += f"\nmax_epsilon_if_masks_fail = {limit}    # the largest accepted ε if secure aggregation fails"
 
     private_texts = {"federation.toml": federation}
     budget = _BUDGET.format(epsilon=epsilon)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-FULL_BATCH = "ornstein-uhlenbeck"
+FULL_BATCH = "ornstein-uhlenbeck"  # the mechanism with which the templates take one full-batch step per round
 DP_SGD = "dp-sgd"
 TEST_SET = -1  # passed in place of a client's number, to generate the test set
 
@@ -28,7 +28,7 @@ class PrivateSettings(NamedTuple):
         rounds, learning_rate, sampling_probability: the settings for DP-SGD, which uses plain SGD.
         scale: a factor on the number of synthetic examples. Under noise, a model trained from scratch needs more.
         mechanism: the template's default mechanism.
-        server_rate: FedAdam's learning rate, where a round is one full-batch step.
+        server_rate: FedAdam's learning rate, for the mechanism `FULL_BATCH`.
     """
 
     rounds: int
@@ -62,7 +62,7 @@ class TaskTemplate(NamedTuple):
 
 
 def make_images(random: np.random.Generator, count: int, client: int) -> bytes:
-    """Return an archive of images of four shapes, in noise; each client has more of one shape."""
+    """Return an .npz archive of noisy images of four shapes. At each client, one shape is more frequent."""
     labels = random.choice(4, count, p=_class_shares(4, client))
     pixels = np.stack([_draw_shape(random, int(label)) for label in labels])
     archive = io.BytesIO()

@@ -1,4 +1,8 @@
-"""`fedbucket new --from`: write a federation with one client per data file, ready to run on this machine."""
+"""`fedbucket new --from`: write a federation with one client per data file, ready to run on this machine.
+
+Such a local study is a *trial*. Its *proposal* is the schema that is inferred from the data, with the findings that the
+user should review. A file's *declaration* is the `[file]` section of a client.toml, which says how to parse the file.
+"""
 
 import math
 import shutil
@@ -56,7 +60,8 @@ class Trial:
         files: the content of each file, by its path in the folder.
         private_keys: each client's masking key.
         rows: the size of each client's table.
-        sites_per_person: the most sites that one person is at. Identifiers of separate files are not compared.
+        sites_per_person: the largest number of sites at which one person has rows. It is 1 if the sites were given as
+            a list of files, because their identifiers are not compared.
     """
 
     folder: Path
@@ -151,7 +156,7 @@ def draft_trial(
     _require_new(path)
     if isinstance(files, OneTable) and request.reads_images and not getattr(request, "text", None):
         option = "site" if files.site else "sites"
-        raise RequestError(option, "images are not divided: give one folder per site")
+        raise RequestError(option, "images cannot be divided among sites: give one folder per site")
     input_columns = request.only_inputs or scope.columns
     refuse_wide_table("the inputs", len(input_columns or ()))
     uses_all_columns = input_columns is None and not request.reads_images
@@ -181,7 +186,8 @@ def draft_trial(
     for client, source in sources.items():
         proposal, declaration = _declare_file(proposal, client, source, checked[client])
         data = toml_value(trial_sites.locate(client, path))
-        # To stream a large table person by person, the site needs the setting `person`. It follows the line of `data`.
+        # To stream a large table person by person, the site needs the setting `person`. The template has no field for
+        # that setting, so its line is appended to the value of `data`.
         if sites.is_large and proposal.table.person:
             data += f"\nperson = {toml_value(proposal.table.person)}"
         texts[f"clients/{client}.toml"] = format_client(settings, client, data) + declaration
@@ -209,7 +215,7 @@ def _draft_federation(
     """Return the proposal adapted to the roster, its federation.toml, and the clients' private masking keys.
 
     Args:
-        clients: the name of each client's table in errors, by the client's id.
+        clients: maps each client's id to the name by which error messages refer to its table.
     """
     model = proposal.table.model
     if not scope.is_private:
@@ -369,7 +375,13 @@ def _format_federation(
     protection: str,
     public_keys: Mapping[str, str],
 ) -> str:
-    """Return the federation.toml. `examples` are the declared sizes, and `public_keys` is empty without masks."""
+    """Return the text of federation.toml.
+
+    Args:
+        examples: each client's declared size.
+        protection: the text of the `[privacy]` section and, if it is used, of `[secure_aggregation]`.
+        public_keys: each client's masking key; empty without secure aggregation.
+    """
     table = proposal.table
     if public_keys:
         quorum = len(examples)
@@ -412,7 +424,8 @@ def _complete_declaration(source: Source, table: Table, accepted: Sequence[str])
 def declared_examples(file: Path | str, checked: Checked, table: Table, unit: str) -> int:
     """Return how many rows or persons to declare: those to train on, rounded up to tens and to two significant digits.
 
-    In a study of sums, a site without training rows still answers. It declares all its rows, to hide that it has none.
+    If the model is fitted from sums, a site without training rows still takes part. It declares its total number of
+    rows, to hide that it has no training rows.
     """
     rows = checked.trained_persons if unit == "person" else checked.trained
     if not rows and table.uses_sums:

@@ -97,14 +97,14 @@ class TrialSites:
         return list(files)
 
     def locate(self, client: str, folder: Path) -> str:
-        """Return the setting `data` of a client in a study's folder."""
+        """Return the value of `data` for a client's client.toml, which lies in the subfolder clients/ of `folder`."""
         table = self.tables[client]
         if isinstance(table, HeldTable):
             return f"../{DATA_FOLDER}/{client}{table.suffix}"
         if in_bucket(str(table)):
             return str(table)
         path = Path(table).resolve()
-        if self.ids:
+        if self.ids:  # the sites were not given as a list of files
             return str(path)
         return os.path.relpath(path, folder.resolve() / "clients")
 
@@ -179,7 +179,8 @@ def _divide(data: OneTable, person: str | None, uses_all_columns: bool) -> Trial
 def _name_sites(tables: Mapping[str, TableSource], rows_without_site: int = 0) -> TrialSites:
     _refuse_repeats([table for table in tables.values() if not isinstance(table, HeldTable)])
     suggested_ids = [make_id(name) for name in tables]
-    # "A+" and "A-" both suggest the id "a". Neither gets it, because `at_site` would then confuse the two sites.
+    # "A+" and "A-" both suggest the id "a". Neither gets it, because `TableModel.at_site` derives an id from a site's
+    # name in the same way, and would confuse the two sites.
     unambiguous_ids = [client if suggested_ids.count(client) == 1 else "" for client in suggested_ids]
     unique_ids = _make_unique(unambiguous_ids, reserved=suggested_ids)
     ids = dict(zip(tables, unique_ids, strict=True))
