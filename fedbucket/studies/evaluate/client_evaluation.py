@@ -17,7 +17,7 @@ from fedbucket.protocol.stores import ANY_SIZE, Store
 
 
 def can_evaluate(settings: FederationSettings) -> bool:
-    """Return whether a federation gives a model that scores rows."""
+    """Return whether a federation produces a model that makes a prediction for each row."""
     has_only_curves = settings.table is not None and settings.table.has_only_curves
     return kind_of(settings).has_model and not has_only_curves
 
@@ -46,23 +46,23 @@ def evaluate_global_model(
             federation, ["this study fits no model that scores rows: `fedbucket report` shows its results"]
         )
     consent.check(client, federation, settings)
-    newest = newest_model(parent, federation) or 0
-    if not newest or not kind.is_fitted(parent, newest):
+    newest_round = newest_model(parent, federation) or 0
+    if not newest_round or not kind.is_fitted(parent, newest_round):
         raise NotFound(f"{federation} in {parent.url}: no round has fitted the model yet, so nothing was learned")
 
     site = open_agreed_site(settings, SiteAccess(client, folder, cache))
-    model = site.open_model(parent.read(str(keys.Model(federation, newest)), limit=ANY_SIZE))
+    model = site.open_model(parent.read(str(keys.Model(federation, newest_round)), limit=ANY_SIZE))
     if settings.uses_sums and settings.table is not None and not settings.table.holds_out_rows:
         in_sample = site.score_own_rows(model)
         if in_sample is None:
             raise TaskError(f"{client.data}: expected complete rows (for survival, with an event) to score, got none")
         return ClientEvaluation(
-            federation=federation, round=newest, federated=in_sample, alone=None, constant=None, held_out=False
+            federation=federation, round=newest_round, federated=in_sample, alone=None, constant=None, held_out=False
         )
 
     federated = site.score(model)
-    by_site = {client.id: site.check_calibration(model)}
-    notices = warn_of_miscalibration(by_site, kind.calibration_remedy, with_figures=True)
+    calibration_by_site = {client.id: site.check_calibration(model)}
+    notices = warn_of_miscalibration(calibration_by_site, kind.calibration_remedy, with_figures=True)
     local_only = None
     if federated:
         local_model = site.fit_baseline()
@@ -76,7 +76,7 @@ def evaluate_global_model(
     local_models = site.find_own_models()
     return ClientEvaluation(
         federation=federation,
-        round=newest,
+        round=newest_round,
         federated=federated,
         alone=local_only,
         alone_boosting=site.score_predictor(local_models.boosting) if local_models else None,

@@ -1,4 +1,4 @@
-"""Open a study for a member's local work with its model, which sends nothing and charges nothing."""
+"""Open a study so that a site can evaluate or personalise its model. Nothing is sent, and no budget is charged."""
 
 from pathlib import Path
 
@@ -16,7 +16,13 @@ from fedbucket.studies.members.member_access import open_member
 
 
 def open_study(path: Path, study: str) -> tuple[Store, ClientSettings]:
-    """Return a study's bucket, and the member's settings with an agreement on it, for work that charges nothing."""
+    """Return a consortium study's bucket, and the member's settings with an agreement for that study added.
+
+    Use these settings only for local work: they may hold a placeholder budget that nobody has granted.
+
+    Args:
+        path: the member's client.toml.
+    """
     from fedbucket.client.consortium.terms import study_settings  # needs the extra "secure"
 
     member = open_member(path)

@@ -50,7 +50,8 @@ class Personalization:
             return []
         sentence = f"The table is large, so the model was personalised on a sample of {percent(self.sampled_share)}."
         detail = (
-            "Your own models were fitted on it too, and could be better on all rows. Scores use every held-out row."
+            "Your local-only models used the same sample, and could be better if fitted on all rows. "
+            "Scores use every held-out row."
         )
         return [Notice("sampled-baselines", sentence, detail)]
 
@@ -141,11 +142,11 @@ def require_usable(client: ClientSettings, settings: FederationSettings, has_lea
     if client.id not in settings.roster:
         raise SettingsError(client.id, [f"expected a site of {settings.name}: {', '.join(settings.roster)}"])
     if not has_learned:
-        raise NotFound(f"{settings.name} has no trained model yet: `fedbucket status` shows how far it is")
+        raise NotFound(f"{settings.name} has no trained model yet: `fedbucket status` shows its progress")
 
 
 def locate_model(folder: Path, federation: str, client: str) -> Path:
-    """Return the default place of a personalised model, given the folder of the client's settings."""
+    """Return the default path of a personalised model, given the folder of the client's settings."""
     return folder / "models" / federation / f"personalized-{client}.safetensors"
 
 
