@@ -1,4 +1,4 @@
-"""The rules of `fedbucket join` on a member's table: its settings, whether it fits, and the size on its card."""
+"""Apply the options of `fedbucket join` to a member's table, check that it fits, and choose the size on its card."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -37,7 +37,8 @@ class JoinRequest:
 
 def draft_member(path: Path, invitation: Invitation, request: JoinRequest, index: LedgerIndex) -> Draft:
     """Return the client.toml at `path`, or a new one, with the requested table; raises SettingsError, LedgerError."""
-    first_data = None if path.exists() else request.data  # in an existing file, other data become another table
+    # If client.toml exists, its `data` is not overwritten here: `choose_table` decides whether to add another table.
+    first_data = None if path.exists() else request.data
     draft = joining.draft_client(path, request.id, first_data)
     before = draft.settings
     draft = table_drafts.choose_table(
@@ -81,9 +82,8 @@ def list_table_changes(draft: Draft, consortium: str) -> Iterator[Notice]:
     if before.state is None:
         return
     if draft.table not in before.list_tables():
-        yield Notice(
-            "new-table", f"{consortium} gets the new table {draft.table!r}: {draft.own.data}.", "The others stay."
-        )
+        sentence = f"{consortium} gets the new table {draft.table!r}: {draft.own.data}."
+        yield Notice("new-table", sentence, "Other tables stay.")
     if before.consortium and before.list_tables() != draft.settings.list_tables():
         for text in list_stopped_studies(open_member(draft.path), draft.settings):
             yield Notice("table-changed", text)

@@ -70,7 +70,7 @@ class Draft:
 
     @property
     def own(self) -> ClientSettings:
-        """The settings of the table that the command works on: `data`, `person` and `budget` are that table's."""
+        """The settings with `table` selected, so that `data`, `person` and `budget` refer to that table."""
         return self.settings.with_table(self.table)
 
     def with_table_values(self, values: Mapping[str, Any]) -> "Draft":
@@ -107,7 +107,7 @@ def draft_client(path: Path, client: str | None, data: str | None) -> Draft:
             _refuse_change(path, "id", existing.id, client)
         draft = Draft(path, path.read_bytes().decode("utf-8-sig"))
     elif client is None or data is None:
-        problem = "does not exist: give --id and --data to create it, or name yours with --client"
+        problem = "does not exist: give --id and --data to create it, or name an existing file with --client"
         raise SettingsError(str(path), [problem])
     else:
         draft = Draft(path, _HEADING)
@@ -250,12 +250,12 @@ def limit_fallback(draft: Draft, consortium: str, epsilon: float | None) -> Draf
 
 
 def offers_to_require_privacy(draft: Draft, consortium: str) -> bool:
-    """Return whether to ask `ASK_TO_REQUIRE_PRIVACY`: the member joins for the first time, and has a budget."""
+    """Return whether to ask if all studies must have differential privacy. Only a new member with a budget is asked."""
     return draft.own.budget is not None and draft.settings.membership_of(consortium) is None
 
 
 def offers_min_rows(draft: Draft, consortium: str) -> bool:
-    """Return whether to ask `ASK_FOR_MIN_ROWS`: the member has no minimum, and accepts studies without privacy."""
+    """Return whether to ask the user for `min_rows`: the member has none, and accepts studies without privacy."""
     membership = draft.settings.membership_of(consortium)
     mechanisms = membership.mechanisms if membership else None
     accepts_no_privacy = mechanisms is None or "none" in mechanisms
@@ -289,8 +289,9 @@ def check_data(draft: Draft, table: Table, is_private: bool = False) -> tuple[Dr
 def estimate_examples(checked: Checked, table: Table, per_person: bool) -> int:
     """Return about how many rows or persons a private study trains on, for the card.
 
-    The exact number depends on the parent's levels and criteria and on the hold-out rule, so it would reveal whom they
-    select. The estimate instead counts the rows with any value in the target, or all rows if few have a value.
+    The exact number depends on the hold-out rule, and on categories and inclusion criteria that the parent chooses.
+    It could therefore reveal whether a chosen person is present. The estimate instead counts the rows with any value
+    in the target, or all rows if fewer than `FREQUENT` have a value.
     """
     count = checked.rows - checked.columns[table.target].missing
     if per_person:
@@ -299,7 +300,7 @@ def estimate_examples(checked: Checked, table: Table, per_person: bool) -> int:
         count = checked.rows
     if not table.holds_out_rows:
         return count
-    trained = count - count // HELD_OUT
+    trained = count - count // HELD_OUT  # one row in HELD_OUT is held out
     if table.uses_sums:
         return trained
     # A client with more training rows than it declared must stop, so add five standard deviations of the random split.
@@ -323,17 +324,19 @@ def open_ledger(
     assert settings.budget is not None, "only a budget needs a ledger"
     assert settings.state is not None, "the draft has its buckets"
     ledger = Ledger(state, settings.dataset)
-    marks = data_marks(draft.folder, settings.data)
+    data_digests = data_marks(draft.folder, settings.data)
     is_new = not has_ledger(state, settings.dataset)
     if not is_new:
         refuse_other_unit(ledger.chain().genesis, "the budget", settings.budget)
     elif not is_disjoint:
-        _refuse_second_budget(state, index.find(marks))
+        _refuse_second_budget(state, index.find(data_digests))
     if is_new:
         make_private(index.folder)  # fail before the ledger exists if the index cannot be written
-        require_create_only(state, "", random_bytes(6).hex())
+        require_create_only(state, prefix="", name=random_bytes(6).hex())
         ledger.open(settings.budget.unit, settings.budget.adjacency, nonce=random_bytes(32))
-    index.record(marks, IndexedLedger(client=str(draft.path.resolve()), state=settings.state, dataset=settings.dataset))
+    index.record(
+        data_digests, IndexedLedger(client=str(draft.path.resolve()), state=settings.state, dataset=settings.dataset)
+    )
     return is_new
 
 

@@ -1,6 +1,7 @@
 """A user's index of the data sets for which `join` has opened a privacy ledger, so that none gets a second budget.
 
-It lies outside every client folder. It guards against mistakes on one machine, not against the data's owner.
+The index is stored outside every client folder. It guards against mistakes on one machine. It cannot stop an owner of
+the data who opens a second ledger on purpose.
 """
 
 import hashlib

@@ -1,4 +1,7 @@
-"""The texts of `start`, `status` and the console about parties that are silent or run an old version."""
+"""The texts of `start`, `status` and the console about parties that are silent or run an old version.
+
+A party is *silent* if its last heartbeat is more than a day old. `FIRST_VERSION` is 0.2.0, which sends no heartbeats.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -34,11 +37,12 @@ def list_unable_to_decline(store: Store, settings: FederationSettings, liveness:
 def list_side_effect_warnings(store: Store, settings: FederationSettings, liveness: Liveness) -> list[Notice]:
     """Return a warning if one study may stop a member from deciding on others.
 
-    Version 0.2.0 can approve nothing once its consortium has a study that it cannot read, even a study without it.
+    A member that runs 0.2.0 can approve nothing once its consortium has a study that this version cannot read, even if
+    the member is not in that study.
     """
     if is_older(FIRST_VERSION, liveness.required_version):
         unknown = [member.id for member in list_unseen_left_out(store, settings)]
-        reason = f"this one needs {liveness.required_version}, even if it is left out"
+        reason = f"this study needs {liveness.required_version}, even if the member is not in it"
     else:
         unknown = liveness.select_members(lambda party: party.version is None)
         if not unknown:
@@ -136,8 +140,8 @@ def list_liveness_warnings(liveness: Liveness, is_waiting: bool = True) -> list[
 def ask_to_propose(unable: Sequence[str]) -> str:
     """Return the question before a study is proposed to the members of `list_unable_to_decline`."""
     return (
-        f"{series(unable)} may still run {FIRST_VERSION}, which can neither read nor decline this study, and approves "
-        "no other until it is upgraded, even if this one leaves it out. Propose it anyway?"
+        f"{series(unable)} may still run {FIRST_VERSION}, which can neither read nor decline this study. Such a member "
+        "can approve no other study until it upgrades, even if it is not in this study. Propose it anyway?"
     )
 
 

@@ -1,4 +1,8 @@
-"""Open a member for interactive commands. Their user may have fewer permissions than the member's cloud functions."""
+"""Open a consortium member's buckets for interactive commands, such as `approve`, and read its studies' status.
+
+The user of a command may have fewer permissions than the member's cloud functions. For a *relayed* member, only those
+functions can read the parent bucket, and commands read the copies that the functions keep in private state.
+"""
 
 import logging
 import time
@@ -58,7 +62,7 @@ def study_store(member: Member, study: str) -> Store:
 
 
 def is_waiting(store: Store, study: str) -> bool:
-    """Return whether a study still takes decisions."""
+    """Return whether a study is still waiting for members to approve or decline it."""
     return not exists(store, str(keys.Opening(study))) and not is_stopped(store, study)
 
 
@@ -70,9 +74,9 @@ def has_finished(member: Member, study: str) -> bool:
 
 
 def refresh_study(member: Member, study: str) -> FederationSettings:
-    """Return a study's settings from private state, which are those that the client will act on.
+    """Return the copy of a study's settings in private state. The client acts on this copy.
 
-    They are first copied from the parent bucket, unless the member is relayed and its function does that.
+    The settings are first copied from the parent bucket. For a relayed member, its cloud function copies them instead.
 
     Raises:
         UpgradeNeeded: this version cannot read them.
@@ -100,7 +104,7 @@ def read_own_decision(member: Member, study: str) -> str:
         return f"declined ({approval.answer})"
     reason = departure_reason(member, study, approval)
     if reason is None and not member.membership(study).relayed:
-        with suppress(FedbucketError, OSError):  # after a restored backup, only the parent bucket has the departure
+        with suppress(FedbucketError, OSError):  # after a restored backup, only the parent knows that the member left
             reason = find_departure(member.open_parent(study), study, member.id)
     if approval is None:
         return reason or "undecided"

@@ -1,4 +1,7 @@
-"""A member of a consortium on its own machine: polls for studies, relays decisions and takes part."""
+"""The loop of `fedbucket client run` for a consortium member: poll for studies, send decisions and answer rounds.
+
+A study is *closed* once the member has recorded its end in private state. `AS_INTENDED` is the exit status 0.
+"""
 
 import logging
 from collections.abc import Callable
@@ -48,7 +51,7 @@ class MemberLoop:
         self._decided: set[str] = set()
         self._sent_offers: dict[str, list[Offer]] = {}
         self._can_skip_clean_up = False
-        self._has_leftovers = True
+        self._has_keys_or_reservations = True
         self._has_progressed = True
         self.statuses: dict[str, int] = {}
 
@@ -65,7 +68,7 @@ class MemberLoop:
 
         # Once all studies are closed, no key or reservation can appear, so later polls skip the clean-up.
         all_closed = all(self._is_closed.values())
-        self._can_skip_clean_up = status == AS_INTENDED and all_closed and not self._has_leftovers
+        self._can_skip_clean_up = status == AS_INTENDED and all_closed and not self._has_keys_or_reservations
         return status
 
     def send_heartbeats(self) -> None:
@@ -105,7 +108,7 @@ class MemberLoop:
         return self.statuses.get(federation)
 
     def _clean_up(self) -> int:
-        self._has_leftovers = relay.clean_up(self._member)
+        self._has_keys_or_reservations = relay.clean_up(self._member)
         erase_ended_studies(self._member)
         return AS_INTENDED
 
@@ -183,7 +186,7 @@ class MemberLoop:
         self._problems.pop(name, None)
         try:
             status = step()
-        except UpgradeNeeded as error:  # no failure: the member serves its other studies
+        except UpgradeNeeded as error:  # not a failure, since the member can continue with its other studies
             if self._logged_errors.get(name) != str(error):
                 log.warning("%s", escape_invisible(str(error)))
             self._logged_errors[name] = str(error)

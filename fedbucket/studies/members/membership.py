@@ -26,8 +26,8 @@ def draft_consortium(store: Store, name: str, random_bytes: Callable[[int], byte
 def create_consortium(store: Store, members: Members) -> None:
     """Publish member list 0, which reserves the name, unless the consortium exists."""
     if not list_member_lists(store, members.consortium):
-        require_create_only(store, keys.public(members.consortium), members.id[:12])
-        _publish(store, members, 0)
+        require_create_only(store, prefix=keys.public(members.consortium), name=members.id[:12])
+        _publish(store, members, number=0)
 
 
 def name_coordinator(members: Members, organisation: str | None) -> Members:
@@ -96,7 +96,11 @@ def change_members(
 
 
 def publish_members(store: Store, current: Members, changed: Members) -> None:
-    """Publish the list that follows `current`, unless nothing has changed; raises SettingsError after a race."""
+    """Publish `changed` as the next member list, unless it equals `current`.
+
+    Raises:
+        SettingsError: another command has published a member list since `current` was read.
+    """
     if changed == current:
         return
     number = list_member_lists(store, current.consortium)[-1].number
@@ -106,7 +110,7 @@ def publish_members(store: Store, current: Members, changed: Members) -> None:
 
 
 def describe_changes(current: Members, changed: Members) -> list[str]:
-    """Return one line for each member of either list."""
+    """Return one line per member of either list, which says how the member's entry has changed."""
     before = {member.id: member for member in current.members}
     after = {member.id: member for member in changed.members}
     return [f"{client}: {_describe_change(before.get(client), after.get(client))}" for client in sorted(before | after)]

@@ -1,4 +1,7 @@
-"""The steps of `fedbucket offer`: find the table's layout and size, and set its budget and ledger."""
+"""The steps of `fedbucket offer`: find the table's layout and size, and set its budget and ledger.
+
+The steps edit a `Draft`, the unsaved text of the client.toml. `draft.own` is its settings for the offered table.
+"""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -131,7 +134,7 @@ def choose_consortium(client: ClientSettings, wanted: str | None, source: str) -
         return joined[0]
     if wanted is not None and wanted in joined:
         return wanted
-    raise SettingsError(source, [f"expected --consortium with one of those that it has joined: {', '.join(joined)}"])
+    raise SettingsError(source, [f"expected --consortium with one of the joined consortiums: {', '.join(joined)}"])
 
 
 def add_table_budget(draft: Draft, epsilon: float | None) -> Draft:
@@ -191,8 +194,8 @@ def describe_undeclared_person(member: Member, own: ClientSettings) -> str | Non
     if column is None or name_key(column) in list_same_persons(own):
         return None
     return (
-        f"the ledger {own.dataset!r} identifies a person by {column!r}, and refuses studies by {own.person!r}. If both "
-        f'identify the same persons, declare person = "{column}" for the table that has it'
+        f"the ledger {own.dataset!r} identifies a person by {column!r}, and refuses studies that use {own.person!r}. "
+        f'If both identify the same persons, declare person = "{column}" for the table that has that column'
     )
 
 
@@ -222,7 +225,7 @@ def _check_ledger(member: Member, draft: Draft, is_disjoint: bool) -> None:
     if is_disjoint:
         ledger_tables = [name for name, table in draft.settings.list_tables().items() if table.dataset == dataset]
         if ledger_tables != [draft.table]:
-            raise LedgerError(f"another table has the ledger {dataset!r}: name the new one with --dataset")
+            raise LedgerError(f"another table has the ledger {dataset!r}: name the new ledger with --dataset")
         return
     declared_ledgers = {table.dataset for table in member.client.settings.list_tables().values()}
     if dataset not in declared_ledgers and not joining.has_ledger(member.state, dataset):

@@ -1,4 +1,6 @@
-"""Which of a member's tables `join` or `offer` works on, and the changes to its client.toml.
+"""Choose the member's table that `join` or `offer` works on, and edit the unsaved client.toml (a `Draft`) to match.
+
+A table has a *name* in client.toml, and studies ask for it by a *label*. Its setting `dataset` names its ledger.
 
 Neither command changes a table that anything else uses: another consortium, another offer or an agreement.
 """
@@ -18,7 +20,7 @@ _LONGEST_STEM = 58  # a table's name has at most 63 characters, and this leaves 
 
 
 def choose_table(draft: Draft, consortium: str, label: str | None, data: str | None, dataset: str | None) -> Draft:
-    """Return the draft with the table selected that has these data and this ledger. It is added or changed if needed.
+    """Select the table with these data and this ledger, and return the draft. The table is added or changed if needed.
 
     Args:
         label: the name by which studies ask for the table; None for the studies that name no table.

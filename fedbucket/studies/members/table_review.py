@@ -50,7 +50,7 @@ def review_table(member: Member, settings: FederationSettings, *, with_query: bo
     name = find_table_name(member.client.settings, settings)
     if name:
         client = member.client.settings.with_table(name)
-        current = _observe(member, settings, with_query)
+        current = _read_current_table(member, settings, with_query)
         review = TableReview(label, current, client.person, renamed=_list_renamed(client, settings))
     else:
         current = None
@@ -76,6 +76,7 @@ def review_table(member: Member, settings: FederationSettings, *, with_query: bo
 
 
 def _find_other_person(client: ClientSettings, settings: FederationSettings) -> str | None:
+    """Return the study's person column if it conflicts with the column that the member declares; otherwise None."""
     if settings.table is None or describe_other_person(client, settings) is None:
         return None
     return settings.table.person
@@ -93,7 +94,7 @@ def _list_renamed(client: ClientSettings, settings: FederationSettings) -> dict[
 
 
 def describe_table(review: TableReview) -> Iterator[str]:
-    """Yield the table's part of a review. It holds nothing that was counted in the data."""
+    """Yield the lines of a review that identify the table. They contain no counts from the data."""
     if review.changes or review.approved is None:
         table = review.current
     else:
@@ -102,7 +103,7 @@ def describe_table(review: TableReview) -> Iterator[str]:
         yield _name_table(review, table)
     if review.renamed:
         pairs = (f"{name!r} from {name_in_file!r}" for name, name_in_file in review.renamed.items())
-        yield f"As client.toml declares, it reads {', '.join(pairs)}."
+        yield f"As client.toml declares, the study reads {', '.join(pairs)}."
 
 
 def describe_changes(review: TableReview, study: str) -> str | None:
@@ -140,11 +141,11 @@ def _name_table(review: TableReview, table: BoundTable) -> str:
     if table.query_sha256:
         facts.append(bindings.describe_query(table))
     if review.person:
-        facts.append(f"with persons by {review.person!r}")
+        facts.append(f"person column {review.person!r}")
     return f"{title}: {', '.join(facts)}; ledger {table.ledger!r}. An approval holds for this table only."
 
 
-def _observe(member: Member, settings: FederationSettings, with_query: bool) -> BoundTable:
+def _read_current_table(member: Member, settings: FederationSettings, with_query: bool) -> BoundTable:
     """Return the table that the study would use now, without its query's digest if that cannot be read."""
     try:
         return bindings.observe_table(member, settings, with_query=with_query)
