@@ -1,4 +1,9 @@
-"""Refuse to move a table to another ledger once a study has used it. The new ledger would lack the earlier charges."""
+"""Refuse to move a table to another ledger once a study has used it. The new ledger would lack the earlier charges.
+
+`fedbucket join` and `fedbucket offer` run this check before they change a member's client.toml. In that file, a table's
+`data` is its source, such as a path, and its `dataset` names its ledger. A data set can have a further ledger for each
+privacy unit (see `list_unit_ledgers`).
+"""
 
 import filecmp
 from collections.abc import Iterator
@@ -17,7 +22,7 @@ from fedbucket.studies.members.ledger_index import LedgerIndex, data_marks
 
 
 class _Use(NamedTuple):
-    """A federation or study that has had a release, with the table's name, source and ledger at that time."""
+    """A study that the member has answered, with the name, source and ledger that its table had at that time."""
 
     federation: str
     table: str
@@ -26,13 +31,18 @@ class _Use(NamedTuple):
 
 
 def refuse_ledger_change(member: Member, draft: Draft, index: LedgerIndex) -> None:
-    """Raise LedgerError if the draft puts a used table, or a copy of it, under a ledger that lacks its studies."""
+    """Raise LedgerError if the draft puts a used table, or a copy of it, under a ledger that lacks its studies.
+
+    Args:
+        draft: the changed client.toml, which is not written yet.
+        index: the user's record of which data belong to which ledger.
+    """
     table = draft.own
     before = member.client.settings.list_tables().get(draft.table)
     if before is not None and (before.dataset, before.data) == (table.dataset, table.data):
         return
 
-    # The ledgers that the user's index knows for these data. They identify a file that was moved.
+    # The index recognises a file by its content, so it finds the file's ledgers even after the file was moved.
     indexed_ledgers: set[str] = set()
     for entry in index.find(data_marks(draft.folder, table.data)):
         if entry.state == member.client.settings.state:
@@ -68,11 +78,11 @@ def _list_uses(member: Member) -> Iterator[_Use]:
             releases.add((name, dataset))
 
     for name, ledger in sorted(releases):
-        bound = None
+        bound_table = None
         if keys.consortium_of(name):
-            bound = find_bound_table(member, name)
-        if bound is not None:
-            yield _Use(name, bound.name, bound.source, bound.ledger)
+            bound_table = find_bound_table(member, name)
+        if bound_table is not None:
+            yield _Use(name, bound_table.name, bound_table.source, bound_table.ledger)
         elif ledger in list_unit_ledgers(client.dataset):
             # Agreements, and approvals from older versions, record no table. They used the default table.
             yield _Use(name, DEFAULT_TABLE, client.data, ledger)

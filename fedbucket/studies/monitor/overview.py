@@ -1,4 +1,8 @@
-"""An overview of many federations: those in a parent bucket, or those that a client has agreed to."""
+"""An overview of many federations: those in a parent bucket, or those that a client has agreed to.
+
+`fedbucket studies` and the console show it. A *stand-alone* federation is a study outside any consortium. Every `path`
+here is a site's client.toml.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -62,7 +66,7 @@ class StudyOverview:
         charged_rounds: in a client's overview, the rounds for which its ledger was charged.
         budget_warning: in a client's overview, why its budget cannot finish the federation.
         decision: in a member's overview, its decision on the study.
-        rejected: in a client's overview, the code with which its update was rejected, by round from 0.
+        rejected: in a client's overview, the rejection code of each rejected update, by round (numbered from 0).
         table: the name by which a study asks for an offered table.
         own_table: in a member's overview, the local name of the table that the study uses; None if none is offered.
         table_warning: in a member's overview, how the table has changed since its approval, and what to do.
@@ -91,7 +95,7 @@ class StudyDetails:
     Attributes:
         findings: the results of a finished study.
         proposed_at: seconds since 1970, by the store's clock.
-        upgrade: the error of a study that needs a later version.
+        upgrade: the error from reading a study that needs a newer version of fedbucket.
     """
 
     study: StudyOverview
@@ -103,7 +107,7 @@ class StudyDetails:
 
     @property
     def has_results(self) -> bool:
-        """Whether it has ended after at least one round."""
+        """Whether the federation has ended after at least one round."""
         return self.status is not None and bool(self.status.finished and self.status.round)
 
 
@@ -117,7 +121,7 @@ class OwnPart:
 
     Attributes:
         decision: its decision on a study (see `read_own_decision`); None for a stand-alone federation.
-        rejected: the code with which its update was rejected, by round from 0.
+        rejected: the rejection code of each rejected update, by round (numbered from 0).
     """
 
     client: str
@@ -126,7 +130,7 @@ class OwnPart:
 
 
 def list_bucket_studies(store: Store) -> list[StudyOverview]:
-    """Return every federation in a parent bucket, by name."""
+    """Return every federation in a parent bucket, sorted by name."""
     return [read_study(store, name) for name in sorted(list_federations(store))]
 
 
@@ -204,7 +208,11 @@ def read_details(store: Store, name: str, client: str | None) -> StudyDetails:
 def _read_agreed_federation(
     client: ClientSettings, agreement: Agreement, ledger: tuple[Genesis, list[Charge]] | None
 ) -> StudyDetails:
-    """Return the entry of a federation that the client has agreed to, with what it has cost and will cost."""
+    """Return the entry of an agreed federation, with its charged rounds and a warning if the budget will run out.
+
+    Args:
+        ledger: the ledger's first entry, and its charges including reserved ones. None if the client has no budget.
+    """
     name = agreement.federation
     try:
         if agreement.parent is None:
@@ -257,7 +265,7 @@ def read_own_part(path: Path, store: Store, name: str) -> OwnPart:
 
 
 def describe_own_part(place: str, store: Store, name: str) -> list[str]:
-    """Return `read_own_part` as lines; none unless `place` is a client.toml."""
+    """Describe a client's decision and rejected updates. Return no lines unless `place` is a client.toml."""
     if not is_client_file(place):
         return []
     part = read_own_part(Path(place), store, name)
@@ -274,6 +282,7 @@ def describe_rejections(codes: Mapping[int, str]) -> list[str]:
 
 
 def _may_include_client(details: StudyDetails, client: str) -> bool:
+    """Return whether the client is on the study's roster, or may be because the settings cannot be read."""
     if details.upgrade is not None:
         return details.upgrade.concerns(client)
     return details.settings is None or details.settings.entry(client) is not None
@@ -284,7 +293,7 @@ def _add_own_part(member: Member, store: Store, details: StudyDetails, balances:
     study = details.study
     name = details.study.federation
     if details.upgrade is not None:
-        state = _read_newer_state(store, name)
+        state = _read_state_without_settings(store, name)
         decision = read_own_decision(member, name)
         advice = ""
         if state == "waiting" and decision == "undecided":
@@ -312,8 +321,8 @@ def _add_own_part(member: Member, store: Store, details: StudyDetails, balances:
         return StudyOverview(name, "unreadable", result=str(error))
 
 
-def _read_newer_state(store: Store, name: str) -> State:
-    """Return the state of a study whose settings need a later version, as far as its other objects show it."""
+def _read_state_without_settings(store: Store, name: str) -> State:
+    """Infer a study's state from its opening and finishing records, when only a newer fedbucket reads its settings."""
     opening = find(store, str(keys.Opening(name)), Opening)
     if opening is None:
         return "waiting"
@@ -329,6 +338,7 @@ def _read_rejection_codes(store: Store, name: str, client: str) -> dict[int, str
 
 
 def _count_setting_warnings(store: Store, settings: FederationSettings) -> str | None:
+    """Return a phrase that counts the warnings about a consortium study's settings, or the error in finding them."""
     if settings.study is None:
         return None
     try:
@@ -362,13 +372,13 @@ def _describe_result(status: Status, findings: StudyResult | None) -> str | None
 
 
 def _describe_answer(findings: StudyResult) -> str:
-    marks = "; ".join(mark_notices(findings.notices))
+    remarks = "; ".join(mark_notices(findings.notices))
     if findings.answer is None:
-        return capitalize_first(marks)
+        return capitalize_first(remarks)
     answer = one_line(str(findings.answer)).removesuffix(".")
-    if not marks:
+    if not remarks:
         return answer
-    return f"{answer} ({marks})"
+    return f"{answer} ({remarks})"
 
 
 def _find_state(status: Status) -> State:

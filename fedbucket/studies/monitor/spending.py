@@ -1,4 +1,7 @@
-"""What a consortium's studies have spent, as far as its coordinator can know. Members' ledgers are private."""
+"""Estimate the privacy budget that a consortium's studies have spent, for the coordinator's console.
+
+Members' ledgers are private, so the estimate uses only each study's settings and its number of closed rounds.
+"""
 
 import math
 from collections import defaultdict
@@ -17,11 +20,11 @@ _Cost = tuple[Guarantee, float]  # a study's guarantee, and the share of it that
 
 @dataclass(frozen=True)
 class SpendingBound:
-    """A lower bound on the ε, for one unit, that a member has spent if it answered every round of some studies.
+    """A lower bound on the total ε of the studies that protect the same unit, for a member that answered every round.
 
     Attributes:
-        terms: the guarantee whose unit and δ apply.
-        studies: the number of those studies.
+        terms: the guarantee that gives the bound its unit and δ.
+        studies: the number of studies that were counted.
     """
 
     epsilon: float
@@ -35,11 +38,11 @@ class SpendingBound:
 
 @dataclass(frozen=True)
 class TableSpending:
-    """The studies on one offered table.
+    """The privacy spending of all studies on one offered table.
 
     Attributes:
-        table: its label; None for the tables that members joined with.
-        totals: one for each unit, because the ε of different units do not add up.
+        table: the name under which it is offered; None for the tables that members joined with.
+        totals: one bound for each privacy unit, because the ε values of different units cannot be added.
         without_dp: the studies that have started without differential privacy.
     """
 
@@ -74,7 +77,8 @@ def _has_started(details: StudyDetails) -> bool:
     status = details.status
     if status is None or status.waiting:
         return False
-    return not status.finished or status.round > 0  # sites may have uploaded in a discarded round
+    # A study whose only round was discarded counts too, because sites may have uploaded in that round.
+    return not status.finished or status.round > 0
 
 
 def _count_spent_rounds(details: StudyDetails) -> int:
@@ -94,14 +98,15 @@ def _compose_by_unit(costs: Sequence[_Cost]) -> tuple[SpendingBound, ...]:
 def _compose(costs: Sequence[_Cost]) -> SpendingBound:
     """Return a lower bound on the total ε of studies that protect the same unit.
 
-    Gaussian mechanisms compose by adding μ². DP-SGD has no μ, so its studies are not composed: the bound is only
-    raised to the largest ε of any DP-SGD study that has completed at the same δ.
+    Gaussian mechanisms compose by adding μ², where μ is the parameter of Gaussian differential privacy. DP-SGD and
+    sampled rounds have no μ, so such studies are not composed: the bound is only raised to the largest ε among those
+    that have completed and have the bound's δ.
     """
     terms = max((guarantee for guarantee, _ in costs), key=lambda guarantee: guarantee.delta)
     mu_squared = 0.0
     other_epsilons = [0.0]
     for guarantee, share in costs:
-        is_gaussian = guarantee.epsilon_after(1.0) is not None
+        is_gaussian = guarantee.epsilon_after(share=1.0) is not None  # only a mechanism with a μ returns a number
         if is_gaussian:
             mu_squared += share * gaussian_mu(guarantee.epsilon, guarantee.delta) ** 2
         elif share == 1 and guarantee.delta == terms.delta:

@@ -1,4 +1,8 @@
-"""A federation's status in words."""
+"""Describe a federation's status, for `fedbucket status`, `fedbucket watch` and the console.
+
+A site sees less than the coordinator. A status is `limited` if it was read with a site's permissions, which hide the
+other sites. It is also `copied` if it comes from the copies in a member's private state, which may be out of date.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -36,8 +40,8 @@ def describe_blockers(found: inspection.Status) -> Iterator[str]:
     else:
         yield (
             f"The coordinator is overdue: its next step has been due for {format_wait(found.parent_due)}. Check that "
-            "`fedbucket parent run` or the coordinator's functions are running. Functions notice a deadline at their "
-            "next timer."
+            "`fedbucket parent run` or the coordinator's functions are running. Functions notice a passed deadline "
+            "only when their timer next triggers them."
         )
 
 

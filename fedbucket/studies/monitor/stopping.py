@@ -1,4 +1,4 @@
-"""The parent ends a federation or a study early."""
+"""Stop a study early, on the coordinator's request."""
 
 from fedbucket.aggregator.rounds import Parent, request_stop
 from fedbucket.deployment.self_hosted.parent_loop import finish_stopped
@@ -11,7 +11,7 @@ from fedbucket.protocol.stores import Store, open_store
 
 
 def ask_to_stop(name: str) -> str:
-    """Return the question that precedes a stop."""
+    """Return the question that asks the user to confirm a stop."""
     return f"Stop {name}? It cannot be resumed."
 
 

@@ -1,4 +1,7 @@
-"""What differs between two studies, in words for people who do not know the settings."""
+"""Describe the differences between two studies, in words for people who do not know the settings.
+
+A setting's *path* is its dotted name, such as "privacy.epsilon".
+"""
 
 import json
 import tomllib
@@ -38,7 +41,8 @@ class SettingChange(NamedTuple):
 
     Attributes:
         sentence: the difference in plain words.
-        setting: the path and both values, such as "rounds: 5 → 10". It is None if a whole part has changed.
+        setting: the path and both values, such as "rounds: 5 → 10". It is None if the sentence covers a whole part of
+            the study, such as an added site or column.
     """
 
     sentence: str
@@ -125,7 +129,7 @@ def _describe_analysis(earlier: Table | None, later: Table | None) -> Iterator[t
     if switch:
         yield "table.validation", f"It {switch} validates given predictions"
     was_fitted = earlier is not None and earlier.model not in REPORTS
-    is_report = later is not None and later.model in REPORTS
+    is_report = later is not None and later.model in REPORTS  # a study that fits no model
     if was_fitted and is_report:
         yield "rounds", "Nothing is fitted"
     if _describe_switch(earlier, later, "per_site") == "now":

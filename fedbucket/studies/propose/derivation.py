@@ -1,4 +1,4 @@
-"""The rules of a study that is derived from an earlier one (`start --from`)."""
+"""Derive a new study from an earlier one (`start --from`), and check that it does not protect the data less."""
 
 import math
 from collections.abc import Iterator
@@ -91,13 +91,16 @@ def derive_study(store: Store, members: Members, study: str, request: StudyReque
 
 
 def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettings) -> Iterator[str]:
-    """Explain why a larger roster has raised the ε that holds if secure aggregation fails, and how to avoid that."""
-    before = epsilon_if_masks_fail(earlier)
-    after = epsilon_if_masks_fail(derived)
+    """Explain why a larger roster has raised the ε that holds if secure aggregation fails, and how to avoid that.
+
+    The messages call that ε the "fallback".
+    """
+    earlier_fallback = epsilon_if_masks_fail(earlier)
+    new_fallback = epsilon_if_masks_fail(derived)
     guarantee = derived.guarantee
-    if guarantee is None or before is None or after is None:
+    if guarantee is None or earlier_fallback is None or new_fallback is None:
         return
-    if after <= before or count_honest_clients(derived) <= count_honest_clients(earlier):
+    if new_fallback <= earlier_fallback or count_honest_clients(derived) <= count_honest_clients(earlier):
         return
     explanation = (
         f"The noise is now shared by {count_honest_clients(derived)} sites instead of {count_honest_clients(earlier)}, "
@@ -113,8 +116,9 @@ def _explain_shared_noise(earlier: FederationSettings, derived: FederationSettin
     if derived.samples_rounds:
         yield "To keep the earlier fallback, lower privacy.epsilon or raise privacy.sampling_probability with --set."
     else:
-        # With noise shared by h clients, an unmasked update has √h times the μ of the sum. Solve for the sum's ε.
-        mu = gaussian_mu(before, guarantee.delta) / math.sqrt(count_honest_clients(derived))
+        # With noise shared by h clients, an unmasked update has √h times the μ of the sum, where μ is the parameter of
+        # Gaussian differential privacy. Find the sum's ε at which an unmasked update keeps the earlier fallback.
+        mu = gaussian_mu(earlier_fallback, guarantee.delta) / math.sqrt(count_honest_clients(derived))
         epsilon = math.floor(100 * gaussian_epsilon(mu, guarantee.delta)) / 100  # rounded down to two decimals
         if epsilon:
             yield f"To keep the earlier fallback, at the cost of more noise, add --set privacy.epsilon={epsilon:g}."

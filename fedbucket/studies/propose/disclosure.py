@@ -1,4 +1,4 @@
-"""What `start` publishes about the clients' tables, for a person to review first."""
+"""List the facts about the sites' tables that `fedbucket start` publishes, so that a person can review them first."""
 
 from collections.abc import Iterator
 
@@ -9,7 +9,7 @@ from fedbucket.wording import format_compact
 
 
 def list_public_facts(settings: FederationSettings) -> list[str]:
-    """Return one line for each fact that the settings reveal about the tables; none for a table of version 1."""
+    """Return one line for each fact that the settings reveal about the tables; no lines if `table.version` is 1."""
     if settings.table is None or settings.table.version == 1:
         return []
     return [escape_invisible(line) for line in _describe_facts(settings)]

@@ -41,7 +41,10 @@ def _fail_on_aliased_terms(content: dict[str, Any]) -> None:
 
 
 def _use_last_output_as_event(content: dict[str, Any]) -> None:
-    """Remove `event_first`, and reverse the target's levels so that the predictions keep their order."""
+    """Remove `event_first`, and reverse the target's levels so that the predictions keep their order.
+
+    `event_first` makes predictions list the two classes in the reverse order of the target's levels.
+    """
     table = content.get("table") or {}
     if table.get("model") not in SUM_MODELS or table.get("validation"):
         return  # initial weights and a validated model depend on the order of the levels
@@ -72,6 +75,7 @@ def suit_older_parties(
     The settings stay as they are if no removal is enough. A party whose version is unknown changes nothing.
 
     Args:
+        liveness: the parties' versions of fedbucket, from their heartbeats.
         chosen: the paths of the settings that the coordinator has set.
     """
     parties = {**liveness.members, "the coordinator": liveness.parent}
@@ -113,5 +117,5 @@ def _warn_of_dropped_features(features: Sequence[OptionalFeature], outdated: dic
     return Notice(
         "old-party",
         f"The study leaves out {names}, which {parties} cannot run.",
-        remedy=f"For the whole study, propose it once every party has fedbucket {needed}.",
+        remedy=f"To leave nothing out, propose the study once every party has fedbucket {needed}.",
     )

@@ -1,4 +1,8 @@
-"""Prepare a study for `new`, `start` and the console. Nothing is written or published here."""
+"""Prepare a study for `new`, `start` and the console. Nothing is written or published here.
+
+`prepare_study` turns a starting point (one of the `From…` classes) and the author's options into settings, an initial
+model and warnings. A *trial* is a study whose sites all run on this machine, from a folder that `new` writes.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -84,11 +88,11 @@ class FromStudy:
 
 @dataclass(frozen=True)
 class PreparedStudy:
-    """A study, and all that its author is told before it is written or published.
+    """A study, with the information to show its author before it is written or published.
 
     Attributes:
-        notices: its warnings and notes, all of which every output shows.
-        precision: the expected width of its intervals, as a sentence.
+        notices: its warnings and notes. Every user interface must show all of them.
+        precision: the expected width of its confidence intervals, as a sentence.
         notes: the choices that were made for the author.
         trial: the folder to write; None unless the study was prepared from files.
         model: the initial model to publish; empty for a trial, whose run computes it.
@@ -131,7 +135,7 @@ def prepare_study(basis: FromFiles | FromSettings | FromDraft | FromStudy, reque
     `task`, `init` and `event_rate`.
 
     Raises:
-        RequestError: a field of the request does not fit. The error names it.
+        RequestError: a field of the request is missing or does not suit this study. The error names the field.
         FedbucketError: the data, the task or the resulting settings cannot be used.
 
     Example:
@@ -149,6 +153,7 @@ def prepare_study(basis: FromFiles | FromSettings | FromDraft | FromStudy, reque
 
 
 def _assess(settings: FederationSettings, event_rate: float | None) -> PreparedStudy:
+    """Return the study with the notices and the precision forecast that follow from its settings."""
     notices = (*list_study_notices(settings, event_rate), *list_setting_notices(settings))
     return PreparedStudy(settings, notices, forecast_study(settings, event_rate).precision)
 
@@ -183,14 +188,14 @@ def _list_site_notices(trial: Trial) -> Iterator[Notice]:
     yield from list_site_notices(trial.settings, trial.sites.rows_without_site, trial.sites_per_person)
     yield from warn_of_similar_names(trial.sites.ids)
     if len(trial.rows) == 1:
-        remedy = "If it holds several, name their column with --site-column. To deal it out at random, use --sites."
+        remedy = "If it holds several sites, name their column with --site-column. To split it at random, use --sites."
         yield Notice("one-site", "One table is one site.", remedy=remedy)
     tiny = [f"{client} ({rows})" for client, rows in trial.rows.items() if rows < _TINY_SITE_ROWS]
     if tiny and trial.sites.ids:
         remedy = "Check the spelling of their names, and consider merging them or leaving them out."
         yield Notice(
             "tiny-sites",
-            f"Some sites have fewer than {_TINY_SITE_ROWS} rows: {join_first_few(tiny, 10)}.",
+            f"Some sites have fewer than {_TINY_SITE_ROWS} rows: {join_first_few(tiny, most=10)}.",
             remedy=remedy,
         )
 
@@ -284,8 +289,8 @@ def _add_study_model(
         file: the draft's federation.toml, beside which initial weights are looked for.
     """
     settings = prepared.settings
-    init_file = kind_of(prepared.settings).init_file
-    assert settings.study is not None, "the plan has the section"
+    init_file = kind_of(prepared.settings).init_file  # the name of a file that model 0 embeds, if this kind has one
+    assert settings.study is not None, "a consortium's study has a [study] section"
     if settings.study.task_sha256 is not None and request.task in BUILT_IN.values():
         raise RequestError("task", "these settings name a custom task; start from a federation.toml without it")
     inherits_init_file = base is not None and bool(init_file)
@@ -309,9 +314,11 @@ def _with_model(prepared: PreparedStudy, model: bytes) -> PreparedStudy:
 
 
 def _add_liveness(prepared: PreparedStudy, store: Store) -> PreparedStudy:
+    """Return the study with the parties' heartbeats, and with warnings about silent or outdated parties."""
     settings = prepared.settings
     liveness = read_liveness(store, settings, starting.find_required_version(settings, prepared.model))
-    prepared = replace(prepared, liveness=liveness, unable=tuple(list_unable_to_decline(store, settings, liveness)))
+    unable_to_decline = tuple(list_unable_to_decline(store, settings, liveness))
+    prepared = replace(prepared, liveness=liveness, unable=unable_to_decline)
     return prepared.with_notices(
         [*list_liveness_warnings(liveness), *list_side_effect_warnings(store, settings, liveness)]
     )

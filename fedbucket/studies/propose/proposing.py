@@ -1,4 +1,4 @@
-"""Publishing a federation or a study, and what its coordinator is shown first."""
+"""The last steps of proposing a study: list the facts to confirm, choose the default initial model, and publish."""
 
 import secrets
 
@@ -15,7 +15,8 @@ from fedbucket.studies.propose.disclosure import list_public_facts
 def list_facts_to_confirm(settings: FederationSettings) -> list[str]:
     """Return the facts about the data that every party will see, and that ε does not cover.
 
-    The list is empty if the schema has learned columns, because `publish` refuses such settings anyway.
+    The list is empty if a private study takes a column's range or levels from data (`table.learned`), because
+    `publish` refuses such settings anyway.
     """
     if starting.describe_learned_columns(settings):
         return []
@@ -31,7 +32,7 @@ def default_model(
         base: the study that this one is derived from. Its initial model is reused if the schema and seed are equal.
         pinned: for a validation, the content of the model file to validate. With None, it is taken from `base`.
     """
-    assert settings.study is not None, "only a study has a default"
+    assert settings.study is not None, "only a consortium's study has a default model"
     if base is not None and kind_of(settings).init_file:
         return starting.first_model_with_inherited_file(store, base, settings, pinned)
     if pinned is not None:

@@ -1,4 +1,8 @@
-"""Find the ways in which a derived study protects data less than the earlier study."""
+"""Find the ways in which a derived study (`start --from`) protects data less than the earlier study.
+
+A *report* is a study that fits no model, such as a cohort count. A *per-site* study also publishes each site's own
+figures. *Site effects* are terms of a model that belong to one site each.
+"""
 
 from collections.abc import Iterator
 
@@ -24,7 +28,7 @@ def list_weakenings(earlier: FederationSettings, derived: FederationSettings) ->
     if earlier.guarantee is not None and comparable.guarantee is not None:
         lines += _weaker_guarantee(earlier.guarantee, derived.guarantee, comparable.guarantee.epsilon)
     if can_cost_both_totals(derived) and earlier.guarantee is not None and not can_cost_both_totals(earlier):
-        lines.append("an outdated hold-out rule can cost a row both the training and the evaluation total")
+        lines.append("an outdated hold-out rule can make one row pay for both training and evaluation")
     if derived.metrics.share == "open" and earlier.metrics.share != "open":
         lines.append("metrics are shared without noise")
     if _reveals_sites(earlier, derived):
@@ -60,7 +64,7 @@ def _has_site_effects(settings: FederationSettings) -> bool:
 
 
 def _reveals_sites(earlier: FederationSettings, derived: FederationSettings) -> bool:
-    """Return whether new site effects show what secure aggregation would hide."""
+    """Return whether the derived study adds site effects, and so reveals per-site figures despite its masks."""
     if not derived.secure_aggregation or not _has_site_effects(derived) or _has_site_effects(earlier):
         return False
     table = earlier.table
@@ -93,6 +97,7 @@ def _weaker_guarantee(before: Guarantee, after: Guarantee | None, accepted_epsil
 
 
 def _weaker_masks(earlier: FederationSettings, derived: FederationSettings) -> Iterator[str]:
+    """Yield a line if secure aggregation is off, tolerates less collusion, or hides an update among fewer sites."""
     before = earlier.secure_aggregation
     after = derived.secure_aggregation
     is_per_site = derived.table is not None and derived.table.per_site  # a per-site study has a warning of its own
@@ -103,7 +108,7 @@ def _weaker_masks(earlier: FederationSettings, derived: FederationSettings) -> I
             yield f"secure aggregation tolerates {after.colluding} colluding sites instead of {before.colluding}"
         if not derived.shares_noise and count_honest_clients(derived) < count_honest_clients(earlier):
             yield (
-                f"a readable sum may hold {count_honest_clients(derived)} honest sites "
+                f"the coordinator may see a sum of only {count_honest_clients(derived)} honest sites "
                 f"instead of {count_honest_clients(earlier)}"
             )
 
@@ -118,12 +123,15 @@ def _weaker_fallback(
     """
     if earlier.table is not None and earlier.table.per_site:
         return  # a per-site study cannot use secure aggregation, so there is nothing to compare with
-    new = epsilon_if_masks_fail(derived)
-    if new is None or derived.guarantee is None:
+    new_epsilon = epsilon_if_masks_fail(derived)
+    if new_epsilon is None or derived.guarantee is None:
         return
     if earlier.guarantee is None or comparable.guarantee is None:
         return
-    accepted = epsilon_if_masks_fail(comparable) or comparable.guarantee.epsilon
-    if new > accepted * (1 + _ROUNDING_TOLERANCE):
-        old = epsilon_if_masks_fail(earlier) or earlier.guarantee.epsilon
-        yield f"if secure aggregation fails, ε = {new:.3g} instead of {old:.3g} ({derived.guarantee.in_words})"
+    accepted_epsilon = epsilon_if_masks_fail(comparable) or comparable.guarantee.epsilon
+    if new_epsilon > accepted_epsilon * (1 + _ROUNDING_TOLERANCE):
+        old_epsilon = epsilon_if_masks_fail(earlier) or earlier.guarantee.epsilon
+        yield (
+            f"if secure aggregation fails, ε = {new_epsilon:.3g} instead of {old_epsilon:.3g} "
+            f"({derived.guarantee.in_words})"
+        )

@@ -1,4 +1,8 @@
-"""Choose a study's quorum, and whether it uses secure aggregation, which allows only some quorums."""
+"""Choose a study's quorum, and whether it uses secure aggregation, which allows only some quorums.
+
+`study_plan` calls this module. `content` is the new study's settings as nested dicts that are not validated yet, and
+`source` names them in errors. *Masked* means with secure aggregation.
+"""
 
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -37,7 +41,7 @@ def list_draft_quorums(
     if "round.quorum" in request.changes:
         quorum = content["round"].get("quorum")
         return Quorums([quorum], quorum)
-    fallback_quorum = find_fallback_quorum(draft)
+    fallback_quorum = find_fallback_quorum(draft)  # the draft's quorum for the case that secure aggregation is off
     draft_quorum = fallback_quorum or content["round"].get("quorum")
     if not isinstance(draft_quorum, int | None):
         return Quorums([draft_quorum], draft_quorum)  # validation reports the wrong type
@@ -136,13 +140,13 @@ def _count_asked_clients(content: Mapping[str, Any]) -> int:
 
 
 def _with_quorum(content: Mapping[str, Any], source: str, quorum: Any, *, masked: bool) -> FederationSettings:
-    secure = content.get("secure_aggregation", {}) if masked else None
-    changed = {"round": content["round"] | {"quorum": quorum}, "secure_aggregation": secure}
+    secure_aggregation = content.get("secure_aggregation", {}) if masked else None
+    changed = {"round": content["round"] | {"quorum": quorum}, "secure_aggregation": secure_aggregation}
     return validate(FederationSettings, {**content, **changed}, source)
 
 
 def _find_closest_quorum(content: Mapping[str, Any], source: str, earlier: FederationSettings) -> int:
-    """Return the quorum for a masked roster that keeps the protection of the earlier study best.
+    """Return the masked quorum that best preserves the earlier study's protection after the roster has changed.
 
     The quorum determines h, the fewest honest clients in any sum that the parent can read. If the clients share the
     noise, each adds 1/h of its variance, so a larger h raises the ε that holds if secure aggregation fails. If they
@@ -150,7 +154,8 @@ def _find_closest_quorum(content: Mapping[str, Any], source: str, earlier: Feder
     """
     clients = _count_asked_clients(content)
     candidates = []
-    for quorum in range(clients // 2 + 1, clients + 1):
+    smallest_majority = clients // 2 + 1
+    for quorum in range(smallest_majority, clients + 1):
         try:
             settings = _with_quorum(content, source, quorum, masked=True)
         except SettingsError:
@@ -168,6 +173,7 @@ def _find_closest_quorum(content: Mapping[str, Any], source: str, earlier: Feder
 
 
 def _note_changed_quorum(content: Mapping[str, Any], settings: FederationSettings) -> StudyPlan:
+    """Return the settings as a plan, with a note if their quorum differs from the quorum in `content`."""
     earlier_quorum = content["round"].get("quorum")
     if earlier_quorum in (None, settings.round.quorum):
         return StudyPlan(settings)

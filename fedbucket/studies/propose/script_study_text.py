@@ -27,23 +27,23 @@ def list_script_fields(
     """Return the study's sites, model and privacy, by their headings.
 
     Args:
-        quorum_option: what the user writes before a quorum, such as "--quorum ".
+        quorum_option: the text that precedes the number in a suggested quorum, such as "--quorum ".
     """
     have_equal_sizes = len({entry.examples for entry in settings.client}) == 1
     protects_sites = settings.guarantee is not None and not settings.protects_examples
     weighting = "equally" if have_equal_sizes or protects_sites else "by their examples"
-    fields = {"Sites": f"{join_first_few(settings.roster, 6)}, weighted {weighting}"}
+    fields = {"Sites": f"{join_first_few(settings.roster, most=6)}, weighted {weighting}"}
     if settings.secure_aggregation is not None:
         fields["Quorum"] = _describe_quorum(settings, quorum_option)
-    tied = map_tied_names(settings, weights)
-    distinct = {name: array for name, array in weights.items() if name not in tied}
+    aliases = map_tied_names(settings, weights)
+    distinct = {name: array for name, array in weights.items() if name not in aliases}
     size = count(layout.count_floating(distinct), "weight")
     fields["Model"] = f"{size}; every party will see {folder / INITIAL_WEIGHTS}"
     untrained = list_untrained(settings, weights)
     if settings.protects_examples and untrained:
         fields["Fixed"] = join_first_few([repr(name) for name in sorted(untrained)])
     if settings.guarantee is not None and settings.samples_rounds:
-        fields["Sample"] = f"each round takes a secret share of {settings.guarantee.round_share:g} of the examples"
+        fields["Sample"] = f"each round secretly samples {settings.guarantee.round_share:g} of the examples"
     fields["Privacy"] = describe_privacy(settings)
     if settings.protects_examples:
         fields["Script"] = SCRIPT_DUTIES
@@ -77,7 +77,7 @@ def _list_normalisation_notices(weights: Weights) -> Iterator[Notice]:
             remedy="Use group normalisation. fedbucket.new_from_model() converts a PyTorch module to it.",
         )
     treatments = count_treatments(weights, keeps_statistics=True)
-    if "group" in treatments:
+    if "group" in treatments:  # some batch normalisation layers were converted to group normalisation
         yield Notice("task-remark", describe_treatments(treatments), remedy="Load the result with load_into(model).")
 
 
@@ -92,7 +92,7 @@ def _describe_quorum(settings: FederationSettings, option: str) -> str:
         return f"{quorum} of {sites} sites must answer each round, {consequence}"
     text = f"all sites must answer each round, {consequence}"
     masks = settings.secure_aggregation
-    if masks is None or any(masks.contradictions(sites, sites - 1)):
+    if masks is None or any(masks.contradictions(clients=sites, quorum=sites - 1)):
         return text
     text += f". {option}{sites - 1} tolerates one absent site"
     if settings.shares_noise:

@@ -58,7 +58,7 @@ def describe_noise_level(settings: FederationSettings, model: bytes) -> str | No
     """Describe the noise level before any budget is spent; return None if it is unknown.
 
     Raises:
-        PrivacyError: no client could release this many weights under these settings.
+        PrivacyError: the privacy mechanism cannot release a model with this many weights under these settings.
         SettingsError: stop.tolerance is below the change that noise alone causes in the model.
     """
     if settings.uses_sums:
@@ -82,7 +82,7 @@ def list_start_warnings(settings: FederationSettings, model: bytes) -> list[Noti
 
 def check_noise(settings: FederationSettings, model: bytes) -> list[Notice]:
     """Return warnings if the noise is too large for a task's model. Raises the errors of `describe_noise_level`."""
-    describe_noise_level(settings, model)
+    describe_noise_level(settings, model)  # called only for the errors that it raises
     if settings.uses_sums:
         return []
     return list_noise_warnings(settings, layout.count_floating(layout.load(model)))
@@ -150,7 +150,11 @@ def first_model_with_inherited_file(
 
 
 def first_model_with(settings: FederationSettings, carried: bytes | None) -> bytes:
-    """Return global model 0 of a built-in model. `carried` is the content of its kind's `init_file`, if it has one."""
+    """Return global model 0 of a built-in model.
+
+    Args:
+        carried: the content of the file that model 0 embeds, such as a model to validate; None if it embeds no file.
+    """
     if carried is None:
         return first_model(None, settings)
     with private_scratch() as folder:
@@ -182,7 +186,7 @@ def describe_differences(store: Store, settings: FederationSettings) -> str:
 
 
 def find_required_version(settings: FederationSettings, model: bytes) -> str:
-    """Return the oldest version that reads a study's settings, and any model file that its initial model carries."""
+    """Return the oldest fedbucket version that reads both a study's settings and any model file that `model` embeds."""
     tables = []
     embedded_model = kind_of(settings).extract_init(model)
     if embedded_model:
@@ -197,7 +201,7 @@ def start(store: Store, settings: FederationSettings, model: bytes) -> list[str]
 
     Raises:
         DifferentContent: the bucket holds another federation of that name; nothing of it was changed.
-        SettingsError: the settings would publish what was learned from data, in a federation that promises privacy.
+        SettingsError: a private federation's settings would publish column ranges or levels that come from data.
     """
     problem = describe_learned_columns(settings)
     if problem:

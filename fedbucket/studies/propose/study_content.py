@@ -1,7 +1,9 @@
-"""Apply a request to a draft or an earlier study.
+"""Apply the coordinator's options (a `StudyRequest`) to a draft or an earlier study, for `study_plan`.
 
 The functions here work on *content*: settings as nested dicts that are not validated yet. A value may therefore have
 any type. Values of a wrong type are passed on, so that validation can report them.
+
+A setting's *path* is its dotted name, such as "privacy.epsilon". `REPORTS` are the studies that fit no model.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -31,7 +33,7 @@ from fedbucket.studies.propose.study_request import StudyRequest
 from fedbucket.tables.formats.normalising import match_name
 from fedbucket.tables.rows.inclusion import parse_criteria
 
-# The settings that --set must not change, and what each follows from.
+# The settings that --set must not change, each with the option or command that determines it.
 _DERIVED_SETTINGS = {
     "name": "--name",
     "study.members_sha256": "`fedbucket admit`",
@@ -106,8 +108,10 @@ def _declare_offered_sizes(content: dict[str, Any], table: str, offers: Sequence
     offered = select_offers(offers, table)
     privacy = content.get("privacy")
     counts_persons = isinstance(privacy, dict) and privacy.get("unit") == "person"
-    unset = [client for client in content["client"] if f"client.{client}.examples" not in request.changes]
-    missing = [client for client in unset if client not in offered]
+    clients_without_size = [
+        client for client in content["client"] if f"client.{client}.examples" not in request.changes
+    ]
+    missing = [client for client in clients_without_size if client not in offered]
     if missing:
         command = f"fedbucket offer client.toml --table {table} --data PATH"
         problem = f"{table!r} is not offered by {', '.join(missing)}. Each runs `{command}`"
@@ -118,7 +122,7 @@ def _declare_offered_sizes(content: dict[str, Any], table: str, offers: Sequence
             problem += f". Also offered: {', '.join(other_tables)}"
         raise SettingsError("--table", [problem])
 
-    for client in unset:
+    for client in clients_without_size:
         offer = offered[client]
         if counts_persons and offer.persons:
             content["client"][client]["examples"] = offer.persons
@@ -177,7 +181,7 @@ def _without_training(original: Mapping[str, Any], model: Any) -> dict[str, Any]
 
 
 def _complete_table(content: dict[str, Any], changes: Mapping[str, Any]) -> None:
-    """Add the newest methods and the kind's defaults to a table model that is fitted from sums."""
+    """Fill in the newest `method` and `holdout`, and the kind's defaults, for a model that is fitted from sums."""
     if find_sum_model(content) is None:
         return
     table = content["table"]
@@ -203,7 +207,7 @@ def _drop_unused(content: dict[str, Any], request: StudyRequest) -> None:
         content.pop("secure_aggregation", None)
 
     unused = _list_unused_settings(find_sum_model(content), table.get("holdout"))
-    if "table.target" in request.changes:  # these were chosen for the earlier target
+    if "table.target" in request.changes:  # also drop the settings that were chosen for the earlier target
         unused |= set(TARGET_SETTINGS) - {"solver"}
         unused |= {"event_first", "outcome_required"}
     for name in unused:
@@ -220,8 +224,8 @@ def _list_unused_settings(model: str | None, holdout: object) -> set[str]:
             unused.discard("never_negative")
         unused.update(ADDITIONS)
 
-    # Only descriptive studies read `outcome_required`, and 0.2.0 refuses it. A study with a secret hold-out needs 0.3.0
-    # anyway, so it keeps the setting, which a descriptive study derived from it can then inherit.
+    # Only descriptive studies read `outcome_required`. Other studies drop it, because fedbucket 0.2.0 refuses it.
+    # A study with holdout = "secret" needs 0.3.0 anyway, so it keeps the setting for derived studies to inherit.
     keeps_outcome_required = model is not None and (MODELS[model].is_descriptive or holdout == "secret")
     if not keeps_outcome_required:
         unused.add("outcome_required")

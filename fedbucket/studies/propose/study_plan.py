@@ -1,4 +1,4 @@
-"""The settings of a consortium's study: from a draft federation.toml or an earlier study, and the member list."""
+"""Build the settings of a consortium's study from the member list and a draft federation.toml or an earlier study."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -25,7 +25,12 @@ __all__ = ["StudyPlan", "StudyRequest", "plan_first_study", "plan_next_study"]
 def plan_first_study(
     draft: Mapping[str, Any], source: str, members: Members, request: StudyRequest, offers: Sequence[Offer] = ()
 ) -> StudyPlan:
-    """Return the study of a federation.toml's content, with the members as its roster; raises SettingsError."""
+    """Plan a study from a draft, with the members as its roster; raises SettingsError.
+
+    Args:
+        draft: the content of a federation.toml.
+        source: the draft's name in errors.
+    """
     draft_entries = {}
     if isinstance(draft.get("client"), list):
         draft_entries = {entry.get("id"): entry for entry in draft["client"] if isinstance(entry, dict)}
@@ -46,9 +51,9 @@ def plan_first_study(
 
 
 def _drop_unaffordable(plan: StudyPlan, content: Mapping[str, Any], request: StudyRequest) -> StudyPlan:
-    """Return the plan with a simpler model if the noise would be too large for its kind's default."""
-    kind = request_named(find_sum_model(content))
-    fallback = kind.drop_unaffordable(plan.settings, content.get("table", {}), request.event_rate)
+    """Return the plan without an optional default, such as site effects, if there would be too much noise for it."""
+    request_class = request_named(find_sum_model(content))
+    fallback = request_class.drop_unaffordable(plan.settings, content.get("table", {}), request.event_rate)
     if fallback is None:
         return plan
     table, notice = fallback
@@ -78,7 +83,7 @@ def plan_next_study(
             entry["examples"] = max(entry["examples"] or 0, before.examples)
             entry["validation_examples"] = before.validation_examples
     if earlier.uses_sums:
-        base["table"].pop("holdout", None)  # a new study does not inherit an outdated rule
+        base["table"].pop("holdout", None)  # a new study must not inherit an outdated rule for holding out rows
     content = build_content(base, source, members, roster, request, offers)
 
     masked = request.masked
@@ -93,10 +98,10 @@ def plan_next_study(
 
 
 def _build_roster(members: Members, request: StudyRequest) -> dict[str, dict[str, Any]]:
-    strangers = sorted({*request.without, *request.including} - members.signing_keys.keys())
-    if strangers:
+    non_members = sorted({*request.without, *request.including} - members.signing_keys.keys())
+    if non_members:
         known = ", ".join(members.signing_keys) or "none"
-        raise SettingsError(members.consortium, [f"{', '.join(strangers)}: not a member; the members are {known}"])
+        raise SettingsError(members.consortium, [f"{', '.join(non_members)}: not a member; the members are {known}"])
     return {
         member.id: {"id": member.id, "examples": member.examples, "inbox": member.inbox}
         for member in members.members

@@ -23,7 +23,7 @@ class StudyRequest:
         analysis: another kind of study to propose on the same columns. `changes` override what it proposes.
         scope: the outcome, criteria and labels of that analysis. Whether it is private follows from the settings.
         table: the name of the offered table, or "" for each member's default table. None keeps the earlier choice.
-        event_rate: the expected share of rows with the outcome. Only the forecast reads it.
+        event_rate: the expected share of rows with the outcome. It is used only to forecast the study's precision.
         task, init: the task that computes or checks the initial weights, and a file of such weights.
     """
 

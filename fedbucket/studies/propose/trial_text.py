@@ -17,7 +17,7 @@ _MAX_LISTED = 6  # names in a line, and reasons for leaving out columns
 
 
 def describe_privacy(settings: FederationSettings) -> str:
-    """Return ε with its unit and δ, or that there is none, and whether secure aggregation is on."""
+    """Describe the study's ε, unit and δ, or its lack of differential privacy, and whether secure aggregation is on."""
     guarantee = settings.guarantee
     masks = "on" if settings.secure_aggregation else "off"
     if settings.sends_exact_sums:  # a separate warning explains what exact sums disclose
@@ -36,10 +36,10 @@ def describe_privacy(settings: FederationSettings) -> str:
     text = f"ε = {guarantee.epsilon:g} per {unit}, δ = {format_compact(guarantee.delta)}; secure aggregation is {masks}"
     if settings.secure_aggregation and not settings.shares_noise:
         return f"{text} (ε is the same if it fails)"
-    unmasked = epsilon_if_masks_fail(settings)
-    if unmasked is None:
+    unmasked_epsilon = epsilon_if_masks_fail(settings)
+    if unmasked_epsilon is None:
         return text
-    return f"{text} (ε = {format_spent(unmasked)} if it fails)"
+    return f"{text} (ε = {format_spent(unmasked_epsilon)} if it fails)"
 
 
 def describe_quorum(settings: FederationSettings) -> str:
@@ -76,7 +76,7 @@ def list_left_out(proposal: SchemaProposal) -> list[str]:
 def _describe_persons(proposal: SchemaProposal) -> str:
     persons = proposal.persons
     if persons is None:
-        return "no column identifies a person; if rows share one, name it with --person"
+        return "no column identifies a person; if persons repeat, name their column with --person"
     identified = f"{persons.column!r} identifies {persons.count} persons"
     if proposal.table.person is None:
         return f"{identified} with one row each"
@@ -85,7 +85,7 @@ def _describe_persons(proposal: SchemaProposal) -> str:
 
 
 def _describe_unused_columns(proposal: SchemaProposal) -> Iterator[str]:
-    """Yield the ignored columns by reason. The federation.toml lists every one."""
+    """Yield the ignored columns, grouped by reason. Long lists are cut, since federation.toml lists all of them."""
     by_reason: dict[str, list[str]] = {}
     for name, reason in proposal.ignored.items():
         by_reason.setdefault(reason, []).append(repr(name))
@@ -109,6 +109,6 @@ def _describe_unused_values(proposal: SchemaProposal) -> Iterator[str]:
             yield f"{count(surplus, 'value')} of {name!r} beyond its {MAX_LEVELS} most frequent ones"
     if proposal.rare:
         classes = join_first_few([repr(level) for level in proposal.rare], _MAX_LISTED)
-        yield f"the rows with {classes} as {target!r}: so few persons could be recognised by it"
+        yield f"the rows with {classes} as {target!r}: such a rare class could identify a person"
     if proposal.unknown:
         yield f"{count(proposal.unknown, 'row')} without a value in {target!r}"
