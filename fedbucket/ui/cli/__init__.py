@@ -77,7 +77,10 @@ SUMMARIES: Mapping[str, Mapping[str, str]] = {
         "cost": "Estimate the cloud cost of a round and of an idle month.",
     },
 }
-"""The commands under each heading of `--help`, with the first line of their help, so that listing them imports none."""
+"""The commands under each heading of `--help`, each with the first line of its help.
+
+The lines are repeated here so that `--help` need not import the commands' modules.
+"""
 
 ROLES: Mapping[str, Mapping[str, str]] = {
     role: {name: name.replace(" ", "_") for name in summaries} for role, summaries in SUMMARIES.items()
@@ -102,7 +105,7 @@ _WINDOWS_UNSUPPORTED = "fedbucket runs on Linux and macOS, not on Windows: use t
 
 
 class Commands(click.Group):
-    """The commands that begin with the same words.
+    """A group of commands that begin with the same words, such as `client`. A command is imported only when needed.
 
     Args:
         before: the shared words, each followed by a space; empty for the top-level group.

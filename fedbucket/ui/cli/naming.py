@@ -11,6 +11,7 @@ import click
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _CLOUDS = ("gcp", "azure")  # `cost --parent gcp` is an earlier spelling of --parent-cloud
 
+# These are positional arguments that the help shows as options. `NamingCommand` accepts them in that form too.
 PARENT = click.argument("parent", metavar="--parent URL")
 RUN = click.argument("run", metavar="(RUN | --parent URL)")
 STUDY_ARGUMENT = click.argument("study", required=False, metavar="[--study NAME]")

@@ -97,18 +97,18 @@ def evaluate(settings: ClientSettings, folder: Path, federation: str) -> ClientE
 
 
 def _evaluate_in(parent: Store, settings: ClientSettings, folder: Path, federation: str) -> ClientEvaluation:
-    with private_scratch(settings.scratch) as data:
-        return evaluate_global_model(settings, federation, parent, folder, data)
+    with private_scratch(settings.scratch) as scratch_folder:
+        return evaluate_global_model(settings, federation, parent, folder, scratch_folder)
 
 
 def format_evaluation(found: ClientEvaluation) -> str:
     """Format an evaluation as a table of the global model and its baselines."""
     if found.alone is None:
         return _describe_fit(found)
-    constant = found.constant.answer if found.constant else "constant"
+    constant_label = found.constant.answer if found.constant else "constant"
     title = f"on {found.federated.rows} held-out rows"
     lines = [f"{found.federation}, model {found.round}:"]
-    lines += results_table(title, constant, _compare_models(found))
+    lines += results_table(title, constant_label, _compare_models(found))
     if found.best_alone is not None:
         lines.append("The better local model was chosen on your training rows, so the other one may score higher here.")
     lines += [escape_invisible(notice.line) for notice in found.notices]

@@ -57,9 +57,6 @@ def command(client: Path, federation: str | None, out: Path, timeout: int | None
         elif round_ is None:
             click.echo(escape_invisible(f"{connection.study}: wrote the final model to {out}"))
         else:
-            click.echo(
-                escape_invisible(
-                    f"{connection.study}: round {round_.number + 1}/{round_.total}: wrote its model to {out}"
-                )
-            )
+            progress = f"round {round_.number + 1}/{round_.total}"
+            click.echo(escape_invisible(f"{connection.study}: {progress}: wrote its model to {out}"))
         raise SystemExit(_EXIT_FINISHED if round_ is None else 0)

@@ -50,16 +50,16 @@ def command() -> None:
 
 
 def _run_rank(launch: Launch) -> None:
-    """Run one process under torchrun. Rank 0 answers the rounds, and the other ranks compute sums for it."""
+    """Run one process under torchrun. Rank 0 answers the rounds, and the other ranks compute gradient sums for it."""
     try:
         settings = client_from_environment(os.environ)
         group = join_ranks(launch, settings, os.environ)
         if launch.rank != 0:
-            # torchrun signals all ranks at once, and rank 0 needs the others until its next checkpoint.
-            for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-                handle_signal(number, lambda *_: None)
-            with _open_downloads() as data:
-                serve_rank_zero(group, launch, settings, Path.cwd(), data)
+            # Ignore signals: torchrun signals all ranks at once, and rank 0 needs the others until its next checkpoint.
+            for signal_number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+                handle_signal(signal_number, lambda *_: None)
+            with _open_downloads() as downloads:
+                serve_rank_zero(group, launch, settings, Path.cwd(), downloads)
             return
     except FedbucketError as error:
         fields = {"outcome": "failed"}
@@ -76,14 +76,17 @@ def _answer_rounds(is_shutting_down: Callable[[], bool], ranks: Ranks | None = N
     """Poll and answer for as long as the job should run. A pause or a failure raises SystemExit with its status."""
     with plain_errors():
         polling = JobPolling(os.environ, time.monotonic, time.sleep)
-    with _open_downloads() as data:
+    with _open_downloads() as downloads:
 
         @cache  # all polls share one client
-        def open_side() -> Side:
-            return job(os.environ, Path.cwd(), data, is_shutting_down, polling.observe, ranks, polling.expect_start)
+        def open_handlers() -> Side:
+            return job(
+                os.environ, Path.cwd(), downloads, is_shutting_down, polling.observe, ranks, polling.expect_start
+            )
 
         try:
-            polling.run(partial(on_timer, open_side), is_shutting_down)
+            # Each poll runs the same sweep that a timer triggers in a cloud function.
+            polling.run(partial(on_timer, open_handlers), is_shutting_down)
         except TrainingPaused:
             raise SystemExit(PAUSED) from None
         except (FedbucketError, ExceptionGroup) as error:

@@ -42,6 +42,12 @@ from fedbucket.ui.cli.terminal import FILE, plain_errors
 
 
 class _ModelToAdapt(NamedTuple):
+    """A global model, with the client's and the study's settings.
+
+    Attributes:
+        holdout_key: the key that selected the client's held-out rows in a local run. None uses the client's own key.
+    """
+
     client: ClientSettings
     settings: FederationSettings
     model: bytes
@@ -103,6 +109,7 @@ def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Mode
     if (folder.path / "buckets").is_dir():
         store, name = parent_bucket(str(folder.path), federation)
         settings, model = read_newest_model(client, store, name)
+        # A scratch ledger lies in the run's folder, so that a local run spends no real budget.
         has_scratch_ledger = any(folder.state(client.id).list(keys.LEDGERS))
         if not has_scratch_ledger:  # the run has charged the real ledgers, or none
             return _ModelToAdapt(client, settings, model)
@@ -121,7 +128,7 @@ def _open_run(client: ClientSettings, run: str, federation: str | None) -> _Mode
 
 
 def _is_emulated(folder: RunFolder) -> bool:
-    """Return whether a run used emulators. An unfinished run has no summary, but has its functions' folder."""
+    """Return whether a run used cloud emulators. If it has no summary yet, its folder `functions` shows that."""
     if folder.summary.exists():
         return bool(read_recorded_run(str(folder.path)).fields.emulated)
     return (folder.path / "functions").is_dir()
@@ -130,12 +137,12 @@ def _is_emulated(folder: RunFolder) -> bool:
 def _to_json(federation: str, personalized: Personalization, out: Path) -> dict[str, Any]:
     """Return the output of --json."""
     scores = personalized.scores
-    over_global = {}
+    gains_over_global = {}
     if scores:
-        over_global = gains(scores["personalized"], scores["federated"])
-    over_local = {}
+        gains_over_global = gains(scores["personalized"], scores["federated"])
+    gains_over_local = {}
     if BEST_ALONE in scores:
-        over_local = gains(scores["personalized"], scores[BEST_ALONE])
+        gains_over_local = gains(scores["personalized"], scores[BEST_ALONE])
     return {
         "federation": federation,
         "file": str(out),
@@ -147,8 +154,8 @@ def _to_json(federation: str, personalized: Personalization, out: Path) -> dict[
         "notices": [notice.to_json() for notice in personalized.notices],
         "held_out_rows": scores["federated"].rows if scores else 0,
         "metrics": {model: model_scores.metrics for model, model_scores in scores.items()},
-        "gains": {name: gain.model_dump() for name, gain in over_global.items()},
-        "gains_over_best_alone": {name: gain.model_dump() for name, gain in over_local.items()},
+        "gains": {name: gain.model_dump() for name, gain in gains_over_global.items()},
+        "gains_over_best_alone": {name: gain.model_dump() for name, gain in gains_over_local.items()},
     }
 
 

@@ -42,9 +42,9 @@ def command(client: Path, yes: bool) -> None:
             if not releases:
                 click.echo(f"{name}: nothing to remove")
                 continue
-            amount = size(sum(info.size for info in releases.values()))
+            total_size = size(sum(info.size for info in releases.values()))
             rounds = ranges(list(releases))
-            click.echo(f"{name}: {len(releases)} released ({amount}), of rounds {rounds}, would be removed")
+            click.echo(f"{name}: {len(releases)} released ({total_size}), of rounds {rounds}, would be removed")
             if not yes:
                 click.confirm("Remove them?", abort=True)
             retention.prune_releases(state, dataset, releases.values())
@@ -52,12 +52,13 @@ def command(client: Path, yes: bool) -> None:
 
 
 def _prune_working_files(path: Path, client: ClientSettings, state: PrunableStore, yes: bool) -> None:
+    """Delete the embeddings and checkpoints of each study in which the client no longer takes part."""
     for folder in list(state.folders()):
         for name, files in retention.list_working_files(state, folder).items():
             if _is_running(path, client, name):
                 continue
-            amount = size(sum(info.size for info in files))
-            click.echo(f"{name}: its embeddings and checkpoints ({amount}) would be removed")
+            total_size = size(sum(info.size for info in files))
+            click.echo(f"{name}: its embeddings and checkpoints ({total_size}) would be removed")
             if not yes:
                 click.confirm("Remove them?", abort=True)
             retention.remove_files(state, files)

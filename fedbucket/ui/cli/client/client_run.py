@@ -139,7 +139,7 @@ def _run(
     def participate(participant: Client) -> Participation:
         return Participation(
             participant,
-            alone=not once,
+            alone=not once,  # with --once, another process of this client may still be running
             at_end=None if once else partial(_describe_evaluation, participant.settings, folder),
             save_model=partial(save_final_model, participant.settings, out),
             check_libraries=partial(_require_libraries, participant.settings, folder),
@@ -156,16 +156,17 @@ def _run(
     loop = MemberLoop(member, participate)
     pacing = Pacing(every)
     while not watched.has_changed():
-        loop.send_heartbeats()  # first, so that a study outside the consortium cannot delay them by reading its data
+        # Heartbeats go first. Otherwise a study outside the consortium could delay them while it reads its data.
+        loop.send_heartbeats()
         stand_alone_status = participation.once()
-        status = loop.poll()
+        consortium_status = loop.poll()
         delete_unused_blocks(deployed_client, member)
         problems = [*participation.problems, *loop.problems]
         study_status = loop.status_of(study) if study else None
         if once or study_status is not None:
             pauses.report(problems)
             if study_status is None:
-                return stand_alone_status or status
+                return stand_alone_status or consortium_status
             return study_status
         # Each call resets a flag, so both must run: use `|`, which does not short-circuit.
         has_progress = participation.take_progress() | loop.take_progress()
@@ -196,6 +197,7 @@ def _run_stand_alone(
 
 
 def _open_health(client: Path) -> HealthFolder:
+    """Return the folder in which this client reports that it is running, and its current problems."""
     return HealthFolder.of_client(client, os.environ)
 
 
@@ -222,7 +224,7 @@ def _require_libraries(client: ClientSettings, folder: Path, settings: Federatio
 
 
 class _Terminated(KeyboardInterrupt):
-    """SIGTERM has arrived. A SystemExit would be reported as the failure of a task that was running."""
+    """SIGTERM has arrived. This is not a SystemExit, which would be reported as a failure of the running task."""
 
 
 def _handle_sigterm(_signal: int, _frame: FrameType | None) -> None:

@@ -61,7 +61,7 @@ def command(
         members = change_members(current, verified_cards, replaced, removed)
         policies = _write_policies(parent, members, out)
         publish_members(store, current, members)
-        echo_lines(_summary(current, members, policies, has_terraform_root=root is not None))
+        echo_lines(_describe_admission(current, members, policies, has_terraform_root=root is not None))
 
         if root is None:
             cloud_parent.export_cards(terraform_cards, out)
@@ -81,7 +81,9 @@ def _write_policies(parent: str, members: Members, out: Path) -> list[Path]:
     return list(policies)
 
 
-def _summary(current: Members, members: Members, policies: list[Path], has_terraform_root: bool) -> Iterator[str]:
+def _describe_admission(
+    current: Members, members: Members, policies: list[Path], has_terraform_root: bool
+) -> Iterator[str]:
     yield from describe_changes(current, members) or [f"{members.consortium} has no members yet."]
     yield f"\nfingerprint: {members.fingerprint}"
     if members.sha256 != current.sha256:
@@ -89,7 +91,7 @@ def _summary(current: Members, members: Members, policies: list[Path], has_terra
     yield "Every member can read every study's settings and models, including studies in which it takes no part."
     removed = sorted(current.signing_keys.keys() - members.signing_keys.keys())
     if removed and not has_terraform_root:
-        yield f"Revoke the bucket permissions of {', '.join(removed)}: removal from the list does not."
+        yield f"Revoke the bucket permissions of {', '.join(removed)}: removal from the list does not revoke them."
     if policies:
         yield "\nAttach each policy to that party's access key:"
         for path in policies:

@@ -1,4 +1,8 @@
-"""`fedbucket approve`."""
+"""`fedbucket approve`: show a member a study's review, and record its decision.
+
+The *sheet* is the review as a printable HTML page. A decision is first stored at the member, and then *relayed*, which
+means sent on to the coordinator.
+"""
 
 import json
 import sys
@@ -37,7 +41,7 @@ from fedbucket.ui.cli.consortium.deciding import APPROVER, confirm, name_approve
 from fedbucket.ui.cli.naming import STUDY_ARGUMENT, NamingCommand
 from fedbucket.ui.cli.terminal import FILE, is_interactive, plain_errors
 
-_UNBROKEN = "\N{NO-BREAK SPACE}=\N{NO-BREAK SPACE}"  # keeps "ε = 4" on one line
+_NO_BREAK_EQUALS = "\N{NO-BREAK SPACE}=\N{NO-BREAK SPACE}"  # keeps "ε = 4" on one line
 _WIDTH = 100  # the review's width, in terminal columns
 _MARGIN = 10  # the width of the column of headings
 _MIN_WIDTH = 40
@@ -163,7 +167,7 @@ def command(
                 is_sent = None if review.approval is None else relay_error is None
                 _print_json(review, sheet_path, is_sent=is_sent)
         if not as_json:
-            outcome = "It now holds for this table." if confirm_table else describe_relay(relay_error)
+            outcome = "The approval now covers this table." if confirm_table else describe_relay(relay_error)
             _print_sections({"Decision": [describe_decision(review), outcome]})
 
 
@@ -242,8 +246,8 @@ def _decline_unreadable_study(
 ) -> None:
     """Decline a study whose settings this version cannot read. Without a `code`, raise an error that suggests it."""
     if code is None:
-        refuse = f"fedbucket approve CLIENT --study {study} --decline declined"
-        raise FedbucketError(f"{error}.\nTo decline without upgrading, run: {refuse}") from error
+        decline_command = f"fedbucket approve CLIENT --study {study} --decline declined"
+        raise FedbucketError(f"{error}.\nTo decline without upgrading, run: {decline_command}") from error
     decisions.require_undecided(member, study)
     confirm(questions.ask_to_decide(study, is_approval=False), "--yes", answers.yes, answers.can_ask)
     decisions.decline_newer(member, study, error.settings_sha256, code, approver, lifetime)
@@ -326,15 +330,15 @@ def _print_review(review: Review, sheet: Path | None, is_full: bool) -> None:
     """
     summary = summarize_review(review)
     if summary.danger is not None:
-        _print_wrapped(str(summary.danger), "WARNING: ")
+        _print_wrapped(str(summary.danger), prefix="WARNING: ")
         echo_lines(summary.danger.snippet_lines)
-    _print_wrapped(summary.purpose, "")
+    _print_wrapped(summary.purpose, prefix="")
     proposer = f", from {summary.coordinator}" if summary.coordinator else ""
     heading = f"{summary.kind} {review.settings.name}{proposer}, for {review.client}"
     for name, fact in {"Study": heading, **summary.facts}.items():
         _print_wrapped(str(fact), f"  {name:<{_MARGIN}} ", indent=_MARGIN + 3)  # the prefix has three more spaces
     for notice in summary.warnings:
-        _print_wrapped(notice.line, "")
+        _print_wrapped(notice.line, prefix="")
         echo_lines(notice.snippet_lines)
     sections = list_sections(review)
     if is_full:
@@ -352,13 +356,13 @@ def _print_sections(sections: Mapping[str, Sequence[str]]) -> None:
     for heading, paragraphs in sections.items():
         for index, paragraph in enumerate(paragraphs):
             prefix = heading if index == 0 else ""
-            _print_wrapped(paragraph, prefix.ljust(_MARGIN), _MARGIN + 2)
+            _print_wrapped(paragraph, prefix.ljust(_MARGIN), indent=_MARGIN + 2)
 
 
 def _print_wrapped(paragraph: str, prefix: str, indent: int = 2) -> None:
     """Print a paragraph after a prefix. Line breaks are dropped, so that the coordinator's text cannot forge a line."""
     width = min(get_terminal_size().columns - 1, _WIDTH)
     width = max(width, _MIN_WIDTH)
-    text = " ".join(escape_invisible(paragraph).split()).replace(" = ", _UNBROKEN)
+    text = " ".join(escape_invisible(paragraph).split()).replace(" = ", _NO_BREAK_EQUALS)
     lines = fill(text, width, initial_indent=prefix, subsequent_indent=" " * indent, break_on_hyphens=False)
-    click.echo(lines.replace(_UNBROKEN, " = "))
+    click.echo(lines.replace(_NO_BREAK_EQUALS, " = "))

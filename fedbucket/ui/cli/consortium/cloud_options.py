@@ -1,4 +1,9 @@
-"""The options and steps that `invite`, `join` and `admit` share for deployments in Google Cloud and Azure."""
+"""The options and steps that `invite`, `join` and `admit` share for deployments in Google Cloud and Azure.
+
+The *root* is the Terraform root module that fedbucket writes to cloud/. Its *record* names the cloud, the consortium
+and the *side* ("parent" or "client") that it was written for. A command *finishes* once the root is applied: it reads
+Terraform's outputs, and writes the invitation, the card or the replies.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, fields
@@ -126,7 +131,7 @@ class CloudOptions:
             steps = [*root.list_commands(), f"{finishing} --finish"]
             click.echo("\n  ".join([f"Wrote {root.folder}. It is not applied yet. Review it, then run:", *steps]))
             return False
-        root.keep_operators()
+        root.keep_operators()  # so that the people with access to the storage keep it when someone else applies
         return True
 
 

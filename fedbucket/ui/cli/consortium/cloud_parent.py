@@ -1,4 +1,7 @@
-"""The steps of `fedbucket admit` for a parent with cloud functions: permissions, and replies across clouds."""
+"""The steps of `fedbucket admit` for a parent with cloud functions: permissions, and replies across clouds.
+
+The *root* is the Terraform root module that `fedbucket invite --cloud` wrote to cloud/.
+"""
 
 import json
 from collections.abc import Collection, Mapping
@@ -62,9 +65,10 @@ def export_cards(cards: Mapping[str, dict[str, Any]], out: Path) -> None:
 
 
 def write_replies(root: Root, members: Members, parent: str) -> None:
-    """Write a reply for each member in the other cloud. It is an invitation with that member's access details."""
+    """Write a reply for each member whose cloud is not the parent's: an invitation with the member's access details."""
     cards, settings = root.read_outputs("cards", "settings")
-    if cards.keys() != {path.stem for path in root.folder.glob("cards/*.json")}:
+    members_in_root = {path.stem for path in root.folder.glob("cards/*.json")}
+    if cards.keys() != members_in_root:
         raise root.not_applied()
     with replacing(root.folder / "parent.toml") as file:
         file.write_bytes(settings.encode())

@@ -1,4 +1,4 @@
-"""The approver's name and the confirmations of commands that record a decision."""
+"""Helpers for the commands that record a member's decision: naming the approver, and asking for confirmation."""
 
 import getpass
 
@@ -18,7 +18,12 @@ def name_approver(given: str | None) -> str:
 
 
 def confirm(question: str, flag: str, is_given: bool, can_ask: bool) -> None:
-    """Raise ConsentRefused or click.Abort unless the flag or the person says yes."""
+    """Raise ConsentRefused or click.Abort unless the user confirms, with a flag or at a prompt.
+
+    Args:
+        flag, is_given: the option that confirms in advance, such as "--yes", and whether the user has passed it.
+        can_ask: whether a prompt is possible.
+    """
     if is_given:
         return
     if not can_ask:

@@ -65,7 +65,7 @@ def command(
     """
     with plain_errors():
         draft = _read_draft(federation, yes) if federation else {}
-        cloud = _read_cloud_card(cloud_card)
+        terraform_card = _read_cloud_card(cloud_card)
         if parent is None:
             draft_argument = [str(federation)] if federation else []
             finish_command = ["fedbucket", "invite", *draft_argument, "--name", name]
@@ -73,17 +73,17 @@ def command(
                 finish_command += ["--coordinator", coordinator]
             if out is not None:
                 finish_command += ["--out", str(out)]
-            cloud = _deploy(Root(Path(FOLDER)), name, deployment, shlex.join(finish_command))
-            if cloud is None:
+            terraform_card = _deploy(Root(Path(FOLDER)), name, deployment, shlex.join(finish_command))
+            if terraform_card is None:
                 return
-            parent = str(cloud["bucket"])
+            parent = str(terraform_card["bucket"])
         elif deployment.has_any_option:
             raise click.UsageError("Terraform creates the shared bucket: give either --parent or the cloud options")
 
         store = open_store(parent)
         members = name_coordinator(draft_consortium(store, name, os.urandom), coordinator)
         content = {"consortium": name, "id": members.id, "parent": parent, **draft, **_s3_location(parent, endpoint)}
-        invitation = validate(Invitation, content | {"cloud": cloud}, "invitation")
+        invitation = validate(Invitation, content | {"cloud": terraform_card}, "invitation")
         out = out or Path(f"{name}.invitation.json")
         with replacing(out) as file:
             file.write_bytes(invitation.with_checksum().to_bytes())
@@ -93,7 +93,7 @@ def command(
 
         click.echo(f"{out}\n\nSend this file to every member. Each one runs:")
         cloud_flags = ""
-        if cloud:
+        if terraform_card:
             cloud_flags = " --cloud gcp|azure --project ID --region NAME --apply"
         # Without a schema, `join` cannot count the examples.
         examples_flag = " --examples N" if invitation.table is None else ""
@@ -103,7 +103,7 @@ def command(
 
 
 def _deploy(root: Root, name: str, deployment: CloudOptions, finish_command: str) -> dict[str, Any] | None:
-    """Write the parent's Terraform root, and return its card; None until it is applied."""
+    """Write the parent's Terraform root, and return its Terraform card; None until the root is applied."""
     record = deployment.choose_record(root, "parent", name)
     if record is None:
         raise click.UsageError("give the shared bucket with --parent, or create one with --cloud")

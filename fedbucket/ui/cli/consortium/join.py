@@ -1,4 +1,8 @@
-"""`fedbucket join`."""
+"""`fedbucket join`: set up a member, on its own hardware or with cloud functions.
+
+A `Draft` is the member's client.toml before it is written, and `draft.own` has the settings of the table that it joins
+with. With --cloud, `root` is the Terraform root module in cloud/, and `record` names its cloud and consortium.
+"""
 
 import os
 import shlex
@@ -47,7 +51,7 @@ from fedbucket.ui.cli.terminal import FILE, TASK, is_interactive, plain_errors
 
 _PATH = click.Path(dir_okay=False, path_type=Path)
 _POSITIVE = click.FloatRange(min=0, min_open=True)
-_USUAL_MIN_ROWS = 5
+_USUAL_MIN_ROWS = 5  # the default answer to the prompt for --min-rows
 
 
 @click.command(name="join")
@@ -181,10 +185,10 @@ def command(
         if out is not None:
             finish_command += ["--out", str(out)]
         if deployment.apply_root(root, shlex.join(finish_command)):
-            draft, cloud = cloud_member.read_deployment(root, record, client)
+            draft, terraform_card = cloud_member.read_deployment(root, record, client)
             draft = joining.add_membership(draft, invitation)  # raises if the deployment used a different invitation
             draft = table_drafts.choose_table(draft, invitation.consortium, label=None, data=None, dataset=None)
-            card, out = _finish(draft, invitation, examples or record.examples, new_ledger, out, cloud)
+            card, out = _finish(draft, invitation, examples or record.examples, new_ledger, out, terraform_card)
             steps = cloud_member.list_next_steps(root, record, card, out, shlex.quote(str(client)))
             echo_lines(steps)
 
@@ -196,7 +200,11 @@ def _add_membership(
     max_epsilon_if_masks_fail: float | None,
     relayed: bool = False,
 ) -> Draft:
-    """Return the draft with the membership and its privacy limits. A terminal may ask about DP and `min_rows`."""
+    """Return the draft with the membership and its privacy limits. On a terminal, ask about DP and `min_rows`.
+
+    Args:
+        relayed: whether only the member's cloud functions can read the parent bucket.
+    """
     if require_dp is None and is_interactive() and joining.offers_to_require_privacy(draft, invitation.consortium):
         require_dp = click.confirm(ASK_TO_REQUIRE_PRIVACY, default=invitation.guarantee is not None)
     is_new = draft.settings.membership_of(invitation.consortium) is None
@@ -216,7 +224,7 @@ def _prepare_root(
     """Check the options and the data, and write the Terraform root."""
     cloud_member.plan_root(root, record, draft, invitation, deployment)  # fail before the data are read
     if not examples and invitation.table is None:
-        examples = record.examples  # without a schema, they cannot be counted again
+        examples = record.examples  # keep the earlier number: without a schema, the examples cannot be counted
     draft, examples = check_data(draft, invitation, examples)
     record = record.model_copy(update={"examples": examples})
     cloud_member.write_root(root, record, draft, invitation, deployment)
@@ -232,10 +240,10 @@ def _finish(
     cloud: dict[str, Any] | None = None,
 ) -> tuple[Card, Path]:
     """Create private state and the signing key, and write the settings and the card."""
-    private = create_private_state(draft, new_ledger)
+    private_state = create_private_state(draft, new_ledger)
     echo_lines(notice.line for notice in list_table_changes(draft, invitation.consortium))
     draft.write()
-    card = joining.sign_card(draft.settings, private, invitation, examples, os.urandom, cloud)
+    card = joining.sign_card(draft.settings, private_state, invitation, examples, os.urandom, cloud)
     card_path = out or draft.path.with_name(f"{card.member.id}.card.json")
     return card, write_card(card, card_path)
 
@@ -263,7 +271,7 @@ def check_data(draft: Draft, invitation: Invitation, examples: int | None) -> tu
 def create_private_state(draft: Draft, new_ledger: bool) -> Store:
     """Create the ledger and the local folders that the settings name, and return the private state."""
     settings = draft.own
-    assert settings.state is not None, "the draft has its buckets"
+    assert settings.state is not None, "the draft names its private state by now"
     state = open_state(settings.state, settings.identity)
     budget = settings.budget
     if budget is None:

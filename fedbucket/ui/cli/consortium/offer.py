@@ -1,4 +1,8 @@
-"""`fedbucket offer`."""
+"""`fedbucket offer`: offer a member's table to a consortium, or retract the offer.
+
+A table's `label` is the name by which studies ask for it. A `Draft` is the changed client.toml before it is written,
+and `draft.own` has the settings of the offered table.
+"""
 
 import os
 import sys

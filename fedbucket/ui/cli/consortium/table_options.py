@@ -1,4 +1,4 @@
-"""The options by which `join` and `offer` declare a table's persons."""
+"""The options of `join` and `offer` that declare which column of a table identifies a person."""
 
 import click
 

@@ -45,7 +45,7 @@ def command(source: str, port: int, no_browser: bool, origin: str | None, until_
             if origin:
                 proxied = f" (through the proxy: {console.guard.origin}/?secret={console.guard.secret} )"
             click.echo(f"The console is at {console.link}{proxied}")
-            if until_eof:
+            if until_eof:  # started by `run_beside`, whose process holds standard input open until it ends
                 sys.stdin.read()
                 return
             click.echo("Keep this link to yourself. Ctrl-C stops the console. Studies keep running.")
@@ -65,7 +65,7 @@ def run_beside(client: Path, port: int, origin: str | None) -> Iterator[None]:
         options += ["--origin", origin]
     command_line = [sys.executable, "-P", "-m", "fedbucket", "console", str(client.absolute()), *options]
     with subprocess.Popen(command_line, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
-        assert child.stdout is not None, "it is a pipe"
+        assert child.stdout is not None, "standard output is a pipe"
         announcement = child.stdout.readline()
         if not announcement:
             raise FedbucketError("the console did not start: correct the error above, or leave out --console")

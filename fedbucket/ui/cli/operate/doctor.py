@@ -10,8 +10,8 @@ from fedbucket.deployment.cloud.doctor import diagnose
 from fedbucket.protocol.probing import Finding
 from fedbucket.ui.cli.terminal import FILE, plain_errors
 
-_DEFAULT_WAIT = 660  # seconds: the timer's period of ten minutes, and one minute for the answer
-_VERDICTS = {True: "ok", False: "WRONG", None: "?"}
+_DEFAULT_WAIT = 660  # seconds: ten minutes until the functions' timer next runs, and one minute for their answer
+_VERDICTS = {True: "ok", False: "WRONG", None: "?"}  # by `Finding.sound`: passed, failed, or not checked
 
 
 @click.command(name="doctor")
@@ -44,7 +44,7 @@ def command(settings: Path | None, here: bool, wait: int, as_json: bool) -> None
 
 
 def _format_findings(findings: Sequence[Finding]) -> str:
-    """Return a line for each check, with its remedy below it, and the number of failures last."""
+    """Return a line with each check's observation (`came`), its remedy (`todo`) below, and a count of failures."""
     width = max(len(finding.check) for finding in findings)
     lines = []
     for finding in findings:

@@ -18,15 +18,15 @@ def command(path: Path) -> None:
     afterwards.
     """
     with plain_errors("secure"):
-        from fedbucket.client.masking.private_key import new_key  # its library comes with an extra
+        from fedbucket.client.masking.private_key import new_key  # needs the extra "secure"
 
         private, public = new_key()
         try:
-            file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         except FileExistsError as error:
             raise click.ClickException(
                 f"{path} exists: a key is never overwritten or reused; choose another path"
             ) from error
-        with os.fdopen(file, "w") as out:
+        with os.fdopen(descriptor, "w") as out:
             out.write(private)
         click.echo(f'key = "{public}"')

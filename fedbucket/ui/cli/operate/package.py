@@ -77,23 +77,25 @@ def command(
     if parent_libraries and cloud != "azure":
         raise click.UsageError("--parent-libraries applies only to Azure: Google Cloud installs them itself")
 
-    parent = out / f"{cloud}-parent.zip"
-    client = out / f"{cloud}-client.zip"
+    parent_zip = out / f"{cloud}-parent.zip"
+    client_zip = out / f"{cloud}-client.zip"
     with plain_errors():
-        client_loses_libraries = builds_client and not libraries and _has_libraries(client)
-        parent_loses_libraries = _has_libraries(parent) and not parent_libraries
+        client_loses_libraries = builds_client and not libraries and _has_libraries(client_zip)
+        parent_loses_libraries = _has_libraries(parent_zip) and not parent_libraries
         zips = package(cloud, out, tasks, libraries, requirements, tables, encoders, parent_libraries=parent_libraries)
         for path in zips:
             click.echo(f"{sha256(path.read_bytes())}  {path}")
 
     if cloud == "azure":
-        _report_azure_client(client, tasks, libraries)
+        _report_azure_client(client_zip, tasks, libraries)
     if parent_loses_libraries:
-        click.echo(f"{parent} held libraries, and holds none now: add them again with --parent-libraries.", err=True)
+        click.echo(
+            f"{parent_zip} held libraries, and holds none now: add them again with --parent-libraries.", err=True
+        )
     if client_loses_libraries:
-        click.echo(f"{client} held libraries, and holds none now: add them again with --libraries.", err=True)
+        click.echo(f"{client_zip} held libraries, and holds none now: add them again with --libraries.", err=True)
     elif builds_azure_client and not libraries:
-        problem = f"{client} has no libraries, and Azure's one-minute build may be too short to install them."
+        problem = f"{client_zip} has no libraries, and Azure's one-minute build may be too short to install them."
         echo_notice(Notice("cloud-setup", problem, remedy="Add --libraries, or deploy with `fedbucket join --cloud`."))
 
 
@@ -111,12 +113,12 @@ def _report_azure_client(client: Path, tasks: tuple[Path, ...], libraries: Path 
     if libraries is None:
         return
 
-    excess = describe_excess(client)
-    if excess is None:
+    size_warning = describe_excess(client)
+    if size_warning is None:
         size, _ = measure_unpacked(client)
         click.echo(f"{client} has {size / 1e6:.0f} MB when it is unpacked.")
     else:
-        echo_notice(Notice("cloud-setup", excess))
+        echo_notice(Notice("cloud-setup", size_warning))
     if not (libraries / "pyarrow").is_dir():
         problem = f"{libraries} lacks pyarrow, so this site's functions cannot read Parquet."
         echo_notice(Notice("cloud-setup", problem, remedy="Run deploy/azure-libraries.sh again."))

@@ -72,8 +72,8 @@ def _prune(store: PrunableStore, name: str | None, before: int, consortiums: Seq
         return
 
     if updates_by_round:
-        amount = _describe_updates(updates_by_round)
-        click.echo(f"{amount} of {name} in {store.url} would be removed: models, cohorts, receipts stay")
+        description = _describe_updates(updates_by_round)
+        click.echo(f"{description} of {name} in {store.url} would be removed: models and the rounds' records stay")
     if heartbeats:
         click.echo(f"{count(len(heartbeats), 'old heartbeat')} would be removed: each party's newest stays")
     if not yes:

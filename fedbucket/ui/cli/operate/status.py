@@ -45,6 +45,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
         assessment = read_assessment(store, settings, outcome.rounds) if outcome else {}
         assessment.pop("effects", None)
         assessment.pop("pair_effects", None)
+        # A `copied` status comes from a member's private state, so `store` is not the bucket that holds the uploads.
         strays = [] if status.copied else find_stray_uploads(store, name)
 
         if as_json:
@@ -69,7 +70,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
 
 
 def _list_table_warnings(run: str, settings: FederationSettings) -> list[str]:
-    """Return why the member whose client.toml is `run` sends nothing for a study, if its table is the reason."""
+    """Return a warning if `run` is a member's client.toml, and its table has changed since it approved the study."""
     if not is_client_file(run) or settings.study is None:
         return []
     review = review_table(open_member(Path(run)), settings, with_query=True)

@@ -8,8 +8,8 @@ from fedbucket.ui.cli.naming import PARENT, STUDY, NamingCommand
 from fedbucket.ui.cli.terminal import is_interactive, plain_errors
 
 _PENDING = (
-    "The aggregator commits the final model at its next sweep, after a round that was already closing. "
-    "`fedbucket status` shows when it has."
+    "The aggregator commits the final model at its next sweep. It first completes any round that was already closing. "
+    "`fedbucket status` shows when the study has ended."
 )
 
 

@@ -79,4 +79,5 @@ def _verify_model_file(run: str, store: Store, federation: str) -> Iterator[insp
         return
     with copy.open("rb") as file:
         if file_digest(file, "sha256").hexdigest() != finished.sha256:
-            yield inspection.Verdict(finished.round - 1, "bad", f"{copy} differs from model {finished.round}")
+            last_round = finished.round - 1  # round r produces model r + 1
+            yield inspection.Verdict(last_round, "bad", f"{copy} differs from model {finished.round}")

@@ -26,6 +26,7 @@ _CLEAR_SCREEN = "\x1b[H\x1b[J"
 _BARS = "▁▂▃▄▅▆▇█"
 _CURVE_ROUNDS = 40  # rounds that a curve has room for
 _POLLS_PER_REFRESH = 5  # the web page refreshes this many times less often than the terminal
+_SPARE_LINES = 2  # left empty at the bottom of the terminal, so that the view does not scroll
 
 
 @click.command(name="watch", cls=NamingCommand)
@@ -119,7 +120,7 @@ def _fit_to_terminal(view: View, client_lines: Sequence[str] = ()) -> str:
     """Return the view, wrapped and cut to the terminal's size. Lines that scroll away could not be redrawn."""
     size = get_terminal_size()
     footer = _wrap_lines("\n".join(client_lines), size.columns)
-    room = size.lines - 2 - len(footer)
+    room = size.lines - _SPARE_LINES - len(footer)
     lines = _wrap_lines(format_view(view), size.columns)
     if len(lines) > room:
         lines = _wrap_lines(format_view(view, by_state=True), size.columns)

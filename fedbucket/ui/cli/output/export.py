@@ -97,7 +97,7 @@ def command(
 def _export_metrics(run: str, federation: str | None, form: str, out: str | None, *, follow: bool) -> str:
     """Export once or, with `follow`, until the run has finished; return the destination."""
     if out is None and is_bucket(run) and form != "mlflow":
-        raise click.UsageError("for a bucket name the folder with --out FOLDER")
+        raise click.UsageError("for a bucket, name the folder with --out FOLDER")
     while follow and is_bucket(run) and awaits_model(run, federation):
         time.sleep(_PAUSE_SECONDS)
     while True:
@@ -111,9 +111,9 @@ def _export_metrics(run: str, federation: str | None, form: str, out: str | None
 
 
 def _export_publication(run: str, federation: str | None, form: str, out: str | None) -> str:
-    """Return the files that were written, one per line."""
+    """Write the Word document or the figures, and return their paths, one per line."""
     if out is None and is_bucket(run):
-        raise click.UsageError("for a bucket name the folder with --out FOLDER")
+        raise click.UsageError("for a bucket, name the folder with --out FOLDER")
     records = read_recorded_run(run, federation)
     paths = export_publication(records, form, _choose_output(run, form, out))
     _print_warnings(records)
@@ -129,7 +129,7 @@ def _print_warnings(records: Recorded) -> None:
 
 
 def _export_peft(run: str, federation: str | None, out: str | None, task_path: Path | None) -> Path:
-    """Return the adapter's folder."""
+    """Write a Hugging Face model's adapter, and return its folder."""
     is_file = not is_bucket(run) and Path(run).is_file()
     if is_file or is_bucket(run):
         if out is None or task_path is None:
@@ -146,7 +146,7 @@ def _export_peft(run: str, federation: str | None, out: str | None, task_path: P
 
 
 def _export_onnx(run: str, federation: str | None, out: str | None, client: Path | None) -> Path:
-    """Return the file that was written."""
+    """Write the model as an ONNX graph, describe its inputs on standard error, and return its path."""
     from fedbucket.learners.prediction.onnx_export import describe_inputs, oldest_runtime, to_onnx  # imports onnx
 
     model = _find_fitted_model(run, federation, out, ".onnx")
@@ -163,7 +163,7 @@ def _export_onnx(run: str, federation: str | None, out: str | None, client: Path
     notices += [Notice("unapplied-format", text) for text in list_unapplied(run, client, model.table, read_for_study)]
     lines = [
         f"The graph expects {expected_values}. "
-        "Unlike `predict`, it detects nothing and reports no unfit values. Its inputs:",
+        "Unlike `predict`, it does not detect a table's format or report invalid values. Its inputs:",
         *(f"  {description}" for description in describe_inputs(model, file_format)),
         f"It needs onnxruntime {oldest_runtime(content)} or later.",
         f"privacy: {model.privacy}",
@@ -174,13 +174,13 @@ def _export_onnx(run: str, federation: str | None, out: str | None, client: Path
 
 
 def _export_xgboost(run: str, federation: str | None, out: str | None) -> Path:
-    """Return the file that was written."""
+    """Write boosted trees in XGBoost's format, describe their inputs on standard error, and return the path."""
     model = _find_fitted_model(run, federation, out, ".json")
     path = write_model(model, model.to_xgboost(), _choose_output(run, "xgboost", out), ".json")
 
     notices = [notice for notice in model.notices if notice.severity != "note"]
     if model.table.never_negative:
-        problem = "XGBoost's format has no floor: raise its negative predictions to 0, as `predict` does."
+        problem = "XGBoost's format cannot bound predictions: replace negative predictions with 0, as `predict` does."
         notices.append(Notice("lossy-export", problem))
     inputs = ", ".join(repr(name) for name in model.table.features)
     lines = [

@@ -96,17 +96,17 @@ def command(
                 echo_notice(Notice("unapplied-format", warning))
 
             rows = _open_source(table, client, study, scratch)
-            rows, detected = complete_declaration(rows, table_model.table)
-            if detected:
-                click.echo(escape_invisible(detected), err=True)
+            rows, format_note = complete_declaration(rows, table_model.table)
+            if format_note:
+                click.echo(escape_invisible(format_note), err=True)
 
             is_personalized = table_model.privacy == NOT_COVERED
-            with replacing(out or scratch / "predictions", is_private=is_personalized) as draft:
-                with draft.open("w", encoding="utf-8", newline="") as file:
+            with replacing(out or scratch / "predictions", is_private=is_personalized) as temporary_file:
+                with temporary_file.open("w", encoding="utf-8", newline="") as file:
                     check = write_predictions(table_model, rows, keep, file)
                 if not allow_out_of_range:
                     remedy = "Convert the column"
-                    if table_model.table.version > 1:
+                    if table_model.table.version > 1:  # version 1 does not apply a [file] section
                         remedy += _DECLARATION_ADVICE
                     check.refuse_mismatch(str(table), _ALLOW_OUT_OF_RANGE, remedy)
         except FedbucketError as error:

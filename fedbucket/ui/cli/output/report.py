@@ -27,7 +27,7 @@ def command(run: str, federation: str | None, out: Path | None, as_json: bool) -
         if not is_bucket(run):
             out = out or RunFolder(run_path(run)).report
         elif out is None and not as_json:
-            raise click.UsageError("for a bucket name the page with --out FILE.html, or use --json")
+            raise click.UsageError("for a bucket, name the page with --out FILE.html, or use --json")
         records = read_recorded_run(run, federation)
         if not records.finished:
             click.echo("the run has not finished: the page shows what its shared bucket holds so far", err=True)

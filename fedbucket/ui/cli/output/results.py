@@ -28,19 +28,19 @@ from fedbucket.reports.runs.journal import read_rounds
 from fedbucket.wording import DASH, count, duration, format_gain, metric, model_label
 
 MAX_LINES = 15
-"""The most lines of a run's results, besides its warnings. Only the table is shortened to meet this limit."""
+"""The maximum number of lines of a run's results, not counting warnings. Only the table is shortened to meet it."""
 _MAX_TABLE_LINES = 7
 _MAX_METRICS = 3  # metrics side by side
 _INDENT = " " * len("Privacy  ")
 
 
 def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool = False) -> str:
-    """Return the answer, its warnings, the start of the main table, the privacy and the next step.
+    """Return the study's answer and warnings, the top of its main table, its privacy guarantee and the next step.
 
     Args:
         verbose: return every table, the methods, and what ε does not cover.
     """
-    recorded = Recorded(summary, read_rounds(folder.rounds), {})
+    recorded = Recorded(summary, read_rounds(folder.rounds), scores={})
     study_result = recorded.result
     head = wrap_line(_describe_ending(recorded))
     foot = [
@@ -58,7 +58,8 @@ def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool =
         if text:
             lines += wrap_line(str(text))
     note_count = sum(notice.severity == "note" for notice in study_result.notices)
-    table_lines = MAX_LINES - len(lines) - note_count - len(foot) - 2  # a blank line precedes the table and the foot
+    blank_lines = 2  # one before the table, and one before the foot
+    table_lines = MAX_LINES - len(lines) - note_count - len(foot) - blank_lines
     lines += list_warnings(study_result)
 
     main_table = next(study_result.list_tables(), None)
@@ -71,7 +72,8 @@ def results_in_words(folder: RunFolder, summary: dict[str, Any], verbose: bool =
 
 def _describe_ending(recorded: Recorded) -> str:
     run = recorded.run
-    if run.finished != "rounds" or has_failed(run):
+    has_ended_early = run.finished != "rounds"
+    if has_ended_early or has_failed(run):
         rounds = recorded.fields.rounds or 0
         return f"{run.name} {describe_run_end(rounds, str(run.finished))}"
     elapsed = f" in {duration(run.seconds)}" if run.seconds else ""
@@ -82,11 +84,11 @@ def _describe_ending(recorded: Recorded) -> str:
 def _describe_size(recorded: Recorded) -> str:
     """Return the number of rows; for a study with estimates, or without a row count, the number of rounds."""
     summary = recorded.fields
-    flow = recorded.result.flow
-    if flow is None or flow.used is None or recorded.result.estimates:
+    row_counts = recorded.result.flow
+    if row_counts is None or row_counts.used is None or recorded.result.estimates:
         return count(summary.rounds or 0, "round")
     if not summary.exact_rows:
-        return describe_count(flow.used, flow.nouns)
+        return describe_count(row_counts.used, row_counts.nouns)
     caveat = " (exact, not covered by ε)" if recorded.run.private else ""
     return f"{summary.exact_rows:,} rows{caveat}"
 
@@ -100,11 +102,11 @@ def _describe_best(folder: RunFolder, best: BestModel | None) -> list[str]:
 
 
 def describe_privacy(recorded: Recorded, verbose: bool = False) -> Iterator[str]:
-    """Yield the guarantee, and what it does not cover: in one line unless `verbose`."""
+    """Yield the guarantee, and the subjects that it does not cover. These are cut to one line unless `verbose`."""
     stated_privacy = recorded.fields.privacy
     privacy = recorded.result.privacy
     assert privacy is not None, "a run's result states its privacy"
-    is_scratch = stated_privacy.ledgers == "scratch"
+    is_scratch = stated_privacy.ledgers == "scratch"  # the run charged throwaway ledgers in its own folder
     uncharged = ""
     if is_scratch and not verbose:
         uncharged = "; real budgets were not charged"
@@ -153,7 +155,7 @@ def relative_path(path: Path) -> Path:
 
 
 def results_table(title: str, constant: str, results: Mapping[str, MetricComparison]) -> list[str]:
-    """Return a table of each model's metrics on the same rows, and the federated model's gain over it.
+    """Return a table of each model's metrics on the same rows, and of the federated model's gain over each model.
 
     Args:
         title: a description of the rows.

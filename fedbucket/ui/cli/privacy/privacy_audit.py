@@ -46,7 +46,7 @@ def command(federation: Path, client: str | None, trials: int, confidence: float
     with plain_errors():
         settings = read_federation(federation)
         audits = _audit_rounds(settings, client or settings.roster[0], trials, confidence)
-        refuted_audits = [audit for audit in audits if not audit.kept]
+        refuted_audits = [audit for audit in audits if not audit.kept]  # `kept` means that the claim held
         worst = max(refuted_audits or audits, key=lambda audit: audit.claimed)
 
         if as_json:

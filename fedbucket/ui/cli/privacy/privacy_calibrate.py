@@ -1,4 +1,8 @@
-"""`fedbucket privacy calibrate`."""
+"""`fedbucket privacy calibrate`: compute the noise of the Ornstein-Uhlenbeck mechanism or of DP-SGD.
+
+`client.privacy.ou` defines the symbols. Each Ornstein-Uhlenbeck round is a Gaussian mechanism with noise multiplier
+z, so r rounds together satisfy Gaussian differential privacy with μ = √r / z. `gaussian_epsilon` converts μ to ε.
+"""
 
 import json
 from typing import Any
@@ -79,13 +83,13 @@ def command(
         if sampling_probability is not None:
             _check_dp_sgd_options(unit)
             if examples is None:
-                raise click.UsageError("DP-SGD: --examples missing: the noise is divided by the expected batch")
+                raise click.UsageError("DP-SGD: --examples missing: the noise depends on the expected batch size")
             steps = rounds * count_steps(local_epochs or 1, sampling_probability)
             noise = StepNoise(
-                calibrate_sampled(target, delta, sampling_probability, steps),
-                require_positive("--clip-norm", clip_norm),
-                steps,
-                clients or 1,
+                multiplier=calibrate_sampled(target, delta, sampling_probability, steps),
+                clip_norm=require_positive("--clip-norm", clip_norm),
+                steps=steps,
+                clients=clients or 1,
                 batch=sampling_probability * examples * (clients or 1),
                 step_size=None if learning_rate is None else require_positive("--learning-rate", learning_rate),
             )
@@ -135,6 +139,7 @@ def _compute_sensitivity(unit: str, clip_norm: float, examples: int | None, lear
 
 
 def _check_dp_sgd_options(unit: str) -> None:
+    """Raise UsageError if the user has passed an option that does not apply to DP-SGD."""
     context = click.get_current_context()
     names = ["theta", "time", "quorum", "colluding"]
     if unit == "client":
@@ -176,13 +181,14 @@ def _list_noise_shares(
     """Return a client's noise share for each quorum from `quorum` up; raises ValueError if `quorum` is too small."""
     secure = SecureAggregation(colluding=colluding)
     shares = []
-    mistakes = list(secure.contradictions(clients, quorum))
-    if mistakes:
-        raise ValueError("\n".join(mistakes))
+    conflicts = list(secure.contradictions(clients, quorum))
+    if conflicts:
+        raise ValueError("\n".join(conflicts))
     for candidate_quorum in range(quorum, clients + 1):
         threshold = secure.best_threshold(clients, candidate_quorum)
         honest_clients = min_honest_clients(clients, candidate_quorum, colluding, threshold)
-        # Each client adds 1/√honest_clients of the noise. If secure aggregation fails, only that share protects it.
+        # Each client's noise has 1/√honest_clients of the required standard deviation. If secure aggregation fails,
+        # only that noise protects the client, so μ grows by the factor √honest_clients.
         fallback_epsilon = gaussian_epsilon((rounds * honest_clients) ** 0.5 / multiplier, delta)
         shares.append(
             {

@@ -62,19 +62,19 @@ def command(client: Path, run: str | None, federation: str | None, as_json: bool
             return
 
         member = open_member(client) if settings.consortium and not run else None
-        grants = list_grants(member) if member else {}
+        budget_by_ledger = list_grants(member) if member else {}
         # This check comes first, because it also recovers lost records of studies without differential privacy.
         warning = describe_missing_charges(member) if member else None
         if member:
             without_dp = list_studies_without_dp(member)
         else:
             without_dp = list_without_dp(state, settings.dataset)
-        if not grants and settings.budget is None and not any(state.list(keys.ledger(settings.dataset))):
+        if not budget_by_ledger and settings.budget is None and not any(state.list(keys.ledger(settings.dataset))):
             _echo_without_budget(settings, without_dp, as_json)
             return
 
         planned = _find_settings(client, settings, federation)
-        if member is not None and grants:
+        if member is not None and budget_by_ledger:
             ledgers = _summarize_member_ledgers(member, planned)
         else:
             ledgers = [_summarize_ledger(settings, state, planned, without_dp)]
@@ -113,18 +113,18 @@ def _find_settings(path: Path, client: ClientSettings, name_or_file: str | None)
 def _summarize_member_ledgers(member: Member, planned: FederationSettings | None) -> list[dict[str, Any]]:
     """Return a summary of each ledger. The ledger that would pay for `planned` comes first, and has the forecast."""
     client = member.client.settings
-    grants = list_grants(member)
+    budget_by_ledger = list_grants(member)
     paying_ledger = None
     if planned:
         paying_ledger = ledger_for(select_table(client, planned), planned)
     summaries: list[dict[str, Any]] = []
-    for dataset in sorted(grants, key=lambda name: name != paying_ledger):  # the paying ledger comes first
-        payer = client.model_copy(update={"dataset": dataset, "budget": grants[dataset]})
-        tables = list_ledger_tables(client, dataset, grants[dataset])
+    for dataset in sorted(budget_by_ledger, key=lambda name: name != paying_ledger):  # the paying ledger comes first
+        ledger_settings = client.model_copy(update={"dataset": dataset, "budget": budget_by_ledger[dataset]})
+        tables = list_ledger_tables(client, dataset, budget_by_ledger[dataset])
         without_dp = list_studies_without_dp(member, tables)
         is_first = not summaries
         study_to_forecast = planned if is_first else None
-        summary = _summarize_ledger(payer, member.state, study_to_forecast, without_dp)
+        summary = _summarize_ledger(ledger_settings, member.state, study_to_forecast, without_dp)
         summaries.append(summary | {"tables": list(tables)})
     return summaries
 
@@ -192,7 +192,11 @@ def _describe_rounds(rounds_by_study: Mapping[str, int]) -> Iterator[str]:
 
 
 def _describe_fallback_epsilon(ledger: dict[str, Any], figure: str) -> list[str]:
-    """Return a line with the ε of `figure` if secure aggregation fails; no line if the noise is not shared."""
+    """Return a line with the ε that holds if secure aggregation fails; no line if the sites do not share the noise.
+
+    Args:
+        figure: the key in `ledger` of the corresponding ordinary ε, such as "epsilon_spent".
+    """
     fallback_epsilon = ledger[f"{figure}_if_masks_fail"]
     if fallback_epsilon is None:
         return []
