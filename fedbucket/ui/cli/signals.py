@@ -25,7 +25,8 @@ def unwinding_on_signals(exits_like_ctrl_c: bool) -> Iterator[None]:
     """Raise KeyboardInterrupt on SIGTERM and SIGHUP too, so that temporary copies of private data get deleted.
 
     Args:
-        exits_like_ctrl_c: keep the command's own exit status, instead of 143 or 129.
+        exits_like_ctrl_c: after such a signal, exit with the status that the command has after Ctrl-C. Otherwise the
+            status is 143 for SIGTERM and 129 for SIGHUP.
     """
     if threading.current_thread() is not threading.main_thread():
         yield  # the signals belong to the program that started this thread
@@ -37,7 +38,7 @@ def unwinding_on_signals(exits_like_ctrl_c: bool) -> Iterator[None]:
         if os.getpid() != process:  # a forked child must not run the clean-up of the process that forked it
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
-        elif not _is_unwinding():  # a closing terminal sends SIGHUP twice
+        elif not _is_unwinding():  # a closing terminal sends SIGHUP twice, and the second must not stop the clean-up
             received.append(number)
             raise KeyboardInterrupt
 

@@ -24,7 +24,7 @@ FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
 class TaskFile(click.Path):
-    """A task's module or folder; or the name of a built-in one, which stands for its file."""
+    """The path of a task's module or folder. The name of a built-in task is converted to the path of its file."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         return BUILT_IN.get(str(value)) or super().convert(value, param, ctx)

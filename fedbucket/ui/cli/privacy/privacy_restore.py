@@ -20,7 +20,7 @@ def command(client: Path, yes: bool, approver: str | None) -> None:
 
     CLIENT is a member's client.toml. Its ledgers are compared with its own decisions and updates in the shared bucket.
     Each study with missing charges is charged its whole approved cost, even beyond the budget, and the member withdraws
-    from it. A relayed member restores what its function has found.
+    from it. With relayed = true, the site's cloud function makes the comparison.
     """
     with plain_errors("secure", after="rerun the command to complete the restoration"):
         member = open_member(client)
@@ -29,7 +29,7 @@ def command(client: Path, yes: bool, approver: str | None) -> None:
             confirm(ask_to_restore(studies), "--yes", yes, is_interactive())
         else:
             is_relayed = any(membership.relayed for membership in member.client.settings.consortium)
-            caveat = ", as of the function's last sweep" if is_relayed else ""
+            caveat = ", as of the cloud function's last sweep" if is_relayed else ""
             click.echo(f"No missing charge was found{caveat}.")
         for study in studies:
             restore_charges(member, study, name_approver(approver))

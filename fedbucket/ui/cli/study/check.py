@@ -134,30 +134,35 @@ def _check_client(
 def _check_table(
     path: Path, client: ClientSettings, settings: FederationSettings, cache: Path, fix: bool
 ) -> tuple[dict[str, Any], list[str]]:
-    """Return the findings for JSON and for the terminal. The preflight runs once the table fits."""
+    """Check a table against the agreed schema and, if it matches, run the preflight.
+
+    With `fix`, the detected file format is first written into the client.toml at `path`. Returns the findings for JSON
+    and for the terminal.
+    """
     assert settings.table is not None, "only a table has a schema"
     folder = path.resolve().parent
-    key = preview_holdout_key(settings, client)
+    holdout_key = preview_holdout_key(settings, client)
     source = client_source(folder, client, cache)
-    size = judge_size(source, settings, client)
+    size_warning = judge_size(source, settings, client)
     is_private = settings.guarantee is not None
-    fitness = assess(source, settings.table, is_private, holdout_key=key)
+    fitness = assess(source, settings.table, is_private, holdout_key=holdout_key)
     for _ in range(_FIX_PASSES):
         if not fix or fitness.proposed is None:
             break
         _write_declaration(path, fitness.proposed, client.table_name)
         source = Source.of(source, fitness.proposed)
-        fitness = assess(source, settings.table, is_private, holdout_key=key)
+        fitness = assess(source, settings.table, is_private, holdout_key=holdout_key)
         client = read_client(path).with_table(client.table_name)
 
     task = find_task_file(folder, client, settings)
-    can_try_task = fitness.checked.trained and not fitness.problems  # an unfit table is reported without the task
+    has_training_rows = fitness.checked.trained > 0
+    can_try_task = has_training_rows and not fitness.problems  # a faulty table is reported without loading the task
     if can_try_task and task is not None and task_needs_torch(task):
         require_extra("client")
     site = None
     if can_try_task or task is None:
-        site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=key), task)
-    findings = check_table(fitness, client, settings, site, size)
+        site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=holdout_key), task)
+    findings = check_table(fitness, client, settings, site, size_warning)
     preflight = None
     if findings.fits:
         preflight = run_preflight(client, folder, settings, task, cache)
@@ -190,6 +195,7 @@ def _check_task(
 
 
 def _write_declaration(client: Path, declared: FileFormat, table: str) -> None:
+    """Write a table's file format into a client.toml as its `[file]` section, and print that section."""
     text = update_declaration(client.read_bytes().decode("utf-8-sig"), declared, table)
     with replacing(client.resolve()) as draft:
         draft.write_bytes(text.encode())

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from fedbucket.local.emulators.local_cloud import LocalCloud
 
 _CLOUDS = {"gcp": "Google Cloud, under functions-framework", "azure": "Azure, under the Azure Functions runtime"}
-_UNFINISHED = "the run's folder keeps what was uploaded. If the study was unfinished, it cannot resume"
+_ADVICE_AFTER_CTRL_C = "the run's folder keeps what was uploaded. If the study was unfinished, it cannot resume"
 
 
 @click.command(name="emulate")
@@ -48,7 +48,7 @@ def command(
     It runs until Ctrl-C. You can then pass the run folder to `report` and `verify`. An earlier emulated run in that
     folder moves to earlier-N. Exits as `fedbucket run` does, and with 130 if it was stopped before the end.
     """
-    with plain_errors("emulators", after=_UNFINISHED):
+    with plain_errors("emulators", after=_ADVICE_AFTER_CTRL_C):
         folder = read_folder(federation)
         if until_finished and folder.settings.is_external:
             raise click.UsageError("--until-finished would stop the bucket before your scripts fetch the final model")
@@ -78,7 +78,7 @@ def command(
                     if not until_finished:
                         when = ", once your scripts have the final model" if folder.settings.is_external else ""
                         click.echo(f"The run is saved. Press Ctrl-C to stop the emulator{when}.")
-                        local.follow()
+                        local.follow()  # keeps printing events until Ctrl-C
         raise SystemExit(parse_run_summary(summary).exit_status)
 
 

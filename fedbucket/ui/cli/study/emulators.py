@@ -15,14 +15,19 @@ from fedbucket.ui.cli.terminal import plain_errors
 def run_on_emulators(
     federation: Path, parent: str, out: Path | None, init: Path | None, chaos: int | None, as_json: bool
 ) -> None:
-    """Run a federation across emulated clouds, print its results, and exit with its status."""
+    """Run a study across emulated clouds, print its results, and exit with its status.
+
+    Args:
+        parent: the coordinator's cloud, "gcp" or "azure".
+        chaos: the seed for injecting duplicate, late and reordered events; None injects none.
+    """
     with plain_errors("emulators", after="an emulated run cannot resume"):
         from fedbucket.local.emulators.run import run_emulated  # imports the clouds' SDKs
         from fedbucket.local.progress import log_beside_the_line
 
         log_beside_the_line()
-        show = None if as_json else sys.stderr
+        progress_stream = None if as_json else sys.stderr
         cloud: Literal["gcp", "azure"] = "azure" if parent == "azure" else "gcp"
-        folder, summary = run_emulated(federation, cloud, out, init, chaos, show)
+        folder, summary = run_emulated(federation, cloud, out, init, chaos, progress_stream)
         click.echo(json.dumps(summary, indent=2) if as_json else results_in_words(folder, summary))
         raise SystemExit(parse_run_summary(summary).exit_status)

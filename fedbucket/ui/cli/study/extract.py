@@ -56,10 +56,10 @@ def command(sql: Path, out: str | None) -> None:
         if not database.has_read_only_transactions:
             problem = "this database has no read-only transaction: use an account that may only read"
             echo_notice(Notice("writable-database", problem))
-        keyword = query.find_row_limit()
-        if keyword:
+        limit_keyword = query.find_row_limit()
+        if limit_keyword:
             problem = (
-                f"with {keyword}, adding one person's row can push another person's row out of the table, "
+                f"with {limit_keyword}, adding one person's row can push another person's row out of the table, "
                 "which ε does not cover"
             )
             echo_notice(Notice("dependent-rows", problem))
@@ -82,6 +82,7 @@ def command(sql: Path, out: str | None) -> None:
 
 
 def _choose_target(sql: Path, out: str | None) -> str:
+    """Return the path or URL of the Parquet file to write. In a folder or a bucket, it is named after the SQL file."""
     if out is None:
         return str(sql.with_suffix(_SUFFIX))
     is_url = "://" in out
@@ -106,7 +107,7 @@ def _is_bucket_root(url: str) -> bool:
 
 
 def _ask_for_database() -> "Database":
-    """Return the database that the environment names, or else prompt for it; raises FedbucketError in a script."""
+    """Return the database that the environment names, or prompt for it; raises FedbucketError without a terminal."""
     from fedbucket.tables.sql.database import Database
 
     url = os.environ.get(_URL_VARIABLE)

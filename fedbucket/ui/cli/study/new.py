@@ -42,7 +42,7 @@ _FLAGS = {  # maps each field of a request to the flag that sets it, for error m
     "units": "--unit",
     "masked": "--secure-aggregation",
 }
-_KINDS = RequestOptions(lambda request_class: request_class.options, _FLAGS)
+_MODEL_OPTIONS = RequestOptions(lambda request_class: request_class.options, _FLAGS)
 _DATA = [
     # A click option takes a fixed number of values, so the tables after the first arrive as the argument `others`.
     click.Option(
@@ -139,7 +139,7 @@ _WITHOUT_TABLES = [
 _SECTIONS = {
     "Data and model": _DATA,
     "Differential privacy": _PRIVACY,
-    **_KINDS.sections,
+    **_MODEL_OPTIONS.sections,
     "Wording of the results, which changes no number": _LABELS,
     "Your own training code, instead of --from": _WITHOUT_TABLES,
     "Your own script at each site": WEIGHT_OPTIONS,
@@ -186,7 +186,7 @@ def command(
     that is divided among sites is copied. For a baseline table (Table 1) or a cohort count, follow with `fedbucket
     statistics`.
     """
-    choice = _KINDS.choose(options, model)
+    choice = _MODEL_OPTIONS.choose(options, model)
     is_epsilon_invalid = epsilon is not None and not math.isfinite(epsilon)
     has_both_privacy_options = epsilon is not None and no_privacy
     if is_epsilon_invalid or has_both_privacy_options:
@@ -198,11 +198,11 @@ def command(
 
     has_table_options = any([others, site_column, target, task, person, include, labels, units, noun])
     has_privacy_option = bool(epsilon or no_privacy)
-    # --deployed takes no privacy option. Given one, the user gets the advice to use --from.
+    # --deployed takes no privacy option, so that combination also gets the error that asks for --from.
     has_privacy_for_cards = cards is not None and has_privacy_option
     needs_tables = has_table_options or has_privacy_for_cards or not choice.is_default
     if first is None and needs_tables:
-        raise click.UsageError("expected tables behind --from: fedbucket new NAME --from a.csv b.csv")
+        raise click.UsageError("expected tables after --from: fedbucket new NAME --from a.csv b.csv")
     _check_source_options(click.get_current_context().params)
 
     with plain_errors(), choice.naming_flags(), show_reading(sys.stderr):
@@ -222,7 +222,7 @@ def command(
             prepared = prepare_study(
                 FromFiles(path, tables, epsilon), StudyRequest(analysis=request, scope=scope, masked=masked)
             )
-            assert prepared.trial is not None, "files give a trial"
+            assert prepared.trial is not None, "a study that is prepared from files has a folder to write"
             prepared.trial.write()
             echo_lines(format_table_study(path / "federation.toml", request, prepared.trial, prepared))
         elif cards is not None:
@@ -237,7 +237,7 @@ def command(
 
 
 def _check_source_options(options: dict[str, Any]) -> None:
-    """Raise UsageError for an option that does not apply to tables, a template or cards, whichever were given."""
+    """Raise UsageError for an option that does not suit the study's source: --from, --template or --deployed."""
     first_table = options["first"]
     cards = options["cards"]
     mechanism = options["mechanism"]

@@ -20,16 +20,16 @@ from fedbucket.ui.cli.brief import (
 )
 from fedbucket.wording import join_first_few
 
-_KEYS = "each site's private key is beside its file in clients/"
+_KEY_LOCATION = "each site's private key is beside its file in clients/"
 
 
 def format_table_study(file: Path, request: ModelRequest, trial: Trial, prepared: PreparedStudy) -> Iterator[str]:
-    """Yield the output for the federation.toml that was proposed from tables."""
+    """Yield the output for the federation.toml that was proposed from tables. `trial` is the study's new folder."""
     settings = prepared.settings
     proposal = trial.proposal
     fields = list_fields(trial)
     if settings.secure_aggregation:
-        fields["Keys"] = _KEYS
+        fields["Keys"] = _KEY_LOCATION
     if trial.sites.held_rows:
         fields["Data"] = f"{file.with_name(DATA_FOLDER)} has a copy of each site's rows: do not share it"
     headline, *notes = request.describe(settings)
@@ -40,7 +40,8 @@ def format_table_study(file: Path, request: ModelRequest, trial: Trial, prepared
     if prepared.precision:
         yield from wrap(prepared.precision)
     yield from format_notices(prepared.notices)
-    if proposal.table.learned and settings.guarantee is not None:
+    has_schema_from_data = bool(proposal.table.learned)
+    if has_schema_from_data and settings.guarantee is not None:
         yield from wrap(
             f"The ranges and categories in {file} come from these data. Before others see them, agree on public ones, "
             "or replace them by differentially private ones:"
@@ -53,12 +54,12 @@ def format_table_study(file: Path, request: ModelRequest, trial: Trial, prepared
 
 
 def format_task_study(file: Path, template: TaskTemplate | None) -> Iterator[str]:
-    """Yield the output for a federation of a task, on synthetic data."""
+    """Yield the output for a new study that trains a task.py on synthetic data."""
     settings = read_federation(file)
     fields = {
         "Sites": join_first_few(settings.roster) + describe_quorum(settings),
         "Privacy": describe_privacy(settings),
-        "Keys": _KEYS if settings.secure_aggregation else "",
+        "Keys": _KEY_LOCATION if settings.secure_aggregation else "",
         "Task": f"{file.with_name('task.py')}: replace its model and its data by your own",
     }
     headline = f"Created {settings.name}: {settings.rounds} rounds of {_name_method(settings)} on synthetic data"
@@ -73,6 +74,7 @@ def format_task_study(file: Path, template: TaskTemplate | None) -> Iterator[str
 
 
 def _name_method(settings: FederationSettings) -> str:
+    """Return the phrase that completes "N rounds of …"."""
     if settings.guarantee is None:
         return "training"
     if settings.samples_rounds:

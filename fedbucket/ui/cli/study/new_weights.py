@@ -1,4 +1,4 @@
-"""The options and the output of `fedbucket new --weights`."""
+"""The options and the output of `fedbucket new --weights`, for a study that each site trains with its own script."""
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path

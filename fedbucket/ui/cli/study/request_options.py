@@ -1,4 +1,8 @@
-"""Turn the options that each kind of model declares into click options, and their values into a `ModelRequest`."""
+"""Turn the options that each kind of model declares into click options, and their values into a `ModelRequest`.
+
+`fedbucket new` and `fedbucket start` use this. Each kind of study has one subclass of `ModelRequest`, its request
+class. A *selector* is an option that chooses the kind, as `--validate` chooses a validation.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -28,7 +32,7 @@ class Choice:
         model: the value of `--model`.
         options: this kind's options in the command.
         given: the value of each option that the user has given.
-        flags: the flags that all kinds of study share, by the request's field that each sets. Errors name them.
+        flags: for error messages, the flag that sets each of the request fields that all kinds of study share.
     """
 
     request_class: type[ModelRequest]
@@ -44,7 +48,7 @@ class Choice:
 
     @property
     def earlier_study(self) -> tuple[str, str] | None:
-        """For an option that names an earlier study, such as `--validate STUDY`: that study, and the new model."""
+        """The study that an option such as `--validate STUDY` names, and the new study's `table.model`; else None."""
         for option, value in self.given.items():
             if option.names_study:
                 return value, str(option.selects)
@@ -69,13 +73,14 @@ class Choice:
             raise FedbucketError(self._describe_error(error)) from error
 
     def _describe_error(self, error: RequestError) -> str:
+        """Return the error's message, with flags in place of the names of request fields."""
         usages = dict(self.flags)
         for option in self.options:
             if option.field is not None:
                 usages[option.field] = f"{option.name} {option.metavar or ''}".strip()
         related = [usages[field] for field in error.related if field in usages]
-        subject = usages.get(error.field, error.field).partition(" ")[0]
-        message = f"{subject}: {error.problem}"
+        flag, _, _metavar = usages.get(error.field, error.field).partition(" ")
+        message = f"{flag}: {error.problem}"
         if related:
             message += f" (see {', '.join(related)})"
         return message
@@ -85,8 +90,8 @@ class RequestOptions:
     """The options of all kinds of model in one command.
 
     Args:
-        select: returns a request class's options in this command.
-        flags: the flags that all kinds of study share, by the request's field that each sets. Errors name them.
+        select: a function that returns the options which this command offers for a request class.
+        flags: for error messages, the flag that sets each of the request fields that all kinds of study share.
     """
 
     def __init__(self, select: Callable[[type[ModelRequest]], Sequence[Option]], flags: Mapping[str, str]) -> None:

@@ -22,7 +22,7 @@ from fedbucket.ui.cli.output.results import results_in_words
 from fedbucket.ui.cli.study.emulators import run_on_emulators
 from fedbucket.ui.cli.terminal import FILE, INIT, plain_errors
 
-_TUNING = "tuning settings on private data is outside any privacy guarantee: no ledger counts it"
+_TUNING_WARNING = "tuning settings on private data is outside any privacy guarantee: no ledger counts it"
 
 _CANNOT_RESUME = "its models were in memory and are lost, and a simulation cannot resume: rerun with another --out"
 
@@ -86,9 +86,9 @@ def command(
         run_on_emulators(federation, emulators, out, init, chaos, as_json)
         return
 
-    show = None if as_json else sys.stderr
+    progress_stream = None if as_json else sys.stderr
     error_handler = plain_errors(after=_CANNOT_RESUME) if simulate else plain_errors()
-    with error_handler, show_reading(show):
+    with error_handler, show_reading(progress_stream):
         changes = dict(parse_change(change) for change in changed)
         if rounds:
             changes["rounds"] = rounds
@@ -99,7 +99,7 @@ def command(
         if seeds and "train.seed" in changes:
             raise click.UsageError("expected --seeds or --set train.seed, not both")
         if changes:
-            click.echo(_TUNING, err=True)
+            click.echo(_TUNING_WARNING, err=True)
         log_beside_the_line()
 
         start = partial(
@@ -107,10 +107,10 @@ def command(
             federation,
             init=init,
             chaos=chaos,
-            show=show,
+            show=progress_stream,
             baselines=not no_baselines,
             simulate=simulate,
-            own_process="torch" not in sys.modules,
+            own_process="torch" not in sys.modules,  # lets a simulation configure torch's memory allocator
             charge_ledgers=charge_ledgers,
             announce=None if seeds else partial(_print_results, as_json=as_json, verbose=verbose),
         )

@@ -38,13 +38,13 @@ from fedbucket.ui.cli.study.start_text import (
 )
 from fedbucket.ui.cli.terminal import FILE, INIT_HELP, TASK, is_interactive, plain_errors
 
-_NO_MODEL = (
+_NO_INITIAL_WEIGHTS = (
     "pass --task for its initial weights, --init for given weights, or both to check the weights against the task. "
     "For a consortium's study, add --purpose"
 )
 
 
-_KINDS = RequestOptions(lambda request_class: request_class.study_options, flags={})
+_MODEL_OPTIONS = RequestOptions(lambda request_class: request_class.study_options, flags={})
 _PUBLISHING = [
     click.Option(["--parent"], required=True, metavar="URL", help="The shared bucket."),
     click.Option(
@@ -85,7 +85,7 @@ _STUDY = [
     ),
     click.Option(["--allow-weaker"], is_flag=True, help="Accept weaker protection than that of the --from study."),
 ]
-_SECTIONS = {"Publishing": _PUBLISHING, "A consortium's study": _STUDY, **_KINDS.sections}
+_SECTIONS = {"Publishing": _PUBLISHING, "A consortium's study": _STUDY, **_MODEL_OPTIONS.sections}
 _EXAMPLES = {
     "Propose a study to a consortium": "fedbucket start risk/federation.toml --parent URL --purpose 'Readmissions'",
     "Repeat it with another ε": "fedbucket start --parent URL --from risk --name risk-2 --set privacy.epsilon=2",
@@ -123,7 +123,7 @@ def command(
     With --purpose, --from or --validate the study is proposed to a consortium. Its sites are then the members, and it
     starts when they have approved it.
     """
-    choice = _KINDS.choose(options)
+    choice = _MODEL_OPTIONS.choose(options)
     if event_rate is not None and math.isnan(event_rate):
         raise click.UsageError("--event-rate: expected a share between 0 and 1")
     if sum(source is not None for source in (federation, earlier, choice.earlier_study)) != 1:
@@ -151,8 +151,8 @@ def command(
         draft = read_toml(federation) if federation else {}
         is_stand_alone = purpose is None and consortium is None and earlier is None and "study" not in draft
         if is_stand_alone:
-            chooses_study = not choice.is_default or masked is not None or label is not None
-            if chooses_study or any([name, changed, without, including, allow_weaker]):
+            has_consortium_option = not choice.is_default or masked is not None or label is not None
+            if has_consortium_option or any([name, changed, without, including, allow_weaker]):
                 raise click.UsageError("these options apply only to a consortium's study: add --purpose")
             assert federation is not None, "checked above"
             members = None
@@ -174,20 +174,22 @@ def command(
         prepared.check_protection(allow_weaker)
         _publish(parent, prepared, yes, verbose)
 
-        files = None
+        task_files = None
         if members and task and task not in BUILT_IN.values():
-            files = read_task_files(task)
-        echo_lines([*format_digests(prepared.settings, members, files), *format_next_steps(prepared.settings, parent)])
+            task_files = read_task_files(task)
+        digest_lines = format_digests(prepared.settings, members, task_files)
+        echo_lines([*digest_lines, *format_next_steps(prepared.settings, parent)])
 
 
 def _prepare(basis: FromSettings | FromDraft | FromStudy, request: StudyRequest) -> PreparedStudy:
+    """Prepare the study without publishing it. An error about the task becomes a usage error that names its flag."""
     try:
         return prepare_study(basis, request).with_notices(list_requirement_warnings(request.task))
     except RequestError as error:
         if error.field != "task":
             raise
         if "init" in error.related:
-            raise click.UsageError(_NO_MODEL) from error
+            raise click.UsageError(_NO_INITIAL_WEIGHTS) from error
         raise click.UsageError(f"--task: {error.problem}") from error
 
 

@@ -41,7 +41,7 @@ def format_disclosures(settings: FederationSettings, facts: Sequence[str]) -> It
 
 
 def format_details(settings: FederationSettings, model: bytes) -> Iterator[str]:
-    """Yield the reason for each exception to ε, the expected noise, the effect of an absence, and the duration."""
+    """Yield the details of --verbose: the gaps in ε's coverage, the noise, an absent site's effect, the duration."""
     exceptions = [f"{subject}: {reason}" for subject, reason in privacy_statement(settings).outside]
     yield from format_list("Not covered by ε, in detail:", exceptions)
     noise = starting.describe_noise_level(settings, model)
@@ -52,7 +52,10 @@ def format_details(settings: FederationSettings, model: bytes) -> Iterator[str]:
 
 
 def describe_duration(settings: FederationSettings) -> str:
-    """Return a rough duration. The parent knows neither the clients' computing time nor which of them use jobs."""
+    """Return a rough duration, which assumes that each step waits for the longest pause between a site's polls.
+
+    The coordinator knows neither the sites' computing time nor which sites run as scheduled jobs.
+    """
     seconds = _count_steps(settings) * LONGEST_PAUSE
     minutes = count(ceil(seconds / 60), "minute")
     return f"about {minutes} plus computing time; scheduled jobs can add {LONG_WAIT // 60} minutes"
@@ -67,6 +70,7 @@ def _explain_duration(settings: FederationSettings) -> str:
 
 
 def _count_steps(settings: FederationSettings) -> int:
+    """Return how many times each site must answer during the study."""
     steps_per_round = 2 if settings.secure_aggregation else 1  # the upload, and the unmasking
     return settings.total_rounds * steps_per_round
 
@@ -117,7 +121,7 @@ def format_digests(settings: FederationSettings, members: Members | None, task: 
 
 def format_next_steps(settings: FederationSettings, parent: str) -> Iterator[str]:
     """Yield what the members do, and how the coordinator follows the study."""
-    name = settings.name.rpartition(".")[2]
+    _consortium, _, name = settings.name.rpartition(".")
     if settings.study is not None:
         yield from format_command(
             "Each member decides with: ", ["fedbucket", "approve", "client.toml", "--study", name]

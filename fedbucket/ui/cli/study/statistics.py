@@ -78,13 +78,15 @@ def command(
                 click.echo("\n".join(lines), err=True)
 
         if federation is not None:
-            show = None if as_json else sys.stderr
-            description = describe(federation, epsilon, out, show, baseline, per_site=per_site, only_counts=only_counts)
-            source = [str(relative_path(description.folder or Path()))]
+            progress_stream = None if as_json else sys.stderr
+            description = describe(
+                federation, epsilon, out, progress_stream, baseline, per_site=per_site, only_counts=only_counts
+            )
+            export_arguments = [str(relative_path(description.folder or Path()))]
         else:
             store, name = parent_bucket(str(parent), study)
             description = describe_published(store, name, out or Path("runs") / name)
-            source = ["--parent", str(parent), "--study", name, "--out", str(description.page.parent)]
+            export_arguments = ["--parent", str(parent), "--study", name, "--out", str(description.page.parent)]
         if as_json:
             click.echo(json.dumps(description.content, indent=2, ensure_ascii=False))
             return
@@ -92,7 +94,7 @@ def command(
         echo_lines(_describe_changes(description.content, federation))
         echo_lines(describe_privacy(description.recorded, verbose=True))
         echo_lines([f"Report   {relative_path(description.page)}"])
-        echo_lines(format_command("next: ", ["fedbucket", "export", *source, "--to", "docx"]))
+        echo_lines(format_command("next: ", ["fedbucket", "export", *export_arguments, "--to", "docx"]))
 
 
 def _check_options(options: Mapping[str, Any]) -> None:
@@ -117,12 +119,12 @@ def _check_options(options: Mapping[str, Any]) -> None:
 
 
 def _describe_changes(content: Mapping[str, Any], federation: Path | None) -> Iterator[str]:
-    """Yield what the counts have changed in the federation's settings."""
+    """Yield which columns got differentially private ranges and levels in federation.toml, and which did not."""
     if content["replaced"]:
         yield f"{federation}: {count(len(content['replaced']), 'column')} now with ranges and levels from the counts"
     if any(content["columns"][name]["kind"] == "category" for name in content["replaced"]):
         yield (
-            "Levels too rare for this noise now count as other. "
+            'Levels that are too rare to detect under the noise now count as "other". '
             "Publishing the remaining levels' names costs at most a further δ."
         )
     if content["learned"]:
