@@ -1,1 +1,1 @@
-"""The console: a local view of the buckets in a browser. It keeps no state, and calls what the commands call."""
+"""The console: a local web interface to the buckets. It keeps no state, and uses the same functions as the commands."""

@@ -23,7 +23,7 @@ from fedbucket.wording import capitalize_first, full_stop
 
 _TITLES = {403: "Access refused", 404: "There is no such page", 413: "The file is too large"}
 _EXPLANATIONS = {
-    405: "This page is the answer to a form. Start again from the study's page.",
+    405: "This page can be opened only by submitting a form. Start again from the study's page.",
     413: f"The console takes up to {UPLOAD_MEGABYTES} MB. `fedbucket predict` scores a file of any size.",
     500: "This is a fault in fedbucket. The console's terminal has the details.",
 }
@@ -82,6 +82,7 @@ def _explain_refusal(error: HTTPException) -> tuple[str, int]:
 
 
 def _explain_error(error: Exception) -> tuple[str, int]:
+    """Return the page and the HTTP status for an expected error. The page links to the study in the URL, if any."""
     name = (request.view_args or {}).get("name")
     if isinstance(error, NotFound):
         return render_notice("Not found", str(error)), 404

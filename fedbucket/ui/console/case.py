@@ -1,6 +1,7 @@
 """Present one case's prediction: its risk beside the average, each input's effect, and the model's accuracy.
 
-It never shows a class, which would hide a threshold: a risk of 44 % at a prevalence of 5 % is not "negative".
+A case is one row that a member types into the console's scoring form. The page never shows a predicted class, because a
+class depends on a threshold that the reader cannot see: a risk of 44 % at a prevalence of 5 % is not "negative".
 """
 
 import math
@@ -123,7 +124,7 @@ def _list_risks(model: TableModel, names: Names, outputs: list[float]) -> Iterat
     if model.prediction_name == "risk":
         yield Risk(describe_outcome(model, names), outputs[0], averages[0])
     for level, probability, average in zip(model.classes, outputs, averages, strict=False):
-        if model.outcome_class in (None, level):
+        if model.outcome_class in (None, level):  # every class, unless one class is the event
             yield Risk(names.condition(model.table.target, level), probability, average)
 
 
@@ -193,8 +194,8 @@ def _describe_calibration(evaluation: Evaluation, risk: float) -> str:
         if _contains_risk(group, risk):
             expected = format_percent(group.predicted)
             observed = format_share(group.observed_share, CI)
-            return f"In this case’s risk group, the model expected {expected}, and {observed} had it."
-    return "Too few held-out rows had such a risk to check it."
+            return f"In this case’s risk group, the model expected {expected}, and {observed} had the outcome."
+    return "Too few held-out rows had a similar predicted risk to check the calibration."
 
 
 def _contains_risk(group: CalibrationBin, risk: float) -> bool:

@@ -1,4 +1,7 @@
-"""The state of a member's own client, for its own console only."""
+"""Report whether a member's client is running, and what has failed. Only that member's console shows this.
+
+Here, the client is the program that answers rounds: `fedbucket client run`, or the member's cloud functions.
+"""
 
 import os
 import time
@@ -23,7 +26,7 @@ class ClientState:
     """The client's state, as the console shows it.
 
     Attributes:
-        problems: each with its subject, its error and the next attempt.
+        problems: one line per failure, with what has failed, the error message and the time of the next attempt.
         can_retry: whether the client is running and has a failure to retry.
     """
 
@@ -69,7 +72,7 @@ def _describe_process(health: Health, is_running: bool, now: float) -> SummaryLi
     if health.polled_at is None:
         poll = ""
     else:
-        poll = f" Last poll {_format_span(now - health.polled_at)} ago."
+        poll = f" Last poll {_format_rough_duration(now - health.polled_at)} ago."
     if is_running and health.problems:
         return SummaryLine("fedbucket is running at our site, but has failed.", poll, tone="warn")
     if is_running:
@@ -90,12 +93,13 @@ def _describe_attempt(problem: Problem, health: Health, now: float, is_running: 
     wait = max(problem.retry_at, health.next_poll_at or 0.0) - now
     if wait < 1:
         return "Next attempt: now."
-    return f"Next attempt in {_format_span(wait)}, or at once when the table changes."
+    return f"Next attempt in {_format_rough_duration(wait)}, or at once when the table changes."
 
 
 def _describe_remote_client(
     headline: SummaryLine, member: Member | None, studies: Sequence[StudyDetails]
 ) -> ClientState:
+    """Return the state of a client that may run elsewhere. Private state shows which rounds failed, but not why."""
     if member is None:
         return ClientState(headline)
     attempt = f"It tries again {duration(member.client.time_limit)} after each failure."
@@ -116,7 +120,8 @@ def _list_open_rounds(studies: Sequence[StudyDetails]) -> list[tuple[str, int]]:
         status = details.status
         if details.study.state != "running" or status is None:
             continue
-        if status.copied:  # a relayed member's copy ends at the last round that it has answered
+        if status.copied:
+            # This member cannot read the shared bucket. Its copy of the study ends at the last round it has answered.
             open_round = status.round + 1 if status.answers else status.round
             rounds.append((status.federation, open_round))
         elif any(answer.state in {"waiting", "late"} for answer in status.answers):
@@ -124,7 +129,7 @@ def _list_open_rounds(studies: Sequence[StudyDetails]) -> list[tuple[str, int]]:
     return rounds
 
 
-def _format_span(seconds: float) -> str:
+def _format_rough_duration(seconds: float) -> str:
     """Format a duration in whole seconds or, from a minute and a half on, in whole minutes."""
     if seconds < 90:
         return f"{max(0, round(seconds))}{SPACE}s"

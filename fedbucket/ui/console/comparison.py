@@ -1,4 +1,4 @@
-"""Finished studies side by side, for both parties."""
+"""The console's page that shows finished studies side by side, for members and for the coordinator."""
 
 from flask import Blueprint, request
 
@@ -16,7 +16,7 @@ _MAX_STUDIES = 6
 
 @pages.get("/compare")
 def show() -> str | tuple[str, int]:
-    """Ask which studies to compare, or show their answers, main tables and differing settings."""
+    """Ask which studies to compare, or show their main findings, main tables and differing settings."""
     names = list(dict.fromkeys(request.args.getlist("study")))
     if not 2 <= len(names) <= _MAX_STUDIES:
         return _render_choice(names)

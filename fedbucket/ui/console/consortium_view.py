@@ -105,7 +105,7 @@ def _choose_next_step(url: str, members: Members, parent: Presence, studies: Seq
         return NextStep("admit the members", reason, f"fedbucket admit CARD… --parent {url}")
 
     statuses = [details.status for details in studies if details.status is not None and not details.status.finished]
-    # For each study, the seconds for which the aggregator's next step has been possible.
+    # For each study, how many seconds it has been waiting for the aggregator.
     parent_delays = [status.parent_due or 0 for status in statuses]
     is_overdue = any(delay >= OVERDUE for delay in parent_delays)
     has_never_run = parent.last_seen is None and not studies

@@ -1,4 +1,4 @@
-"""The coordinator's pages: the overview, stopping a study, and deriving a further one."""
+"""The coordinator's console pages: the overview, stopping a study, and deriving a new study from an earlier one."""
 
 from typing import Any
 
@@ -59,7 +59,7 @@ def stop(name: str) -> str:
 
 @pages.route("/studies/<name>/derive", methods=["GET", "POST"])
 def derive(name: str) -> str | tuple[str, int]:
-    """Ask what should differ in a further study, and show the changes. Nothing is published."""
+    """Ask how a new study should differ from the study `name`, and preview the changes. Nothing is published."""
     store, members = _open_consortium(name)
     form = {"name": name, "earlier": read_settings(store, name), "members": members}
     if request.method != "POST" or read_field("edit"):
@@ -94,6 +94,7 @@ def _open_consortium(name: str) -> tuple[Store, Members]:
 
 
 def _read_request(members: Members) -> StudyRequest:
+    """Return the request for a derived study, from the posted form derive.html."""
     if not read_field("new_name"):
         raise RequestError("name", "is missing")
     field_settings = [f"{path}={read_field(path)}" for path in ("privacy.epsilon", "rounds") if read_field(path)]

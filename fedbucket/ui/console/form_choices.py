@@ -1,4 +1,8 @@
-"""The choices and the initial values of the form for a new study. Its fields refer to columns by position."""
+"""The choices and the initial values of the console's form for a new study.
+
+The form starts from a *source*: an earlier study, an uploaded invitation, or an uploaded federation.toml (a *draft*).
+Its fields refer to columns, and to a category's levels, by position. `study_form.py` reads the submitted form.
+"""
 
 import csv
 import io
@@ -40,12 +44,13 @@ CONDITIONS = {
     "<=": "is at most",
     "<": "is below",
 }
-# The field `validated` names the study whose model is validated, or else a published score or a column of predictions.
+# The field `validated` says which predictions a validation checks. It holds an earlier study's name, or one of these
+# values, which stand for a published risk score and for a column of predictions.
 SCORE = "a score"
 COLUMN = "a column"
 
 AS_DRAFTED = "draft"
-"""The kind of an uploaded analysis that the fields cannot express."""
+"""The value of the field `kind` that keeps an uploaded analysis unchanged, because the form cannot express it."""
 _SIGNS = {"at_least": ">=", "above": ">", "at_most": "<=", "below": "<"}
 
 
@@ -60,7 +65,7 @@ def find_drafted_kind(source: DraftSource) -> str | None:
     if schema.is_regression:
         inputs = schema.regression.inputs
         group = schema.survival.group if schema.survival else None
-        has_column_twice = inputs is not None and len(inputs) > len(schema.features)
+        has_column_twice = inputs is not None and len(inputs) > len(schema.features)  # as in "age" and "log(age)"
         groups_by_non_input = bool(inputs) and group is not None and group not in schema.features
         if has_column_twice or groups_by_non_input or schema.family not in (None, "binomial"):
             return AS_DRAFTED
@@ -100,6 +105,7 @@ def fill_defaults(source: DraftSource) -> MultiDict[str, str]:
     _fill_labels(form, schema)
     is_from_study = source.is_whole_study or source.earlier is not None  # and not from an invitation
     if schema.model == DEFAULT_MODEL and is_from_study:
+        # Tick the boxes that turn off the optional terms (pairs, site effects) which the source does not use.
         form.update({f"no_{name}": "yes" for name in ADDITIONS if not getattr(schema, name)})
     if source.earlier is None and schema.is_regression:
         _fill_terms(form, schema, positions)
@@ -155,7 +161,7 @@ def _fill_drafted_analysis(form: MultiDict[str, str], source: DraftSource, posit
 
 
 def suggest_epsilon(source: DraftSource, kind: str) -> float:
-    """Return the default ε of a kind of study. An uploaded draft keeps its own."""
+    """Return the default ε of a kind of study. An uploaded draft of that kind keeps its own ε."""
     inherited = (source.draft.get("privacy") or {}).get("epsilon")
     if inherited is not None and kind == find_drafted_kind(source):
         return float(inherited)
@@ -163,7 +169,7 @@ def suggest_epsilon(source: DraftSource, kind: str) -> float:
 
 
 def list_events(schema: Table) -> dict[str, tuple[str, str]]:
-    """Return the column and the level of each possible event, by its value in the form."""
+    """Return each level of a two-level category as (column, level), keyed by its form value "POSITION:LEVEL_INDEX"."""
     events = {}
     for position, (name, column) in enumerate(schema.columns.items()):
         if isinstance(column, Category) and len(column.levels) == 2:
@@ -173,7 +179,7 @@ def list_events(schema: Table) -> dict[str, tuple[str, str]]:
 
 
 def split_criterion(criterion: Criterion) -> list[tuple[str, str]]:
-    """Return a criterion as the conditions and values of the form."""
+    """Return an inclusion criterion as rows of the form, such as [(">=", "18"), ("<", "65")]."""
     if criterion.one_of is None:
         return [(_SIGNS[name], str(bound).removesuffix(".0")) for name, bound in criterion.bounds.items()]
     if len(criterion.one_of) == 1 and criterion.one_of[0]:

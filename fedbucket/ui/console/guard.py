@@ -1,4 +1,8 @@
-"""The console's access control: the link's secret, the cookie, Host, Origin and the CSRF token."""
+"""The console's access control.
+
+At its start, the console prints a link with a secret. Opening the link sets a session cookie. Every later request needs
+that cookie and an expected Host header. A request that changes something also needs the right Origin and CSRF token.
+"""
 
 import hmac
 from collections.abc import Callable
@@ -46,7 +50,7 @@ class Guard:
         self._single_use: list[str] = []
 
     def issue_single_use_secret(self) -> str:
-        """Return a secret that works once. A browser is opened with it, since other users can read command lines."""
+        """Return a secret that works once, for the browser's command line, which other users can read."""
         secret = self._make_token(32)
         self._single_use.append(secret)
         return secret
@@ -75,7 +79,7 @@ class Guard:
         if is_read and origin is None:
             return None  # browsers send no Origin when they follow a link
         if origin not in origins:
-            abort(403, "The request came from another site. Nothing was changed.")
+            abort(403, "The request came from another web site. Nothing was changed.")
         if not is_read and not _is_equal(request.form.get("csrf", ""), self.csrf_token):
             abort(403, "The form did not come from this console. Nothing was changed.")
         return None

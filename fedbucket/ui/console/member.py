@@ -1,4 +1,4 @@
-"""A member's pages: the overview, the review, the decisions and the fingerprint."""
+"""A member's console pages: the overview, a proposed study's review, the decisions on it, and the fingerprint."""
 
 from pathlib import PurePath
 from typing import cast, get_args
@@ -71,7 +71,7 @@ def retry() -> Response:
 
 @pages.post("/studies/<name>/review")
 def review(name: str) -> str:
-    """Run the local checks, and show the review with the forms that decide."""
+    """Run the local checks, and show the study's review with the forms to approve or decline it."""
     try:
         member, settings = _open_study(name)
     except UpgradeNeeded as error:
@@ -81,7 +81,7 @@ def review(name: str) -> str:
 
 @pages.post("/studies/<name>/sheet")
 def sheet(name: str) -> str:
-    """Show the printable sheet."""
+    """Show the study's review as a printable sheet."""
     member, settings = _open_study(name)
     with private_scratch() as folder:
         path = folder / "sheet.html"
@@ -131,7 +131,8 @@ def confirm_table(name: str) -> str | tuple[str, int]:
         except (ConsentRefused, PrivacyError) as error:
             return _render_review(member, study_review, str(error)), 409
         relay_decision(current_party().client_file, member, settings.name)
-        return render_notice(f"The table of {name} is confirmed", "The approval now holds for it.", name=name)
+        outcome = "The approval now applies to the changed table."
+        return render_notice(f"The table of {name} is confirmed", outcome, name=name)
 
 
 def _read_confirmed(study_review: Review) -> list[questions.Topic]:
@@ -145,6 +146,7 @@ def _read_confirmed(study_review: Review) -> list[questions.Topic]:
 
 
 def _require_shown_table(study_review: Review) -> None:
+    """Raise ConsentRefused if the member's table has changed since the review page was shown."""
     shown_digest = read_field("table")
     table = study_review.table.current
     if shown_digest and table is not None and shown_digest != table.sha256:
@@ -191,7 +193,7 @@ def withdraw(name: str) -> str:
         return render("withdraw.html", name=name, question=questions.ask_to_withdraw(member, name))
     with party.changing:
         record_withdrawal(member, name, _read_decider())
-        consequence = "No further round is charged, and its reservation is free."
+        consequence = "No further round is charged, and the budget that was reserved for the study is free again."
         return _relay(member, name, f"{member.id} has withdrawn from {name}", consequence)
 
 
@@ -210,6 +212,7 @@ def _open_undecided(name: str) -> tuple[Member, FederationSettings]:
 
 
 def _build_review(member: Member, settings: FederationSettings) -> Review:
+    """Run the local checks and return the review. The field `other_budget` is the ε of a budget for a second unit."""
     budget_text = read_field("other_budget")
     other_epsilon = decisions.parse_epsilon(budget_text) if budget_text else None
     checks = run_local_checks(member, current_party().client_file.resolve().parent, settings)
@@ -243,7 +246,8 @@ def _render_review(member: Member, study_review: Review, error: str | None = Non
 
 
 def _find_deadline(member: Member, settings: FederationSettings) -> float:
-    assert settings.study is not None, "only a study is reviewed"
+    """Return the time at which the study stops waiting for decisions, in seconds since 1970."""
+    assert settings.study is not None, "only a consortium's study is reviewed"
     proposal = study_store(member, settings.name).stat(proposal_key(settings.name))
     return proposal.created + settings.study.wait
 

@@ -1,4 +1,9 @@
-"""The coordinator's form for a new table study of any kind. Nothing is kept between its pages."""
+"""The console pages on which the coordinator designs, previews and proposes a table study of any kind.
+
+The study's columns come from a *source*: an earlier study or an uploaded file. The server keeps nothing between pages,
+so each request posts the whole form. A table's *label* is the name under which the members have offered it, or "" for
+the table that they joined with.
+"""
 
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -75,6 +80,7 @@ def check() -> str | tuple[str, int]:
             page = _render_other_table(consortium)
             if page is not None:
                 return page, 422
+        # The buttons "Edit", "Add a criterion" and "Add an interaction" lead back to the form.
         if read_field("edit") or read_field("add") or read_field("add_interaction"):
             return _render_form(consortium, source, request.form)
 
@@ -114,6 +120,7 @@ def _require_source(consortium: _Consortium) -> DraftSource:
 
 
 def _read_source(consortium: _Consortium) -> DraftSource | None:
+    """Return the uploaded draft in the form's hidden field, or the earlier study that the request names, or None."""
     if read_field("draft"):
         return study_source.read_carried(read_field("draft"))
     study = request.values.get("source")
@@ -136,10 +143,10 @@ def _render_form(
         form = form_choices.fill_defaults(source)
         form.setlist("included", list(consortium.members.signing_keys))
 
-    models = []
+    validatable_studies = []
     for details in consortium.studies:
         if details.study.state == "finished" and details.settings and explain_no_scoring(details.settings) is None:
-            models.append(details.settings)
+            validatable_studies.append(details.settings)
     criteria = zip(form.getlist("column"), form.getlist("condition"), form.getlist("value"), strict=False)
     interactions = zip(form.getlist("first"), form.getlist("second"), strict=False)
     return render(
@@ -148,7 +155,7 @@ def _render_form(
         form=form,
         choices=form_choices,
         offers=consortium.offers,
-        models=models,
+        models=validatable_studies,
         criteria=list(criteria),
         interactions=list(interactions),
         **values,
@@ -221,6 +228,7 @@ def _read_purpose() -> str:
 
 
 def _read_table(consortium: _Consortium, source: DraftSource, included: list[str]) -> str:
+    """Return the chosen table's label; raises RequestError if a member lacks the table, or its columns may differ."""
     label = read_field("table")
     offered = select_offers(consortium.offers, label)
     missing = [client for client in included if label and client not in offered]
@@ -237,7 +245,7 @@ def _read_table(consortium: _Consortium, source: DraftSource, included: list[str
 
 
 def _is_other_table(source: DraftSource) -> bool:
-    """Return whether the chosen table differs from the source's, without the tick that it has the same columns."""
+    """Return whether the chosen table is not the source's table, unless the user has ticked "same columns"."""
     return not source.is_about(read_field("table")) and not read_field("same_columns")
 
 
@@ -272,7 +280,10 @@ def _read_other_settings() -> dict[str, Any]:
 
 
 def _keep_sizes(source: DraftSource, members: Members, included: list[str]) -> dict[str, int]:
-    """Return settings that keep each member's size from the earlier study, where it exceeds the size on its card."""
+    """Return settings that keep a member's declared examples from the earlier study, if its card declares fewer.
+
+    A card describes only the default table, so nothing is kept if either study uses another table.
+    """
     if source.earlier is None or source.table_label or read_field("table"):
         return {}
     sizes = {}

@@ -1,4 +1,4 @@
-"""Helpers for all pages: the console's party, rendering, and the checks of a form."""
+"""Helpers for all console pages: who uses the console (its *party*), rendering, and the checks of a form."""
 
 import re
 from dataclasses import dataclass, field
@@ -23,7 +23,7 @@ UPLOAD_MEGABYTES = 20
 UPLOAD_LIMIT = UPLOAD_MEGABYTES * 10**6
 REQUEST_LIMIT = UPLOAD_LIMIT + 2**16  # bytes: an upload, and room for the form's other fields
 
-# Messages are written for the command line. Each pattern that names a flag is replaced by the console's control.
+# Messages are written for the command line. These replacements name the console's buttons and boxes instead of flags.
 _CONTROLS = {
     r"use --decline (\w+)": r"decline with the reason “\1”",
     r"run `fedbucket withdraw`": "choose Withdraw on its page",
@@ -101,7 +101,7 @@ def render(template: str, /, **values: Any) -> str:
 def render_document(template: str, /, **values: Any) -> str:
     """Return a page that may have inline styles, as a report does, but no script and no form."""
     page = render(template, **values)
-    g.is_document = True
+    g.is_document = True  # guard.py chooses the content security policy by this flag
     return page
 
 
@@ -111,7 +111,7 @@ def render_notice(title: str, *paragraphs: str, name: str | None = None) -> str:
 
 
 def show_document(html: str, name: str) -> str:
-    """Return a report or a sheet with a link back to its study. It may have inline styles, but no script."""
+    """Return a report or a printable review with a link to its study. It may have inline styles, but no script."""
     g.is_document = True
     url = escape(url_for("study.show", name=name))
     link = f'<a href="{url}" style="color:var(--federated)">Back to the study</a>'
@@ -120,7 +120,7 @@ def show_document(html: str, name: str) -> str:
 
 
 def name_controls(message: str) -> str:
-    """Return a command's message with the console's controls in place of its flags."""
+    """Reword a command's message so that it names the console's buttons and boxes instead of flags."""
     for flag, control in _CONTROLS.items():
         message = re.sub(flag, control, message)
     return message

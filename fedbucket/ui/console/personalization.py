@@ -1,4 +1,7 @@
-"""A member personalises a study's model, and sees whether it gained. The model stays on this machine."""
+"""The console pages on which a member adapts a study's model to its own rows, and sees whether it predicts better.
+
+The personalised model stays on the member's machine.
+"""
 
 from pathlib import Path
 

@@ -22,7 +22,7 @@ from fedbucket.studies.propose.preparation import PreparedStudy
 from fedbucket.ui.console.pages import current_party, read_field, render, render_notice, require_shown
 from fedbucket.ui.console.surveys import survey_bucket
 
-_LABELS = {
+_FORM_LABEL_BY_FIELD = {
     "by": "Compare groups by",
     "column": "Column of predictions",
     "described": "Describe",
@@ -99,6 +99,8 @@ def render_preview(
 
     Args:
         addresses: two URLs to which the page can post `fields`. The first publishes the study, the second edits it.
+        fields: the submitted form's names and values, which the page repeats as hidden fields.
+        changes: for a derived study, its differences from the earlier study.
     """
     settings = prepared.settings
     consortium = consortium_of(settings.name) or ""
@@ -146,4 +148,4 @@ def _add_to_spending(settings: FederationSettings, studies: Sequence[StudyDetail
 
 
 def _label(field: str) -> str:
-    return _LABELS.get(field, field.replace("_", " ").capitalize())
+    return _FORM_LABEL_BY_FIELD.get(field, field.replace("_", " ").capitalize())

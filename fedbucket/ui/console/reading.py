@@ -20,6 +20,7 @@ class Memory:
     """The cache that one overview leaves for the next.
 
     Attributes:
+        contents: the bytes of the small objects that were read.
         ended: the ended studies, by bucket, name and the proposal's object version. The version distinguishes two
             studies of the same name, if the bucket was emptied between them.
     """
@@ -48,7 +49,7 @@ class Reading:
         self._memory.ended = self._used.ended
 
     def view(self, store: Store, *groups: str) -> Snapshot:
-        """Return a snapshot of a bucket that lists each prefix in `groups` as a whole. "" is the whole bucket."""
+        """Return a snapshot of a bucket. Each prefix in `groups` is listed only once, and "" is the whole bucket."""
         snapshot = Snapshot(store, self._memory.contents, self._used.contents)
         snapshot.group(groups)
         return snapshot
@@ -91,12 +92,12 @@ class Reading:
 def _snapshot_uploads(member: Member) -> None:
     """Put the listing of a member's uploads into its snapshot now, before its private state is listed.
 
-    A round is charged before it is uploaded, so every upload in this listing has its charge in the later one. In the
-    other order, a round that is answered in between would look uncharged.
+    A round is charged before it is uploaded, so the later listing of private state has the charge of every listed
+    upload. In the other order, a round that is answered between the two listings would look uncharged.
     """
     for membership in member.client.settings.consortium:
-        if not membership.relayed:
-            with suppress(FedbucketError, OSError):  # the list of studies reports it
+        if not membership.relayed:  # a relayed member cannot read the shared bucket from this machine
+            with suppress(FedbucketError, OSError):  # the overview reports an unreadable bucket when it lists studies
                 member.open_parent(membership.name).list(keys.member_uploads(membership.name, member.id))
 
 
@@ -105,5 +106,5 @@ def _group_objects(store: Store, name: str) -> None:
     if not isinstance(store, Snapshot):
         return
     store.group([keys.public(name), keys.rounds(name)])
-    with suppress(FedbucketError):  # the study's entry reports it
+    with suppress(FedbucketError):  # `read_details` reports unreadable settings
         store.group(keys.updates(name, client) for client in read_settings(store, name).roster)

@@ -1,4 +1,7 @@
-"""Scoring an uploaded table or one typed case. The rows exist only while their request is answered."""
+"""The console pages on which a member gets a model's predictions for an uploaded table or one typed row (a *case*).
+
+The rows exist only while their request is answered.
+"""
 
 import csv
 import io
@@ -47,8 +50,10 @@ from fedbucket.ui.console.uploads import open_scratch_file
 pages = Blueprint("scoring", __name__)
 
 _PREVIEW_ROWS = 10
-_OVERRIDE = "the box “Score it even if most of a column is out of range”"
-_OUTDATED = Notice("unfinished", "This model is not based on the study's final model.", remedy="Personalise that one.")
+_OUT_OF_RANGE_BOX = "the box “Score it even if most of a column is out of range”"
+_OUTDATED = Notice(
+    "unfinished", "This model is not based on the study's final model.", remedy="Personalise the final model."
+)
 _CASE_FORMAT = FileFormat(encoding="utf-8", separator=",", decimal=".")
 
 
@@ -65,7 +70,7 @@ def score_table(name: str) -> str | tuple[str, int]:
     upload = request.files.get("table")
     if upload is None or not upload.filename:
         return _render_forms(name, model, "Choose a file."), 422
-    keep = [read_field("keep")] if read_field("keep") else []
+    keep = [read_field("keep")] if read_field("keep") else []  # a column to copy into the predictions, such as an id
     file_name = "upload" + _read_suffixes(upload.filename)
     with private_scratch(_find_scratch()) as scratch, open_scratch_file(scratch, file_name) as path:
         upload.save(path)
@@ -75,7 +80,7 @@ def score_table(name: str) -> str | tuple[str, int]:
             rows, notes = _open_upload(path, model)
             predictions, check = _score(_at_horizon(model, scratch), rows, keep)
             if not read_field("allow_out_of_range"):
-                check.refuse_mismatch(str(path), _OVERRIDE)
+                check.refuse_mismatch(str(path), _OUT_OF_RANGE_BOX)
         except (FedbucketError, ValueError) as error:
             return _render_forms(name, model, str(error).replace(str(path), upload.filename)), 422
     return _render_scores(name, model, predictions, check, notes)
@@ -149,7 +154,7 @@ def _describe_early_end(store: Store, settings: FederationSettings) -> str | Non
     if reason is None or reason not in (*DISCARDING, "void"):
         return None
 
-    completed_rounds = newest - 1 if reason in DISCARDING else newest
+    completed_rounds = newest - 1 if reason in DISCARDING else newest  # these endings discard the last round
     plan = kind_of(settings).plan
     # The rounds on held-out rows only evaluate. The model is complete if no other kind of round was left.
     defects = []
@@ -162,6 +167,7 @@ def _describe_early_end(store: Store, settings: FederationSettings) -> str | Non
 
 
 def _open_upload(path: Path, model: TableModel) -> tuple[Source, list[str]]:
+    """Return the uploaded table with its file format, declared in client.toml or detected, and notes on that format."""
     party = current_party()
     read_for_study = partial(read_client_for, federation=model.federation)
     client_file = None
@@ -177,7 +183,10 @@ def _open_upload(path: Path, model: TableModel) -> tuple[Source, list[str]]:
 
 
 def _read_case(model: TableModel) -> dict[str, str]:
-    """Return the typed cells by column. The form uses positions for columns and levels, as escaping alters names."""
+    """Return the typed cells by column.
+
+    The form refers to columns and levels by position, because escaping their names for a page can alter them.
+    """
     case = {}
     for index, (name, column) in enumerate(model.table.features.items()):
         cell = read_field(f"input{index}")
@@ -191,6 +200,10 @@ def _read_case(model: TableModel) -> dict[str, str]:
 
 
 def _at_horizon(model: TableModel, scratch: Path) -> TableModel:
+    """Return a survival model that predicts the risk up to the form's horizon; without a horizon, `model` itself.
+
+    A model that was fitted without noise needs the member's own table for its baseline hazard.
+    """
     horizon = read_field("horizon")
     if not horizon:
         return model

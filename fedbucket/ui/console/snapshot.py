@@ -16,7 +16,8 @@ from fedbucket.protocol.stores import READ_LIMIT, ObjectInfo, Store, Writer
 _LARGEST_CACHED = 2**18  # bytes: a schema or a header, but no model
 
 _Listing = list[ObjectInfo]
-_Part = tuple[str, str, str, int | None, int]  # bucket, key, version, offset (None for the whole object) and length
+# A cache key: the bucket, the object's key, its version, the offset (None for the whole object) and the length.
+_Part = tuple[str, str, str, int | None, int]
 Contents = dict[_Part, bytes]
 
 
@@ -39,7 +40,7 @@ class Snapshot:
         self._folders: list[str] | None = None
 
     def group(self, prefixes: Iterable[str]) -> None:
-        """List each of these prefixes as a whole when anything under it is first needed, if that is permitted."""
+        """Register prefixes as *groups*: the first request under a group lists all of it, if listing is permitted."""
         self._groups.extend(prefixes)
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
@@ -127,5 +128,6 @@ class Snapshot:
 
 
 def _select(listing: _Listing, prefix: str) -> Iterator[ObjectInfo]:
+    """Return the entries under `prefix`, from a listing that is sorted by key."""
     first = bisect_left(listing, prefix, key=lambda info: info.key)
     return takewhile(lambda info: info.key.startswith(prefix), islice(listing, first, None))

@@ -1,4 +1,4 @@
-"""A study's pages for both parties: its progress, its report and its downloads."""
+"""A study's console pages, for members and for the coordinator: its progress, its report and its downloads."""
 
 import io
 from typing import Any
@@ -103,9 +103,9 @@ def render_newer_study(name: str, error: UpgradeNeeded) -> str:
     """Return the page of a study that needs a later version. The member can still decline it or withdraw from it."""
     member = open_member(current_party().client_file)
     decision = read_own_decision(member, name)
-    is_open = decision == "undecided" and error.concerns(member.id) and is_waiting(study_store(member, name), name)
+    can_decide = decision == "undecided" and error.concerns(member.id) and is_waiting(study_store(member, name), name)
     return render(
-        "newer.html", name=name, reason=str(error), digest=error.settings_sha256, decision=decision, is_open=is_open
+        "newer.html", name=name, reason=str(error), digest=error.settings_sha256, decision=decision, is_open=can_decide
     )
 
 
@@ -147,7 +147,7 @@ def _read_progress(name: str) -> dict[str, Any]:
         "has_model": kind_of(settings).has_model,
         "no_scoring": explain_no_scoring(settings),
         "can_personalize": kind_of(settings).can_personalize,
-        "pause": None if status.finished else 2 * choose_poll_interval(store),
+        "pause": None if status.finished else 2 * choose_poll_interval(store),  # seconds between the page's refreshes
     }
 
 

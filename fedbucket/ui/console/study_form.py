@@ -1,4 +1,7 @@
-"""The form of a new study, read as the same `StudyRequest` that `fedbucket start` makes from its options.
+"""Read the console's form for a new study. `new_study.py` assembles the parts into a `StudyRequest`.
+
+The form starts from a *source*: an earlier study or an uploaded file. The source's *draft* is the content of a
+federation.toml. The kind `AS_DRAFTED` keeps an uploaded analysis that the form's fields cannot express.
 
 The form refers to columns and levels by position, because escaping them for a page can alter their names. Every
 mistake in the form raises `RequestError`.
@@ -45,7 +48,7 @@ class StudyForm:
     """A posted form.
 
     Attributes:
-        validated: the columns and criteria of the model that a validation names; None for any other study.
+        validated: for a validation of an earlier study's model, that study's schema; otherwise None.
     """
 
     fields: MultiDict[str, str]
@@ -54,7 +57,7 @@ class StudyForm:
 
     @property
     def kind(self) -> str:
-        """A key of `list_kinds`."""
+        """The chosen kind of study, such as "count" or "odds": a key of `list_kinds`."""
         if self._read("kind") not in list_kinds(self.source):
             raise RequestError("kind", "choose one")
         return self._read("kind")
@@ -66,7 +69,7 @@ class StudyForm:
 
     @property
     def is_drafted_kind(self) -> bool:
-        """Whether the chosen kind matches an uploaded draft. The draft's settings without a field are then kept."""
+        """Whether the chosen kind is an uploaded draft's kind. Settings that the form cannot show are then kept."""
         return self.kind == find_drafted_kind(self.source)
 
     @property
@@ -96,9 +99,9 @@ class StudyForm:
         if epsilon is None:
             raise RequestError("epsilon", "is missing")
         privacy = self.source.draft.get("privacy") or {}
-        suits_sums = privacy.get("mechanism") == MECHANISM and privacy.get("unit") != "client"
+        suits_table_models = privacy.get("mechanism") == MECHANISM and privacy.get("unit") != "client"
         is_private_draft = self.kind == AS_DRAFTED and "epsilon" in privacy
-        if suits_sums or is_private_draft:
+        if suits_table_models or is_private_draft:
             return privacy | {"epsilon": epsilon}
         has_persons = bool(self.source.schema.person)
         return propose_privacy(epsilon, choose_unit(has_persons, self.model))
@@ -160,7 +163,8 @@ class StudyForm:
             return settings  # the draft's rounds were chosen for another method
         settings["rounds"] = draft.get("rounds")
 
-        # Keep version 2 of an exact regression's method, as drafted, unless the form asks for a newer feature.
+        # A regression's fitting method is versioned, and older members can run only version 2. Keep that version for
+        # a regression without DP, unless the draft names another version or the form asks for a newer feature.
         is_exact_regression = schema.is_regression and is_exact
         needs_newer_method = self._read("site_effects") == AUTO or self.is_per_site
         if is_exact_regression and not needs_newer_method and section.get("version", 2) == 2:
@@ -182,7 +186,7 @@ class StudyForm:
             table.pop(name, None)
         if self.is_drafted_kind and self.kind == "baseline" and schema.baseline is not None:
             table["baseline"] = {}  # an empty section asks for means without groups
-        if schema.sections:
+        if schema.sections:  # the source's model has just lost its own section, such as [table.glm]
             table["model"] = DEFAULT_MODEL
         if self.validated is not None:
             model_columns = self.validated.model_dump(mode="json")["columns"]
@@ -199,7 +203,7 @@ class StudyForm:
         return draft
 
     def _apply_labels(self, table: dict[str, Any]) -> None:
-        """Give a `[table]` the form's noun, labels, units and reference levels. An emptied field removes one."""
+        """Give a `[table]` the form's noun, labels, units and reference levels. An empty field clears its setting."""
         if "noun" in self.fields:
             table["noun"] = self._read("noun") or None
         for position, name in enumerate(self.source.schema.columns):
@@ -210,7 +214,7 @@ class StudyForm:
             if f"reference-{position}" in self.fields:
                 levels = {str(index): level for index, level in enumerate(column.get("levels", ()))}
                 column["reference"] = levels.get(self._read(f"reference-{position}"))
-        # The table is built only to validate it. The mapping gives the field that an error names for each setting.
+        # Build the table only to validate it. An error about a setting names the form field that it maps to here.
         build_table(table, {"label": "labels", "unit": "units", "reference": "reference_levels"})
 
     def _list_kept_columns(self) -> list[str] | None:
@@ -245,7 +249,11 @@ class StudyForm:
         raise RequestError("described", "tick a number or a category too")
 
     def _read_additions(self) -> dict[str, Any]:
-        """Return a prediction's optional terms: False if turned off, and True for pairs that a draft requires."""
+        """Return the options for a prediction's optional terms: `pairs` (interactions) and `site_effects`.
+
+        An option is False if the form turns it off. Otherwise `pairs` is True if an uploaded draft requires pairs, and
+        None for the default.
+        """
         options: dict[str, Any] = {"pairs": None}
         follows_draft = self.is_drafted_kind and self._read("method") in ("", self.model)
         if follows_draft and self.source.schema.pairs is True:
@@ -305,6 +313,7 @@ class StudyForm:
         return name if name in terms else f"log({name})"
 
     def _read_inputs(self) -> list[str]:
+        """Return the ticked inputs, without the outcome's columns. In a regression, one may be "log(NAME)"."""
         outcomes: list[str | None] = [self._read_outcome()]
         if self.kind == "survival":
             outcomes.append(self._read_column("time"))
@@ -317,6 +326,7 @@ class StudyForm:
         return [f"log({name})" if name in logged else name for name in inputs]
 
     def _read_validation(self) -> dict[str, Any]:
+        """Return the options for validating an earlier study's model, a published score or a column of predictions."""
         validated = self._read("validated")
         horizon = self._read_number("horizon")
         values: dict[str, Any] = {"by": self._read_column("by"), "per_site": self.is_per_site, "horizon": horizon}
@@ -340,12 +350,14 @@ class StudyForm:
         return target
 
     def _read_event(self) -> tuple[str, str]:
+        """Return the outcome's column, and the level that counts as the event."""
         events = list_events(self.source.schema)
         if self._read("event") not in events:
             raise RequestError("event", "choose a category with two levels")
         return events[self._read("event")]
 
     def _read_criteria(self) -> dict[str, list[tuple[str, str]]]:
+        """Return the inclusion criteria by column, such as {"age": [(">=", "18")]}."""
         criteria: dict[str, list[tuple[str, str]]] = {}
         positions = self.fields.getlist("column")
         signs = self.fields.getlist("condition")
@@ -413,7 +425,7 @@ def _count_levels(column: object) -> int:
 
 
 def _move_target(table: dict[str, Any], target: str) -> None:
-    """Make another column the target, so that the earlier one is kept or dropped like any other."""
+    """Set a `[table]`'s target. A previous target becomes an ordinary column, and its settings are removed."""
     columns: Mapping[str, Any] = table["columns"]
     if target != table["target"]:
         for name in ("event_first", *TARGET_SETTINGS):

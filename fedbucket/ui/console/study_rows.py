@@ -1,4 +1,4 @@
-"""The rows of an overview's list of studies."""
+"""The rows in the list of studies on the console's overview page."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -14,7 +14,8 @@ from fedbucket.studies.approve.review_summary import SummaryLine, name_kind, sho
 from fedbucket.studies.monitor.overview import StudyDetails
 from fedbucket.wording import capitalize_first, count, full_stop, join_first_few
 
-HELD_UP_AFTER = 600  # seconds of waiting after which a round counts as held up; a function's timer has fired by then
+# Seconds of waiting after which a round counts as held up. By then, a timer has triggered each site's cloud function.
+HELD_UP_AFTER = 600
 _TITLE_WORDS = 24
 
 
@@ -121,13 +122,13 @@ def _describe_state(details: StudyDetails) -> SummaryLine:
 
 
 def _find_answer(details: StudyDetails) -> Answer:
-    """Return a study's answer or, if it has none, how it ended or how far it has come."""
+    """Return a study's main finding or, if it has none, how it ended or how far it has come."""
     status = details.status
     if details.findings is not None and details.findings.answer is not None:
         return details.findings.answer
     if status is None or status.finished:
         return Answer(capitalize_first(details.study.result or ""))
-    if status.waiting and status.limited:
+    if status.waiting and status.limited:  # this party can read only part of the study's records
         return Answer(f"It needs the approval of {count(status.quorum, 'member')}.")
     if status.waiting:
         approved = sum(standing.state == "approved" for standing in status.decisions)

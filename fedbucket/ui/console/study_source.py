@@ -1,4 +1,4 @@
-"""Where a new study's columns come from: an earlier study, the invitation, or a draft federation.toml."""
+"""The starting point of the console's form for a new study: an earlier study, an invitation, or a federation.toml."""
 
 import json
 from codecs import BOM_UTF8
@@ -27,7 +27,8 @@ class DraftSource:
 
     Attributes:
         draft: the content of a federation.toml, with a `[table]`.
-        earlier: the study that it is taken from; None for an upload, which the form carries from page to page.
+        earlier: the study that the draft is taken from. It is None for an uploaded file, whose content a hidden form
+            field carries from page to page.
     """
 
     draft: dict[str, Any]
@@ -40,7 +41,7 @@ class DraftSource:
 
     @property
     def is_whole_study(self) -> bool:
-        """Whether the source is an uploaded federation.toml. Unlike an uploaded invitation, that has a `name`."""
+        """Whether the source is an uploaded federation.toml. Such a file has a `name`, and an invitation has none."""
         return self.earlier is None and "name" in self.draft
 
     def is_about(self, label: str) -> bool:
@@ -103,7 +104,7 @@ def from_upload(upload: FileStorage, members: Members) -> DraftSource:
 
 
 def read_carried(text: str) -> DraftSource:
-    """Return the uploaded draft that a form has carried; raises ValueError."""
+    """Return the uploaded draft from the JSON text in the form's hidden field; raises ValueError."""
     draft = json.loads(text)
     if not isinstance(draft, dict):
         raise ValueError("the form has lost its draft: upload it again")
@@ -111,6 +112,7 @@ def read_carried(text: str) -> DraftSource:
 
 
 def _read_invited(path: Path, members: Members) -> dict[str, Any]:
+    """Return a minimal draft with the columns and the privacy settings of the consortium's invitation."""
     invitation = read_invitation(path)
     if invitation.id != members.id:
         raise FedbucketError(f"{path} is the invitation to another consortium than {members.consortium}")

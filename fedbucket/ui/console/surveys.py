@@ -1,4 +1,4 @@
-"""Read the content of a party's overview from the buckets."""
+"""Read a *survey* from the buckets: the content of the console's overview page, for a member or the coordinator."""
 
 from dataclasses import dataclass, field
 
@@ -32,7 +32,7 @@ class MemberSurvey:
     Attributes:
         without_dp: the studies that have used its data without differential privacy.
         missing_charges: a warning if charges are missing from its ledger.
-        unreachable: its approved studies in consortiums that cannot be read. It can still leave them.
+        unreachable: its approved studies in consortiums whose bucket cannot be read. It can still withdraw from them.
     """
 
     client: str
@@ -58,12 +58,12 @@ def survey_member(party: ConsoleUser) -> MemberSurvey:
     """Return the studies and the budgets of a client.toml, as `fedbucket studies` lists them."""
     path = party.client_file
     client = read_client(path)
-    federations = list_agreed_federations(path)
+    stand_alone_studies = list_agreed_federations(path)
     if not client.consortium:
         return MemberSurvey(
             client=client.id,
-            client_state=describe_client(party, member=None, studies=federations),
-            studies=federations,
+            client_state=describe_client(party, member=None, studies=stand_alone_studies),
+            studies=stand_alone_studies,
             balances=read_own_balances(path),
             without_dp=read_without_dp(path),
         )
@@ -72,11 +72,12 @@ def survey_member(party: ConsoleUser) -> MemberSurvey:
         member = reading.view_member(open_member(path))
         balances = read_balances(member)
         studies = list_member_studies(member, balances, reading.read_details)
+        # A consortium whose bucket cannot be read is listed as one unreadable study, under the consortium's name.
         unreadable = [details.study.federation for details in studies if details.study.state == "unreadable"]
         return MemberSurvey(
             client=client.id,
             client_state=describe_client(party, member, studies),
-            studies=federations + studies,
+            studies=stand_alone_studies + studies,
             balances=balances,
             without_dp=list_studies_without_dp(member),
             tables=list_member_tables(member),
@@ -96,7 +97,7 @@ def survey_bucket(party: ConsoleUser) -> BucketSurvey:
 
 
 def list_own_studies(party: ConsoleUser) -> list[StudyDetails]:
-    """Return the studies of either party's overview."""
+    """Return the studies that the overview lists for this member or coordinator."""
     if party.is_member:
         return survey_member(party).studies
     return survey_bucket(party).studies
