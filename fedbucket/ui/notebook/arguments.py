@@ -46,7 +46,8 @@ _UNSUPPORTED = {  # the explanation for an unknown argument whose name contains 
     "knots": NO_SPLINES,
     "offset": NO_OFFSET,
 }
-# A flag whose value is rewritten too: one with a known choice, or one in a message that ends "pass --target COLUMN."
+# Flags that are rewritten together with their value. The first alternative matches a known choice, as in "--model glm".
+# The second matches a column's name at the end of a message, as in "pass --target COLUMN."
 _FLAG_WITH_VALUE = re.compile(
     r"--(task|link|model) (classification|regression|identity|log|additive|glm)\b"
     r"|(?<=pass )--(category|target) ('.*'|\S+)(?=\.$)"
@@ -66,7 +67,7 @@ _REMEDIES = {  # advice that refers to federation.toml, and its replacement for 
     'make it a kind = "category"': 'convert it with astype("category")',
     "Give each number a `range`": 'Set ranges, as in study.run(changes={"table.columns.NAME.range": [0, 100]})',
 }
-_TYPES: Mapping[type, tuple[Any, str]] = {
+_TYPES: Mapping[type, tuple[Any, str]] = {  # for each type of option: the accepted types, and their name in errors
     bool: (bool | np.bool_, "True or False"),
     int: (Integral, "an integer"),
     float: (Real, "a number"),
@@ -76,6 +77,7 @@ _TYPES: Mapping[type, tuple[Any, str]] = {
 
 def list_options(request_class: type[ModelRequest]) -> dict[str, Option]:
     """Return a kind's options by the names of their arguments: `--main-input` is main_input, and `--input` inputs."""
+    # A kind without options in `fedbucket new` takes those of `fedbucket start`, except the ones that choose the kind.
     options = request_class.options or [option for option in request_class.study_options if not option.selects]
     return {_name_argument(option): option for option in options}
 
@@ -108,6 +110,7 @@ def build_request(request_class: type[ModelRequest], model: str | None, given: M
     inapplicable_names = sorted(given.keys() - options.keys())
     if inapplicable_names:
         _refuse_inapplicable(inapplicable_names[0])
+    # Some models need an argument that selects them, as model="validation" needs validate= or an alternative to it.
     selectors = [name for name, option in options.items() if model and option.selects == model]
     if selectors and not any(name in given for name in selectors):
         raise RequestError(selectors[0], f"is missing for model={model!r}", related=selectors[1:])
@@ -138,7 +141,7 @@ def convert_value(name: str, option: Option, value: Any) -> Any:
 
 def _convert_one(name: str, option: Option, value: Any) -> Any:
     if isinstance(value, Run):
-        return value.place
+        return value.place  # the run's folder or URL
     accepted, expected = _TYPES[option.type]
     is_stray_boolean = isinstance(value, bool) and option.type is not bool  # Python counts True as a number
     if not isinstance(value, accepted) or is_stray_boolean:
@@ -171,6 +174,7 @@ def refuse_unsupported(function: str, name: str) -> None:
 
 
 def _refuse_inapplicable(name: str) -> None:
+    """Raise the error for an argument that is unsupported, belongs to another kind of study, or is unknown."""
     refuse_unsupported("new", name)
     models = [repr(model) for model in MODELS if name in list_options(request_named(model))]
     if models:

@@ -1,4 +1,4 @@
-"""`fedbucket.new`."""
+"""`fedbucket.new`: prepare a table study from data frames or files, in Python."""
 
 from collections.abc import Mapping, Sequence
 from numbers import Integral
@@ -89,12 +89,15 @@ def new(
         model: "additive" (the default) or "trees" to predict, "glm" for coefficients, "statistics" for a baseline
             table, or "counts". `time` and `event` ask for a survival analysis, and `validate` for a validation.
         task: whether a prediction's target holds classes or numbers. By default, that is inferred from its values.
-        inputs: the columns to use; all suitable ones by default. A named column keeps all its frequent codes.
+        inputs: the columns to use; all suitable ones by default. If you list a column of codes, such as diagnoses, all
+            its frequent codes are used as categories.
         person: the column that identifies a person; detected by default, and "" for none.
         include: inclusion criteria, such as "age >= 18".
         epsilon, privacy: ε for one row or person at δ = 1e-5, or `privacy=False` for exact results.
-        secure_aggregation: whether updates are masked; by default from three sites on.
-        name, labels, units, noun: what results call the study, columns, their units, and one row.
+        secure_aggregation: whether updates are masked; by default, they are with three or more sites.
+        name: the study's name.
+        labels, units: each column's display name and unit of measurement in the results.
+        noun: the word for one row in the results, such as "patient".
         options: see `ModelOptions`.
 
     Example:
@@ -143,9 +146,10 @@ def _check_plain_arguments(texts: Mapping[str, object], task: object) -> None:
 
 
 def _list_texts(name: str, value: object) -> tuple[str, ...] | None:
+    """Return an argument that is one string or several as a tuple; raises RequestError for another type."""
     if value is None:
         return None
-    option = Option(name, name, help="", is_repeatable=True)
+    option = Option(name, field=name, help="", is_repeatable=True)
     return tuple(convert_value(name, option, value))
 
 

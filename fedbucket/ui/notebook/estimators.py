@@ -29,7 +29,7 @@ from fedbucket.ui.notebook.creation import new
 from fedbucket.ui.notebook.study import warn_caller, warn_of
 from fedbucket.wording import count, join_first_few, make_id
 
-_PASSING_SITES = "sites=. In cross-validation, enable metadata routing and score with fedbucket.SiteScorer"
+_HOW_TO_PASS_SITES = "sites=. In cross-validation, enable metadata routing and score with fedbucket.SiteScorer"
 _RESERVED_ARGUMENTS = {"epsilon", "privacy", "model", "task", "target", "site", "sites"}
 
 
@@ -67,7 +67,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         return tags
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave a private fit's exact figures out of pickles and copies, because users share those as the model."""
+        """Leave a private fit's noise-free results out of pickles and copies, because users share a pickled model."""
         state = dict(super().__getstate__())
         if state.get("result_") is not None:
             state["result_"] = remove_exact_figures(state["result_"], self.model_.results.keys())
@@ -131,7 +131,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         reserved_names = sorted(arguments.keys() & _RESERVED_ARGUMENTS)
         if reserved_names:
             name = reserved_names[0]
-            raise UnusableInput(f"options: leave out {name!r}, which the estimator and fit have their own way to set")
+            raise UnusableInput(f"options: leave out {name!r}, because the estimator or fit() sets it")
         is_prediction = request_named(self.model) is request_named(None)  # the default kind of study is a prediction
         if is_prediction and "inputs" not in arguments:
             column_by_input = dict(zip(inputs, frame.columns, strict=True))
@@ -158,7 +158,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         warn_of(notice for notice in notices if notice not in study.notices)
 
     def _read_inputs(self, X: Any, reset: bool) -> pd.DataFrame:
-        """Return a new frame whose columns have the names that the model knows."""
+        """Return `X` as a new frame with the model's column names. With `reset`, record X's columns, as in `fit`."""
         if isinstance(X, pd.DataFrame):
             frame = X.reset_index(drop=True)
         elif hasattr(X, "__arrow_c_stream__") and hasattr(X, "schema"):
@@ -193,13 +193,13 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             check.refuse_mismatch("X", "set_params(allow_out_of_range=True)")
         notes = check.list_notes()
         if sites is None:
-            notes = notes + list_site_warnings(self.model_, _PASSING_SITES)
+            notes = notes + list_site_warnings(self.model_, _HOW_TO_PASS_SITES)
         if notes:
             warn_caller(UserWarning("\n".join(notes)))
         return outputs
 
     def _choose_models(self, sites: Any, rows: int) -> Iterator[tuple[TableModel, NDArray[np.bool_]]]:
-        """Yield each site's model with its rows, and warn of the sites that the model does not know."""
+        """Yield each site's model with a mask of that site's rows, and warn of sites that the model does not know."""
         if sites is None:
             yield self.model_, np.ones(rows, bool)
             return
@@ -214,7 +214,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             if self.model_.sites and client not in self.model_.sites:
                 unknown.append(repr(name))
             model = self.model_.at_site(client)
-            if not model.sites:  # a personalised model warns of any other site
+            if not model.sites:  # a personalised model has a notice if it is used at another site than its own
                 warn_of(notice for notice in model.notices if notice.code == "mean-intercept")
             yield model, names == name
         if unknown:
@@ -242,7 +242,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         estimator.model_ = model
         estimator.result_ = None
         estimator.sites_ = {}
-        notices = [notice for notice in model.notices if notice.code != "mean-intercept"]  # `predict` warns of it
+        # "mean-intercept" says that predictions are for the average site. `predict` warns of that when it applies.
+        notices = [notice for notice in model.notices if notice.code != "mean-intercept"]
         warn_of(notice.reworded(reword_flags) for notice in notices)
         return estimator
 
@@ -250,8 +251,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
 class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore[misc]
     """A classifier that is fitted by a federated study on this machine.
 
-    ε covers one fit. Preprocessing that is fitted on the pooled rows is outside it, and so are repeated fits, as in
-    cross-validation or a search.
+    ε covers one fit. It covers neither preprocessing that is fitted on the pooled rows, nor repeated fits, as in
+    cross-validation or a hyperparameter search.
 
     Args:
         epsilon: ε for one row or person, at δ = 1e-5; None takes the default of `fedbucket.new`.
@@ -285,7 +286,7 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         return self
 
     def predict_proba(self, X: Any, sites: Any = None) -> NDArray[np.float64]:
-        """Return the probabilities of `classes_`: at each row's site or, without `sites`, at the average one."""
+        """Return the probabilities of `classes_`, at each row's site or, without `sites`, at an average site."""
         outputs = self._compute_outputs(X, sites)
         probabilities = np.zeros((len(outputs), len(self.classes_)))
         probabilities[:, self._class_places] = outputs
@@ -299,10 +300,11 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         return labels
 
     def score(self, X: Any, y: Any, sample_weight: Any = None, sites: Any = None) -> float:
-        """Return the accuracy: at each row's site or, without `sites`, at the average one."""
+        """Return the accuracy of predicting at each row's site or, without `sites`, at an average site."""
         return float(accuracy_score(y, self.predict(X, sites), sample_weight=sample_weight))
 
     def _encode_target(self, y: NDArray[Any]) -> NDArray[Any]:
+        """Return the labels under the names that the model gives its classes."""
         unknown = set(y.tolist()) - set(self.classes_.tolist())
         if unknown:
             raise UnusableInput(f"y: expected the classes {self.classes_.tolist()}, got {unknown.pop()!r}")
@@ -330,7 +332,11 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         return estimator
 
     def _set_classes(self, classes: NDArray[Any], levels: Sequence[str]) -> None:
-        """Set `classes_`, and find each of the model's classes in it. `levels` are the labels' names in the table."""
+        """Set `classes_`, and `_class_places`: the index in `classes_` of each of the model's classes.
+
+        Args:
+            levels: each label's name in the study's table.
+        """
         keys = [level_key(level) for level in levels]
         self.classes_ = classes
         self._class_places = [keys.index(level_key(level)) for level in self.model_.classes]
@@ -356,11 +362,11 @@ class FederatedRegressor(RegressorMixin, _FederatedEstimator):  # type: ignore[m
         return self
 
     def predict(self, X: Any, sites: Any = None) -> NDArray[np.float64]:
-        """Return each row's value: at its site or, without `sites`, at the average one."""
+        """Return each row's predicted value, at its site or, without `sites`, at an average site."""
         return self._compute_outputs(X, sites)[:, 0]
 
     def score(self, X: Any, y: Any, sample_weight: Any = None, sites: Any = None) -> float:
-        """Return r²: at each row's site or, without `sites`, at the average one."""
+        """Return the r² of predicting at each row's site or, without `sites`, at an average site."""
         return float(r2_score(y, self.predict(X, sites), sample_weight=sample_weight))
 
     @classmethod
@@ -400,7 +406,7 @@ def _check_target(y: Any) -> NDArray[Any]:
 
 
 def _add_column(frame: pd.DataFrame, role: str, values: Any) -> str:
-    """Add values by position, under a name that no input has, and return that name."""
+    """Add `values` as a column, ignoring their index. Return its name: `role`, prefixed if an input has that name."""
     name = role
     existing_names = {level_key(column) for column in frame.columns}
     while name in existing_names:

@@ -11,7 +11,7 @@ from fedbucket.protocol.errors import UnusableInput
 
 
 class SiteScorer:
-    """A scorer that passes `sites` to the estimator's predictions. A plain one predicts for the average site.
+    """A scorer that passes `sites` to the estimator's predictions. An ordinary scorer predicts for an average site.
 
     Args:
         scoring: the name of a scorer of scikit-learn, or the result of `make_scorer`.

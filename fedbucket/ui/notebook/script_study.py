@@ -1,4 +1,4 @@
-"""`fedbucket.new_from_model`: create a study for scripts from the model itself."""
+"""`fedbucket.new_from_model`: from a model in memory, create a study that each site trains with its own script."""
 
 import sys
 from collections.abc import Mapping, Sequence
@@ -41,7 +41,7 @@ def new_from_model(
     share_metrics: bool = False,
     untrained: Sequence[str] = (),
 ) -> Path:
-    """Create a study that protects each example of the sites' scripts, and return its federation.toml.
+    """Create a study with example-level DP for the sites' own training scripts, and return its federation.toml.
 
     This is `fedbucket new --weights … --protect example`, with the same options, for a model in memory. A module's
     frozen weights stay out of the study, its tied weights are declared, and its untrained batch normalisation is

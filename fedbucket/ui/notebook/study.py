@@ -52,7 +52,8 @@ def warn_of(notices: Iterable[Notice]) -> None:
 def warn_caller(warning: Warning) -> None:
     """Issue a warning that points at the user's own code.
 
-    Python shows the same text only once per source line. If it pointed into a library, later calls would be silent.
+    Python shows the same text only once per source line. If the warning pointed at a line in a library, calls from the
+    user's other lines would be silent.
     """
     frame = inspect.currentframe()
     level = 1
@@ -79,8 +80,8 @@ class Study:
     """
 
     def __init__(self, prepared: PreparedStudy, request: ModelRequest) -> None:
-        assert prepared.trial is not None, "tables give a trial"
-        self._trial = prepared.trial
+        assert prepared.trial is not None, "a study that is prepared from tables has a folder to write"
+        self._trial = prepared.trial  # the content of the study's folder, still in memory
         self._request = request
         self._precision = prepared.precision
         self.settings = prepared.settings
@@ -135,7 +136,7 @@ class Study:
         """
         from fedbucket.local.run import run_federation
 
-        if out is not None and Path(out).exists():  # a resumed run could show the result of other rows
+        if out is not None and Path(out).exists():  # the run there would resume, and it may have used other data
             raise RequestError("out", f"expected a new folder, but {out} exists")
         show = None if quiet else DelayedStream(sys.stderr, time.monotonic)
         with wrap_user_errors(), naming_arguments({}), ExitStack() as cleanup, private_scratch() as scratch:
@@ -148,12 +149,12 @@ class Study:
             file = folder / "federation.toml"
             federation = read_folder(file, changes)
             require_extra(federation.kind.run_extra)
-            if changes:  # the delayed progress would not show the warnings that the changes cause
+            if changes:  # a run prints its warnings at the start, when `DelayedStream` still discards all text
                 old_notices = list_launch_notices(self.settings, with_terms=False)
                 new_notices = list_launch_notices(federation.settings, with_terms=False)
                 warn_of(self._adapt(notice) for notice in new_notices if notice not in old_notices)
 
-            is_kept = out is not None  # otherwise `Run.export` renders the report on request
+            is_kept = out is not None  # a temporary run writes no report, and `Run.export` renders one on request
             run_federation(
                 file, run_folder, show=show, baselines=baselines, simulate=not is_kept, changes=changes, report=is_kept
             )
