@@ -1,7 +1,8 @@
 """fedbucket: serverless federated learning with differential privacy.
 
-run = fedbucket.run("federation.toml")
-run.metrics.frame()
+Example:
+    run = fedbucket.run("federation.toml")
+    run.metrics.frame()
 """
 
 import sys
@@ -116,7 +117,7 @@ def run(
             the same names as in a task file. They run in this process, one client at a time, so they may be defined
             in a notebook. Task files run in parallel processes.
         out: the run's folder; runs/NAME if None.
-        changes: settings in place of the file's, by path: `{"train.learning_rate": 0.1}`.
+        changes: settings to override, by path, such as `{"train.learning_rate": 0.1}`.
         init: a safetensors file to start from, in place of the task's initial weights.
         baselines: also train local-only and pooled models, for comparison.
         simulate: keep the buckets in memory, and write only the results.
@@ -225,7 +226,7 @@ def load(path: str | Path, task: "Source | None" = None) -> Any:
         For a NumPy task, the result of its `load_model`, or else the arrays by name.
 
     Raises:
-        TaskError: the task is needed or fails, or its model has other tensors than the file.
+        TaskError: the model needs a `task`, the task fails, or the task's model has other tensors than the file.
         InvalidTensorFile: the file is damaged.
 
     Example:

@@ -1,6 +1,7 @@
 """Keep released module paths and names working after the code behind them has moved.
 
-`aliases.toml` says where each one is today. Code in this repository always uses the current paths.
+A *released* path or name is one that an earlier version of fedbucket had, so users' code may import it. `aliases.toml`
+says where each one is today. Code in this repository always uses the current paths.
 """
 
 import sys
@@ -26,12 +27,12 @@ def _read_aliases() -> dict[str, dict[str, str]]:
 _ALIASES = _read_aliases()
 
 MOVED: Mapping[str, str] = _ALIASES["folders"] | _ALIASES["modules"]
-"""The current path of each released folder and module, both below `fedbucket`."""
+"""The current path of each released folder and module. Keys and values omit the prefix "fedbucket."."""
 
 RENAMED: Mapping[str, str] = _ALIASES["names"]
 """The current `module:name` of each released name that its module no longer defines."""
 
-_FORMER_PARENTS = {path.rpartition(".")[0] for path in MOVED}
+_FORMER_PARENTS = {path.rpartition(".")[0] for path in MOVED}  # the packages out of which something has moved
 _MODULES_WITH_ALIASES = _FORMER_PARENTS | {name.partition(":")[0] for name in RENAMED}
 
 
@@ -77,7 +78,7 @@ class AliasImporter:
     """An import finder and loader for released module paths. It leaves other libraries' imports alone."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """Return the spec of a released path, or of a current module that has lost released names."""
+        """Return the spec of a released path, or of a current module out of which released names have moved."""
         if not name.startswith(_PREFIX):
             return None
         current = find_current_path(name)
@@ -131,6 +132,7 @@ class _ReleasedNamesLoader:
 def install_aliases() -> None:
     """Make the released paths and names importable.
 
-    The finder comes first, so that a folder that an upgrade has left behind cannot hide its alias.
+    The finder goes before Python's own finders. Otherwise an old folder that an upgrade has left on disk would be
+    imported instead of its alias.
     """
     sys.meta_path.insert(0, AliasImporter())

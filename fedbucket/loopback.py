@@ -25,7 +25,7 @@ class LoopbackServer(ThreadingHTTPServer):
 
 def is_loopback_host(host: str) -> bool:
     """Return whether a Host header names this machine. After DNS rebinding, a web page sends its own name instead."""
-    name, _, port = host.lower().partition(":")  # a tunnel may have another port
+    name, _, port = host.lower().partition(":")  # any port is accepted, because a tunnel may forward from another one
     return name in _LOOPBACK_NAMES and (port.isdecimal() or not port)
 
 

@@ -23,7 +23,7 @@ MAX_LABEL_LENGTH = 18  # characters of a client's name that fit beside a chart o
 
 
 class Difference(Protocol):
-    """A gain with the ends of its interval, if it has one."""
+    """One model's improvement over another in a metric (`gain`), with the ends of its interval, if it has one."""
 
     @property
     def gain(self) -> float: ...
@@ -54,7 +54,7 @@ def metric(name: str, value: float) -> str:
     if name == "accuracy":
         return percent(value)
     if name == "calibration_error":
-        value = round(value, 12)  # a difference of shares, so anything smaller is rounding error
+        value = round(value, 12)  # it is a difference of proportions, so a value below 1e-12 is rounding error
     digits = 3 if abs(value) >= 0.01 else 1
     return significant(value, digits).replace("-", "\N{MINUS SIGN}")
 
@@ -96,7 +96,7 @@ def better_or_worse(metric_name: str, gain: Difference) -> str:
 
 
 def model_label(model: str, constant: str = "constant") -> str:
-    """Return the display name of a model in `summary.json`. `constant` is the name to show for that baseline."""
+    """Return the display name of a model in `summary.json`. The constant-prediction baseline is shown as `constant`."""
     labels = {
         "alone": "local-only",
         "alone_boosting": "local-only boosting",
