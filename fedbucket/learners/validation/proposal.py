@@ -29,7 +29,7 @@ from fedbucket.protocol.settings.tables.models import VALIDATION_EPSILON
 from fedbucket.protocol.settings.tables.validation import Score
 from fedbucket.tables.blocks.streaming import stream_rows
 from fedbucket.tables.formats.normalising import match_name
-from fedbucket.tables.schema.proposal import SchemaProposal, propose
+from fedbucket.tables.schema.proposal import SchemaProposal, merge_doubts, propose
 from fedbucket.tables.schema.sites import Sites
 
 _FIGURE_OPTIONS = (
@@ -204,7 +204,7 @@ def propose_validation(
 
     doubtful = {name: doubt for name, doubt in proposal.doubtful.items() if name in table.columns}
     model = None if request.model is None else load_model(request.model)
-    doubtful |= _check_files(sites, table, model)
+    doubtful = merge_doubts(_check_files(sites, table, model), doubtful)
     return replace(proposal, table=table, ignored={}, rare_levels=rare_levels, doubtful=doubtful)
 
 

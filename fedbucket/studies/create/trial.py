@@ -41,7 +41,7 @@ from fedbucket.tables.formats.image_folders import has_images
 from fedbucket.tables.formats.sources import Source
 from fedbucket.tables.rows.inclusion import with_criteria
 from fedbucket.tables.schema.persons import count_sites_per_person
-from fedbucket.tables.schema.proposal import SchemaProposal
+from fedbucket.tables.schema.proposal import SchemaProposal, merge_doubts
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.tables.schema.width import refuse_wide_table
 from fedbucket.wording import count
@@ -253,12 +253,7 @@ def _draft_federation(
 
 
 def _flag_duplicate_inputs(proposal: SchemaProposal, checked: Mapping[str, Checked]) -> SchemaProposal:
-    doubtful = dict(proposal.doubtful)
-    for name, doubt in _describe_copies(checked, proposal.table).items():
-        if name in doubtful:
-            doubtful[name] += f". It also {doubt}"
-        else:
-            doubtful[name] = doubt
+    doubtful = merge_doubts(proposal.doubtful, _describe_copies(checked, proposal.table))
     return replace(proposal, doubtful=doubtful)
 
 
@@ -275,7 +270,7 @@ def _declare_file(
     # values, and the others would be misread as probabilities.
     lost_columns = [name for name, _ in list_losses(checked, table) if name != table.risk_column]
     doubt = f"loses a class or most of its values at {client}, whose client.toml accepts that"
-    doubtful = dict.fromkeys(lost_columns, doubt) | dict(proposal.doubtful)
+    doubtful = merge_doubts(proposal.doubtful, dict.fromkeys(lost_columns, doubt))
     declaration = format_declaration(_complete_declaration(source, table, lost_columns))
     if declaration:
         declaration = f"\n# How this file is written.\n{declaration}"
@@ -344,7 +339,7 @@ def _propose(sites: Sites, request: ModelRequest, scope: Scope) -> SchemaProposa
         table = table.model_copy(update={"outcome_required": False})
 
     labelled_table = add_labels(table, scope, sites.names)
-    doubtful = {**proposal.doubtful, **describe_changed_units(table, labelled_table)}
+    doubtful = merge_doubts(proposal.doubtful, describe_changed_units(table, labelled_table))
     return replace(proposal, table=labelled_table, doubtful=doubtful)
 
 

@@ -90,6 +90,17 @@ class SchemaProposal:
     has_rare_event: bool = field(default=False, kw_only=True)
 
 
+def merge_doubts(first: Mapping[str, str], second: Mapping[str, str]) -> dict[str, str]:
+    """Merge two values of `SchemaProposal.doubtful`. A column that is in both keeps both doubts."""
+    merged = dict(first)
+    for name, doubt in second.items():
+        if name not in merged:
+            merged[name] = doubt
+        elif doubt not in merged[name]:
+            merged[name] += f". It also {doubt}"
+    return merged
+
+
 def propose(
     files: Sequence[Path] | Sites,
     target: str | None = None,

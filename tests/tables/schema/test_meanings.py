@@ -151,3 +151,14 @@ def test_numbers_that_look_like_dates_get_a_hint(draft):
     assert "serial dates" in doubts["seen"]
     assert "seconds since 1970" in doubts["sent"]
     assert describe_numeric_dates("income", Counter(20_000 + 60 * DAYS)) is None
+
+
+def test_one_doubt_about_a_column_does_not_hide_another(tmp_path):
+    files = []
+    for site in ("east", "north", "west"):
+        wards = np.where(DAYS % 3, "a", "b") if site == "north" else [f"{site}{row % 20}" for row in range(40)]
+        files.append(tmp_path / f"{site}.csv")
+        pd.DataFrame({"ward": wards, "y": np.arange(len(wards)) % 2}).to_csv(files[-1], index=False)
+    doubt = draft_trial(tmp_path / "study", files, GLM, Scope()).proposal.doubtful["ward"]
+    assert "most of its values at east" in doubt
+    assert "most of its values at west" in doubt

@@ -38,7 +38,7 @@ from fedbucket.protocol.settings.tables.regression import (
 from fedbucket.tables.blocks.streaming import PooledRows, StoredRows
 from fedbucket.tables.schema.codes import find_numeric_codes
 from fedbucket.tables.schema.column_options import split_level
-from fedbucket.tables.schema.proposal import SchemaProposal, propose
+from fedbucket.tables.schema.proposal import SchemaProposal, merge_doubts, propose
 from fedbucket.tables.schema.sites import Sites
 from fedbucket.wording import count
 
@@ -238,6 +238,7 @@ def propose_regression(
         table = choose_references(table, rows.sample(), ordered_categories)
     doubtful = _find_doubts(sites, table, rows, request)
     table, notices = _adjust_for_site(table, rows.by_site, request)
+    schema_doubts = {name: doubt for name, doubt in proposal.doubtful.items() if name in table.columns}
     return replace(
         RegressionProposal(**vars(proposal), event_rate=measure_event_rate(table, rows)),
         table=table,
@@ -245,19 +246,19 @@ def propose_regression(
         ignored=ignored | unused,
         rare=proposal.rare if table.family == "binomial" else (),
         rare_levels={name: rare for name, rare in proposal.rare_levels.items() if name in table.columns},
-        doubtful=doubtful | {name: doubt for name, doubt in proposal.doubtful.items() if name in table.columns},
+        doubtful=merge_doubts(schema_doubts, doubtful),
     )
 
 
 def _find_doubts(sites: Sites, table: Table, rows: PooledRows, request: RegressionSpecification) -> dict[str, str]:
     """Return a remark on each column that the user should check."""
-    doubtful = _describe_codes(sites, table) | file_survey.describe_incomplete_rows(table, rows)
+    doubtful = merge_doubts(_describe_codes(sites, table), file_survey.describe_incomplete_rows(table, rows))
     # Check the time, exposure and count columns here. The generic `propose` may have ignored them without a check.
     for name in table.non_negative:
         for doubt in sites.list_time_doubts(name):
-            doubtful[name] = doubt
+            doubtful = merge_doubts(doubtful, {name: doubt})
     if request.private:
-        doubtful |= file_survey.describe_loose_bounds(table, rows)
+        doubtful = merge_doubts(doubtful, file_survey.describe_loose_bounds(table, rows))
     return doubtful
 
 
