@@ -6,8 +6,8 @@ from pathlib import Path
 
 missing = [name for name in ("click", "sklearn", "torch", "fedbucket.protocol") if find_spec(name) is None]
 if missing:
-    here = Path(__file__).resolve().parents[1]
+    repository = Path(__file__).resolve().parents[1]
     sys.exit(
-        f"{missing[0]} is not installed for {sys.executable}: `make demo` in {here} installs what examples need and "
-        f"runs the first; afterwards call them by {here / '.venv/bin/python'} -m examples.digits"
+        f"{missing[0]} is not installed for {sys.executable}: `make demo` in {repository} installs the dependencies "
+        f"and runs the demo. Then run other examples like this: {repository / '.venv/bin/python'} -m examples.digits"
     )

@@ -25,18 +25,19 @@ def prepare(parties: Parties, bucket: str) -> None:
     write_admissions(parties.root / "parent/pilot.csv", seed=0)
     for seed, hospital in enumerate(HOSPITALS, start=1):
         write_admissions(parties.root / hospital / "admissions.csv", seed)
-    where = f"--parent {shlex.quote(bucket)}"
+    bucket_option = f"--parent {shlex.quote(bucket)}"
     parties.run("parent", "new readmission --from pilot.csv")
-    parties.run("parent", f"invite readmission/federation.toml {where} --name cardio")
+    parties.run("parent", f"invite readmission/federation.toml {bucket_option} --name cardio")
     fingerprint = admit(parties, shlex.quote(bucket), HOSPITALS, grant=None)
-    parties.serve("parent", f"parent run {where} --every 1")
-    parties.run("parent", f"start readmission/federation.toml {where} --purpose 'Predict readmission' --set rounds=6")
+    parties.serve("parent", f"parent run {bucket_option} --every 1")
+    options = "--purpose 'Predict readmission' --set rounds=6"
+    parties.run("parent", f"start readmission/federation.toml {bucket_option} {options}")
     for hospital in HOSPITALS:
         parties.run(hospital, f"approve client.toml --yes --fingerprint {fingerprint}")
     click.echo("The first study is running.")
     parties.wait_for(*(parties.state(hospital, keys.Closed(FIRST)) for hospital in HOSPITALS))
     changes = "--purpose 'Predict readmission, with stricter privacy' --set privacy.epsilon=2"
-    parties.run("parent", f"start --from readmission --name stricter {changes} {where}")
+    parties.run("parent", f"start --from readmission --name stricter {changes} {bucket_option}")
     for hospital in OTHERS:
         parties.run(hospital, "approve client.toml --study stricter --yes")
 

@@ -1,8 +1,9 @@
 """`python -m examples.consortium`: the commands of docs/how-to/consortium.md, with one folder per party.
 
-Three hospitals join and offer a second table. They count their patients and their births side by side, and fit a model
-with differential privacy and secure aggregation. A fourth joins, and the model is validated at all four. A further
-study continues while one is offline, and is then stopped. The data are synthetic.
+Three hospitals join with a table of admissions, and then offer a table of births. Two concurrent studies count the
+rows of the two tables. A third study fits a model with differential privacy and secure aggregation. A fourth hospital
+joins, and the model is validated at all four. The last study continues while one hospital is offline, and is then
+stopped. The data are synthetic.
 """
 
 import os
@@ -23,13 +24,14 @@ from fedbucket.protocol import keys
 
 HOSPITALS = ("basel", "genoa", "lyon")
 NEWCOMER = "porto"
+# The full names of the studies. FIRST and SECOND are the two that train a model.
 FIRST = "cardio.readmission"
 SECOND = "cardio.stricter"
 COUNTS = "cardio.eligible"
 VALIDATION = "cardio.readmission-validation"
 BIRTHS = "cardio.births"
-_ROWS = 600
-_BIRTHS = 150
+_ROWS = 600  # per table of admissions
+_BIRTHS = 150  # rows per table of births
 _STEP_TIMEOUT = 600  # seconds for one step, on a busy machine
 
 Grant = Callable[[str, Path], Mapping[str, str]]
@@ -78,7 +80,7 @@ class Parties:
             )
 
     def shut_down(self, *parties: str) -> None:
-        """End the running commands of these parties, or of all."""
+        """Stop the commands that `serve` started for these parties, or for all parties if none is named."""
         for party in parties or list(self._services):
             service = self._services.pop(party)
             service.terminate()
@@ -102,7 +104,7 @@ class Parties:
             time.sleep(0.1)
 
     def _prepare(self, party: str, line: str) -> tuple[list[str], dict[str, str]]:
-        """Print and count a command, and return its arguments and its environment."""
+        """Print and count a command, record any edited settings, and return the command's arguments and environment."""
         click.echo(f"{party:>7}$ fedbucket {line}")
         command_name = line.split()[0]
         counts = self.commands.setdefault(self.phase, Counter())
@@ -120,7 +122,8 @@ def write_admissions(path: Path, seed: int) -> None:
     generator = np.random.default_rng(seed)
     ages = generator.integers(30, 95, _ROWS)
     days = generator.integers(1, 21, _ROWS)
-    readmitted = generator.logistic(size=_ROWS) < (ages - 62) / 10 + (days - 10) / 4
+    log_odds = (ages - 62) / 10 + (days - 10) / 4
+    readmitted = generator.logistic(size=_ROWS) < log_odds
     labels = np.where(readmitted, "yes", "no")
     rows = (f"{age},{stay},{label}\n" for age, stay, label in zip(ages, days, labels, strict=True))
     path.parent.mkdir(parents=True)
@@ -141,12 +144,12 @@ def admit(parties: Parties, bucket: str, hospitals: tuple[str, ...], grant: Gran
         parties.run(hospital, f"join cardio.invitation.json --id {hospital} --data admissions.csv --budget 10")
         parties.send(hospital, f"{hospital}.card.json", "parent")
     cards = " ".join(f"{hospital}.card.json" for hospital in hospitals)
-    admitted = parties.run("parent", f"admit {cards} --parent {bucket}")
+    output = parties.run("parent", f"admit {cards} --parent {bucket}")
     for hospital in hospitals:
         if grant is not None:
             parties.environments[hospital] = grant(hospital, parties.root / f"parent/policies/client-{hospital}.json")
         parties.serve(hospital, "client run client.toml --every 1")
-    return str(re.findall(r"fingerprint: (\S+)", admitted)[0])
+    return str(re.findall(r"fingerprint: (\S+)", output)[0])
 
 
 def approve_and_finish(parties: Parties, study: str, hospitals: tuple[str, ...], fingerprint: str) -> None:
@@ -157,7 +160,7 @@ def approve_and_finish(parties: Parties, study: str, hospitals: tuple[str, ...],
 
 
 def count_two_tables(parties: Parties, bucket: str, fingerprint: str) -> None:
-    """Offer the births, and count them and the patients side by side. No running client is restarted."""
+    """Offer the table of births, then count births and patients in two concurrent studies, with no client restart."""
     parties.phase = "a second table"
     for hospital in HOSPITALS:
         parties.run(hospital, "offer client.toml --table births --data births.csv --yes")
@@ -222,6 +225,7 @@ def perform(root: Path, bucket: str, administrator: Mapping[str, str], grant: Gr
     Args:
         bucket: the URL of the parent bucket.
         administrator: the environment variables with which the parent reaches that bucket until it has its own key.
+        grant: creates each party's access key. None if the bucket needs no keys.
     """
     write_admissions(root / "parent/pilot.csv", seed=0)
     for seed, hospital in enumerate((*HOSPITALS, NEWCOMER), start=1):
@@ -241,7 +245,7 @@ def perform(root: Path, bucket: str, administrator: Mapping[str, str], grant: Gr
 @click.command()
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), default=Path("runs/consortium"))
 def main(out: Path) -> None:
-    """Form a consortium on a folder bucket, run five studies, and count the commands."""
+    """Form a consortium with a local folder as its bucket, run five studies, and count the commands."""
     if out.exists():
         raise click.ClickException(f"{out} exists already: remove it, or name another folder with --out")
     parties = perform(out.resolve(), (out.resolve() / "bucket").as_uri(), administrator={})

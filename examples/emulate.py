@@ -1,10 +1,10 @@
 """`python -m examples.emulate`: five runs across two emulated clouds and a client's own machine.
 
-1. The digits without differential privacy (DP), with the parent in Google Cloud. The model must equal that of a run in
-   one process.
+1. The digits example without differential privacy (DP), with the parent in Google Cloud. The model must equal the model
+   of a local run in one process, which summary.json calls the "embedded" run.
 2. The same with the parent in Azure.
 3. The digits with DP and secure aggregation. A comparison with the first run shows the time that masking adds.
-4. A table study in functions without PyTorch (`examples.table_study`).
+4. A table study in cloud functions that have no PyTorch (`examples.table_study`).
 5. A consortium's studies (`emulation.consortium`).
 """
 
@@ -48,18 +48,18 @@ def _run(out: str, options: list[str]) -> dict[str, Any]:
 
 
 def _describe_summary(summary: dict[str, Any]) -> str:
-    wait = median(summary["last_upload_to_model_seconds"])
+    latency = median(summary["last_upload_to_model_seconds"])
     if summary["same_model_as_embedded"] is None:
-        relation = "other privacy noise than"
+        relation = "has different privacy noise from"
     elif summary["same_model_as_embedded"]:
-        relation = "the same bytes as"
+        relation = "is identical to"
     else:
-        relation = "NOT the same bytes as"
-    compared = f"{relation} the run in one process ({summary['embedded_accuracy']:.3f})"
+        relation = "is NOT identical to"
+    comparison = f"the model {relation} the local run's model (accuracy {summary['embedded_accuracy']:.3f})"
     return (
         f"coordinator in {summary['emulated']['parent']}, {summary['rounds']} rounds, "
-        f"accuracy {summary['federated_accuracy']:.3f}; {compared}; last upload to model {wait:.2f} s (median); took "
-        f"{summary['took']:.0f} s"
+        f"accuracy {summary['federated_accuracy']:.3f}; {comparison}; last upload to model {latency:.2f} s (median); "
+        f"took {summary['took']:.0f} s"
     )
 
 

@@ -1,6 +1,7 @@
 """Run an example's federation in this process, with the production handlers and with buckets in memory.
 
-Only the events are simulated: in each turn, every client's timer fires, and then the parent's.
+The benchmarks and `examples.poisoned` use this to run many federations quickly. Only the events are simulated: in each
+turn, every client's timer fires, and then the parent's timer. To "deal" data is to divide them among the clients.
 """
 
 import tomllib
@@ -44,7 +45,7 @@ from fedbucket.protocol.settings import (
 from fedbucket.protocol.stores import exists
 from fedbucket.protocol.stores.memory import MemoryStore
 
-_LEDGER = "data"
+_DATASET_NAME = "data"  # names each client's privacy ledger
 
 
 @dataclass(frozen=True)
@@ -75,7 +76,7 @@ class Dealt:
         return load_task(self.example.path / "task.py")
 
     def settings(self, epsilon: float | None, rounds: int | None = None) -> FederationSettings:
-        """Return the example's settings with this ε, or without privacy for None. `rounds` overrides the example's."""
+        """Return the example's settings with this ε (None for no privacy) and, if given, this number of rounds."""
         content = tomllib.loads(settings_toml(self.example.path, "priced", self.seed, epsilon, self.clients))
         if rounds:
             content["rounds"] = rounds
@@ -94,7 +95,7 @@ class Dealt:
     def trained(self, clients: list[str]) -> torch.nn.Module:
         """Return one model trained to convergence, without noise, on the data of `clients`."""
         task = self.task
-        datasets = [training_data(task, self._data(client), Path()) for client in clients]
+        datasets = [training_data(task, self._data_path(client), Path()) for client in clients]
         train = TrainSettings.model_validate(tomllib.loads(BASELINE)["baseline_train"])
         return train_to_convergence(task, datasets, train, self.seed, "cpu")
 
@@ -113,11 +114,12 @@ class Dealt:
         secrets: Mapping[str, X25519PrivateKey] = MappingProxyType({}),
     ) -> list[bytes]:
         """Return the global models of a whole run, model 0 first. The last two arguments are passed on to `run`."""
-        return run(settings, self.task, {client: self._data(client) for client in self.clients}, learning, secrets)
+        paths = {client: self._data_path(client) for client in self.clients}
+        return run(settings, self.task, paths, learning, secrets)
 
     def loaded(self, file: bytes) -> torch.nn.Module:
         """Return the task's model with the weights of a weight file."""
-        model = self.task.model(0)
+        model = self.task.model(seed=0)
         load_into(model, file)
         return model
 
@@ -125,7 +127,7 @@ class Dealt:
         """Return the `accuracy` of a weight file."""
         return self.accuracy(self.loaded(file))
 
-    def _data(self, client: str) -> str:
+    def _data_path(self, client: str) -> str:
         return str(self.folder / f"{client}.npz")
 
 
@@ -150,15 +152,15 @@ def run(
     """Run a federation to its end and return its global models, model 0 first.
 
     Args:
-        data: each client's file.
+        data: the path of each client's data file.
         learning: given a client and its honest training function, returns the function to use instead.
         secrets: each client's private masking key.
     """
-    parent = MemoryStore(lambda: 0.0)
-    inboxes = defaultdict[str, MemoryStore](lambda: MemoryStore(lambda: 0.0))
+    parent = _empty_store()
+    inboxes = defaultdict[str, MemoryStore](_empty_store)
     clients = []
     for name in settings.roster:
-        client = _client(settings, name, task, data[name], parent, learning)
+        client = _build_client(settings, name, task, data[name], parent, learning)
         if name in secrets:
             client = _with_masking_key(client, secrets[name])
         clients.append(client)
@@ -173,17 +175,23 @@ def run(
     return [parent.read(info.key) for info in parent.list(keys.models(settings.name))]
 
 
+def _empty_store() -> MemoryStore:
+    """Return a bucket in memory, with a clock that never advances."""
+    return MemoryStore(lambda: 0.0)
+
+
 def _with_masking_key(client: Client, key: X25519PrivateKey) -> Client:
     return replace(client, open_key=lambda _: key)
 
 
-def _client(
+def _build_client(
     settings: FederationSettings, name: str, task: Task, data: str, parent: MemoryStore, learning: Learning
 ) -> Client:
     client_settings = _client_settings(settings, name, task, data)
-    state = MemoryStore(lambda: 0.0)
-    if client_settings.budget is not None:
-        Ledger(state, _LEDGER).open(client_settings.budget.unit, client_settings.budget.adjacency, bytes(32))
+    state = _empty_store()
+    budget = client_settings.budget
+    if budget is not None:
+        Ledger(state, _DATASET_NAME).open(budget.unit, budget.adjacency, nonce=bytes(32))
     return Client(
         settings=client_settings,
         open_parent=lambda _: parent,
@@ -197,17 +205,18 @@ def _client(
 
 
 def _client_settings(settings: FederationSettings, name: str, task: Task, data: str) -> ClientSettings:
+    """Return the settings of a client that agrees to the federation. With DP, its budget covers exactly this study."""
     privacy: Privacy = settings.privacy
-    private = None if isinstance(privacy, NoPrivacy) else privacy
+    dp = None if isinstance(privacy, NoPrivacy) else privacy
     agreement = Agreement(
         federation=settings.name,
         task=str(task.path),
         settings_sha256=settings.sha256,
         key="env:KEY" if settings.secure_aggregation else None,
         mechanisms=(privacy.mechanism,),
-        max_epsilon=None if private is None else private.epsilon,
+        max_epsilon=None if dp is None else dp.epsilon,
     )
     budget = None
-    if private is not None:
-        budget = Budget(unit=private.unit, adjacency=private.adjacency, epsilon=private.epsilon, delta=private.delta)
-    return ClientSettings(id=name, data=data, dataset=_LEDGER, budget=budget, agreement=(agreement,))
+    if dp is not None:
+        budget = Budget(unit=dp.unit, adjacency=dp.adjacency, epsilon=dp.epsilon, delta=dp.delta)
+    return ClientSettings(id=name, data=data, dataset=_DATASET_NAME, budget=budget, agreement=(agreement,))

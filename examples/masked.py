@@ -1,4 +1,4 @@
-"""Secure aggregation for a federation's folder: a key for each client, and a section in the settings."""
+"""Add secure aggregation to the settings files that `examples.prepare` writes, and create each client's masking key."""
 
 from pathlib import Path
 
@@ -15,23 +15,24 @@ def mask(federation: Path, colluding: int) -> None:
         colluding: the number of clients that may collude with the parent.
     """
     settings = federation.read_text(encoding="utf-8")
-    for client in sorted((federation.parent / "clients").glob("*.toml")):
-        text = client.read_text(encoding="utf-8")
-        client.write_text(_insert_after(text, "[[agreement]]", f'key = "{client.stem}.key"'), encoding="utf-8")
-        settings = _insert_after(settings, f'id = "{client.stem}"', f'key = "{_public_key(client)}"')
+    for client_file in sorted((federation.parent / "clients").glob("*.toml")):
+        text = client_file.read_text(encoding="utf-8")
+        text = _insert_after(text, "[[agreement]]", f'key = "{client_file.stem}.key"')
+        client_file.write_text(text, encoding="utf-8")
+        settings = _insert_after(settings, f'id = "{client_file.stem}"', f'key = "{_public_key(client_file)}"')
     section = f"\n[secure_aggregation]\ncolluding = {colluding}\n"
     federation.write_text(settings + section, encoding="utf-8")
 
 
-def _public_key(client: Path) -> str:
+def _public_key(client_file: Path) -> str:
     """Return a client's public key. An existing key is kept, because a run resumes only with the same settings."""
-    file = client.with_suffix(".key")
-    if not file.exists():
-        file.touch(0o600)
+    key_file = client_file.with_suffix(".key")
+    if not key_file.exists():
+        key_file.touch(0o600)
         private_key, _ = new_key()
-        file.write_text(private_key, encoding="utf-8")
-    (agreement,) = read_client(client).agreement
-    return public_line(read_key(agreement, client.parent, {}))
+        key_file.write_text(private_key, encoding="utf-8")
+    (agreement,) = read_client(client_file).agreement
+    return public_line(read_key(agreement, client_file.parent, {}))
 
 
 def _insert_after(text: str, line: str, new: str) -> str:

@@ -27,11 +27,11 @@ batch_size = 16
 
 
 def privacy_options(epsilon: float) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Return a decorator that gives an example's command --epsilon, with this default, and --no-privacy."""
+    """Return a decorator that adds --epsilon (default: `epsilon`) and --no-privacy to an example's command."""
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
         command = click.option("--no-privacy", "epsilon", flag_value=None, type=float, help="No noise at all.")(command)
-        help_text = "ε of each site's data: unit one example, added or removed; δ = 1e-5."
+        help_text = "Each site's ε for adding or removing one example, with δ = 1e-5."
         return click.option("--epsilon", type=float, default=epsilon, show_default=True, help=help_text)(command)
 
     return decorate
@@ -48,7 +48,7 @@ class Data:
         return len(self.targets)
 
     def part(self, indices: Indices) -> "Data":
-        """Return some of the examples."""
+        """Return the examples at these indices."""
         return Data(self.inputs[indices], self.targets[indices])
 
 
@@ -77,11 +77,11 @@ def federate(
     """Write the federation's folder to `out`/federation and run it, as `fedbucket run` does.
 
     Args:
-        example: the folder with the example's task.py and its settings, which lack only the clients.
+        example: the folder with the example's task.py and its settings templates, which list no clients yet.
         epsilon: the privacy loss for one example; None runs without privacy.
         clients: each client's training examples.
         test: examples that no client trains on.
-        split: how the examples were dealt out, in words.
+        split: a description, for the report, of how the examples were divided among the clients.
         emulators: "gcp" or "azure" runs across emulated clouds, with the parent in the named cloud.
         masked: whether to use secure aggregation, in which each client adds only a share of the noise.
         options: further arguments of `fedbucket run`.
@@ -119,7 +119,7 @@ def _select_own_classes(clients: Mapping[str, Data], test: Data) -> dict[str, Da
 
 
 def settings_toml(example: Path, name: str, seed: int, epsilon: float | None, clients: dict[str, Data]) -> str:
-    """Return the federation.toml of the example in the folder `example` with these clients."""
+    """Return the text of a federation.toml: the filled-in template from the folder `example`, and the clients."""
     file_name = "without-privacy.toml" if epsilon is None else "federation.toml"
     template = Template((example / file_name).read_text())
     settings = template.substitute(name=name, seed=seed, epsilon=epsilon)
@@ -129,7 +129,7 @@ def settings_toml(example: Path, name: str, seed: int, epsilon: float | None, cl
 
 
 def write_data(folder: Path, clients: dict[str, Data], held_back: Mapping[str, Data] = MappingProxyType({})) -> None:
-    """Write each client's examples to CLIENT.npz, as the examples' tasks read them."""
+    """Write each client's training and held-out examples to CLIENT.npz, in the format that each task.py reads."""
     folder.mkdir(parents=True, exist_ok=True)
     for client, part in clients.items():
         arrays: dict[str, Any] = {"train_inputs": part.inputs, "train_targets": part.targets}

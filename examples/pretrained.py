@@ -27,7 +27,7 @@ def read_fashion(split: str, count: int, folder: Path = DATA) -> tuple[NDArray[n
         images = gzip.decompress((folder / f"{split}-images-idx3-ubyte.gz").read_bytes())
         labels = gzip.decompress((folder / f"{split}-labels-idx1-ubyte.gz").read_bytes())
     except FileNotFoundError as error:
-        advice = "apt-get install dataset-fashion-mnist, or name a folder with its four files by --data"
+        advice = "run `apt-get install dataset-fashion-mnist`, or pass --data a folder with the data set's four files"
         raise click.ClickException(f"{error.filename} is missing: {advice}") from error
     # The offsets skip the headers of the IDX files.
     pixels = np.frombuffer(images, np.uint8, offset=16).reshape(-1, SIDE, SIDE)
@@ -46,7 +46,7 @@ def write_images(folder: Path, images: NDArray[np.uint8], labels: NDArray[np.int
 @click.command()
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), default=Path("runs/pretrained"))
 @click.option("--data", type=click.Path(path_type=Path), default=DATA, help="The folder of Fashion-MNIST's files.")
-@click.option("--images", "count", default=5000, show_default=True, help="Images at all sites. A fifth is held out.")
+@click.option("--images", "count", default=5000, show_default=True, help="Total over all sites. A fifth is held out.")
 def main(out: Path, data: Path, count: int) -> None:
     """Propose a study, run it and classify test images that no site has."""
     if out.exists():

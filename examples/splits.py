@@ -9,7 +9,7 @@ Indices = NDArray[np.intp]
 
 
 def even(labels: Sized, clients: int, random: np.random.Generator) -> list[Indices]:
-    """Deal the examples out at random: every client sees every class."""
+    """Divide the examples at random into equal parts, so that all clients have about the same class mix."""
     return [np.sort(part) for part in np.array_split(random.permutation(len(labels)), clients)]
 
 
@@ -40,7 +40,7 @@ def dirichlet(
 ) -> list[Indices]:
     """Divide each class by shares from a symmetric Dirichlet distribution (Hsu et al. 2019).
 
-    A smaller concentration is more uneven. The draw is repeated until every client has at least ten examples.
+    A smaller concentration gives more uneven shares. The draw is repeated until every client has at least ten examples.
     """
     while True:
         parts: list[list[Indices]] = [[] for _ in range(clients)]
@@ -50,9 +50,9 @@ def dirichlet(
             cuts = (np.cumsum(shares)[:-1] * len(examples)).astype(int)
             for client, part in enumerate(np.split(examples, cuts)):
                 parts[client].append(part)
-        dealt = [np.sort(np.concatenate(part)) for part in parts]
-        if min(map(len, dealt)) >= 10:
-            return dealt
+        indices_by_client = [np.sort(np.concatenate(part)) for part in parts]
+        if min(map(len, indices_by_client)) >= 10:
+            return indices_by_client
 
 
 def case_mix(

@@ -1,7 +1,7 @@
 """`python -m examples.table_study`: from three CSV files to predictions, with the default table model.
 
 The rows are those of the Breast Cancer Wisconsin (Diagnostic) data set (Wolberg, Street and Mangasarian), which
-scikit-learn ships. They are dealt out at random to three sites and a test file.
+scikit-learn ships. They are divided at random among three sites and a test file.
 """
 
 import csv
@@ -15,22 +15,23 @@ import numpy as np
 from sklearn.datasets import load_breast_cancer
 from sklearn.metrics import roc_auc_score
 
-_FILES = ("site-a", "site-b", "site-c", "test")
-_COLUMNS = 10  # the mean measurements of the cell nuclei
+_SITES = ("site-a", "site-b", "site-c")
+_FILES = (*_SITES, "test")
+_COLUMNS = 10  # only the first ten columns are used: the mean measurements of the cell nuclei
 _MIN_AUC = 0.85
 
 
 @click.command()
 @click.option("--out", type=click.Path(file_okay=False, path_type=Path), default=Path("runs/table-study"))
 @click.option(
-    "--emulators", type=click.Choice(["gcp", "azure"]), help="Run in emulated clouds, with the coordinator here."
+    "--emulators", type=click.Choice(["gcp", "azure"]), help="Run on cloud emulators. Names the coordinator's cloud."
 )
 def main(out: Path, emulators: str | None) -> None:
     """Propose a study, run it and score the test file. Exit status 1 if the model is poor."""
     if out.exists():
         raise click.ClickException(f"{out} exists already: remove it, or name another folder with --out")
     malignant = write_files(out)
-    run_command(out, "new", "study", "--from", *(f"{name}.csv" for name in _FILES[:-1]))
+    run_command(out, "new", "study", "--from", *(f"{site}.csv" for site in _SITES))
     options = ["--emulators", emulators] if emulators else []
     run_command(out, "run", "study/federation.toml", "--out", "run", *options)
     run_command(out, "predict", "run", "test.csv", "--out", "risks.csv")
@@ -54,7 +55,8 @@ def write_files(folder: Path) -> list[bool]:
             writer = csv.writer(file)
             writer.writerow([*data.feature_names[:_COLUMNS], "diagnosis"])
             writer.writerows(rows[index] for index in part)
-    test_diagnoses = data.target_names[data.target[parts[-1]]]
+    test_indices = parts[-1]
+    test_diagnoses = data.target_names[data.target[test_indices]]
     return [diagnosis == "malignant" for diagnosis in test_diagnoses]
 
 

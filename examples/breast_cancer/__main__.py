@@ -11,7 +11,7 @@ from examples.splits import case_mix
 
 REFERENCE_SHARE = 0.15
 TEST_SHARE = 0.25
-# name → (share of all examples, share of malignant cases among its own): a university clinic sees the hard cases
+# Each hospital's share of all patients, and the share of its patients whose tumour is malignant.
 HOSPITALS = {
     "university": (0.34, 0.65),
     "city": (0.26, 0.35),
@@ -26,8 +26,9 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
     """Return each hospital's training examples, and the test set."""
     random = np.random.default_rng(seed)
     measurements, benign = load_breast_cancer(return_X_y=True)
-    rest, reference = hold_out(Data(measurements, 1 - benign), REFERENCE_SHARE, random)
-    # All hospitals standardise by a public reference sample, so that none shares statistics of its patients.
+    malignant = 1 - benign
+    rest, reference = hold_out(Data(measurements, malignant), REFERENCE_SHARE, random)
+    # All hospitals standardise with a public reference sample, so that no hospital shares statistics of its patients.
     scaled = (rest.inputs - reference.inputs.mean(axis=0)) / reference.inputs.std(axis=0)
     test_share_of_rest = TEST_SHARE / (1 - REFERENCE_SHARE)
     train, test = hold_out(Data(scaled.astype(np.float32), rest.targets), test_share_of_rest, random)
@@ -40,7 +41,7 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
 @privacy_options(epsilon=2.0)
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/breast-cancer"), show_default=True)
 def main(seed: int, epsilon: float | None, out: Path) -> None:
-    """Train one diagnostic model over five hospitals, none of which shows its patients."""
+    """Train one diagnostic model across five hospitals, without sharing patient records."""
     clients, test = dealt(seed)
     federate(Path(__file__).parent, out, "breast-cancer", seed, epsilon, clients, test, SPLIT)
 

@@ -33,16 +33,8 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
 def main(seed: int, epsilon: float | None, out: Path) -> None:
     """Train a convolutional network on images of digits over ten sites."""
     clients, test = dealt(seed)
-    federate(
-        Path(__file__).parent,
-        out,
-        "cnn",
-        seed,
-        epsilon,
-        clients,
-        test,
-        "each of the ten sites holds five of the ten classes",
-    )
+    split = "each of the ten sites holds five of the ten classes"
+    federate(Path(__file__).parent, out, "cnn", seed, epsilon, clients, test, split)
 
 
 if __name__ == "__main__":

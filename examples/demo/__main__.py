@@ -46,13 +46,14 @@ def match_class_mix(test: Data, training: Data) -> Data:
     """Return the largest subset of the test set that has the same class mix as `training`."""
     available = np.bincount(test.targets)
     shares = np.bincount(training.targets, minlength=len(available)) / len(training)
-    total = np.min(available[shares > 0] / shares[shares > 0])
-    rows = [np.flatnonzero(test.targets == label)[: round(total * share)] for label, share in enumerate(shares)]
+    is_present = shares > 0
+    subset_size = np.min(available[is_present] / shares[is_present])  # limited by the class that runs out first
+    rows = [np.flatnonzero(test.targets == label)[: round(subset_size * share)] for label, share in enumerate(shares)]
     return test.part(np.concatenate(rows))
 
 
 @click.command()
-@click.option("--seed", default=0, show_default=True, help="Fixes the split and the initial weights, but no noise.")
+@click.option("--seed", default=0, show_default=True, help="Fixes the split and the initial weights, not the noise.")
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/demo"), show_default=True)
 def main(seed: int, out: Path) -> None:
     """Train one network over twenty sites, with secure aggregation and differential privacy."""

@@ -47,11 +47,11 @@ def dealt(
 @privacy_options(epsilon=4.0)
 @click.option("--masked", is_flag=True, help="With secure aggregation: the sites share the noise.")
 @click.option(
-    "--emulators", type=click.Choice(["gcp", "azure"]), help="Run in emulated clouds, with the coordinator here."
+    "--emulators", type=click.Choice(["gcp", "azure"]), help="Run on cloud emulators. Names the coordinator's cloud."
 )
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/digits"), show_default=True)
 def main(split: str, seed: int, epsilon: float | None, masked: bool, emulators: str | None, out: Path) -> None:
-    """Train one model of handwritten digits over ten sites, none of which shows its data."""
+    """Train one model of handwritten digits across ten sites, without sharing their data."""
     clients, test = dealt(seed, split)
     federate(Path(__file__).parent, out, "demo", seed, epsilon, clients, test, SPLITS[split], emulators, masked=masked)
 

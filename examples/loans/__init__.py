@@ -1,1 +1,1 @@
-"""Loans that go bad, among four lenders that each know one kind of loan."""
+"""Predicting loan defaults across four lenders, each of which grants one kind of loan."""

@@ -18,7 +18,7 @@ TEST_SHARE = 0.25
 PURPOSE = 4
 OUTCOME = 21
 # The codes of the categorical columns. Sex, age, dependants and foreign-worker status are left out, because a lender
-# must not discriminate by them. So is the purpose, which determines the lender here.
+# must not discriminate by them. The loan's purpose is left out too, because it determines the lender here.
 CODES = {
     1: ("A11", "A12", "A13", "A14"),  # balance of the current account
     3: ("A30", "A31", "A32", "A33", "A34"),  # earlier loans
@@ -39,6 +39,7 @@ UNITS = {
     11: 4,  # years at the present address
     16: 4,  # number of loans at this bank
 }
+# The codes of the loan purposes that each lender finances.
 LENDERS = {
     "household": ("A42", "A43", "A44", "A45"),  # furniture, television, appliances, repairs
     "cars": ("A40", "A41"),
@@ -57,7 +58,7 @@ def read() -> NDArray[np.str_]:
 
 
 def encode(loans: NDArray[np.str_]) -> Data:
-    """Encode each loan, independently of the others, as a row of unit norm. Its class is 1 if it went bad."""
+    """Encode each loan, independently of the others, as a row of unit norm. Class 1 marks a bad loan."""
     one_hot = [(loans[:, [attribute - 1]] == np.array(codes)).astype(float) for attribute, codes in CODES.items()]
     numbers = [loans[:, [attribute - 1]].astype(float) / unit for attribute, unit in UNITS.items()]
     rows = np.hstack(one_hot + numbers)
@@ -73,7 +74,7 @@ def deal(split: str, loans: NDArray[np.str_], random: np.random.Generator) -> li
 
 
 def lenders(seed: int, split: str = "purpose") -> dict[str, tuple[Data, Data]]:
-    """Return each lender's training loans and its held-out quarter."""
+    """Return each lender's training loans and held-out loans."""
     random = np.random.default_rng(seed)
     loans = read()
     data = encode(loans)
@@ -95,7 +96,7 @@ def dealt(seed: int, split: str = "purpose") -> tuple[dict[str, Data], Data]:
 @privacy_options(epsilon=4.0)
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/loans"), show_default=True)
 def main(split: str, seed: int, epsilon: float | None, out: Path) -> None:
-    """Train one model of loans that go bad over four lenders, none of which shows its borrowers."""
+    """Train one model of loan defaults across four lenders, without sharing borrowers' records."""
     clients, test = dealt(seed, split)
     federate(Path(__file__).parent, out, "loans", seed, epsilon, clients, test, SPLITS[split])
 

@@ -1,1 +1,1 @@
-"""A LoRA adapter on distilgpt2, written as Hugging Face users write it."""
+"""A LoRA adapter on distilgpt2, with the standard Hugging Face classes."""

@@ -7,6 +7,7 @@ import numpy as np
 
 from examples.prepare import Data, federate, privacy_options
 
+# The topics of the billing, delivery and repair teams. The model learns which team should answer a message.
 TOPICS = (
     ("invoice", "payment", "refund", "charge"),
     ("parcel", "shipment", "courier", "package"),

@@ -1,1 +1,1 @@
-"""Opinions in four kinds of texts: an adapter (LoRA) on a frozen sentence encoder."""
+"""Sentiment classification of four kinds of text, with a LoRA adapter on a frozen sentence encoder."""

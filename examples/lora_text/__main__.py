@@ -33,10 +33,10 @@ batch_size = 32
 
 
 def opinions() -> dict[str, list[tuple[str, bool]]]:
-    """Return each client's texts, each with whether people rated it as positive."""
+    """Return each client's examples as pairs (text, whether people rated the text as positive)."""
     if not TEXTS.exists():
         command = f"pip download --no-deps --no-binary :all: --dest {TEXTS.parent} vaderSentiment==0.5"
-        raise click.ClickException(f"{TEXTS} is missing; it comes by: {command}")
+        raise click.ClickException(f"{TEXTS} is missing. Download it with: {command}")
     with ZipFile(TEXTS) as archive, tarfile.open(fileobj=BytesIO(archive.read(INSIDE))) as files:
         rated_texts = {}
         for client, name in CLIENTS.items():
@@ -78,7 +78,7 @@ def dealt(seed: int) -> tuple[dict[str, Data], Data]:
 @privacy_options(epsilon=2.0)
 @click.option("--out", type=click.Path(path_type=Path), default=Path("runs/lora-text"), show_default=True)
 def main(seed: int, epsilon: float | None, out: Path) -> None:
-    """Train an adapter over four sites, each with another kind of texts."""
+    """Train an adapter across four sites, each with a different kind of text."""
     clients, test = dealt(seed)
     # The test set consists of one block of TESTED texts per client.
     held_out = {client: test.part(np.arange(TESTED) + TESTED * number) for number, client in enumerate(clients)}

@@ -17,7 +17,7 @@ QUERY = Path(__file__).with_name("cohort.sql")
 
 
 def run_command(folder: Path, line: str, **variables: str) -> None:
-    """Print and run one command of fedbucket."""
+    """Print a fedbucket command, and run it in `folder` with these additional environment variables."""
     click.echo(f"\n$ fedbucket {line}")
     command = [sys.executable, "-m", "fedbucket", *shlex.split(line)]
     status = subprocess.run(command, cwd=folder, env=os.environ | variables, stdin=subprocess.DEVNULL).returncode

@@ -55,7 +55,10 @@ class _Hospital:
         self._random = np.random.default_rng(seed)
 
     def add_person(self, person: int) -> None:
-        """Add a person with records that the cohort query must use, and with others that it must ignore."""
+        """Add a person with records that the query in cohort.sql must use, and with others that it must ignore.
+
+        The query selects adults with type 2 diabetes on 1 January 2023. Its outcome is an admission during 2023.
+        """
         age = int(self._random.integers(10, 90))
         self.rows[_PERSON].append((person, FEMALE if self._happens(0.5) else MALE, 2023 - age))
         if self._happens(0.7):

@@ -1,1 +1,1 @@
-"""A plain PyTorch script that takes part through `fedbucket.connect`, alone or under torchrun."""
+"""Training scripts in PyTorch, JAX and Keras that take part in a study through `fedbucket.connect`."""

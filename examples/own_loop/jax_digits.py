@@ -19,10 +19,10 @@ ROWS = 500
 
 
 def read_rows(part: int) -> tuple[Any, Any]:
-    """Return one site's images and labels. The part after the last site's is the test set."""
+    """Return the images and labels of site number `part`, or of the test set if `part` is `len(SITES)`."""
     pixels, labels = load_digits(return_X_y=True)
     rows = np.random.default_rng(0).permutation(len(labels))[part * ROWS : (part + 1) * ROWS]
-    images = (pixels[rows] - 5) / 6  # public constants, and never the site's own statistics
+    images = (pixels[rows] - 5) / 6  # standardise with public constants: the site's own statistics are private
     return images.astype(np.float32), labels[rows]
 
 
@@ -47,7 +47,7 @@ def loss(params: Any, example: Any, seed: Any) -> Any:
 
 def take_part(settings: str) -> None:
     params = initialise()
-    gradients = jax.jit(jax.vmap(jax.grad(loss), in_axes=(None, 0, 0)))
+    gradients = jax.jit(jax.vmap(jax.grad(loss), in_axes=(None, 0, 0)))  # one gradient per example
     with fedbucket.connect(settings) as client:
         rows = read_rows(SITES.index(client.id))
         for round_ in client.rounds():

@@ -20,10 +20,10 @@ ROWS = 500
 
 
 def read_rows(part: int) -> tuple[Any, Any]:
-    """Return one site's images and labels. The part after the last site's is the test set."""
+    """Return the images and labels of site number `part`, or of the test set if `part` is `len(SITES)`."""
     pixels, labels = load_digits(return_X_y=True)
     rows = np.random.default_rng(0).permutation(len(labels))[part * ROWS : (part + 1) * ROWS]
-    images = (pixels[rows] - 5) / 6  # public constants, and never the site's own statistics
+    images = (pixels[rows] - 5) / 6  # standardise with public constants: the site's own statistics are private
     return images.astype(np.float32), labels[rows]
 
 
@@ -31,7 +31,7 @@ model = keras.Sequential([keras.Input((64,)), keras.layers.Dense(32, activation=
 
 
 def loss(weights: Any, example: Any, seed: Any) -> Any:
-    """Return the loss of one example."""
+    """Return the loss of one example. `seed` is for random layers such as dropout, and is unused here."""
     image, label = example
     trainable = [weights[variable.path] for variable in model.trainable_variables]
     scores, _ = model.stateless_call(trainable, model.non_trainable_variables, image[None])
@@ -39,7 +39,7 @@ def loss(weights: Any, example: Any, seed: Any) -> Any:
 
 
 def take_part(settings: str) -> None:
-    gradients = jax.jit(jax.vmap(jax.grad(loss), in_axes=(None, 0, 0)))
+    gradients = jax.jit(jax.vmap(jax.grad(loss), in_axes=(None, 0, 0)))  # one gradient per example
     with fedbucket.connect(settings) as client:
         rows = read_rows(SITES.index(client.id))
         for round_ in client.rounds():

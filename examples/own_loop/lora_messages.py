@@ -1,4 +1,4 @@
-"""A LoRA adapter that sorts synthetic messages, with differential privacy for each. The encoder is never uploaded.
+"""A LoRA adapter that classifies synthetic messages, with differential privacy. The frozen encoder is never uploaded.
 
 python lora_messages.py new
 fedbucket emulate messages/federation.toml
@@ -30,7 +30,7 @@ def build_model() -> Any:
 
 
 def read_rows(site: str) -> list[dict[str, torch.Tensor]]:
-    """Return a site's messages, each padded to a fixed length and not to the site's longest."""
+    """Return a site's tokenised messages. They are padded to a fixed length, so that no row depends on another row."""
     generator = random.Random(site)
     tokenizer = AutoTokenizer.from_pretrained(ENCODER)
     rows = []

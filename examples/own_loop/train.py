@@ -1,8 +1,8 @@
-"""One site's own PyTorch loop. Replace `build_model` and `read_rows`, whose rows are synthetic.
+"""A site's own PyTorch training loop, on synthetic data. To adapt it, replace `build_model` and `read_rows`.
 
 python train.py initial.npz                                write the initial weights
-python train.py client.toml                                take part
-torchrun --nproc-per-node 2 train.py client.toml           the same on two processes, of which rank 0 submits
+python train.py client.toml                                take part in the study
+torchrun --nproc-per-node 2 train.py client.toml           take part with two processes; rank 0 submits the updates
 """
 
 import sys
@@ -27,7 +27,7 @@ def build_model() -> nn.Module:
 
 
 def read_rows(site: str) -> Rows:
-    """Return points, and whether each lies outside a circle. Every site sees another region."""
+    """Return 2-D points, labelled 1 if they lie outside a circle. Each site's points have a different centre."""
     generator = torch.Generator().manual_seed(zlib.crc32(site.encode()))
     inputs = torch.randn(400, 2, generator=generator) + 0.5 * torch.randn(2, generator=generator)
     return inputs, (inputs.norm(dim=1) > 1.2).long()
@@ -52,6 +52,7 @@ def broadcast(model: nn.Module, has_round: bool = False) -> bool:
 
 
 def take_part(settings: Path, rank: int, ranks: int) -> None:
+    """Train in every round. Only rank 0 connects to the study, and it broadcasts each model to the other ranks."""
     site = tomllib.loads(settings.read_text(encoding="utf-8"))["id"]
     inputs, labels = read_rows(site)
     shard = inputs[rank::ranks], labels[rank::ranks]
@@ -81,7 +82,8 @@ def main(path: Path) -> None:
         arrays: dict[str, Any] = {name: tensor.numpy() for name, tensor in build_model().state_dict().items()}
         np.savez(path, **arrays)
     elif distributed.is_torchelastic_launched():
-        distributed.init_process_group("gloo", timeout=timedelta(days=14))  # the ranks also wait for other sites
+        # The timeout is long because a broadcast waits for the next round, and therefore for the other sites.
+        distributed.init_process_group("gloo", timeout=timedelta(days=14))
         take_part(path, distributed.get_rank(), distributed.get_world_size())
         distributed.destroy_process_group()
     else:

@@ -4,6 +4,8 @@ The digits are divided evenly. The Byzantine client scales its update by 100, fl
 Each attack is tried against the weighted mean, against the robust rules, and against `round.max_update_norm`, which
 rejects a large update before the aggregation. Everything runs in one process, with the production handlers and buckets
 in memory. `python -m benchmarks.poison` draws the results.
+
+The code calls the Byzantine client the "liar", and an attack a "lie".
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -28,7 +30,7 @@ from fedbucket.protocol.weights import layout
 
 LIAR = "client-03"
 CONSTANT = 1.0  # the value of every weight in the constant attack; honest weights are mostly within ±1
-LARGEST_NORM = 3.0  # with seed 0, honest updates have norms from 0.4 to 1.4, and scaled ones above 50
+LARGEST_NORM = 3.0  # with seed 0, honest updates have norms from 0.4 to 1.4, and scaled updates have norms above 50
 Weights = Mapping[str, NDArray[np.float64]]
 Lie = Callable[[Weights, Weights], Weights]  # (global model, honest difference) → the difference that is sent
 
@@ -70,7 +72,13 @@ class Lying:
 
 
 def accuracy(data: Dealt, lie: str, strategy: str, rounds: int | None = None) -> float:
-    """Return the last model's test accuracy under one of `LIES` and `STRATEGIES`. `rounds` overrides the example's."""
+    """Return the final model's test accuracy.
+
+    Args:
+        lie: the attack, a key of `LIES`.
+        strategy: the defence, a key of `STRATEGIES`.
+        rounds: overrides the example's number of rounds.
+    """
     settings = data.settings(epsilon=None, rounds=rounds).model_dump()
     defence = STRATEGIES[strategy]
     settings["strategy"] = defence["strategy"]
