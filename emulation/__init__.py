@@ -16,7 +16,8 @@ from fedbucket.local.emulators.stores.processes import (
     s3_emulator,
 )
 
-__path__ = [*__path__, *emulators.__path__]  # released paths, such as `emulation.run`, still import
+# Also look for submodules in `emulators`, so that module paths of earlier releases, such as `emulation.run`, work.
+__path__ = [*__path__, *emulators.__path__]
 __all__ = [
     "ACCOUNT",
     "SCALE",

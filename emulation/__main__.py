@@ -22,7 +22,8 @@ def main(
 ) -> None:
     """Run FEDERATION, a federation.toml, across emulated clouds.
 
-    The coordinator is in one of two clouds. The sites are in both, except the last, which uses its own hardware.
+    The coordinator runs in the cloud that --parent names. The last site runs on its own machine, and the other sites
+    are spread over Google Cloud and Azure.
     """
     run_on_emulators(federation, parent, out, init, chaos, as_json)
 

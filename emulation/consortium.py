@@ -1,4 +1,4 @@
-"""`python -m emulation.consortium`: three studies on two tables, on functions that are started once.
+"""`python -m emulation.consortium`: run three studies on two tables, without restarting any emulated cloud function.
 
 The parent and one hospital are in Google Cloud, and two hospitals are in Azure. Each party runs the documented
 commands. Commands in Azure must not need Google credentials, so for them, Cloud Storage is replaced by a local server
@@ -48,9 +48,9 @@ STUDIES: Mapping[str, str] = {  # each study's arguments to `fedbucket start`
     "births": "births.toml --table births --statistics --counts --name births --purpose 'Count the births'",
     "stricter": "--from readmission --name stricter --set privacy.epsilon=2",
 }
-_STORES = ("state", "inbox", "approvals", "masking_keys")
+_STORES = ("state", "inbox", "approvals", "masking_keys")  # the client settings that each name a bucket
 _ROWS = 400
-_TIMER_PERIOD = 2.0  # seconds between two firings
+_TIMER_PERIOD = 2.0  # seconds between two firings of a function's timer
 _STEP_TIMEOUT = 300.0  # seconds for one step, on a busy machine
 _MARKER_FILE = ".emulated-consortium"  # marks a folder as an earlier run's, which the next run may delete
 _DRAFT = {
@@ -94,7 +94,7 @@ def _upload_admissions(bucket: str, seed: int) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class Subject:
-    """What an emulated consortium studies; by default, a table of admissions.
+    """The study settings and the data of an emulated consortium. The default is a table of admissions.
 
     Attributes:
         draft: the content of the parent's federation.toml.
@@ -125,11 +125,11 @@ class Outcome:
 
 
 @dataclass(frozen=True)
-class _People:
+class _Parties:
     """Runs each party's commands in its own folder.
 
     Attributes:
-        no_google: the environment variables that point parties in Azure to a Cloud Storage that refuses everything.
+        no_google: environment variables for parties in Azure. They point to the server of `_refusing_google`.
     """
 
     root: Path
@@ -158,31 +158,31 @@ def bucket_of(client: str, purpose: str) -> str:
 def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: Subject | None = None) -> Outcome:
     """Form a consortium, start its functions, and run the studies; raises RunStopped if one stalls.
 
-    The studies that start from a draft file run first, side by side. Those that are derived with --from follow.
+    The studies that start from a draft file run first, concurrently. The studies that are derived with --from follow.
     """
     root = _prepare_folder(out.resolve())
     outcome = Outcome()
     subject = subject or Subject()
-    with Router(None, dead_letters=root / "dead-letters.jsonl") as router, ExitStack() as running:
-        clouds = {
+    with Router(chaos=None, dead_letters=root / "dead-letters.jsonl") as router, ExitStack() as running:
+        cloud_variables = {
             **running.enter_context(emulation.gcs(router.gcs_object)),
             **running.enter_context(emulation.azure(router.blob)),
         }
-        running.enter_context(in_environment(clouds))
+        running.enter_context(in_environment(cloud_variables))
         no_google = running.enter_context(_refusing_google(outcome.refused_requests))
-        people = _People(root, no_google)
-        fingerprint = _form_consortium(people, subject)
+        parties = _Parties(root, no_google)
+        fingerprint = _form_consortium(parties, subject)
 
         hosts = []
         for party in ("parent", *MEMBERS):
-            hosts += _deploy(root, party, clouds, router, running, encoders=subject.encoders)
-        for client in MEMBERS:  # wait until its functions have relayed the offer of the second table
-            _wait_for(PARENT, str(keys.Offer("cardio", client, "births", 0)), root)
+            hosts += _deploy(root, party, cloud_variables, router, running, encoders=subject.encoders)
+        for client in MEMBERS:  # wait until its functions have copied its offer of births to the parent's bucket
+            _wait_for(PARENT, str(keys.Offer("cardio", client, "births", number=0)), root)
 
         drafted_studies = {study: options for study, options in studies.items() if "--from" not in options}
         derived_studies = {study: options for study, options in studies.items() if "--from" in options}
-        outcome.endings |= _run_side_by_side(people, drafted_studies, fingerprint)
-        outcome.endings |= _run_side_by_side(people, derived_studies, fingerprint)
+        outcome.endings |= _run_concurrently(parties, drafted_studies, fingerprint)
+        outcome.endings |= _run_concurrently(parties, derived_studies, fingerprint)
 
         outcome.processes = sum(host.ended is None for host in hosts)
         for client in MEMBERS:
@@ -191,12 +191,12 @@ def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: Sub
     return outcome
 
 
-def _run_side_by_side(people: _People, studies: Mapping[str, str], fingerprint: str) -> dict[str, Finished]:
+def _run_concurrently(parties: _Parties, studies: Mapping[str, str], fingerprint: str) -> dict[str, Finished]:
     for options in studies.values():
-        people.run("parent", f"start {options} --parent {PARENT} --yes")
+        parties.run("parent", f"start {options} --parent {PARENT} --yes")
     for study in studies:
-        _approve(people, study, fingerprint)
-    return {study: _wait_for_ending(people.root, study) for study in studies}
+        _approve(parties, study, fingerprint)
+    return {study: _wait_for_ending(parties.root, study) for study in studies}
 
 
 def _prepare_folder(root: Path) -> Path:
@@ -210,16 +210,16 @@ def _prepare_folder(root: Path) -> Path:
     return root
 
 
-def _form_consortium(people: _People, subject: Subject) -> str:
+def _form_consortium(parties: _Parties, subject: Subject) -> str:
     """Form the consortium with `invite`, `join`, `offer` and `admit`, and return the member list's fingerprint.
 
     This also creates the buckets and the client settings, which Terraform does in a real deployment.
     """
     make_bucket(PARENT)
-    (people.root / "parent/federation.toml").write_text(tomli_w.dumps(subject.draft), encoding="utf-8")
-    (people.root / "parent/births.toml").write_text(tomli_w.dumps(_BIRTHS_DRAFT), encoding="utf-8")
-    people.run("parent", f"invite federation.toml --name cardio --parent {PARENT} --yes")
-    invitation = read_invitation(people.root / "parent/cardio.invitation.json")
+    (parties.root / "parent/federation.toml").write_text(tomli_w.dumps(subject.draft), encoding="utf-8")
+    (parties.root / "parent/births.toml").write_text(tomli_w.dumps(_BIRTHS_DRAFT), encoding="utf-8")
+    parties.run("parent", f"invite federation.toml --name cardio --parent {PARENT} --yes")
+    invitation = read_invitation(parties.root / "parent/cardio.invitation.json")
     for seed, client in enumerate(MEMBERS):
         for purpose in (*_STORES, "data"):
             make_bucket(bucket_of(client, purpose))
@@ -227,15 +227,15 @@ def _form_consortium(people: _People, subject: Subject) -> str:
         settings = {"id": client, "time_limit": f"{TIME_LIMIT}s"}
         settings |= subject.upload(data_bucket, seed)
         settings |= {purpose: bucket_of(client, purpose) for purpose in _STORES}
-        draft = joining.Draft(people.root / client / "client.toml", tomli_w.dumps(settings))
+        draft = joining.Draft(parties.root / client / "client.toml", tomli_w.dumps(settings))
         joining.add_membership(draft, invitation, relayed=True).write()
-        people.run(client, "join ../parent/cardio.invitation.json --budget 10")
+        parties.run(client, "join ../parent/cardio.invitation.json --budget 10")
 
         open_store(data_bucket).create("births.csv", b"preterm,ventilated\n" + b"no,no\nyes,yes\n" * 80)
-        people.run(client, f"offer client.toml --table births --data {data_bucket}/births.csv --yes")
+        parties.run(client, f"offer client.toml --table births --data {data_bucket}/births.csv --yes")
 
     cards = " ".join(f"../{client}/{client}.card.json" for client in MEMBERS)
-    output = people.run("parent", f"admit {cards} --parent {PARENT}")
+    output = parties.run("parent", f"admit {cards} --parent {PARENT}")
     return str(re.findall(r"fingerprint: (\S+)", output)[0])
 
 
@@ -249,7 +249,7 @@ def _generate_admissions(seed: int) -> bytes:
 
 
 def _deploy(
-    root: Path, party: str, clouds: Mapping[str, str], router: Router, running: ExitStack, encoders: bool
+    root: Path, party: str, cloud_variables: Mapping[str, str], router: Router, running: ExitStack, encoders: bool
 ) -> list[Process]:
     """Unpack a party's package, start its functions, and subscribe them to the events of its bucket."""
     cloud = MEMBERS.get(party, "gcp")
@@ -260,19 +260,19 @@ def _deploy(
     else:
         bucket = bucket_of(party, "inbox")
         variables = {"FEDBUCKET_CLIENT": (folder / "client.toml").read_text("utf-8")}
-    parent_zip, client_zip = package(cloud, folder / "dist", [], tables=not encoders, encoders=encoders)
+    parent_zip, client_zip = package(cloud, folder / "dist", tasks=[], tables=not encoders, encoders=encoders)
     with ZipFile(parent_zip if party == "parent" else client_zip) as content:
         content.extractall(folder / "function")
-    environment = {**clouds, **variables, "TMPDIR": str(folder), "OMP_NUM_THREADS": "1"}
+    environment = {**cloud_variables, **variables, "TMPDIR": str(folder), "OMP_NUM_THREADS": "1"}
     log = folder / "functions.log"
     return start_functions(folder / "function", cloud, bucket, environment, log, router, _TIMER_PERIOD, running)
 
 
-def _approve(people: _People, study: str, fingerprint: str) -> None:
+def _approve(parties: _Parties, study: str, fingerprint: str) -> None:
     """Wait until each member's functions have copied the proposal into its state bucket, and approve it there."""
     for client in MEMBERS:
-        _wait_for(bucket_of(client, "state"), proposal_key(keys.study_name("cardio", study)), people.root)
-        people.run(client, f"approve client.toml {study} --yes --fingerprint {fingerprint}")
+        _wait_for(bucket_of(client, "state"), proposal_key(keys.study_name("cardio", study)), parties.root)
+        parties.run(client, f"approve client.toml {study} --yes --fingerprint {fingerprint}")
 
 
 def _wait_for_ending(root: Path, study: str) -> Finished:
@@ -295,7 +295,11 @@ def _wait_for(bucket: str, key: str, root: Path) -> None:
 
 @contextmanager
 def _refusing_google(requests: list[str]) -> Iterator[Mapping[str, str]]:
-    """Serve a Cloud Storage that answers 403 and appends each request's path; yield the variables that select it."""
+    """Serve a fake Cloud Storage that answers 403 to every request, and appends the request's path to `requests`.
+
+    Yields:
+        The environment variables that direct Google's SDK to this server.
+    """
 
     class Refusal(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -324,8 +328,8 @@ def main(out: Path) -> None:
     for study, finished in outcome.endings.items():
         click.echo(f"{study}: final model {finished.round}, reason: {finished.reason}")
     click.echo(
-        f"{outcome.processes} function processes served all studies without a restart. Approvers in Azure sent "
-        f"{len(outcome.refused_requests)} requests to the parent's cloud. "
+        f"{outcome.processes} function processes served all studies without a restart. Commands at sites in Azure sent "
+        f"{len(outcome.refused_requests)} requests to the coordinator's cloud. "
         f"Masking keys left: {outcome.masking_keys_left}."
     )
     is_complete = all(finished.reason == "rounds" for finished in outcome.endings.values())

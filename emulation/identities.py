@@ -1,7 +1,8 @@
 """Local stand-ins for the token services of Google Cloud and Azure.
 
-Each checks the same things as the real service (signature, issuer, audience, subject and expiry), and refuses with the
-real service's messages. `door` puts a check of these tokens in front of a storage emulator.
+Tests serve them through `emulation.internet`, so each is a callable from an HTTP request (`Asked`) to a response
+(`Answer`). Each checks the same things as the real service (signature, issuer, audience, subject and expiry), and
+refuses with the real service's messages. `door` builds a proxy that checks these tokens in front of a storage emulator.
 """
 
 from __future__ import annotations
@@ -145,7 +146,7 @@ class AppService:
     Attributes:
         header: the secret that a caller must send as X-IDENTITY-HEADER.
         principals: for each identity, the `client_id` that selects it and the subject of its tokens.
-        up: False answers as if the function had no managed identity.
+        up: if False, the service answers as if the function had no managed identity.
     """
 
     azure: Issuer
@@ -223,7 +224,10 @@ class GoogleSts:
 
 
 def boundary(request: Asked) -> Answer:
-    """Answer that no location is restricted. Google's library asks this in the background, once per process."""
+    """Answer Google's lookup of allowed locations with "no restriction".
+
+    Google's library sends this request in the background, once per process.
+    """
     return _json(200, {"locations": [], "encodedLocations": "0x0"})
 
 
@@ -238,12 +242,13 @@ def door(
     """Return a handler that forwards a request to `upstream` if it has a valid token from the issuer `trusted`.
 
     Args:
+        upstream: the URL of the storage emulator.
         base: the path to put before each request's path.
         query: parameters to add to each request.
         refuse: given the token's subject and the request, returns a refusal, or None to allow the request.
     """
 
-    def site(request: Asked) -> Answer:
+    def handle(request: Asked) -> Answer:
         authorization = request.headers.get("Authorization") or request.headers.get("authorization") or ""
         subject = authenticate(authorization)
         if subject is None:
@@ -270,7 +275,7 @@ def door(
             return None
         return str(claims["sub"])
 
-    return site
+    return handle
 
 
 def _forward(upstream: str, target: str, request: Asked) -> Answer:

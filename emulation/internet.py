@@ -135,7 +135,7 @@ class _Proxy(BaseHTTPRequestHandler):
 
 
 def _certificates(names: list[str], folder: Path) -> tuple[Path, ssl.SSLContext]:
-    """Return the certificate file of a new authority, and a server's TLS context that it certifies for `names`."""
+    """Create a certificate authority. Return its certificate file, and a server TLS context for the hosts `names`."""
     authority_key = ec.generate_private_key(ec.SECP256R1())
     authority_name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "the tests' authority")])
     signing_only = x509.KeyUsage(

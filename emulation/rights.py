@@ -27,7 +27,7 @@ class Grant:
     """One permission. The action `own` allows everything in its bucket.
 
     Attributes:
-        who: the subject of a token.
+        who: the identity that has the permission, as named by the subject of its token.
         endings: the allowed suffixes of object names, as in the conditions of `infra/modules/contract`.
     """
 
@@ -68,7 +68,10 @@ def refusal(grants: Iterable[Grant], who: str, request: Asked) -> Answer | None:
 
 
 def _parse_request(request: Asked) -> tuple[Action, str, str]:
-    """Return a request's action, its bucket, and the object's name or the listed prefix."""
+    """Return a request's action, its bucket, and the object's name or the listed prefix.
+
+    A request that neither lists objects nor names an object counts as the action `own`.
+    """
     url = urlsplit(request.target)
     query = dict(parse_qsl(url.query))
     listing = _LISTING.fullmatch(url.path)
