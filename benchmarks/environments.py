@@ -43,8 +43,8 @@ def nvflare_python(cache: Path) -> Path:
 
 def _ensure_environment(home: Path, packages: tuple[str, ...]) -> Path:
     """Create the environment `home` with these packages, unless it is up to date, and return its interpreter."""
-    # The peer borrows this environment's packages, so both sides run the same build of torch and NumPy. pip adds the
-    # dependencies that are missing here, and runs again whenever the borrowed packages have changed.
+    # The new environment borrows the current environment's packages, so that both use the same build of torch and
+    # NumPy. pip adds the missing dependencies. The environment is rebuilt whenever the borrowed packages change.
     python = home / "bin" / "python"
     ready_marker = home / "ready"
     borrowed_packages = sysconfig.get_path("purelib")

@@ -99,7 +99,10 @@ class Plot:
         return tag("path", class_=f"line {class_}", d=path)
 
     def spread(self, at: float, values: Sequence[float], mean: float, class_: str, number: bool = True) -> list[Markup]:
-        """A bar for the range of `values`, a dot for their mean and, with `number`, the mean as text below the bar."""
+        """A vertical bar at x = `at` for the range of `values`, and a dot for their mean.
+
+        If `number` is true, the mean is also printed below the bar.
+        """
         x = self.x(at)
         bottom = self.y(min(values))
         bar = tag("line", class_=f"range {class_}", x1=x, x2=x, y1=self.y(max(values)), y2=bottom)
@@ -117,6 +120,6 @@ class Plot:
         return [tag("rect", class_="tint", **box), text(label, class_="small dim end", x=right - 6, y=bottom - 5)]
 
     def level(self, value: float, class_: str) -> Markup:
-        """A dashed line for a figure that does not depend on x."""
+        """A dashed horizontal line at y = `value`."""
         y = self.y(value)
         return tag("line", class_=f"level {class_}", x1=self.left, x2=self.left + self.width, y1=y, y2=y)

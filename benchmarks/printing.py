@@ -1,4 +1,4 @@
-"""The output of every benchmark."""
+"""Print and save a benchmark's results."""
 
 import json
 from pathlib import Path

@@ -3,10 +3,11 @@
     python -m benchmarks.aggregate --clients 10 --parameters 25000000 --json OUT
     python -m benchmarks.aggregate --clients 100 --parameters 1000000 --rule median
 
-The time runs from the received bytes to the bytes of the global model, and is the median of --runs. Every run is a new
-process, and the contenders take turns, so that other load on the machine affects all alike. fedbucket runs with one
-thread and with two. Each contender's result is first compared with fedbucket's, element by element. The peers are
-installed under --cache on first use. The robust rules are compared only with Flower's, because NVFlare has none.
+The measured time covers everything from the serialised updates to the serialised global model, and is the median over
+--runs runs. Every run is a new process, and the aggregators ("contenders") take turns, so that other load on the
+machine affects all alike. fedbucket runs with one thread and with two. Each contender's result is first compared with
+fedbucket's, element by element. Flower and NVFlare (the "peers") are installed under --cache on first use. The robust
+rules are compared only with Flower's, because NVFlare has none.
 
 `peak_mib` is the growth of the process's resident memory during aggregation. It excludes the received bytes.
 """
@@ -102,8 +103,10 @@ def check(entrants: list[Contender], task: Task) -> Iterator[str]:
                 reference = values
             difference = float(np.max(np.abs(values - reference)))
             if not difference <= TOLERANCE:  # also true for NaN
-                raise RuntimeError(f"{contender.label}: {difference} from ours, expected at most {TOLERANCE}")
-            yield f"{contender.label}: at most {difference:.1e} from ours"
+                raise RuntimeError(
+                    f"{contender.label}: differs from fedbucket's result by {difference}, expected at most {TOLERANCE}"
+                )
+            yield f"{contender.label}: differs from fedbucket's result by at most {difference:.1e}"
 
 
 def measure(entrants: list[Contender], task: Task, runs: int) -> list[dict[str, Any]]:
@@ -152,10 +155,10 @@ def conditions(task: Task, runs: int) -> dict[str, Any]:
 @click.option("--tensors", default=160, show_default=True, help="The model's number of tensors; ResNet-50 has 161.")
 @click.option("--rule", type=click.Choice(RULES), default="mean", show_default=True)
 @click.option("--runs", default=5, show_default=True)
-@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
+@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON to this file.")
 @click.option("--cache", type=click.Path(path_type=Path), default=Path(".cache/benchmarks"), show_default=True)
 def main(clients: int, parameters: int, tensors: int, rule: str, runs: int, out: Path | None, cache: Path) -> None:
-    """Measure, and print."""
+    """Measure each aggregator's time and memory, and print the results."""
     task = Task(clients, parameters, tensors, rule)
     initial_conditions = conditions(task, runs)
     entrants = contenders(rule, cache)

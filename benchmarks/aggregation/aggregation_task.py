@@ -1,4 +1,4 @@
-"""The updates that every contender aggregates, drawn from fixed seeds."""
+"""The input of `benchmarks.aggregate`: random updates from fixed seeds, the same for every compared library."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -17,7 +17,7 @@ def vector(seed: int, parameters: int) -> Vector:
 
 
 def examples(client: int) -> int:
-    """Return the number of examples that a client declares. It varies, so that the mean is a weighted one."""
+    """Return the number of examples that a client declares. The formula is arbitrary, and makes the weights unequal."""
     return 100 + 7 * (client % 13)
 
 

@@ -1,11 +1,11 @@
 """Time one aggregator once: `python -m benchmarks.aggregators NAME …` prints one line of JSON.
 
-It runs in that aggregator's environment (`benchmarks.environments`). Each aggregator starts from the bytes that it
-would receive over the network, and ends with the bytes that it would send:
+`benchmarks.aggregate` starts this script in the aggregator's own virtual environment (`benchmarks.environments`). Each
+aggregator starts from the bytes that it would receive over the network, and ends with the bytes that it would send:
 
 - fedbucket: weight files in a store.
-- Flower: the bodies of the messages with which its grid pulls and pushes objects.
-- NVFlare: the payloads that its cells exchange.
+- Flower: the protobuf messages that its messaging API, `Grid`, pulls and pushes.
+- NVFlare: the payloads that its network endpoints ("cells") exchange.
 
 The received bytes are prepared beforehand, and count towards neither the time nor the memory.
 """
@@ -31,7 +31,7 @@ _MEMORY_POLL_SECONDS = 0.005
 
 
 class Sink:
-    """A preallocated buffer in place of a store's writer, which also knows the file's size in advance."""
+    """Stands in for a store's writer. The buffer is preallocated, because a real writer also knows the file's size."""
 
     def __init__(self, size: int) -> None:
         self.data = np.empty(size, np.uint8)
@@ -55,7 +55,7 @@ def fedbucket(task: Task) -> Prepared:
 
     class CopyingStore(MemoryStore):
         def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:
-            # NumPy copies without the interpreter's lock, as reading from a socket does.
+            # NumPy releases the GIL while it copies, as a read from a socket does.
             data = self.read(key, version, sys.maxsize)
             np.frombuffer(buffer, np.uint8)[:] = np.frombuffer(data, np.uint8, len(buffer), offset)
 
@@ -78,7 +78,7 @@ def fedbucket(task: Task) -> Prepared:
                 rule = median_of(files)
             case "trimmed-mean":
                 rule = trimmed_mean_of(files, byzantine)
-            case _:
+            case _:  # multi-Krum
                 # Computing the norms is not timed: in production, they are known from validating each update.
                 # √parameters is an upper bound, because no weight differs from the global one by more than 1.
                 norms = [float(task.parameters) ** 0.5] * clients
@@ -128,7 +128,7 @@ class PeakMemory:
 
     @property
     def mib(self) -> float:
-        """The peak above the memory at the start."""
+        """The peak resident memory minus the memory at the start, in MiB."""
         return max(self.highest, _resident_mib()) - self.before
 
 
@@ -145,7 +145,7 @@ def main() -> None:
     parser.add_argument("--tensors", type=int, required=True)
     parser.add_argument("--rule", required=True)
     parser.add_argument("--threads", type=int, default=1)
-    parser.add_argument("--result", type=Path, help="Also write the result there, as .npy.")
+    parser.add_argument("--result", type=Path, help="Also write the global model to this .npy file.")
     options = parser.parse_args()
     task = Task(options.clients, options.parameters, options.tensors, options.rule, options.threads)
     aggregate, decode = AGGREGATORS[options.name](task)

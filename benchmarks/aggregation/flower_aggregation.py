@@ -1,4 +1,8 @@
-"""Flower's aggregation, including the decoding of the received messages and the encoding of the global model."""
+"""Flower's side of `benchmarks.aggregate`: decode the received messages, aggregate, and encode the global model.
+
+In Flower, the SuperLink is the server that relays messages, and the grid is the API that pulls messages from it and
+pushes messages to it. Each `flower_…` function returns the function to time, and a decoder for that function's output.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -61,7 +65,7 @@ def flower_arrayrecords(task: Task) -> Prepared:
     byzantine = task.byzantine
 
     def by_layer(records: list[Any], reduce: Callable[[Any], Any]) -> Any:
-        # The loop of FedMedian's and FedTrimmedAvg's aggregate_train, without their messages.
+        # This is the loop in `aggregate_train` of FedMedian and FedTrimmedAvg, without the message handling.
         names = list(records[0]["arrays"])
         layers = {}
         for name in names:

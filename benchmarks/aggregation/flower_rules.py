@@ -19,12 +19,12 @@ from flwr.serverapp.strategy.fedtrimmedavg import trim_mean
 from numpy.typing import NDArray
 
 Vector = NDArray[np.float32]
-ETA = 0.3
+ETA = 0.3  # the server's learning rate
 MOMENTUM = 0.8
 BETA_1 = 0.8
 BETA_2 = 0.9
-TAU = 0.05
-BYZANTINE = 2
+TAU = 0.05  # τ, which the adaptive optimizers add to the denominator of a step
+BYZANTINE = 2  # the number of Byzantine clients that the robust rules tolerate
 
 
 def record(values: Vector) -> ArrayRecord:
@@ -36,7 +36,7 @@ def run_optimizer(strategy: Any, model: Vector, means: list[Vector]) -> list[Vec
     """Return a server optimizer's model after each round, given each round's mean of the updates."""
     models = []
     for round_, mean in enumerate(means, start=1):
-        # There are no messages here. So set the state that configure_train would set, and patch FedAvg's result below.
+        # No server calls configure_train here, so set the state that it would set.
         if isinstance(strategy, FedAvgM):
             strategy.current_arrays = strategy.current_arrays or record(model)
         else:
@@ -45,6 +45,7 @@ def run_optimizer(strategy: Any, model: Vector, means: list[Vector]) -> list[Vec
         if isinstance(strategy, FedAdam):
             # Divide by the bias correction by which Flower multiplies the learning rate.
             strategy.eta = ETA * (1 - BETA_1 ** (round_ + 1)) / np.sqrt(1 - BETA_2 ** (round_ + 1))
+        # Each optimizer gets the mean from its base class, FedAvg, which would compute it from messages.
         FedAvg.aggregate_train = lambda *_, mean=mean: (record(mean), None)
         arrays, _ = strategy.aggregate_train(round_, [])
         model = arrays["w"].numpy()
@@ -72,6 +73,7 @@ def main() -> None:
         "multi-krum": [
             functions.aggregate_krum(results, BYZANTINE, clients - BYZANTINE)[0] for results in uniform_rounds
         ],
+        # With 0 as the number of updates to keep, Flower applies plain Krum, which selects a single update.
         "krum": [functions.aggregate_krum(results, BYZANTINE, 0)[0] for results in uniform_rounds],
         "fedavgm": run_optimizer(FedAvgM(server_learning_rate=ETA, server_momentum=MOMENTUM), model, means),
         "fedadam": run_optimizer(FedAdam(eta=ETA, beta_1=BETA_1, beta_2=BETA_2, tau=TAU), model, means),

@@ -3,9 +3,10 @@
     python -m benchmarks.memory --clients 100 --megabytes 100 --json OUT
     python -m benchmarks.memory --clients 10 --megabytes 4000 --strategy fedavg
 
-Creates a parent bucket in a folder, with a frozen cohort, and commits the round in a new process, as a cloud function
-would. Prints that process's peak resident memory, including Python and NumPy, and the prediction of
-docs/specification/architecture.md. One sparse file stands in for the model and for every update.
+Creates a parent bucket in a folder, with one round's updates and its cohort (the record of which updates to average).
+A new process then aggregates them and writes the next model, as a cloud function would. Prints that process's peak
+resident memory, including Python and NumPy, and the memory that docs/specification/architecture.md predicts. One sparse
+file stands in for the model and for every update.
 """
 
 import json
@@ -49,14 +50,17 @@ _FLOATS_PER_MB = 250_000
 
 
 class Bucket(FileStore):
-    """A folder that declares its versions unforgeable, as a cloud bucket does, so that updates are not hashed again."""
+    """A folder that claims, like a cloud bucket, that an object cannot change without getting a new version.
+
+    The aggregator then does not hash the updates again.
+    """
 
     def stat(self, key: str) -> ObjectInfo:
         return replace(super().stat(key), forgeable=False)
 
 
 def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, count: int) -> None:
-    """Fill the bucket up to the frozen cohort of round 0, for a model of `count` tensors."""
+    """Write the settings, a model of `count` tensors, and the updates and the cohort of round 0."""
     shape = (megabytes * _FLOATS_PER_MB // count,)
     shapes = {f"layer.{number:05d}": ("F32", shape) for number in range(count)}
     header = layout.encode_header(shapes, {"federation": settings.name, "round": "0"})
@@ -70,7 +74,7 @@ def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, cou
         (bucket.root / key).parent.mkdir(parents=True)
         (bucket.root / key).hardlink_to(model)
     # Each new hard link changes the file's version, so the versions are read only now.
-    members = [_member(bucket, client, key) for client, key in updates.items()]
+    members = [_describe_update(bucket, client, key) for client, key in updates.items()]
     cohort = Cohort(
         federation=settings.name,
         round=0,
@@ -84,7 +88,7 @@ def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, cou
     bucket.create(str(keys.Cohort(settings.name, 0)), cohort.to_bytes())
 
 
-def _member(bucket: FileStore, client: str, key: str) -> StoredUpdate:
+def _describe_update(bucket: FileStore, client: str, key: str) -> StoredUpdate:
     info = bucket.stat(key)
     return StoredUpdate(
         client=client, key=key, version=info.version, size=info.size, sha256=sha256(b""), num_examples=100, norm=0.0
@@ -92,7 +96,7 @@ def _member(bucket: FileStore, client: str, key: str) -> StoredUpdate:
 
 
 def work(root: Path, workers: int) -> dict[str, float]:
-    """Commit round 0, and return the time taken and this process's peak memory before and after."""
+    """Aggregate round 0, and return the time taken and this process's peak memory before and after."""
     bucket = Bucket(root)
     settings = FederationSettings.from_bytes(bucket.read("memory/public/federation.json"), "federation.json")
     cohort = Cohort.from_bytes(bucket.read(str(keys.Cohort("memory", 0))), "cohort.json")
@@ -112,11 +116,12 @@ def peak_mib() -> float:
 def computed_mib(strategy: str, clients: int, workers: int) -> float:
     """Return the memory that aggregating float32 updates should need, without the imports.
 
-    The comments give the formulas of docs/specification/architecture.md, in MiB, for W workers and n clients.
+    The comment on each case gives the formula of docs/specification/architecture.md, in MiB, for W workers and
+    n clients. The code expresses the same formulas in terms of the aggregator's buffer sizes.
     """
     stripe_mib = 8 * STRIPE_ELEMENTS / MIB  # float64 accumulators
-    gathered_mib = 4 * MAX_GATHERED_VALUES / MIB  # float32 values from all updates
-    per_update = MAX_GATHERED_VALUES / clients / MIB  # elements of each update that are gathered, in units of 2²⁰
+    gathered_mib = 4 * MAX_GATHERED_VALUES / MIB  # the float32 values of all updates that a robust rule holds at once
+    per_update = MAX_GATHERED_VALUES / clients / MIB  # how many of those values come from one update, in units of 2²⁰
     mean_mib = workers * (2.5 * stripe_mib + 1)
     match strategy:
         case "fedavg":  # 11 W
@@ -124,7 +129,7 @@ def computed_mib(strategy: str, clients: int, workers: int) -> float:
         case "fedadam":  # 28 W + 1; an optimizer's stripes are half as long
             return workers * 14 * stripe_mib / 2 + 1
         case "multi-krum":  # (23 + 24/n) W
-            # The threads keep the memory from selecting the updates while the mean is computed, so both add up.
+            # The threads still hold the memory of the selection step while they compute the mean, so the two add up.
             return workers * (gathered_mib + _ROUNDED_MIB + 12 * per_update) + mean_mib
         case _:  # the median and the trimmed mean: (10 + 40/n) W
             return workers * (gathered_mib + 20 * per_update + 2)
@@ -136,8 +141,8 @@ def computed_mib(strategy: str, clients: int, workers: int) -> float:
 @click.option("--tensors", "count", default=20, show_default=True)
 @click.option("--strategy", type=click.Choice(list(STRATEGIES)), default="fedavg", show_default=True)
 @click.option("--workers", default=1, show_default=True)
-@click.option("--folder", type=click.Path(path_type=Path), help="Where the bucket is made; by default a temporary one.")
-@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
+@click.option("--folder", type=click.Path(path_type=Path), help="Where to put the bucket. Default: a temporary folder.")
+@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON to this file.")
 @click.option("--worker", "root", type=click.Path(path_type=Path), hidden=True)
 def main(
     clients: int,
@@ -149,8 +154,8 @@ def main(
     out: Path | None,
     root: Path | None,
 ) -> None:
-    """Measure, and print."""
-    if root is not None:
+    """Measure the peak memory of one aggregation, and print it with the predicted memory."""
+    if root is not None:  # this is the subprocess that the code below starts
         print(json.dumps(work(root, workers)))
         return
     content = {

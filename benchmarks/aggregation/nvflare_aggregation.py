@@ -1,4 +1,4 @@
-"""NVFlare's aggregation, including the decoding of the received payloads and the encoding of the global model."""
+"""NVFlare's side of `benchmarks.aggregate`: decode the received payloads, aggregate, and encode the global model."""
 
 import logging
 from typing import Any
@@ -9,7 +9,7 @@ from benchmarks.aggregation.aggregation_task import Prepared, Task, Vector
 
 
 def nvflare_in_time(task: Task, downloads: bool) -> Prepared:
-    """Prepare NVFlare's InTimeAccumulateWeightedAggregator.
+    """Prepare NVFlare's InTimeAccumulateWeightedAggregator. Return the function to time, and a decoder for its output.
 
     Args:
         downloads: whether the arrays are downloaded in chunks, which is NVFlare's default. Otherwise they are part of
@@ -27,7 +27,8 @@ def nvflare_in_time(task: Task, downloads: bool) -> Prepared:
     flare_decomposers.register()
     common_decomposers.register()
     aggregator = InTimeAccumulateWeightedAggregator(expected_data_kind=DataKind.WEIGHTS)
-    aggregator._initialize({f"client-{client}": 1.0 for client in range(1, task.clients + 1)}, None, DataKind.WEIGHTS)
+    client_weights = {f"client-{client}": 1.0 for client in range(1, task.clients + 1)}
+    aggregator._initialize(client_weights, None, DataKind.WEIGHTS)
     logging.disable()  # NVFlare would log for every client that it has no engine
     context = FLContext()
     context.set_prop(AppConstants.CURRENT_ROUND, 0)
@@ -69,7 +70,7 @@ def nvflare_in_time(task: Task, downloads: bool) -> Prepared:
 
 
 def encode_payloads(arrays: dict[str, Vector]) -> list[bytes]:
-    """Encode arrays for a download between NVFlare's cells: as .npz, in payloads of 2 MiB."""
+    """Encode arrays as NVFlare does for a download: as .npz, in payloads of 2 MiB."""
     from nvflare.app_common.decomposers.numpy_decomposers import NumpyArrayDecomposer
     from nvflare.fuel.f3.streaming.download_service import ProduceRC
     from nvflare.fuel.utils import fobs

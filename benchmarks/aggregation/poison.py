@@ -36,9 +36,9 @@ def conditions(seeds: int) -> dict[str, Any]:
 @click.command()
 @click.option("--seeds", default=3, show_default=True, help="The number of seeds.")
 @click.option("--out", type=click.Path(path_type=Path), default=Path("docs/images/poisoned"), show_default=True)
-@click.option("--redraw", is_flag=True, help="Draw the figures in OUT.json again, and train nothing.")
+@click.option("--redraw", is_flag=True, help="Redraw the picture from OUT.json, without training.")
 def main(seeds: int, out: Path, redraw: bool) -> None:
-    """Measure, and draw."""
+    """Measure the accuracy under each attack and aggregation rule, and draw the results."""
     json_file = out.with_suffix(".json")
     if not redraw:
         torch.set_num_threads(1)

@@ -7,7 +7,7 @@ from markupsafe import Markup
 from benchmarks.pictures import WIDTH, format_share, picture
 from fedbucket.reports.figures.svg import tag, text
 
-WITHIN = 0.03  # the accuracy that a robust rule may lose against the run without an attack
+WITHIN = 0.03  # a bar changes colour if its accuracy is more than this below FedAvg's accuracy without an attack
 _HEIGHT = 520
 _TITLE = "Accuracy when one of ten sites poisons its update"
 _LEFT = 192
@@ -15,7 +15,7 @@ _BAR_WIDTH = 236
 _ROW_HEIGHT = 28
 _PANEL_HEIGHT = 190
 _TOP = 122
-_Row = dict[str, Any]
+_Row = dict[str, Any]  # the keys: "lie" (the attack), "strategy", "accuracies" (one per seed), and their "mean"
 
 
 def draw(measurements: dict[str, Any]) -> str:
@@ -44,19 +44,21 @@ def _subtitle(conditions: dict[str, Any]) -> list[Markup]:
 
 
 def _panel(left: float, top: float, attack: str, rows: list[_Row], accuracy_without_attack: float) -> list[Markup]:
+    """Draw one attack's bars, with whiskers for the range over seeds, and a dashed line for the run without attack."""
     parts = [text(_panel_title(attack), class_="head", x=left - 164, y=top)]
     for number, row in enumerate(rows):
         y = top + 14 + _ROW_HEIGHT * number
-        class_ = "first" if row["mean"] >= accuracy_without_attack - WITHIN else "second"
+        colour = "first" if row["mean"] >= accuracy_without_attack - WITHIN else "second"
         parts.append(text(row["strategy"], class_="small dim end", x=left - 8, y=y + 13))
-        parts.append(_line(left, left + _BAR_WIDTH * row["mean"], y + 9, f"bar {class_}"))
+        parts.append(_line(left, left + _BAR_WIDTH * row["mean"], y + 9, f"bar {colour}"))
         low = round(left + _BAR_WIDTH * min(row["accuracies"]), 1)
         high = round(left + _BAR_WIDTH * max(row["accuracies"]), 1)
-        parts += [_line(low, high, y + 9, kind) for kind in ("around", "whisker")]
+        parts.append(_line(low, high, y + 9, "around"))  # the whisker's outline, in the page's colour
+        parts.append(_line(low, high, y + 9, "whisker"))
         parts.append(
             text(
                 format_share(row["mean"], 3),
-                class_=f"small strong {class_}",
+                class_=f"small strong {colour}",
                 x=round(left + _BAR_WIDTH + 10, 1),
                 y=y + 13,
             )

@@ -1,8 +1,9 @@
 """The time and memory of a function's cold start: `python -m benchmarks.cold_start`. Prints JSON.
 
-Each package is unpacked, and its modules are imported in a new process, in the order of a first event: the entry point,
-the handlers and the bucket's SDK. A client's `train` then imports torch or, with `--tables`, the learner, PyArrow and
-SciPy. The figures are cumulative, and exclude the bare interpreter. This benchmark needs Linux.
+Each deployment package is unpacked, and a new process imports its modules in the order in which a first event would:
+the entry point, the handlers and the bucket's SDK. To train, a client then imports torch. A package that was built with
+`--tables` imports the table learner, PyArrow and SciPy instead. The figures are cumulative, and exclude the bare
+interpreter. This benchmark needs Linux.
 """
 
 import json
@@ -23,7 +24,7 @@ from fedbucket.deployment.cloud.packaging import package
 ENTRY = {"gcp": "main", "azure": "function_app"}
 TASK = Path(__file__).parents[2] / "examples/digits/task.py"
 STORES = {"gcp": "fedbucket.protocol.stores.gcs", "azure": "fedbucket.protocol.stores.azure"}
-_SIDES = ("parent", "client", "client --tables")
+_PACKAGE_VARIANTS = ("parent", "client", "client --tables")
 MEASURE = """
 import json, sys, time
 
@@ -50,8 +51,8 @@ def main(repeats: int) -> None:
     rows = []
     with TemporaryDirectory() as folder:
         for cloud in ENTRY:
-            for side in _SIDES:
-                rows += _rows(cloud, side, folder, repeats)
+            for variant in _PACKAGE_VARIANTS:
+                rows += _measure_package(cloud, variant, folder, repeats)
     conditions = {
         "repeats": repeats,
         "cores": os.cpu_count(),
@@ -62,17 +63,17 @@ def main(repeats: int) -> None:
     print(json.dumps({"conditions": conditions, "rows": rows}, indent=2))
 
 
-def _rows(cloud: str, side: str, folder: str, repeats: int) -> list[dict[str, Any]]:
-    """Unpack the package of one of `_SIDES`, and return the median time and memory after each import."""
-    unpacked = Path(folder) / f"{cloud}-{side}"
-    tables = side.endswith("--tables")
+def _measure_package(cloud: str, variant: str, folder: str, repeats: int) -> list[dict[str, Any]]:
+    """Unpack the package of one of `_PACKAGE_VARIANTS`, and return the median time and memory after each import."""
+    unpacked = Path(folder) / f"{cloud}-{variant}"
+    tables = variant.endswith("--tables")
     tasks = [] if tables else [TASK]
     parent_zip, client_zip = package(cloud, Path(folder), tasks, tables=tables)
-    zip_file = parent_zip if side == "parent" else client_zip
+    zip_file = parent_zip if variant == "parent" else client_zip
     with ZipFile(zip_file) as archive:
         archive.extractall(unpacked)
 
-    role = side.removesuffix(" --tables")
+    role = variant.removesuffix(" --tables")
     steps = {
         "entry point": ENTRY[cloud],
         "first event": f"fedbucket.deployment.runtime.{role}_side",
@@ -84,13 +85,13 @@ def _rows(cloud: str, side: str, folder: str, repeats: int) -> list[dict[str, An
             "the reader": "fedbucket.tables.formats.arrow",
             "train": "scipy.special",
         }
-    elif side == "client":
+    elif variant == "client":
         steps["train"] = "fedbucket.learners.neural.local_training"
-    _measure(unpacked, list(steps.values()))  # a first run compiles the bytecode
-    runs = [_measure(unpacked, list(steps.values())) for _ in range(repeats)]
+    _measure_imports(unpacked, list(steps.values()))  # a first run compiles the bytecode
+    runs = [_measure_imports(unpacked, list(steps.values())) for _ in range(repeats)]
     return [
         {
-            "function": f"{cloud}_function/{side}",
+            "function": f"{cloud}_function/{variant}",
             "zip_bytes": zip_file.stat().st_size,
             "until": step,
             "seconds": round(statistics.median(run[number]["seconds"] for run in runs), 3),
@@ -101,7 +102,7 @@ def _rows(cloud: str, side: str, folder: str, repeats: int) -> list[dict[str, An
     ]
 
 
-def _measure(unpacked: Path, modules: list[str]) -> list[dict[str, Any]]:
+def _measure_imports(unpacked: Path, modules: list[str]) -> list[dict[str, Any]]:
     """Return the cumulative seconds and MiB after each module's import, and whether torch is loaded by then."""
     environment = {**os.environ, "PYTHONPATH": str(unpacked)}
     process = subprocess.run(

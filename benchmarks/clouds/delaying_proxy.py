@@ -32,12 +32,12 @@ class Request:
 
 @contextmanager
 def delaying_proxy(variables: Mapping[str, str], delay: float, requests: list[Request]) -> Iterator[dict[str, str]]:
-    """Serve a proxy, and yield the environment variables that lead an SDK to it.
+    """Serve a proxy, and yield the environment variables that point an SDK at it.
 
     Args:
-        variables: the environment variables of one emulator, of Cloud Storage or Azure.
+        variables: the environment variables that point at one emulator, either Cloud Storage or Azure.
         delay: the seconds that each request waits. Concurrent requests wait at the same time.
-        requests: receives every request.
+        requests: a list to which every request is appended.
     """
     (emulator,) = _ADDRESS.findall(" ".join(variables.values()))
     with LoopbackServer(0, partial(_Forwarder, emulator, delay, requests)) as server:
@@ -85,16 +85,19 @@ class _Forwarder(BaseHTTPRequestHandler):
 
 
 def _classify_request(method: str, target: str, body: bytes) -> str:
-    """Return a request's action with the kind of its object, or with the prefix of a listing."""
+    """Return a request's label: the action and the key's type, such as "read Model", or "list" and the prefix."""
     url = urlsplit(target)
     query = dict(parse_qsl(url.query))
-    if url.path.startswith(f"/{ACCOUNT}/"):
+    is_azure = url.path.startswith(f"/{ACCOUNT}/")
+    if is_azure:
         _, _, path_in_container = url.path.removeprefix(f"/{ACCOUNT}/").partition("/")
         key = unquote(path_in_container)
         is_download = method == "GET"
     else:
         gcs_object = target_of(url.path, query, body)
-        key = gcs_object[1] if gcs_object else ""
+        key = ""
+        if gcs_object:
+            _, key, _ = gcs_object
         is_download = query.get("alt") == "media"
 
     if method == "DELETE":

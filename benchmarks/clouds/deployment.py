@@ -1,8 +1,8 @@
-"""A deployed parent and client on emulated clouds, into which faults can be injected.
+"""A deployed parent and client on emulated clouds, into which `benchmarks.doctor` injects faults.
 
 Storage is the Cloud Storage emulator, behind a gateway that enforces permissions (`emulation.rights`). The functions
-are the real packages in their hosts, and each party has its own identity. The client opens its own buckets with a
-Google identity, and the parent's with an Azure identity, through workload identity federation.
+are the real deployment packages, run in local processes, and each party has its own identity. The client opens its own
+buckets with a Google identity, and the parent's bucket with an Azure identity, through workload identity federation.
 """
 
 import json
@@ -61,13 +61,16 @@ class Deployment:
         self.stopped: set[str] = set()
         self.ahead = 0.0
         self.sts = GoogleSts(Issuer("https://sts.windows.net/1/"), google=Issuer("https://accounts.google.com"))
-        self.settings: dict[str, Document] = {"parent": ParentSettings(bucket="gs://parent"), "client": _client()}
+        self.settings: dict[str, Document] = {
+            "parent": ParentSettings(bucket="gs://parent"),
+            "client": _client_settings(),
+        }
         self._hosts: dict[str, list[Host]] = {}
         self._shutdown = Event()
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Run the deployment, with this process as its operator."""
+        """Run the deployment. This process gets the identity "operator", which owns all buckets."""
         with ExitStack() as running:
             router = running.enter_context(Router())
             storage = running.enter_context(gcs(lambda resource: self._notify(router, resource)))
@@ -75,9 +78,11 @@ class Deployment:
             _make_buckets(upstream)
             os.environ.update(self._start_cloud_services("operator", upstream, running))
             _start_federation()
-            networks = {party: self._start_cloud_services(party, upstream, running) for party in ("parent", "client")}
+            environments = {
+                party: self._start_cloud_services(party, upstream, running) for party in ("parent", "client")
+            }
             with ThreadPoolExecutor() as pool:
-                list(pool.map(lambda party: self._start_functions(party, networks[party], running), networks))
+                list(pool.map(lambda party: self._start_functions(party, environments[party], running), environments))
             for party, bucket in (("parent", "parent"), ("client", "inbox")):
                 object_host, _ = self._hosts[party]
                 router.subscribe(PubSub(bucket, object_host))
@@ -90,12 +95,12 @@ class Deployment:
     def restart(self, party: str, changes: Mapping[str, Any] | None = None, alerts: bool = True) -> None:
         """Restart a party's functions as `terraform apply` would, with these changes to their settings."""
         settings = self.settings[party].model_copy(update=changes or {})
-        variables = _variables(party, settings, alerts)
+        variables = _function_environment(party, settings, alerts)
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda host: host.restart(variables), self._hosts[party]))
 
     def _start_cloud_services(self, who: str, upstream: str, running: ExitStack) -> Mapping[str, str]:
-        """Start the emulated cloud services for one identity, and return the variables that lead a process to them."""
+        """Start the emulated cloud services for one identity, and return the environment variables that select them."""
         metadata = Metadata(self.sts.google, who)
         platform = AppService(self.sts.trusted)
         sites: dict[str, Site] = {
@@ -113,21 +118,28 @@ class Deployment:
         return {**running.enter_context(internet(sites, folder)), **platform.environment, **no_user_credentials}
 
     def _storage_gateway(self, upstream: str) -> Site:
+        """Return the handler for Cloud Storage, which checks tokens and permissions and applies the injected faults."""
         forward = door(
-            upstream, "", self.sts.google, _AUDIENCE, refuse=lambda who, request: refusal(self.grants, who, request)
+            upstream,
+            base="",
+            trusted=self.sts.google,
+            audience=_AUDIENCE,
+            refuse=lambda who, request: refusal(self.grants, who, request),
         )
 
-        def site(request: Asked) -> Answer:
+        def handle(request: Asked) -> Answer:
             answer = _shift_date(forward(request), self.ahead)
             if not request.path.endswith("/notificationConfigs") or answer.status in (401, 403):
                 return answer
-            bucket = request.path.split("/")[-2]  # the emulator lacks this API, so it is answered here
+            # The emulator lacks the API …/BUCKET/notificationConfigs, so it is answered here.
+            bucket = request.path.split("/")[-2]
             topic = f"//pubsub.googleapis.com/projects/emulated/topics/{bucket}"
             return _json({"items": [{"topic": topic}] if bucket not in self.silent else []})
 
-        return site
+        return handle
 
     def _subscriptions(self, request: Asked) -> Answer:
+        """Answer Pub/Sub's request …/TOPIC/subscriptions. Each topic has the name of its bucket."""
         bucket = request.path.split("/")[-2]
         return _json({"subscriptions": [f"{bucket}-objects"] if bucket not in self.unsubscribed else []})
 
@@ -137,7 +149,7 @@ class Deployment:
         packages = package("gcp", self.folder / f"zips-{party}", [task] if party == "client" else [])
         with ZipFile(next(path for path in packages if path.stem.endswith(party))) as content:
             content.extractall(self.folder / party)
-        variables = {**environment, **_variables(party, self.settings[party])}
+        variables = {**environment, **_function_environment(party, self.settings[party])}
         self._hosts[party] = []
         for target in ("on_object", "on_timer"):
             host = gcp_function(self.folder / party, target, variables, self.folder / f"{party}-{target}.log")
@@ -177,7 +189,7 @@ DELETES = Grant(_CLIENT_PRINCIPAL, "delete", "parent", f"{NAME}/updates/{CLIENT}
 READS_ALL = viewer(_CLIENT_PRINCIPAL, "parent", f"{NAME}/")
 
 
-def _federation() -> FederationSettings:
+def _federation_settings() -> FederationSettings:
     content = {
         "name": NAME,
         "rounds": 3,
@@ -189,7 +201,7 @@ def _federation() -> FederationSettings:
     return validate(FederationSettings, content, "deployment")
 
 
-def _client() -> ClientSettings:
+def _client_settings() -> ClientSettings:
     trust = {"trust": "azure-to-gcp", "provider": GoogleSts.provider, "resource": GoogleSts.audience}
     content = {
         "id": CLIENT,
@@ -205,12 +217,13 @@ def _client() -> ClientSettings:
 
 def _start_federation() -> None:
     """Publish the settings, upload the client's data, and open its privacy ledger."""
-    settings = _federation()
-    client = _client()
+    settings = _federation_settings()
+    client = _client_settings()
     put(open_store("gs://parent"), f"{NAME}/public/federation.json", settings.to_bytes())
     put(open_store("gs://state"), "rows.csv", b"age\n50\n")
     assert client.budget is not None
-    Ledger(open_store("gs://state"), client.dataset).open(client.budget.unit, client.budget.adjacency, bytes(32))
+    ledger = Ledger(open_store("gs://state"), client.dataset)
+    ledger.open(client.budget.unit, client.budget.adjacency, nonce=bytes(32))
 
 
 def _make_buckets(upstream: str) -> None:
@@ -224,7 +237,7 @@ def _make_buckets(upstream: str) -> None:
     google._default_credential.cache_clear()
 
 
-def _variables(party: str, settings: Document, alerts: bool = True) -> dict[str, str]:
+def _function_environment(party: str, settings: Document, alerts: bool = True) -> dict[str, str]:
     text = tomli_w.dumps(settings.model_dump(mode="json", exclude_none=True))
     return {f"FEDBUCKET_{party.upper()}": text, "FEDBUCKET_ALERTS": str(alerts).lower()}
 

@@ -46,7 +46,7 @@ class Fault(NamedTuple):
 
 @contextmanager
 def _toggled_grants(grants: list[Grant], deployment: Deployment) -> Iterator[None]:
-    """Revoke each of the grants that the deployment has, and add each that it lacks."""
+    """Temporarily invert `grants`: revoke a grant if the deployment has it, and otherwise add it."""
     deployment.grants.symmetric_difference_update(grants)
     yield
     deployment.grants.symmetric_difference_update(grants)
@@ -111,6 +111,7 @@ def _other_settings(
 
 @contextmanager
 def _old_package(deployment: Deployment) -> Iterator[None]:
+    """Edit a source file of the parent's deployed package, so that it differs from the local version."""
     source = deployment.folder / "parent/fedbucket/protocol/keys/__init__.py"
     original = source.read_bytes()
     source.write_bytes(original + b"# as it was last year\n")
@@ -168,9 +169,9 @@ FAULTS = {
 
 
 @click.command()
-@click.option("--plant", type=click.Choice(list(FAULTS)), multiple=True, help="Only this fault; may be repeated.")
-@click.option("--list", "only_list", is_flag=True, help="Print the names of the faults, and end.")
-@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
+@click.option("--plant", type=click.Choice(list(FAULTS)), multiple=True, help="Inject only this fault. Repeatable.")
+@click.option("--list", "only_list", is_flag=True, help="Print the names of the faults, and exit.")
+@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON to this file.")
 def main(plant: tuple[str, ...], only_list: bool, out: Path | None) -> None:
     """Inject each fault, and print the checks that fail."""
     if only_list:
@@ -208,6 +209,7 @@ def _run_doctor(deployment: Deployment, party: str, wait: int) -> list[str]:
     invocation = CliRunner().invoke(fedbucket, ["doctor", str(settings), "--wait", str(wait), "--json"])
     if not invocation.stdout:
         return [invocation.stderr or repr(invocation.exception)]
+    # "sound" is whether a check passed (None if it was skipped), "came" is the observation, and "todo" is the remedy.
     failed_checks = [check for check in json.loads(invocation.stdout) if check["sound"] is False]
     return [f"{check['check']}: {check['came']} → {check['todo']}" for check in failed_checks]
 

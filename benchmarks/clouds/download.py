@@ -1,8 +1,8 @@
 """CPU time per downloaded gigabyte, compared with the cloud SDKs: `python -m benchmarks.download`.
 
-The readers take turns to read one object in ranges from a local server (`benchmarks.range_server`). http.client, which
-reads straight into the buffer, is the lower limit. FedAvg then reads that object through `gs://` as the model and as
-every update, and is compared with the same reads without any arithmetic.
+fedbucket's stores and the SDKs take turns to read one object in ranges from a local server (`benchmarks.range_server`).
+http.client reads straight into the buffer, and gives a lower bound on the CPU time. A second measurement runs FedAvg
+through `gs://`, with that object as the model and as every update. Its baseline makes the same reads without averaging.
 """
 
 import base64
@@ -37,7 +37,7 @@ GB = 1e9
 PART = 2**23  # bytes per request, as in the SDKs' multipart transfers
 FLOATS_PER_MB = 250_000
 PATHS = {"gs": "bucket", "az": "emulator/container", "s3": "bucket"}
-Read = Callable[[int, memoryview], object]
+Read = Callable[[int, memoryview], object]  # given (offset, buffer), downloads len(buffer) bytes from that offset
 
 
 @dataclass
@@ -95,7 +95,8 @@ def readers(address: str) -> dict[str, Read]:
         connection.request("GET", "/object", headers={"Range": _range_header(offset, buffer)})
         answer = connection.getresponse()
         while len(buffer):
-            buffer = buffer[answer.readinto(buffer) :]
+            bytes_read = answer.readinto(buffer)
+            buffer = buffer[bytes_read:]
         answer.read()
 
     def google_sdk(offset: int, buffer: memoryview) -> Any:
@@ -105,9 +106,8 @@ def readers(address: str) -> dict[str, Read]:
         return azure["_container"].get_blob_client("object").download_blob(offset, len(buffer)).readall()
 
     def amazon_sdk(offset: int, buffer: memoryview) -> Any:
-        return (
-            s3["_client"].get_object(Bucket="bucket", Key="object", Range=_range_header(offset, buffer))["Body"].read()
-        )
+        response = s3["_client"].get_object(Bucket="bucket", Key="object", Range=_range_header(offset, buffer))
+        return response["Body"].read()
 
     def make_store_reader(store: Store) -> Read:
         return lambda offset, buffer: store.read_into("object", offset, buffer, version="1")
@@ -141,7 +141,7 @@ def _medians(samples: Sequence[tuple[float, float]]) -> tuple[float, float]:
 
 
 def download_rows(address: str, size: int, repeats: int) -> list[dict[str, object]]:
-    """Return a row for each reader, which reads the whole object one range after the other."""
+    """Return each reader's CPU time and throughput when it reads the whole object, one range after the other."""
     buffer = memoryview(bytearray(PART))
 
     def read_whole_object(read: Read) -> None:
@@ -196,11 +196,11 @@ def fold_rows(members: int, workers: int, repeats: int) -> list[dict[str, object
 
 @click.command()
 @click.option("--megabytes", default=100, show_default=True, help="Size of the object.")
-@click.option("--members", default=4, show_default=True, help="Updates of the mean.")
-@click.option("--repeats", default=7, show_default=True, help="Counted rounds; the figures are medians.")
-@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the figures there.")
+@click.option("--members", default=4, show_default=True, help="The number of updates to average.")
+@click.option("--repeats", default=7, show_default=True, help="The number of runs per median.")
+@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON to this file.")
 def main(megabytes: int, members: int, repeats: int, out: Path | None) -> None:
-    """Measure downloads, and the mean over them, with one worker and with two."""
+    """Measure plain downloads, and then FedAvg on downloaded updates with one worker and with two."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "object"
         values = np.random.default_rng(0).standard_normal(megabytes * FLOATS_PER_MB, dtype=np.float32)

@@ -1,8 +1,8 @@
 """CPU time of a round, by the length of the run and of the privacy ledger: `python -m benchmarks.history`.
 
-The length of a run is varied with `run --simulate` on the private template, without baselines. To vary the length of
-the ledger, one client does the bookkeeping of many 20-round studies in memory. Each round adds three ledger entries and
-one release, as with secure aggregation.
+To vary the length of a run, `run --simulate` trains the default study of `fedbucket new --epsilon 4`, without
+baselines. To vary the length of the ledger, one client does the bookkeeping of many 20-round studies in memory. Each
+round adds three ledger entries and one release, as with secure aggregation.
 """
 
 import logging
@@ -37,12 +37,26 @@ _WARM_UP = 2  # rounds
 
 
 def record_round(state: Store, entries: Entries, number: int) -> None:
-    """Check the ledger and record a charge, a release and a cohort, for the client's `number`-th round overall."""
+    """Check the ledger, and record one round's charge, release and unmasking.
+
+    Args:
+        state: the client's private state.
+        entries: the cache of ledger entries.
+        number: the round's index, counted over all of the client's studies.
+    """
     study, round_ = divmod(number, _ROUNDS_PER_STUDY)
     name = f"valley.study-{study}"
     digest = sha256(name.encode())  # stands in for the digests of the settings, the model and the cohort
     ledger = Ledger(state, "data", entries, snapshot_checked_ledgers(state, entries))
-    charge = ledger.charge(_BUDGET, Spending(name, digest, round_, "ornstein-uhlenbeck", (_EVENT,), digest))
+    spending = Spending(
+        federation=name,
+        settings_sha256=digest,
+        round=round_,
+        mechanism="ornstein-uhlenbeck",
+        events=(_EVENT,),
+        model_sha256=digest,
+    )
+    charge = ledger.charge(_BUDGET, spending)
     release = layout.dump({"sum": np.zeros(1)}, {ENTRY: charge})
     state.create(str(keys.Release(name, round_)), release)
     ledger.note_released(charge, sha256(release))
@@ -69,7 +83,7 @@ def measure_ledger(size: int) -> dict[str, float]:
     A warm process has the earlier entries in its cache. A cold process must read and verify them all.
     """
     state = MemoryStore(time.time)
-    Ledger(state, "data").open(_BUDGET.unit, _BUDGET.adjacency, bytes(32))
+    Ledger(state, "data").open(_BUDGET.unit, _BUDGET.adjacency, nonce=bytes(32))
     entries = Entries(state)
     rounds = size // _ENTRIES_PER_ROUND
     seconds = []

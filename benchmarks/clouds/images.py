@@ -1,7 +1,8 @@
-"""`python -m benchmarks.clouds.images`: rounds on cold instances, with small images in an emulated bucket.
+"""`python -m benchmarks.clouds.images`: the time of a site's round in an image study, on an emulated bucket.
 
-The encoder is tiny and has random weights, so the times reflect only the bucket and the caches. The baseline downloads
-all images, as a cold instance would have to do without the caches.
+Every invocation runs on a "cold" function instance, which has an empty disk. It can reuse only the caches in the site's
+private state, such as the images' embeddings. The encoder is tiny and has random weights, so the times reflect only the
+bucket and the caches. The baseline downloads all images, as a cold instance would have to do without the caches.
 """
 
 import io
@@ -56,7 +57,7 @@ def save_encoder(folder: Path) -> None:
 
 
 def upload_images(bucket: Store, images: int, pilot: Path) -> None:
-    """Fill the bucket with random images of two classes, and copy the first ones to `pilot`."""
+    """Fill the bucket with random images of two classes, and copy the first `_PILOT_IMAGES` to the folder `pilot`."""
     from PIL import Image
 
     generator = np.random.default_rng(0)
@@ -121,7 +122,7 @@ def measure(name: str, work: Callable[[Path], object]) -> None:
 @click.option("--images", default=20_000, show_default=True)
 @click.option("--time-limit", default=60, show_default=True, help="Seconds that an invocation may take.")
 def main(images: int, time_limit: int) -> None:
-    """Print the time and the downloads of a full copy, of the first round and of a later one."""
+    """Print the time and the downloads for copying all images, for the first round, and for a later round."""
     with TemporaryDirectory() as folder, chdir(folder), emulation.gcs() as variables:
         os.environ.update(variables)
         torch.set_num_threads(1)  # the emulator needs a core too
@@ -130,7 +131,7 @@ def main(images: int, time_limit: int) -> None:
             make_bucket(url)
         bucket = open_store("gs://photos")
         state = open_store("gs://state")
-        Ledger(state, "data").open("example", "add-or-remove", bytes(32))
+        Ledger(state, "data").open("example", "add-or-remove", nonce=bytes(32))
         save_encoder(Path("encoder"))
         upload_images(bucket, images, Path("pilot"))
         with redirect_stdout(io.StringIO()):
@@ -139,7 +140,7 @@ def main(images: int, time_limit: int) -> None:
             )
         click.echo("| On cold instances | Seconds | Invocations | Images downloaded | MB kept |\n|---|---|---|---|---|")
         measure("a full copy, without embedding or pauses", lambda scratch: fetch(bucket, "skin/", scratch))
-        for name in ("the first round", "a later round"):
+        for name in ("the first round", "a later round"):  # both compute round 0, but the second finds full caches
             measure(name, lambda scratch: answer_round(state, time_limit, scratch))
 
 

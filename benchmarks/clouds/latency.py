@@ -1,9 +1,9 @@
 """Requests and seconds per round when every storage request takes 40 ms longer: `python -m benchmarks.latency`.
 
-Runs the private studies that `fedbucket new` proposes for three sites, with the functions of `fedbucket emulate`: a
-table without pairs, and the default PyTorch task. Proxies count and delay the functions' HTTP requests. Two rounds warm
-the functions up, and the figures are means over the following rounds. Events are not delayed, and all parties share
-this machine's cores.
+Runs two private studies that `fedbucket new` proposes for three sites: a table model without pairwise interactions, and
+the default PyTorch task. They run on the cloud functions of `fedbucket emulate`, and proxies count and delay the
+functions' HTTP requests. Two rounds warm the functions up, and the figures are means over the following rounds. Events
+are not delayed, and all parties share this machine's cores.
 """
 
 import json
@@ -52,16 +52,16 @@ def measure_checkout(checkout: Path, case: Case) -> dict[str, Any]:
 @click.option("--cloud", "clouds", type=click.Choice(_CLOUDS), multiple=True, default=_CLOUDS)
 @click.option("--study", "studies", type=click.Choice(_STUDIES), multiple=True, default=_STUDIES)
 @click.option("--masks/--no-masks", default=None, help="With or without secure aggregation.  [default: both]")
-@click.option("--rounds", type=click.IntRange(1), default=19, help="Measured rounds, at most all after the warm-up.")
+@click.option("--rounds", type=click.IntRange(1), default=19, help="The maximum number of rounds to measure.")
 @click.option("--delay", type=click.FloatRange(0), default=40.0, help="Milliseconds per request.")
-@click.option("--timer", type=click.FloatRange(1), default=600.0, help="Seconds between sweeps; `emulate` has 5.")
-@click.option("--breakdown", is_flag=True, help="Also count the requests by their kind and their object's kind.")
+@click.option("--timer", type=click.FloatRange(1), default=600.0, help="Seconds between sweeps. `emulate` uses 5.")
+@click.option("--breakdown", is_flag=True, help="Also count the requests by action and by type of object.")
 @click.option(
     "--checkout",
     "checkouts",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     multiple=True,
-    help="The source to measure, from 0.5.0 on. Repeat it to compare with the first.  [default: this checkout]",
+    help="A checkout of fedbucket 0.5.0 or later. Repeat it to compare others with the first.  [default: this one]",
 )
 @click.option("--json", "out", type=click.Path(dir_okay=False, path_type=Path), help="Also write the result here.")
 def main(

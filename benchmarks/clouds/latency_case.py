@@ -1,4 +1,7 @@
-"""One case of `benchmarks.latency`, in a process of its own, which may import another checkout's fedbucket."""
+"""Measure one case of `benchmarks.latency`. This runs as a subprocess, so that it can import another fedbucket version.
+
+The arguments are the `Case` as JSON, and the file to write the results to.
+"""
 
 import json
 import sys
@@ -39,7 +42,15 @@ _STALL_TIMEOUT = 120.0  # seconds without a new object
 
 @dataclass(frozen=True)
 class Case:
-    """One combination of the options of `benchmarks.latency`. `delay` and `timer` are in seconds."""
+    """One combination of the options of `benchmarks.latency`.
+
+    Attributes:
+        study: "table" for a table model, or "task" for the default PyTorch task.
+        masks: whether the study uses secure aggregation.
+        rounds: the maximum number of rounds to measure, after the warm-up.
+        delay: the seconds that are added to each storage request.
+        timer: the seconds between sweeps.
+    """
 
     cloud: Cloud
     study: str
@@ -108,14 +119,14 @@ def measure(case: Case, scratch: Path) -> dict[str, Any]:
     }
 
 
-def _require_all_answers(case: Case, settings: FederationSettings, rounds: range, watch: BucketRecorder) -> None:
+def _require_all_answers(case: Case, settings: FederationSettings, rounds: range, recorder: BucketRecorder) -> None:
     """Exit unless every client took part in every round. A skipped round would look fast."""
     for number in rounds:
         answers = [str(keys.Answer(settings.name, client, number)) for client in settings.roster]
-        if not all(answer in watch.created for answer in answers):
-            sys.exit(f"Round {number} lacks a client's update")
+        if not all(answer in recorder.created for answer in answers):
+            sys.exit(f"Round {number} lacks a site's update")
         shares = [str(keys.UnmaskAnswer(settings.name, client, number)) for client in settings.roster]
-        if case.masks and not any(share in watch.created for share in shares):
+        if case.masks and not any(share in recorder.created for share in shares):
             sys.exit(f"Round {number} was not unmasked")
 
 

@@ -1,7 +1,7 @@
 """A flood of events at the parent: `python -m benchmarks.load --clients 100 --duplicates 10 --seconds 10`.
 
 All clients upload first. Each upload's event is then delivered ten times, in random order, evenly over ten seconds. The
-parent's package runs in its host on a Cloud Storage emulator, and events queue while all its instances are busy.
+parent's function runs locally against a Cloud Storage emulator, and events queue while all its instances are busy.
 
 Prints JSON: the numbers of acknowledged events and of aggregations, the function's memory, and the model's digest. That
 digest must be the same as when each event is delivered once. All processes share this machine's cores, so the times do
@@ -88,20 +88,20 @@ class Flood:
 @click.option("--clients", default=100, show_default=True)
 @click.option("--duplicates", default=10, show_default=True, help="Deliveries of each upload's event.")
 @click.option("--seconds", default=10.0, show_default=True, help="The time over which the events are spread.")
-@click.option("--parameters", default=100_000, show_default=True, help="float32: four bytes each.")
+@click.option("--parameters", default=100_000, show_default=True, help="The model's number of float32 weights.")
 @click.option("--instances", default=2, show_default=True, help="Processes of the parent's function.")
-@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
+@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON to this file.")
 def main(clients: int, duplicates: int, seconds: float, parameters: int, instances: int, out: Path | None) -> None:
-    """Flood the parent."""
+    """Send the coordinator's function a flood of duplicate events, and print how it copes."""
     with TemporaryDirectory() as folder, ExitStack() as running:
         flood = Flood()
         router = running.enter_context(Router(tell=flood.count_attempt))
 
-        def created(resource: Mapping[str, Any]) -> None:
+        def on_created(resource: Mapping[str, Any]) -> None:
             if not flood.holds(resource):
                 router.gcs_object(resource)
 
-        environment = dict(running.enter_context(gcs(created)))
+        environment = dict(running.enter_context(gcs(on_created)))
         os.environ.update(environment)
         make_bucket(f"gs://{BUCKET}")
         environment["FEDBUCKET_PARENT"] = f'bucket = "gs://{BUCKET}"\n'
@@ -113,13 +113,13 @@ def main(clients: int, duplicates: int, seconds: float, parameters: int, instanc
         )
         router.subscribe(PubSub(BUCKET, host))
         store = open_store(f"gs://{BUCKET}")
-        expected = _upload(store, clients, parameters)
+        expected_digest = _upload(store, clients, parameters)
         flood.wait_for_uploads(clients)
         result = {
             "conditions": {**conditions(clients, parameters, instances), "duplicates": duplicates, "in_s": seconds},
             **_measure_flood(flood, router, host, duplicates, seconds),
             "dead_letters": len(router.dead_letters),
-            **_outcome(store, logs, expected),
+            **_outcome(store, logs, expected_digest),
         }
     publish(result, out)
 
@@ -148,19 +148,22 @@ def _measure_flood(flood: Flood, router: Router, host: Host, duplicates: int, se
     }
 
 
-def _outcome(store: Store, logs: Path, expected: str) -> dict[str, Any]:
+def _outcome(store: Store, logs: Path, expected_digest: str) -> dict[str, Any]:
     models = [info.key for info in store.list(f"{NAME}/public/models/")]
     (new_model,) = [key for key in models if key != str(keys.Model(NAME, 0))]
     return {
         "aggregations_begun": sum("aggregating" in line.get("message", "") for line in read_log(logs)),
         "models_made": len(models) - 1,
         "model": sha256(store.read(new_model)).hexdigest(),
-        "model_of_a_parent_told_once": expected,
+        "model_of_a_parent_told_once": expected_digest,
     }
 
 
 def _upload(store: Store, clients: int, parameters: int) -> str:
-    """Upload all updates, and return the SHA-256 of the model of an in-memory parent that gets each event once."""
+    """Upload all updates, and return the SHA-256 that the next model should have.
+
+    That digest comes from a reference parent in memory, which handles each update exactly once.
+    """
     federation = settings(clients)
     reference_store = MemoryStore(time.time)
     parent = rounds.Parent(reference_store, lambda _: reference_store, time_limit=0)

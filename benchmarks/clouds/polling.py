@@ -1,8 +1,9 @@
-"""The delay and the requests of default polling on own hardware: `python -m benchmarks.polling --json OUT`.
+"""The cost of polling, in time and in requests, for self-hosted parties: `python -m benchmarks.polling --json OUT`.
 
-Times the default study of three members in a folder bucket, with default polling and with `--every 1`, and counts the
-requests of an idle day. The real commands run one at a time in one process. Each party has a simulated clock, which
-advances by its computing time and its pauses, as if it had a machine to itself. The pauses take no real time.
+Times the default study of three members in a folder bucket, with the default polling intervals and with `--every 1`.
+Also counts the storage requests of an idle day. The real commands run one at a time in one process. Each party has a
+simulated clock, which advances by its computing time and its pauses, as if it had a machine to itself. The pauses take
+no real time.
 """
 
 import logging
@@ -30,8 +31,8 @@ from fedbucket.protocol.stores.file import FileStore
 from fedbucket.ui.cli import main as fedbucket
 
 _MEMBERS = ("north", "south", "west")
-_DAY = 86400
-_REQUESTS = ("read", "read_into", "stat", "list", "folders", "writer", "remove")
+_SECONDS_PER_DAY = 86400
+_STORE_METHODS = ("read", "read_into", "stat", "list", "folders", "writer", "remove")
 
 
 class _DayIsOver(BaseException):
@@ -74,7 +75,9 @@ class _Consortium:
 
 
 class _Machines:
-    """Runs one thread at a time: the one whose simulated clock is earliest. A thread yields when it sleeps.
+    """Simulates one machine per party, each as a thread with its own simulated clock.
+
+    Only the thread with the earliest clock runs. It hands over control when it sleeps.
 
     Attributes:
         ended: the simulated time at which the last program ended.
@@ -84,7 +87,7 @@ class _Machines:
     def __init__(self) -> None:
         self._clocks: dict[Thread, float] = {}
         self._turn = Condition()
-        self._resumed = time.monotonic()
+        self._resumed = time.monotonic()  # the real time at which the running thread got its turn
         self.ended = 0.0
         self.statuses: list[object] = []
 
@@ -100,7 +103,7 @@ class _Machines:
             thread.join()
 
     def sleep(self, seconds: float) -> None:
-        """Advance the calling thread's clock by its work and this pause, and wait until it is the earliest."""
+        """Add the calling thread's computing time and this pause to its clock, and wait for its next turn."""
         if current_thread() in self._clocks:
             self._clocks[current_thread()] += time.monotonic() - self._resumed + seconds
             self._await_turn()
@@ -198,14 +201,14 @@ def count_idle_days(root: Path) -> dict[str, dict[str, int]]:
 
 @contextmanager
 def _simulated_day() -> Iterator[list[str]]:
-    """Yield the list of all store calls. Sleeping takes no time, and raises once it adds up to a day."""
+    """Yield a list that collects all store calls. Sleeps return at once, and raise `_DayIsOver` after a day in all."""
     requests: list[str] = []
     slept = 0.0
 
     def sleep(seconds: float) -> None:
         nonlocal slept
         slept = slept + seconds
-        if slept >= _DAY:
+        if slept >= _SECONDS_PER_DAY:
             raise _DayIsOver
 
     def counted(name: str) -> Callable[..., Any]:
@@ -219,7 +222,7 @@ def _simulated_day() -> Iterator[list[str]]:
 
     with ExitStack() as stack:
         stack.enter_context(_sleeping_with(sleep))
-        for name in _REQUESTS:
+        for name in _STORE_METHODS:
             stack.enter_context(patch.object(FileStore, name, counted(name)))
         yield requests
 
@@ -238,7 +241,7 @@ def _write_table(path: Path, seed: str) -> None:
 
 
 @click.command(help=__doc__)
-@click.option("--only", type=click.Choice(["study", "idle"]), help="Measure only this.")
+@click.option("--only", type=click.Choice(["study", "idle"]), help="Run only one of the two measurements.")
 @click.option("--repeats", type=click.IntRange(1), default=3, show_default=True, help="Studies per figure.")
 @click.option("--json", "out", type=click.Path(dir_okay=False, path_type=Path), help="Also write the result here.")
 def main(only: str | None, repeats: int, out: Path | None) -> None:

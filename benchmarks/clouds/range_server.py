@@ -1,7 +1,8 @@
 """Serve one file through the download protocols of three clouds: `python -m benchmarks.range_server FILE`.
 
-Every object's content is FILE. Ranges are sent straight from the page cache, so that a benchmark measures the reader.
-The server prints its URL, and exits when its standard input closes.
+`benchmarks.download` starts this server. Every object's content is FILE. Byte ranges are sent straight from the page
+cache, so that the benchmark measures the downloading client and not the server. The server prints its URL, and exits
+when its standard input closes.
 """
 
 import json
@@ -22,38 +23,38 @@ class _Connection(socketserver.StreamRequestHandler):
     def handle(self) -> None:
         with self.path.open("rb") as file:
             size = self.path.stat().st_size
-            while line := self.rfile.readline().decode():
+            while request_line := self.rfile.readline().decode():
                 headers = {}
                 while header := self.rfile.readline().decode().strip():
                     name, _, value = header.partition(":")
                     headers[name.lower()] = value.strip()
-                self._answer(line.split(), headers, file, size)
+                self._answer(request_line.split(), headers, file, size)
 
-    def _answer(self, line: list[str], headers: dict[str, str], file: BinaryIO, size: int) -> None:
-        method, target = line[:2]
+    def _answer(self, request_line: list[str], headers: dict[str, str], file: BinaryIO, size: int) -> None:
+        method, target = request_line[:2]
         is_gcs_metadata_request = target.startswith("/storage/v1/") and "alt=media" not in target
         if is_gcs_metadata_request:
             fields = {"name": "object", "bucket": "bucket", "generation": "1", "size": str(size), "timeCreated": _TIME}
             body = json.dumps(fields).encode()
-            self._send(200, "application/json", len(body))
+            self._send_headers(200, "application/json", len(body))
             self.wfile.write(body)
             self.wfile.flush()
             return
-        begin = 0
+        first = 0
         last = size - 1
         byte_range = re.fullmatch(r"bytes=(\d+)-(\d+)", headers.get("x-ms-range") or headers.get("range") or "")
         if byte_range:
-            begin = int(byte_range[1])
+            first = int(byte_range[1])
             last = min(int(byte_range[2]), size - 1)
-            content_range = f"Content-Range: bytes {begin}-{last}/{size}\r\n"
-            self._send(206, "application/octet-stream", last + 1 - begin, content_range)
+            content_range = f"Content-Range: bytes {first}-{last}/{size}\r\n"
+            self._send_headers(206, "application/octet-stream", last + 1 - first, content_range)
         else:
-            self._send(200, "application/octet-stream", size)
+            self._send_headers(200, "application/octet-stream", size)
         self.wfile.flush()
         if method == "GET":
-            self.connection.sendfile(file, begin, last + 1 - begin)
+            self.connection.sendfile(file, first, last + 1 - first)
 
-    def _send(self, status: int, content_type: str, length: int, more_headers: str = "") -> None:
+    def _send_headers(self, status: int, content_type: str, length: int, more_headers: str = "") -> None:
         now = formatdate(usegmt=True)
         modified = formatdate(0, usegmt=True)
         self.wfile.write(

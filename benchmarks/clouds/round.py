@@ -1,6 +1,6 @@
 """One round of many clients, from their last upload to the global model: `python -m benchmarks.round --clients 100`.
 
-The parent's package runs in its host on a Cloud Storage emulator, triggered by events. This process uploads synthetic
+The parent's function runs locally against a Cloud Storage emulator, triggered by events. This process uploads synthetic
 updates. Prints JSON: seconds, the function's peak memory, and the bucket's requests and bytes. All processes share this
 machine's cores, so the times do not predict the times in a cloud.
 """
@@ -57,9 +57,9 @@ class CreationTimes:
 
 @click.command()
 @click.option("--clients", default=100, show_default=True)
-@click.option("--parameters", default=6_600_000, show_default=True, help="float32: four bytes each.")
+@click.option("--parameters", default=6_600_000, show_default=True, help="The model's number of float32 weights.")
 @click.option("--instances", default=2, show_default=True, help="Processes of the parent's function.")
-@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
+@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON to this file.")
 def main(clients: int, parameters: int, instances: int, out: Path | None) -> None:
     """Measure one round."""
     with TemporaryDirectory() as folder, ExitStack() as running:
@@ -97,7 +97,7 @@ def main(clients: int, parameters: int, instances: int, out: Path | None) -> Non
 def _run_round(
     store: Store, clients: int, parameters: int, created: CreationTimes, environment: Mapping[str, str]
 ) -> tuple[dict[str, int], float]:
-    """Upload all updates. Return the traffic before the last upload, and the seconds from it to the next model."""
+    """Upload all updates. Return the traffic before the last upload, and the seconds from that upload to model 1."""
     random = np.random.default_rng(0)
     weights = {"weight": random.normal(size=(parameters // WIDTH, WIDTH)).astype(np.float32)}
     rounds.start(store, settings(clients), layout.dump(weights, {"federation": NAME, "round": "0"}))
@@ -141,6 +141,7 @@ def unpacked(folder: Path) -> Path:
 
 
 def _read_traffic(environment: Mapping[str, str]) -> dict[str, int]:
+    """Return the emulator's counts of the requests and bytes that it has served so far."""
     with urlopen(environment["STORAGE_EMULATOR_HOST"] + "/emulator/served") as answer:
         traffic: dict[str, int] = json.load(answer)
     return traffic
@@ -161,7 +162,7 @@ def _steps(logs: Path, clients: int) -> dict[str, Any]:
 
 
 def memory(group: int, field: str) -> list[float]:
-    """Return the MiB of each process in a process group. `field` is "VmHWM" for the peak, or "VmRSS" for now."""
+    """Return the resident MiB of each process in a process group. `field` is "VmHWM" (peak) or "VmRSS" (current)."""
     sizes = []
     for status in Path("/proc").glob("[0-9]*/status"):
         try:
@@ -175,10 +176,11 @@ def memory(group: int, field: str) -> list[float]:
 
 def conditions(clients: int, parameters: int, instances: int) -> dict[str, Any]:
     """Return the benchmark's sizes and the machine."""
+    actual_parameters = parameters // WIDTH * WIDTH  # the model's matrix has only whole rows
     return {
         "clients": clients,
-        "parameters": parameters // WIDTH * WIDTH,
-        "mb_each": round(parameters // WIDTH * WIDTH * 4 / 1e6, 1),
+        "parameters": actual_parameters,
+        "mb_each": round(actual_parameters * 4 / 1e6, 1),
         "instances": instances,
         "cores": os.cpu_count(),
         "machine": platform.processor() or platform.machine(),

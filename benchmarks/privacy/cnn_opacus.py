@@ -7,9 +7,9 @@ number of steps. The noise multiplier is calibrated with dp-accounting's PLD acc
 accountants is printed too. In the Opacus federation, each client uses GradSampleModule and DPOptimizer on Poisson
 samples, with the same proximal term as fedbucket, and the models are weighted by their numbers of examples.
 
-Opacus on pooled data is an upper limit for both federations. There, a trusted party adds noise once. In a federation,
-each of K clients adds noise, so the total noise is √K times as large. Opacus is installed under --cache, with the same
-build of torch. Writes OUT.json and OUT.svg.
+Opacus on pooled data is an upper bound on the accuracy of both federations, because a trusted party adds noise only
+once. In a federation, each of K clients adds noise, so the total noise is √K times as large. Opacus is installed under
+--cache, with the same build of torch. Writes OUT.json and OUT.svg.
 """
 
 import json
@@ -46,12 +46,12 @@ def work(seed: int) -> dict[str, list[float]]:
 
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder:
-        dealt = deal(EXAMPLE, seed, Path(folder))
-        mechanism = plan_of(dealt)
-        fedbucket_curve = [dealt.accuracy_of(model) for model in dealt.models(mechanism.settings)]
+        sites = deal(EXAMPLE, seed, Path(folder))
+        mechanism = plan_of(sites)
+        fedbucket_curve = [sites.accuracy_of(model) for model in sites.models(mechanism.settings)]
         torch.manual_seed(seed)  # seeds Opacus's samples and noise
-        opacus_curve = [dealt.accuracy(model) for model in federated(dealt, mechanism)]
-        pooled_curve = [dealt.accuracy(model) for model in pooled(dealt, mechanism)]
+        opacus_curve = [sites.accuracy(model) for model in federated(sites, mechanism)]
+        pooled_curve = [sites.accuracy(model) for model in pooled(sites, mechanism)]
     return dict(zip(WAYS, (fedbucket_curve, opacus_curve, pooled_curve), strict=True))
 
 
@@ -83,8 +83,8 @@ def conditions(seeds: int) -> dict[str, Any]:
     import torch
 
     with tempfile.TemporaryDirectory() as folder:
-        dealt = deal(EXAMPLE, 0, Path(folder))
-        mechanism = plan_of(dealt)
+        sites = deal(EXAMPLE, 0, Path(folder))
+        mechanism = plan_of(sites)
         return {
             "seeds": seeds,
             "unit": mechanism.privacy.unit,
@@ -97,10 +97,10 @@ def conditions(seeds: int) -> dict[str, Any]:
             "rounds": mechanism.settings.rounds,
             "clip_norm": mechanism.privacy.clip_norm,
             "learning_rate": mechanism.settings.train.learning_rate,
-            "clients": len(dealt.clients),
-            "training_examples": sum(len(part) for part in dealt.clients.values()),
-            "test_examples": len(dealt.test),
-            "weights": sum(parameter.numel() for parameter in dealt.task.model(0).parameters()),
+            "clients": len(sites.clients),
+            "training_examples": sum(len(part) for part in sites.clients.values()),
+            "test_examples": len(sites.test),
+            "weights": sum(parameter.numel() for parameter in sites.task.model(0).parameters()),
             "machine": platform.processor() or platform.machine(),
             "cores": os.cpu_count(),
             "python": platform.python_version(),
@@ -110,7 +110,7 @@ def conditions(seeds: int) -> dict[str, Any]:
 
 
 def table(runs: list[dict[str, list[float]]]) -> list[dict[str, Any]]:
-    """Return a row for each way: its accuracy after the last round by seed, and the mean after every round."""
+    """Return a row for each of the `WAYS`: each seed's final accuracy, and the mean accuracy after every round."""
     rows = []
     for way in WAYS:
         final_accuracies = [round(run[way][-1], 4) for run in runs]
@@ -157,10 +157,10 @@ def worker(seeds: int) -> None:
 @click.option("--seeds", default=3, show_default=True, help="The number of seeds.")
 @click.option("--out", type=click.Path(path_type=Path), default=Path("docs/images/cnn-opacus"), show_default=True)
 @click.option("--cache", type=click.Path(path_type=Path), default=Path(".cache/benchmarks"), show_default=True)
-@click.option("--redraw", is_flag=True, help="Draw the figures in OUT.json again, and measure nothing.")
+@click.option("--redraw", is_flag=True, help="Redraw the picture from OUT.json, without training.")
 @click.option("--worker", "is_worker", is_flag=True, hidden=True)
 def main(seeds: int, out: Path, cache: Path, redraw: bool, is_worker: bool) -> None:
-    """Measure, and draw."""
+    """Measure the accuracy of fedbucket and of Opacus in each round, and draw the curves."""
     if is_worker:
         worker(seeds)
         return

@@ -10,6 +10,7 @@ from fedbucket.reports.figures.svg import spread_labels, text
 _HEIGHT = 520
 _LOWEST_ACCURACY = 0.4  # the bottom of the y axis, which is about the accuracy after one round
 _TITLE = "The same DP-SGD, here and with Opacus: a small CNN on digits"
+# One entry per curve: fedbucket, a federation of Opacus clients, and Opacus on pooled data.
 _CSS_CLASSES = ("first", "second", "third")
 _CURVE_NOTES = ("noise at each site", "noise at each site", "noise once, by one trusted party")
 
@@ -20,7 +21,8 @@ def draw(measurements: dict[str, Any]) -> str:
     rows = measurements["rows"]
     plot = Plot(left=62, top=124, width=660, height=270, across=(1, conditions["rounds"]), up=(_LOWEST_ACCURACY, 1.0))
     parts = [text(_TITLE, class_="title", x=28, y=40), *_subtitle(conditions)]
-    parts += plot.levels([level / 10 for level in range(round(10 * _LOWEST_ACCURACY), 11)])
+    grid_accuracies = [tenths / 10 for tenths in range(round(10 * _LOWEST_ACCURACY), 11)]
+    parts += plot.levels(grid_accuracies)
     parts += plot.marks([(round_, f"{round_}") for round_ in (1, *range(5, conditions["rounds"] + 1, 5))])
     parts.append(text("round", class_="dim", x=plot.left + plot.width + 22, y=plot.top + plot.height + 20))
     for row, class_ in reversed(list(zip(rows, _CSS_CLASSES, strict=True))):

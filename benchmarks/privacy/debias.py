@@ -1,6 +1,9 @@
-"""Does the Ornstein-Uhlenbeck process's pull towards the global model help where noise dominates?
+"""Compare the accuracy under each value of `privacy.debias`, in settings where the privacy noise dominates.
 
     python -m benchmarks.debias --seeds 5
+
+The Ornstein-Uhlenbeck mechanism adds Gaussian noise, and also pulls an update towards the global model. "exact" undoes
+that pull, "none" keeps it, and "optimal" shrinks the update according to its noise.
 
 The digits example is trained with FedAvg under each value of `privacy.debias`, and all other settings are the same.
 Secure aggregation is off, because it allows only "exact". A seed fixes the split and the initial weights, and the noise
@@ -32,7 +35,7 @@ def with_debias(settings: FederationSettings, choice: str) -> FederationSettings
 
 
 def measure(seed: int) -> Iterator[tuple[str, str, float]]:
-    """Yield the guarantee, the choice and the final test accuracy of each run."""
+    """Yield each run's privacy guarantee, its value of `privacy.debias`, and its final test accuracy."""
     with tempfile.TemporaryDirectory() as folder:
         sites = deal(EXAMPLES["digits"], seed, Path(folder))
         for unit, epsilon in GUARANTEES:

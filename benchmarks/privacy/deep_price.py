@@ -33,7 +33,8 @@ EXAMPLES = {
     "images, from scratch": Example(Path(str(images.__file__)).parent, images.dealt),
     "texts, an adapter": Example(Path(str(lora_text.__file__)).parent, lora_text.dealt),
 }
-CURVES = (("alone", None), ("no noise", None), ("example", 2.0), ("example", 8.0))  # (curve, ε)
+# The runs per seed, as (curve, ε). The curve "example" is federated training with example-level privacy.
+CURVES = (("alone", None), ("no noise", None), ("example", 2.0), ("example", 8.0))
 
 
 def draw(measurements: dict[str, Any]) -> str:
@@ -49,16 +50,17 @@ def draw(measurements: dict[str, Any]) -> str:
 def _measure_point(name: str, seed: int, curve: str, epsilon: float | None) -> Point:
     torch.set_num_threads(1)
     with TemporaryDirectory() as folder:
-        dealt = deal(EXAMPLES[name], seed, Path(folder))
-        settings = dealt.settings(epsilon)
+        sites = deal(EXAMPLES[name], seed, Path(folder))
+        settings = sites.settings(epsilon)
         if curve == "alone":
-            federations = [_alone(settings, client) for client in settings.roster]
+            federations = [_local_only_settings(settings, client) for client in settings.roster]
         else:
             federations = [settings]
-        return Point(name, curve, epsilon, seed, mean(map(dealt.federated, federations)))
+        accuracy = mean(sites.federated(federation) for federation in federations)
+        return Point(name, curve, epsilon, seed, accuracy)
 
 
-def _alone(settings: FederationSettings, client: str) -> FederationSettings:
+def _local_only_settings(settings: FederationSettings, client: str) -> FederationSettings:
     """Return the settings with only one client on the roster."""
     entries = tuple(entry for entry in settings.client if entry.id == client)
     return settings.model_copy(update={"client": entries, "round": settings.round.model_copy(update={"quorum": 1})})
@@ -92,9 +94,9 @@ def _write(json_file: Path, current_conditions: dict[str, Any], measured: dict[t
 @click.command()
 @click.option("--seeds", default=3, show_default=True, help="The number of seeds.")
 @click.option("--out", type=click.Path(path_type=Path), default=Path("docs/images/deep-price"), show_default=True)
-@click.option("--redraw", is_flag=True, help="Draw the figures in OUT.json again, and measure nothing.")
+@click.option("--redraw", is_flag=True, help="Redraw the picture from OUT.json, without training.")
 def main(seeds: int, out: Path, redraw: bool) -> None:
-    """Measure, and draw."""
+    """Measure the accuracy of both deep models at each ε, and draw the results."""
     json_file = out.with_suffix(".json")
     svg_file = out.with_suffix(".svg")
     if not redraw:

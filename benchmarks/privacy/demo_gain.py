@@ -1,4 +1,4 @@
-"""The accuracy that each site of `make demo` gains on its own class mix, and the demo's run time, over several seeds.
+"""How much accuracy the sites of `make demo` gain over local-only training, and the demo's run time, across seeds.
 
 python -m benchmarks.demo_gain --seeds 10 --json OUT
 """
@@ -17,7 +17,11 @@ from benchmarks.printing import publish
 
 
 def run_demo(seed: int) -> dict[str, float]:
-    """Return one run's mean accuracies, the number of sites that gain, and its time."""
+    """Return one run's mean accuracies, the number of sites that gain, and its time.
+
+    The `own_…` accuracies are on each site's held-out rows, which have that site's class mix. The `common_…` accuracies
+    are on the common test set.
+    """
     with tempfile.TemporaryDirectory() as scratch:
         start = time.monotonic()
         command = [sys.executable, "-m", "examples.demo", "--seed", str(seed), "--out", scratch]

@@ -1,10 +1,13 @@
-"""Examples per CPU second, and memory, of DP-SGD in fedbucket and in Opacus with and without ghost clipping.
+"""The speed and memory of DP-SGD in fedbucket, and in Opacus with and without ghost clipping.
 
     python -m benchmarks.dp_sgd --json OUT
 
 Each system takes whole steps: it draws a Poisson sample of about 256 out of 2,560 examples, clips and sums their
-gradients, adds noise, and updates the weights. fedbucket pads each sample to a fixed number of slots (`slot_overhead`),
-but only real examples are counted. Its noise comes from the operating system, which takes `noise_share` of the time.
+gradients, adds noise, and updates the weights. The speed is in examples per CPU second.
+
+fedbucket pads each sample to a fixed size, and only real examples count towards its speed. `slot_overhead` is the
+padding as a fraction of the expected sample size. `noise_share` is the fraction of a step's time that fedbucket spends
+on adding noise, which it draws from the operating system's generator.
 
 Opacus draws noise from torch's generator, as it does by default, and uses its own attention and LSTM layers. It is
 installed under --cache, with the same build of torch.
@@ -132,9 +135,9 @@ def work(system: str, network: str, seconds: float) -> dict[str, float]:
     """Run one warm-up step and then steps for about `seconds`, and return their speed and the peak memory."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    build, inputs, classes = NETWORKS[network]
-    model = build()
-    x = inputs()
+    build_model, draw_inputs, classes = NETWORKS[network]
+    model = build_model()
+    x = draw_inputs()
     y = torch.randint(classes, (EXAMPLES,))
     if system == "fedbucket":
         run_steps = ours(model, x, y)
@@ -185,9 +188,9 @@ def measure(python: Path | str, system: str, network: str, seconds: float) -> di
 @click.command()
 @click.option("--cache", type=click.Path(path_type=Path), default=Path(".cache/benchmarks"), show_default=True)
 @click.option("--repeats", default=3, show_default=True)
-@click.option("--seconds", default=5.0, show_default=True, help="The length of one run.")
+@click.option("--seconds", default=5.0, show_default=True, help="The approximate duration of one run.")
 @click.option("--network", "networks", multiple=True, type=click.Choice(list(NETWORKS)), default=list(NETWORKS))
-@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
+@click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON to this file.")
 @click.option("--worker", type=click.Choice(SYSTEMS), hidden=True)
 def main(
     cache: Path, repeats: int, seconds: float, networks: tuple[str, ...], out: Path | None, worker: str | None

@@ -1,4 +1,7 @@
-"""Training with Opacus 1.6, for `benchmarks.cnn_opacus`. This module runs in Opacus's environment."""
+"""Training with Opacus 1.6, for `benchmarks.cnn_opacus`. This module runs in Opacus's environment.
+
+`dealt` holds the task and each client's data. `mechanism` holds fedbucket's DP-SGD parameters, which Opacus reuses.
+"""
 
 from collections.abc import Iterator
 from copy import deepcopy
@@ -81,7 +84,7 @@ def _step(
 
 
 def _initial_model(dealt: Dealt, mechanism: DpSgdMechanism) -> nn.Module:
-    model = dealt.task.model(0)
+    model = dealt.task.model(seed=0)
     load_into(model, initial_model(dealt.task, mechanism.settings))
     return model
 
