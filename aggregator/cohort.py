@@ -5,7 +5,7 @@ The decision is a `Cohort`: the updates to average, and what happened to the oth
 A round closes when a quorum of updates is accepted and either every asked client has answered or the deadline has
 passed. The round is void if the accepted and the missing answers together can no longer reach the quorum. It is also
 void if there is no quorum after `settings.longest_wait`, so that no round stays open for ever. That limit is twice the
-deadline, or `study.wait` in a consortium's study.
+deadline. In a consortium's study, it is `study.wait` if that is longer.
 """
 
 from collections.abc import Mapping, Sequence

@@ -44,7 +44,8 @@ class ModuleTrainer:
         learned = self._get_script_model(model).train(assignment, dataset, loss, collate)
         weights = layout.load(assignment.model)
         trained = list_trained(assignment.settings, weights)
-        model_ties = {name: first for name, first in learned.tied.items() if first in learned.difference}
+        # Tied weights are one tensor with several names. Map each alias to the tensor's name in the difference.
+        model_ties = {alias: name for alias, name in learned.tied.items() if name in learned.difference}
         if assignment.settings.shares_noise:  # each site adds part of the noise, so all must train the same tensors
             declared_ties = map_tied_names(assignment.settings, weights)
             if group_tied_names(model_ties) != group_tied_names(declared_ties):

@@ -12,7 +12,7 @@ from fedbucket.tables.rows.encoding import Floats
 class FitStatus(IntEnum):
     """The tensor `model.status`."""
 
-    NOT_CONVERGED = 0
+    NOT_CONVERGED = 0  # also the status before the first fitting round
     CONVERGED = 1
     COLLINEAR = 2
     SEPARATED = 3

@@ -66,7 +66,8 @@ class HistogramLearner(SumLearner):
         stored = StatisticsState(state)
         all_counts = stored.counts
         if members is not None and len(members) < len(self.groups):
-            all_counts = stored.group_sums[members].sum(axis=0)[: len(all_counts)]
+            selected_sums = stored.group_sums[members].sum(axis=0)
+            all_counts = selected_sums[: len(stored.counts)]  # a group's sums start with its histogram counts
         column_counts = np.split(all_counts, np.cumsum(self._histogram_sizes)[:-1])
         padded_edges = dict(zip(self._numeric, stored.edges, strict=True))
 
@@ -75,6 +76,7 @@ class HistogramLearner(SumLearner):
             edges = np.empty(0)
             if name in padded_edges:  # drop the padding, and its empty bins
                 edges = np.unique(padded_edges[name])
+                # The last two counts are the values from the last edge on, and the missing values.
                 counts = np.append(counts[: len(edges)], counts[-2:])
             histograms[name] = ColumnCounts(edges, counts)
         return histograms

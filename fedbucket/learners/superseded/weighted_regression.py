@@ -41,15 +41,15 @@ from fedbucket.tables.rows.encoding import Floats
 # Shares of the privacy budget (μ²). The first two are shares of the whole, and the others are shares of the remainder.
 _RANGES_SHARE = 0.1
 _CURVES_SHARE = 0.1
-_GRAM_SHARE = 0.06
+_GRAM_ROUND_SHARE = 0.06  # the imported GRAM_SHARE and TOTAL_SHARE divide this round's budget among its sums
 _EARLY_SCORES = 0.09
 _EARLY_INFORMATION = 0.06
 _INFORMATION_SHARE = 0.17
 _SCORES_SHARE = 0.57
 _MEAT_SHARE = 0.05
 _DISPERSION_SHARE = 0.02  # out of the scores' share, for the Gaussian family
-# The trace of a usual row's information is below this. The cap on the trace is the geometric mean of this bound (halved
-# for the binomial family) and the expected trace.
+# An upper bound on the trace of a typical row's information matrix. It is halved for the binomial family.
+# `fit.cap`, which limits every row's trace, is the geometric mean of this bound and the expected trace.
 _LARGEST_TRACE = 1.1
 _RIDGE = 3.0  # a fit without confidence intervals is shrunk by a ridge of this many standard deviations of the noise
 _PIECE_RIDGE = 1.0  # a similar ridge shrinks the hazards of the time intervals towards their common value
@@ -84,7 +84,7 @@ class PrivateLearner(SumLearner):
             curves = []
         rest = 1 - sum(planned.share for planned in (*ranges, *curves))
         fits = [SumRound(FIT, sum(parts.sizes(self._sums.parameters)), rest * sum(parts)) for parts in self._budgets]
-        gram = SumRound("gram", packed_size(self._terms) + _TOTALS, rest * _GRAM_SHARE)
+        gram = SumRound("gram", packed_size(self._terms) + _TOTALS, rest * _GRAM_ROUND_SHARE)
         return (*ranges, gram, *fits, *curves)
 
     @cached_property
@@ -329,6 +329,7 @@ class PrivateLearner(SumLearner):
         fit = WeightedState(state)
         term_weights, piece_weights = np.split(fit.weights, [self._terms])
         updates = {"model.coefficients": fit.whitening @ term_weights}
+        # NOT_CONVERGED is only the initial status. INCOMPLETE marks estimates that have no covariance yet.
         if fit.status == FitStatus.NOT_CONVERGED:
             updates["model.status"] = np.array([float(FitStatus.INCOMPLETE)])
         if self._table.survival is not None:

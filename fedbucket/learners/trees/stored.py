@@ -56,7 +56,7 @@ def read_trees(file: TableModelFile, source: str) -> BoostedTrees:
 
     columns = state["columns"].astype(np.intp)
     leaves = state["leaves"].astype(np.intp)
-    steps = np.zeros(split_shape, np.intp)
+    steps = np.zeros(split_shape, np.intp)  # the file does not record in which step each split was made
     sides = state["sides"].astype(np.uint64)
     forest = Forest(bins, columns, leaves, steps, sides, state["increments"], state["intercept"])
     centre, scale = state["target"].tolist()

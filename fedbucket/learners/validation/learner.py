@@ -74,6 +74,7 @@ class ValidationLearner(SumLearner):
         groups: each group's level index in the column `validation.by`; [0] without that setting.
     """
 
+    # The reason shown when a table cannot be summed block by block, that is, when `adds_up` is false.
     needs_all_rows = "the exact concordance of survival times does not add up over blocks, unlike a private validation"
 
     def __init__(self, study: StudyParameters) -> None:

@@ -1,4 +1,4 @@
-"""Validate the numbers that a privacy guarantee depends on. Each check returns its value or raises ValueError."""
+"""Validate the numbers that a privacy guarantee depends on. Each check raises ValueError for an invalid value."""
 
 import math
 from collections.abc import Callable

@@ -40,7 +40,11 @@ class BlockInfo(NamedTuple):
 
 
 class BlockFile(NamedTuple):
-    """A block's location and layout. `left_out` has the whole table's counts in the first block, and else zeros."""
+    """A block's location and layout.
+
+    Attributes:
+        left_out: in the first block, the whole table's counts of left-out rows or persons. Other blocks have zeros.
+    """
 
     folder: Path
     plan: RowPlan

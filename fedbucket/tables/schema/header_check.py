@@ -17,7 +17,10 @@ from fedbucket.tables.schema.value_counts import MIN_EVIDENCE, ValueCounts
 
 
 def refuse_data_as_header(file: Path, counts: Mapping[str, ValueCounts]) -> None:
-    """Raise TaskError if at least half of the column names look like cells of their columns."""
+    """Raise TaskError if at least half of the column names look like cells of their columns.
+
+    Two kinds of name are accepted anyway: consecutive numbers, and those that `_are_named_after_levels` recognises.
+    """
     numbers = [int(name) for name in counts if name.isdecimal()]
     is_numbered = len(numbers) > 1 and all(second == first + 1 for first, second in pairwise(numbers))
     names = list(counts)
