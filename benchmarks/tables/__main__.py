@@ -1,4 +1,4 @@
-"""`python -m benchmarks.tables`: the default table model beside its alternatives."""
+"""`python -m benchmarks.tables` compares the default table model with local-only and pooled models."""
 
 from benchmarks.tables.quality import main
 

@@ -2,6 +2,8 @@
 
     python -m benchmarks.tables.amounts FOLDER… --json OUT
 
+An amount is a non-negative target with a long tail, such as a medical cost.
+
 `benchmarks.tables.public_tables` writes the folders. Each run holds out a different random fifth of the rows. Coverage
 is how often the released interval contains the true ratio of the predicted to the observed total. That ratio is
 computed on all rows of all sites, without capping large amounts.
@@ -35,7 +37,7 @@ class Measured(NamedTuple):
         ratio: the predicted total divided by the observed total.
         deviance: the share of the test rows' deviance that the model explains, averaged over the sites.
         interval: the released interval of `ratio`, or None if it was withheld.
-        is_warned: whether the model has a warning of clipped values or excess noise, which `predict` also prints.
+        is_warned: whether the model carries a warning about clipped values or excess noise. `predict` prints both.
     """
 
     ratio: float

@@ -2,13 +2,16 @@
 
     python -m benchmarks.tables.coverage FOLDER … --runs 40 --json OUT
 
-A folder holds one `site-*.csv` per client, with the target last. `fedbucket new --from` proposes the schema. The
-learners run in memory, and each client adds its own noise. With narrow inclusion criteria, only about a seventh of the
-rows is used, while the sites still declare all their rows, as in a consortium.
+An evaluation holds a model's metrics on held-out rows. A baseline table describes the study's rows by counts, means and
+quartiles. A figure is any one of these numbers, and a level is one value of a categorical column.
 
-The exact figure is computed without noise on the same rows. For a mean, the values are clipped to the stated range.
-The error is averaged over the figures that are not withheld ("given"). It is relative to the column's standard
-deviation for means and quantiles, and to the number of rows for counts.
+A folder holds one `site-*.csv` per client, with the target in the last column. `fedbucket new --from` proposes the
+schema. The learners run in memory, and each client adds its own noise. Each study is repeated with a narrow inclusion
+criterion that keeps only about a seventh of the rows. The sites still declare all their rows, as in a consortium.
+
+The exact figure is computed without noise on the same rows. For a mean, the values are first clipped to the range that
+the baseline table reports. The error is averaged over the figures that are not withheld ("given" in the output). It is
+relative to the column's standard deviation for means and quantiles, and to the number of rows for counts.
 """
 
 import json
@@ -39,7 +42,7 @@ from fedbucket.studies.create.trial import federation_from
 from fedbucket.tables.rows.columns import Columns, Split, join_columns, read_split
 from fedbucket.tables.rows.encoding import Floats
 
-_EXCLUDED_SHARE = 0.85  # share of the rows below the bound of a narrow criterion
+_EXCLUDED_SHARE = 0.85  # the share of the rows that a narrow inclusion criterion excludes
 _EVALUATIONS_PER_FIT = 10
 _QUARTILES = {"lower quartile": 0.25, "median": 0.5, "upper quartile": 0.75}
 
@@ -49,7 +52,7 @@ class Trial(NamedTuple):
 
     Attributes:
         covers: whether the figure's interval contains the exact value, or None if the figure was withheld.
-        error: the scaled absolute error, or None if the figure was withheld.
+        error: the absolute error in multiples of the `unit` passed to `judge`, or None if the figure was withheld.
     """
 
     kind: str
@@ -83,17 +86,20 @@ def judge_evaluation(evaluation: Evaluation, outputs: Floats, targets: Floats) -
             yield Trial("calibration plot")
     first_class = 1 if classes == 2 else 0  # with two classes, only the second (the event) is plotted
     risks = outputs[:, first_class:]
-    happened = targets[:, None] == np.arange(first_class, classes)
+    is_true_class = targets[:, None] == np.arange(first_class, classes)
     for group in evaluation.calibration:
         low = group.predicted_from or 0.0
         high = group.predicted_below or 1.0
         in_group = (risks >= low) & ((risks < high) | (high == 1))  # the last group includes a risk of exactly 1
-        observed_share = happened[in_group].mean() if in_group.any() else np.nan
+        observed_share = is_true_class[in_group].mean() if in_group.any() else np.nan
         yield judge("calibration", group.observed_share, observed_share)
 
 
 def judge_baseline(baseline: dict[str, Any], table: Table, rows: Columns) -> Iterator[Trial]:
-    """Compare each cell of a baseline table with its exact value for `rows`. Dates and unlisted levels are skipped."""
+    """Compare each cell of a baseline table with its exact value for `rows`.
+
+    Dates are skipped, and so are levels that the schema does not list.
+    """
     group_column = baseline["by"]
     levels = getattr(table.columns.get(group_column), "levels", ())
     groups = {"all": rows}
@@ -175,7 +181,8 @@ def tabulate_repeatedly(settings: FederationSettings, rows: Columns, runs: int, 
     ]
     for run in range(runs):
         study = studies[run % 2]
-        state = run_in_memory(study.learner, Split(rows, rows.take(slice(0))), normals)
+        split = Split(training=rows, held_out=rows.take(slice(0)))  # no row is held out
+        state = run_in_memory(study.learner, split, normals)
         yield from judge_baseline(baseline_table(study, state), table, rows)
 
 
@@ -217,7 +224,8 @@ def list_studies(
 ) -> Iterator[tuple[dict[str, Any], FederationSettings, Split]]:
     """Yield the labels, the settings and the rows of a folder's studies.
 
-    Each ε has one study of all rows, and one with a narrow criterion on the numeric input with most distinct values.
+    Each ε has two studies. The first uses all rows. The second has a narrow inclusion criterion on the numeric input
+    with the most distinct values.
     """
     files = sorted(folder.glob("site-*.csv"))
     target = _find_target(folder, files[0])
@@ -227,15 +235,15 @@ def list_studies(
     table = study_of(settings).table.model_copy(update={"method": method})
 
     all_rows = read_sites(files, table)
-    splits = {"none": (table, all_rows)}
+    by_criteria = {"none": (table, all_rows)}
     values = all_rows.training.values
-    numbers = [name for name, column in table.features.items() if isinstance(column, Numeric)]
-    if numbers:
-        name = max(numbers, key=lambda name: len(np.unique(values[name])))
+    numeric_inputs = [name for name, column in table.features.items() if isinstance(column, Numeric)]
+    if numeric_inputs:
+        name = max(numeric_inputs, key=lambda name: len(np.unique(values[name])))
         criterion = Criterion(at_least=float(np.nanquantile(values[name], _EXCLUDED_SHARE)))
         narrow = table.model_copy(update={"include": {name: criterion}})
-        splits["narrow"] = narrow, read_sites(files, narrow)
-    for criteria, (schema, split) in splits.items():
+        by_criteria["narrow"] = narrow, read_sites(files, narrow)
+    for criteria, (schema, split) in by_criteria.items():
         for epsilon in epsilons:
             content = json.loads(settings.to_bytes()) | {"table": json.loads(schema.to_bytes())}
             content["privacy"]["epsilon"] = epsilon
@@ -246,7 +254,7 @@ def list_studies(
 @click.command()
 @click.argument("folders", nargs=-1, required=True, type=click.Path(exists=True, file_okay=False, path_type=Path))
 @click.option("--epsilon", "epsilons", multiple=True, default=(1.0, 4.0), type=click.FloatRange(0, 4, min_open=True))
-@click.option("--runs", default=40, show_default=True, help="Per table, ε and criteria; the noise differs.")
+@click.option("--runs", default=40, show_default=True, help="Runs with new noise, per table, ε and set of criteria.")
 @click.option("--method", default=2, show_default=True, type=click.IntRange(1, 2), help="The value of table.method.")
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
 def main(folders: tuple[Path, ...], epsilons: tuple[float, ...], runs: int, method: int, out: Path | None) -> None:
@@ -255,7 +263,7 @@ def main(folders: tuple[Path, ...], epsilons: tuple[float, ...], runs: int, meth
     trials_by_setting: dict[str, list[Trial]] = defaultdict(list)
     for folder in folders:
         for case, settings, split in list_studies(folder, epsilons, method):
-            # From method 2 on, a baseline table also counts the held-out rows.
+            # With `table.method = 2`, a baseline table also describes the held-out rows.
             baseline_rows = join_columns(list(split)) if method > 1 else split.training
             trials = list(evaluate_repeatedly(settings, split, runs, seed=len(cases)))
             trials += tabulate_repeatedly(settings, baseline_rows, runs, seed=len(cases))

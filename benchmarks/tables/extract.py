@@ -1,7 +1,7 @@
-"""`fedbucket extract` beside `pandas.read_sql` with `to_parquet`: `python -m benchmarks.tables.extract`.
+"""Compare `fedbucket extract` with `pandas.read_sql` and `to_parquet`: `python -m benchmarks.tables.extract`.
 
-Both read the same table of ten columns from a PostgreSQL server on loopback, through SQLAlchemy and psycopg. Each runs
-in a new process, in turns. Times include imports, and are the shortest of the repeats.
+Both tools read the same table of ten columns from a local PostgreSQL server, through SQLAlchemy and psycopg. The tools
+alternate, and each run has a new process. Times include imports, and the fastest run is reported.
 """
 
 import os
@@ -53,7 +53,7 @@ def measure_process(arguments: list[str], url: str) -> Usage:
     _, status, usage = os.wait4(process, 0)
     if status:
         raise click.ClickException(f"{arguments[:3]} failed")
-    bytes_per_unit = 1 if sys.platform == "darwin" else 1024
+    bytes_per_unit = 1 if sys.platform == "darwin" else 1024  # `ru_maxrss` is in bytes on macOS, and in KiB on Linux
     megabytes = usage.ru_maxrss * bytes_per_unit / 1e6
     return Usage(time.monotonic() - started, usage.ru_utime + usage.ru_stime, megabytes)
 

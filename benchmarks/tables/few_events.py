@@ -2,6 +2,8 @@
 
     python -m benchmarks.tables.few_events --runs 200 [--json OUT]
 
+A validation study measures how well existing predictions fit the sites' outcomes. A figure is one of its metrics.
+
 A site has 1,000 generated rows whose predicted risks add up to 60 events. The true risks are a fraction of the
 predicted risks, so that on average 0, 1, 3, 8 or 20 events occur. The figure "summary" pools the ratios of observed to
 expected events of four such sites.
@@ -26,16 +28,20 @@ _THRESHOLD = 0.05  # the predicted risk at which sensitivity is measured
 
 
 def draw_site(events: float, is_survival: bool, generator: np.random.Generator) -> Columns:
-    """Return rows with a mean of `events` events by time 1. For survival, a third of the rows is censored earlier."""
+    """Return rows in which, on average, `events` events occur by time 1.
+
+    The columns are the event indicator `y`, the follow-up time `t` and the predicted risk `p`. For survival, a third of
+    the rows is censored before time 1.
+    """
     true_risks = RISKS * events / RISKS.sum()
-    hazards = np.maximum(-np.log1p(-true_risks), 1e-12)
+    hazards = np.maximum(-np.log1p(-true_risks), 1e-12)  # constant hazards that give these risks by time 1
     times = generator.exponential(size=len(true_risks)) / hazards
     if is_survival:
         censoring = generator.uniform(0, 3, len(true_risks))
     else:
         censoring = np.ones(len(true_risks))
     values = {"y": (times <= censoring).astype(np.int32), "t": np.minimum(times, censoring), "p": RISKS}
-    return Columns(values, np.ones(len(true_risks)))
+    return Columns(values, weights=np.ones(len(true_risks)))
 
 
 def compute_truth(events: float, is_survival: bool) -> dict[str, float]:
@@ -47,6 +53,7 @@ def compute_truth(events: float, is_survival: bool) -> dict[str, float]:
     truth["brier"] = (true_risks * (1 - RISKS) ** 2 + (1 - true_risks) * RISKS**2).mean()
     if events:
         wins = (1 + np.sign(RISKS[:, None] - RISKS)) / 2  # 1 if row i is ranked above row j, and 1/2 for a tie
+        # Each pair is weighted by the probability that row i has an event and row j has none.
         truth["auc"] = true_risks @ wins @ (1 - true_risks) / (true_risks.sum() * (1 - true_risks).sum())
         truth[f"sensitivity_at_{_THRESHOLD}"] = true_risks[RISKS >= _THRESHOLD].sum() / true_risks.sum()
     return truth
@@ -68,7 +75,7 @@ def judge_sites(
         findings = run_study(table, sites, epsilon, generator)
         for site in sites:
             yield from ((name, _contains(findings[site].figures[name], value)) for name, value in truth.items())
-        if events:  # a ratio of 0 has no logarithm
+        if events:  # ratios are pooled on the log scale, so a true ratio of 0 is skipped
             by_site = {site: findings[site] for site in sites}
             results = ValidationResults(findings["all"], by_site, groups={}, unit="rows", notes=())
             pooled = results.summarise("observed_over_expected")
@@ -100,7 +107,7 @@ def _format_coverages(events: float, is_survival: bool, epsilon: float | None, r
 @click.option("--runs", default=200, show_default=True, help="Studies of four sites, per number of events.")
 @click.option("--json", "out", type=click.Path(path_type=Path))
 def main(runs: int, out: Path | None) -> None:
-    """Print each figure's coverage by the mean number of events, and in brackets the share that is given."""
+    """Print each figure's coverage by the mean number of events, and in brackets the share that is not withheld."""
     empty_line = {str(events): "" for events in EVENTS}
     lines: dict[tuple[str, str], dict[str, str]] = defaultdict(empty_line.copy)
     for epsilon in (None, 2.0):

@@ -48,7 +48,7 @@ def measure(tables: list[Path], folder: Path) -> dict[str, Any]:
 
 def _summarize_privacy(privacy: dict[str, Any]) -> dict[str, Any]:
     """Return the largest ε that any client has spent."""
-    spent = max(account["epsilon_spent"] for account in privacy["by_client"].values())
+    spent = max(spending["epsilon_spent"] for spending in privacy["by_client"].values())
     return {"epsilon": round(spent, 3), "delta": privacy["delta"], "unit": f"one example, {privacy['adjacency']}"}
 
 

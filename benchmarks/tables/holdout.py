@@ -1,10 +1,11 @@
-"""How often the held-out evaluation's intervals contain the truth, on tables with a few coarse inputs.
+"""How often the held-out evaluation's intervals contain the truth, on tables whose inputs have few distinct values.
 
     python -m benchmarks.tables.holdout TABLE.csv … --runs 100 --json OUT
 
 Each table, whose last column is the target, stands for a population. A run draws each site's rows from the table with
-replacement, and gives each site a fresh hold-out key. The default additive model is fitted and evaluated in memory,
-and each site adds its own noise. The truth is the fitted model's metric on the whole table.
+replacement. Each site gets a new hold-out key, the secret that decides which of its rows are held out. The default
+additive model is fitted and evaluated in memory, and each site adds its own noise. The truth is the fitted model's
+metric on the whole table.
 """
 
 import csv
@@ -35,7 +36,7 @@ _FIGURES = ("auc", "log_loss", "r2")
 
 
 def propose(table: Path, rows: int, sites: int, epsilon: float, holdout: str) -> FederationSettings:
-    """Return the study that `fedbucket new` proposes, for equal sites. An ε of 0 means no privacy."""
+    """Return the study that `fedbucket new` proposes, for sites of equal size. An ε of 0 means no privacy."""
     with TemporaryDirectory() as scratch, table.open(newline="") as file:
         target = next(csv.reader(file))[-1]
         federation_from(Path(scratch, "study"), [table], target, person="", epsilon=epsilon or None)
@@ -48,12 +49,12 @@ def propose(table: Path, rows: int, sites: int, epsilon: float, holdout: str) ->
 
 
 def draw_split(lines: list[str], rows: int, settings: FederationSettings, generator: np.random.Generator) -> Split:
-    """Draw each site's rows from the `lines` of a CSV file, split them by a fresh key, and join all sites."""
+    """Draw each site's rows from the `lines` of a CSV file, split them with a new hold-out key, and join all sites."""
     table = learner_of(settings).study.table
     splits = []
     with TemporaryDirectory() as scratch:
         for site in settings.roster:
-            drawn = generator.integers(1, len(lines), rows // len(settings.roster))
+            drawn = generator.integers(1, len(lines), size=rows // len(settings.roster))  # line 0 is the header
             path = Path(scratch, f"{site}.csv")
             path.write_text("\n".join([lines[0], *(lines[index] for index in drawn)]))
             splits.append(read_split(path, table, holdout_key=generator.bytes(32)))
@@ -79,8 +80,8 @@ def judge_run(
 @click.option("--sites", "site_counts", multiple=True, default=(1, 3, 10), type=click.IntRange(1))
 @click.option("--epsilon", "epsilons", multiple=True, default=(4.0, 0.0), help="0 for no differential privacy.")
 @click.option("--holdout", default="secret", type=click.Choice(["secret", "inputs", "divided"]), show_default=True)
-@click.option("--rows", default=6000, show_default=True, help="Of all sites together.")
-@click.option("--runs", default=100, show_default=True, help="Per table, number of sites and ε.")
+@click.option("--rows", default=6000, show_default=True, help="The total number of rows at all sites.")
+@click.option("--runs", default=100, show_default=True, help="Runs per table, number of sites and ε.")
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
 def main(
     tables: tuple[Path, ...],

@@ -1,8 +1,8 @@
 """Whether a site gains from joining a study: `python -m benchmarks.tables.joining [FOLDER …] --json OUT`.
 
-A folder holds one `site-NAME.csv` per client and a `test.csv`, with the target last. A site is scored on its
-`test-NAME.csv` if that file exists. Without folders, the tables that scikit-learn ships are used. Figures are means
-over sites and runs.
+A folder holds one `site-NAME.csv` per client and a `test.csv`, with the target in the last column. A site is scored on
+its `test-NAME.csv` if that file exists. Without folders, scikit-learn's bundled tables are used. The reported scores
+are means over sites and runs.
 
 The federated models have the settings of `fedbucket new --from`. Their rounds run in memory, with as much Gaussian
 noise as in a real study. They train on four fifths of the rows. The local-only and pooled baselines
@@ -33,7 +33,7 @@ from fedbucket.tables.rows.columns import Columns, Split, join_columns, read_spl
 from fedbucket.tables.rows.encoding import Floats
 
 _TWEEDIE_POWER = 1.5
-_SMALLEST_PREDICTION = 0.01  # as a share of the mean amount; the deviance needs positive predictions
+_SMALLEST_PREDICTION = 0.01  # as a share of the mean target; the deviance needs positive predictions
 
 
 def simulate(settings: FederationSettings, splits: dict[str, Split], seed: int) -> list[AdditiveModel]:
@@ -43,21 +43,21 @@ def simulate(settings: FederationSettings, splits: dict[str, Split], seed: int) 
 
 
 def run_rounds(settings: FederationSettings, splits: dict[str, Split], seed: int) -> State:
-    """Return the tensors of the study's final model."""
+    """Run all rounds in memory, with noise drawn from `seed`, and return the tensors of the final model."""
     learner = learner_of(settings)
     generator = np.random.default_rng(seed)
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
         noise_sd = learner.study.noise_at(planned.share)
-        values = generator.normal(0, noise_sd, planned.size)
+        noisy_total = generator.normal(0, noise_sd, planned.size)
         for site, split in splits.items():
-            values += learner.for_site(site).row_sum(round_, state, split)
-        state = learner.advance(round_, state, Total(values, noise_sd))
+            noisy_total += learner.for_site(site).row_sum(round_, state, split)
+        state = learner.advance(round_, state, Total(noisy_total, noise_sd))
     return state
 
 
 def explain_deviance(outputs: Floats, amounts: Floats) -> float:
-    """Return the share of Tweedie's deviance that the predictions explain."""
+    """Return the share of the Tweedie deviance that the predictions explain. `amounts` are the non-negative targets."""
     predictions = np.maximum(outputs[:, 0], _SMALLEST_PREDICTION * amounts.mean())
     return float(d2_tweedie_score(amounts, predictions, power=_TWEEDIE_POWER))
 
@@ -94,7 +94,7 @@ def compare(folder: Path, epsilon: float, repeats: int) -> dict[str, Any]:
     personalized_models = []
     local_outputs = []
     for model, rows, test in zip(federated_runs[0], sites, tests, strict=True):
-        local_models = fit_own_models(table, rows, np.arange(len(rows)), is_final=True)
+        local_models = fit_own_models(table, rows, persons=np.arange(len(rows)), is_final=True)  # one row per person
         _, personalized = personalize_additive(model, local_models)
         personalized_models.append(personalized)
         local_outputs += predict_rival(table, [rows], [test])
@@ -110,7 +110,11 @@ def compare(folder: Path, epsilon: float, repeats: int) -> dict[str, Any]:
 
 
 def _summarize(table: Table, runs: list[list[Floats]], tests: list[Columns]) -> dict[str, Any]:
-    """Return the mean quality and loss, and each site's quality and its ratio of predicted to observed mean."""
+    """Return the mean quality and loss, and each site's quality and its ratio of predicted to observed mean.
+
+    Args:
+        runs: one model's predictions for the test rows, indexed by run and then by site.
+    """
     quality = "auc" if table.classes else "r2"
     loss = "log_loss" if table.classes else "mae"
     if table.has_log_link:
@@ -139,7 +143,7 @@ def _summarize(table: Table, runs: list[list[Floats]], tests: list[Columns]) -> 
 @click.command()
 @click.argument("folders", nargs=-1, type=click.Path(exists=True, file_okay=False, path_type=Path))
 @click.option("--epsilon", default=4.0, show_default=True, type=click.FloatRange(0, min_open=True))
-@click.option("--repeats", default=3, show_default=True, help="Runs per table; the noise differs.")
+@click.option("--repeats", default=3, show_default=True, help="Runs per table, each with new noise.")
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
 def main(folders: tuple[Path, ...], epsilon: float, repeats: int, out: Path | None) -> None:
     """Measure, and print JSON."""

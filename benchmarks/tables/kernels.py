@@ -1,4 +1,6 @@
-"""A client's CPU time for the sums of a whole study, beside an earlier release: `python -m benchmarks.tables.kernels`.
+"""Compare a client's CPU time for the sums of a whole table study with its time in an earlier release.
+
+    python -m benchmarks.tables.kernels
 
 The earlier release is taken from the checkout's Git history. It proposes the settings, and both versions run them.
 """
@@ -19,7 +21,7 @@ STUDIES = {"additive": ["--model", "additive"], "private GLM": ["--model", "glm"
 
 
 def time_sums(federation: Path, table: str) -> float:
-    """Return the CPU seconds of a client's sums over all rounds, with the fedbucket that is first on the path."""
+    """Return the CPU seconds of a client's sums over all rounds. PYTHONPATH selects the version of fedbucket."""
     # These module paths exist in every release.
     learner_of = import_module("fedbucket.learners.sums.plans").learner_of
     read_federation = import_module("fedbucket.exchange.settings").read_federation
@@ -60,7 +62,7 @@ def _run_python(source: Path, folder: Path, *arguments: str) -> str:
 @click.option("--study", type=Path, hidden=True)
 def main(rows: int, against: str, study: Path | None) -> None:
     """Print both versions' CPU seconds, and their ratio."""
-    if study:
+    if study:  # this is one of the timed subprocesses that are started below
         click.echo(time_sums(study / "federation.toml", "site.csv"))
         return
     from benchmarks.tables.reading import write_table

@@ -1,4 +1,6 @@
-"""What each of four lenders gains: `python -m benchmarks.loans --seeds 20 --json examples/lenders/gains.json`.
+"""How much each of four lenders gains from federated training.
+
+    python -m benchmarks.loans --seeds 20 --json examples/lenders/gains.json
 
 Measures AUC and accuracy for each lender of examples/lenders, on two test sets: the held-out loans of all lenders, and
 the lender's own held-out loans.
@@ -37,7 +39,7 @@ from fedbucket.tables.rows.encoding import read_rows
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "lenders" / "federation.toml"
 TEST_SHARE = 0.25  # of each lender's loans
-WAYS = ("majority class", "alone", "federated, no noise", "federated, noise", "pooled")
+WAYS = ("majority class", "alone", "federated, no noise", "federated, noise", "pooled")  # the training methods
 GROUP_FIELDS = ("lender", "on", "of")  # the lender, the test set and the metric
 Row = dict[str, Any]
 
@@ -49,9 +51,8 @@ def measure(seed: int) -> Iterator[Row]:
     splits = _split_loans(lenders, np.random.default_rng(seed))
     training_sets = {lender: train for lender, (train, _) in splits.items()}
     all_test_sets = [held_out for _, held_out in splits.values()]
-    models = _train_federated(seed, training_sets) | {
-        "pooled": _train_baseline(lenders, task, list(training_sets.values()), seed)
-    }
+    models = _train_federated(seed, training_sets)
+    models["pooled"] = _train_baseline(lenders, task, list(training_sets.values()), seed)
     for lender, (train, held_out) in splits.items():
         models["alone"] = _train_baseline(lenders, task, [train], seed)
         for test_name, test in {"all": all_test_sets, "own": [held_out]}.items():
@@ -89,7 +90,8 @@ def _train_federated(seed: int, training_sets: dict[str, Data]) -> dict[str, Mod
             settings = read_federation(EXAMPLE, variant)
             task = _load_task(settings.table)
             models[way] = task.model(0)
-            load_into(models[way], run(settings, task, data)[-1])
+            final_weights = run(settings, task, data)[-1]
+            load_into(models[way], final_weights)
     return models
 
 
@@ -111,7 +113,7 @@ def _majority_accuracy(training_set: Data, test: list[Data]) -> float:
 
 
 def table(rows: list[Row], seeds: int) -> list[Row]:
-    """Return the means over seeds, and each lender's gain from the private federated model."""
+    """Return the means over seeds, and the private federated model's gain over each lender's local-only model."""
     groups: dict[tuple[str, ...], list[Row]] = {}
     for row in rows:
         key = tuple(row[field] for field in GROUP_FIELDS)

@@ -1,11 +1,11 @@
-"""The time of `FederatedClassifier.fit` and of a default `study.run()`, beside scikit-learn's boosting.
+"""The time of `FederatedClassifier.fit` and of a default `study.run()`, compared with scikit-learn's boosting.
 
     python -m benchmarks.tables.notebook DATA/telco --target Churn
     python -m benchmarks.tables.notebook DATA/telco --target Churn --against ../other-checkout
 
 The folder holds one site-*.csv per site. Each case runs twice in a new process. The first call includes the imports
-that it triggers, and the second call is like running a notebook cell again. The checkouts take turns, and medians are
-reported.
+that it triggers, and the second call is like running a notebook cell again. With `--against`, the runs alternate
+between the two checkouts. Medians are reported.
 """
 
 import json
@@ -105,7 +105,7 @@ def main(
     worker: str | None,
 ) -> None:
     """Time a notebook's calls on the sites in FOLDER."""
-    if worker:
+    if worker:  # this is the subprocess that `measure` starts, and `worker` names its case
         click.echo(json.dumps(time_twice(prepare_call(worker, folder, target))))
         return
     if against is not None and not (against / "fedbucket" / "__init__.py").exists():

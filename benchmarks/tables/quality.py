@@ -1,7 +1,9 @@
-"""The default table model beside its alternatives: `python -m benchmarks.tables [FOLDER …] --json OUT`.
+"""Compare the default table model with local-only and pooled models.
 
-A folder holds one `site-*.csv` per client and a `test.csv`, with the target last. Without folders, tables that
-scikit-learn ships are divided among four sites.
+    python -m benchmarks.tables [FOLDER …] --json OUT
+
+A folder holds one `site-*.csv` per client and a `test.csv`, with the target in the last column. Without folders,
+scikit-learn's bundled tables are divided among four sites.
 
 - The federated model comes from `fedbucket new --from` and `fedbucket run`, with default settings except for ε. Each
   client adds its own noise.
@@ -154,7 +156,7 @@ def _read_all_rows(file: Path, table: Table) -> Columns:
 @click.command()
 @click.argument("folders", nargs=-1, type=click.Path(exists=True, file_okay=False, path_type=Path))
 @click.option("--epsilon", "epsilons", multiple=True, default=(4.0, 1.5), type=click.FloatRange(0, 4, min_open=True))
-@click.option("--repeats", "--splits", "repeats", default=5, show_default=True, help="Runs per ε; the noise differs.")
+@click.option("--repeats", "--splits", "repeats", default=5, show_default=True, help="Runs per ε, each with new noise.")
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
 def main(folders: tuple[Path, ...], epsilons: tuple[float, ...], repeats: int, out: Path | None) -> None:
     """Measure, and print JSON."""

@@ -2,9 +2,9 @@
 
     python -m benchmarks.tables.random_effects --studies 4000 [--json OUT]
 
-Each site treats half of its rows. Its true log odds ratio is normal with mean log(0.6) and standard deviation τ. A
-logistic regression on only the treatment has a closed form, which replaces the site's fit. As in a real study, a site
-is left out if its outcomes are perfectly separated.
+Each site is a trial in which half of the patients are treated. A site's true log odds ratio is normal with mean
+log(0.6) and standard deviation τ. The treatment is the only input, so each site's logistic regression is computed in
+closed form from its 2 × 2 table. As in a real study, a site is left out if its outcomes are perfectly separated.
 """
 
 from itertools import product
@@ -39,7 +39,7 @@ def draw_estimates(design: str, sites: int, tau: float, generator: np.random.Gen
     estimates = []
     for cells in tables:
         if cells.all():  # an empty cell of the 2 × 2 table means separation
-            log_odds_ratio = np.log(cells) @ [1, -1, -1, 1]
+            log_odds_ratio = np.log(cells) @ [1, -1, -1, 1]  # log(ad / bc), for the cells a, b, c, d
             standard_error = np.sqrt((1 / cells).sum())  # Woolf's formula
             estimates.append(estimate_from_sd(log_odds_ratio, standard_error))
     return estimates
@@ -48,13 +48,13 @@ def draw_estimates(design: str, sites: int, tau: float, generator: np.random.Gen
 def measure_coverage(design: str, sites: int, tau: float, studies: int) -> float:
     """Return the share of intervals that contain the mean effect. Studies that cannot be pooled are skipped."""
     generator = np.random.default_rng(0)
-    summaries = (pool(draw_estimates(design, sites, tau, generator), "identity") for _ in range(studies))
+    summaries = (pool(draw_estimates(design, sites, tau, generator), scale="identity") for _ in range(studies))
     intervals = [summary.mean.ends for summary in summaries if summary is not None]
     return float(np.mean([low <= _MEAN_EFFECT <= high for low, high in intervals]))
 
 
 @click.command()
-@click.option("--studies", default=4000, show_default=True, help="Per design, τ and number of sites.")
+@click.option("--studies", default=4000, show_default=True, help="Studies per design, τ and number of sites.")
 @click.option("--json", "out", type=click.Path(path_type=Path))
 def main(studies: int, out: Path | None) -> None:
     """Print the coverage by design, τ and number of sites."""

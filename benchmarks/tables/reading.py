@@ -1,4 +1,9 @@
-"""The cost of a large table, beside pandas and scikit-learn: `python -m benchmarks.tables.reading`.
+"""The time and memory to process a large table, compared with pandas and scikit-learn.
+
+    python -m benchmarks.tables.reading
+
+The steps "new", "check" and "study" run the commands `new`, `check` and `run`. The step "client" parses the table as a
+client does.
 
 The table has 24 numeric columns, 4 categorical columns, a date and a binary target. It is measured with `--rows` rows
 and with a tenth as many. Each step runs in a new process with one thread. Its time is the CPU time of that process and
@@ -33,7 +38,8 @@ def write_table(path: Path, rows: int, seed: int = 0) -> None:
     random = np.random.default_rng(seed)
     numbers = random.normal(50, 10, (rows, 24)).round(2)
     outcome = numbers[:, :4].sum(axis=1) + random.normal(0, 20, rows) > 200
-    numbers[:, ::4][random.random((rows, 6)) < 0.02] = np.nan
+    is_missing = random.random((rows, 6)) < 0.02  # for 6 of the 24 columns
+    numbers[:, ::4][is_missing] = np.nan
     columns = {f"x{index}": pa.array(column, from_pandas=True) for index, column in enumerate(numbers.T)}
     columns |= {f"c{index}": random.choice(["north", "south", "east", "west", "centre"], rows) for index in range(4)}
     columns["seen"] = np.datetime64("2020-01-01") + random.integers(1500, size=rows)
@@ -42,8 +48,10 @@ def write_table(path: Path, rows: int, seed: int = 0) -> None:
 
 
 def prepare_step(step: str, rows: int) -> Callable[[], object]:
-    """Import what a step needs, and return the step."""
-    if step == "write":  # in its own process too: on Linux, a child inherits its parent's peak memory
+    """Import a step's libraries, and return a function that runs the step."""
+    if step == "write":
+        # Writing also gets its own process. On Linux, a child inherits its parent's peak memory, so writing the table
+        # in the main process would inflate the peaks of the later steps.
         return lambda: write_table(Path("site.csv"), rows)
     if step == "read_csv":
         import pandas as pd
@@ -113,7 +121,7 @@ def measure_steps(rows: int, steps: list[str]) -> dict[str, tuple[float, float]]
 
 def _peak_megabytes() -> float:
     peak = max(resource.getrusage(who).ru_maxrss for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
-    bytes_per_unit = 1 if sys.platform == "darwin" else 1024
+    bytes_per_unit = 1 if sys.platform == "darwin" else 1024  # `ru_maxrss` is in bytes on macOS, and in KiB on Linux
     return peak * bytes_per_unit / 1e6
 
 
@@ -122,8 +130,8 @@ def _peak_megabytes() -> float:
 @click.option("--study/--no-study", default=True, help="Also run a whole study, and the scikit-learn pipeline.")
 @click.option("--step", hidden=True)
 def main(rows: int, study: bool, step: str | None) -> None:
-    """Print each step's CPU time, its growth with ten times the rows, its peak memory, and its ratio to its peer."""
-    if step:
+    """Print each step's CPU time at both sizes, its peak memory, and its time relative to pandas or scikit-learn."""
+    if step:  # this is the subprocess that `measure_steps` starts
         work = prepare_step(step, rows)
         start = cpu_seconds()
         with redirect_stdout(sys.stderr):

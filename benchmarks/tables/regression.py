@@ -1,8 +1,10 @@
-"""Regression studies in memory, simulated rows for them, and the accuracy of the survival models.
+"""Measure the test concordance of survival models, with and without privacy.
 
     python -m benchmarks.tables.regression FOLDER --json OUT
 
-FOLDER has site-*.csv and test.csv with the columns `time` and `event`. `regression_coverage` measures intervals.
+FOLDER has site-*.csv and test.csv with the columns `time` and `event`.
+
+The other regression benchmarks and the tests also use this module, to simulate rows and to run studies in memory.
 """
 
 from collections.abc import Mapping
@@ -28,9 +30,9 @@ CLIENTS = 5
 DELTA = 1e-5
 # Each input's centre, scale, and coefficient per unit of scale. Age and pressure are correlated; creatinine is skewed.
 NUMBERS = {"age": (60, 12, 0.5), "pressure": (130, 18, 0.3), "creatinine": (1.1, 0.5, -0.3), "weight": (78, 14, 0.0)}
-# The share and the coefficient of each level.
+# For each level (value) of each categorical input: its share of the rows, and its coefficient.
 CATEGORIES = {"sex": {"f": (0.5, 0.0), "m": (0.5, 0.4)}, "stage": {"1": (0.5, 0.0), "2": (0.3, 0.5), "3": (0.2, 0.9)}}
-GRID = (1.0, 2.0, 3.0, 4.0, 5.0)
+GRID = (1.0, 2.0, 3.0, 4.0, 5.0)  # the time points of the survival curves, in years
 _WEIBULL_RATE = 0.12
 _WEIBULL_SHAPE = 1.3
 _BINARY = {"kind": "category", "levels": ["0", "1"]}
@@ -43,12 +45,12 @@ _OUTCOMES: Mapping[str, dict[str, Any]] = {
 
 
 def simulated_table(kind: str, public_scales: bool = True, **more: Any) -> Table:
-    """Return the schema of `simulate_rows`.
+    """Return the schema of the rows that `simulate_rows` generates.
 
     Args:
         kind: "survival", or the family of a GLM.
         public_scales: whether the schema states each numeric input's centre and scale.
-        more: further settings of the model's section.
+        more: further settings for `[table.glm]` or `[table.survival]`.
     """
     columns: dict[str, Any] = {}
     for name, levels in CATEGORIES.items():
@@ -83,20 +85,23 @@ def true_survival(linear: Floats, time: float | Floats) -> Floats:
 def simulate_rows(kind: str, count: int, random: np.random.Generator) -> tuple[Columns, Floats]:
     """Return simulated rows, and each row's true linear predictor."""
     standardised = random.standard_normal((len(NUMBERS), count))
-    standardised[1] = 0.5 * standardised[0] + 0.87 * standardised[1]  # correlation 0.5; 0.87 keeps the variance near 1
-    standardised[2] = (random.gamma(4, size=count) - 4) / 2  # skewed, with mean 0 and variance 1
+    # Pressure (1) has a correlation of 0.5 with age (0). The factor 0.87 keeps its variance near 1.
+    standardised[1] = 0.5 * standardised[0] + 0.87 * standardised[1]
+    # Creatinine (2) is skewed, with mean 0 and variance 1.
+    standardised[2] = (random.gamma(4, size=count) - 4) / 2
     values: dict[str, Any] = {}
     for name, z_scores in zip(NUMBERS, standardised, strict=True):
         centre, scale, _ = NUMBERS[name]
         values[name] = centre + scale * z_scores
     coefficients = np.array([coefficient for _, _, coefficient in NUMBERS.values()])
-    linear_predictor = coefficients @ standardised - 1
+    linear_predictor = coefficients @ standardised - 1  # the intercept is -1
     for name, levels in CATEGORIES.items():
         shares, effects = np.array(list(levels.values())).T
         values[name] = random.choice(len(levels), count, p=shares).astype(np.int32)
         linear_predictor += effects[values[name]]
 
     if kind == "survival":
+        # Draw Weibull event times by inverting `true_survival`.
         event_time = (random.exponential(size=count) / _WEIBULL_RATE / np.exp(linear_predictor)) ** (1 / _WEIBULL_SHAPE)
         censoring_time = random.uniform(1, 9, count)
         values |= {
@@ -109,7 +114,7 @@ def simulate_rows(kind: str, count: int, random: np.random.Generator) -> tuple[C
     else:
         binary = (linear_predictor + random.logistic(size=count) > 0).astype(np.int32)
         values["y"] = binary if kind == "binomial" else linear_predictor + random.standard_normal(count)
-    return Columns(values, np.ones(count)), linear_predictor
+    return Columns(values, weights=np.ones(count)), linear_predictor
 
 
 def fit_sites(
@@ -125,7 +130,8 @@ def fit_sites(
     state = learner.initial_state()
     for round_, planned in enumerate(learner.plan):
         sd = learner.study.noise_at(planned.share)
-        sums = [learner.row_sum(round_, state, Split(rows, rows.take(slice(0)))) for rows in sites]
+        splits = [Split(training=rows, held_out=rows.take(slice(0))) for rows in sites]  # no row is held out
+        sums = [learner.row_sum(round_, state, split) for split in splits]
         noise = sd * random.standard_normal(planned.size)
         state = learner.advance(round_, state, Total(sum(sums, start=noise), sd))
     return RegressionModel(table, state)
@@ -159,7 +165,7 @@ def measure_concordance(folder: Path, runs: int) -> dict[str, float]:
         return concordance(model.outputs(test)[:, 0], test["time"], test["event"])
 
     private_table = propose(ridge=0.0)
-    private_noise = total_noise(4.0, masked=True, clients=len(files))
+    private_noise = total_noise(epsilon=4.0, masked=True, clients=len(files))
     private = [score(private_table, private_noise) for _ in range(runs)]
     cox = score(propose(ridge=1.0), noise_sd=0.0)
     return {"cox, ridge 1": round(float(cox), 3), "ε = 4, masked": round(float(np.mean(private)), 3)}

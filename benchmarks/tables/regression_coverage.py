@@ -39,15 +39,15 @@ _GROUPS = {
     "skewed-held-out": SKEWED_HELD_OUT,
 }
 _LARGE_TABLE_ROWS = 2000  # tables with more rows are also summarised separately
-_MIN_INTERVAL_SHARE = 0.25  # a term's own coverage is reported if it gets an interval in this share of the studies
+_MIN_INTERVAL_SHARE = 0.25  # a term's coverage is reported if at least this share of the studies gives it an interval
 
 
 @dataclass(frozen=True)
 class Coverage:
-    """One model's intervals. The arrays have a row per study, and a column per term.
+    """One model's intervals. The arrays have a row per study, and a column per term (coefficient).
 
     Attributes:
-        widths: each interval's width, relative to the pooled robust interval's; NaN where it is withheld.
+        widths: each interval's width divided by the width of the pooled fit's robust interval; NaN if withheld.
         covers: whether each interval contains the pooled estimate.
         bands: whether the interval at each point of a survival curve contains the noiseless curve's value.
         medians: whether each interval of a median survival time contains the Kaplan-Meier median.
@@ -129,14 +129,17 @@ def _exact_medians(table: Table, sites: list[Columns]) -> dict[str, float]:
 
 
 def fit_pooled(table: Table, sites: list[Columns]) -> Estimates:
-    """Return the noiseless fit with robust errors. For survival, site effects are replaced by stratifying by site."""
-    section = table.regression
+    """Return the noiseless fit, with robust standard errors.
+
+    A survival model with site effects is stratified by site instead. Without site effects, all rows form one stratum.
+    """
+    model_settings = table.regression
     changes: dict[str, Any] = {"robust": True, "version": 2}
-    if table.survival and section.site_effects:
+    if table.survival and model_settings.site_effects:
         changes["site_effects"] = ()
     elif table.survival:
         sites = [_join(sites)]
-    reference_table = table.model_copy(update={table.model: section.model_copy(update=changes)})
+    reference_table = table.model_copy(update={table.model: model_settings.model_copy(update=changes)})
     model = fit_sites(reference_table, sites, noise_sd=0.0, random=np.random.default_rng(0), rounds=12)
     return estimate(model)
 
@@ -213,14 +216,14 @@ def summarise(parts: Sequence[Coverage]) -> dict[str, Any]:
 @click.command()
 @click.argument("names", nargs=-1, metavar="[MODEL]...")
 @click.option("--studies", default=100, show_default=True, help="Resampled studies per model.")
-@click.option("--epsilon", default=4.0, show_default=True, help="For one row or person, with δ = 1e-5.")
-@click.option("--masked", is_flag=True, help="Secure aggregation with all sites required, for three sites or more.")
+@click.option("--epsilon", default=4.0, show_default=True, help="The ε for one row or person, at δ = 1e-5.")
+@click.option("--masked", is_flag=True, help="Use secure aggregation without dropouts, for three sites or more.")
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(names: tuple[str, ...], studies: int, epsilon: float, masked: bool, out: Path | None) -> None:
-    """Print the figures of each model, and of all together.
+    """Print the intervals' coverage and width for each model, and for all models together.
 
-    MODEL is a name, "development", "held-out" (by default both), "real-sites", "skewed-development" or
-    "skewed-held-out".
+    MODEL names one model or a group of models: "development", "held-out", "real-sites", "skewed-development" or
+    "skewed-held-out". The default is the first two groups.
     """
     models = {name: model for group in _GROUPS.values() for name, model in group.items()}
     model_names: list[str] = []

@@ -1,4 +1,7 @@
-"""The baseline of a careful analyst: a regularised linear model or boosting, chosen by cross-validation."""
+"""The non-private baseline (the "rival") with which `benchmarks.tables.joining` compares the federated model.
+
+Cross-validation chooses among regularised linear models and gradient boosting, as a careful analyst would.
+"""
 
 import warnings
 from typing import Any
@@ -18,8 +21,9 @@ from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.rows.columns import Columns, join_columns
 from fedbucket.tables.rows.encoding import Floats
 
-_PENALTIES = (1.0, 10.0, 100.0, 1000.0)  # the linear candidates, with penalties relative to the summed loss
-_BOOSTING = None  # the boosting candidate, which has no penalty
+# Each candidate model is identified by its penalty.
+_PENALTIES = (1.0, 10.0, 100.0, 1000.0)  # the linear models' L2 penalties, relative to the loss summed over all rows
+_BOOSTING = None  # stands for gradient boosting, which has no penalty
 _FOLDS = 3
 _TWEEDIE_POWER = 1.5
 
@@ -48,7 +52,7 @@ def _encode(table: Table, rows: Columns, site: int) -> Floats:
 
 def _fit_and_predict(table: Table, penalty: float | None, inputs: Floats, targets: Any, test_inputs: Floats) -> Floats:
     is_category = np.array([isinstance(column, Category) for column in table.features.values()])
-    is_category = np.append(is_category, [True])  # the site
+    is_category = np.append(is_category, [True])  # the last input is the site
     is_empty_column = np.isnan(inputs).all(axis=0)
     inputs = np.where(is_empty_column, 0.0, inputs)
     if table.classes:
@@ -56,6 +60,7 @@ def _fit_and_predict(table: Table, penalty: float | None, inputs: Floats, target
         # Early stopping makes a stratified split, which needs two rows of each class.
         cannot_stop_early = penalty is _BOOSTING and 1 in counts
         if np.count_nonzero(counts) < 2 or cannot_stop_early:
+            # No model can be fitted, so predict the smoothed class frequencies.
             class_shares = (counts + 0.5) / (counts + 0.5).sum()
             return np.tile(class_shares, (len(test_inputs), 1))
 
@@ -69,9 +74,9 @@ def _fit_and_predict(table: Table, penalty: float | None, inputs: Floats, target
             probabilities = np.zeros((len(test_inputs), len(table.classes)))  # the rows may lack a class
             probabilities[:, model.classes_] = model.predict_proba(test_inputs)
             return probabilities
-        unit = targets.mean() if table.has_log_link else 1.0
-        model.fit(inputs, targets / unit)
-        return np.asarray(unit * model.predict(test_inputs)[:, None])
+        target_scale = targets.mean() if table.has_log_link else 1.0
+        model.fit(inputs, targets / target_scale)
+        return np.asarray(target_scale * model.predict(test_inputs)[:, None])
 
 
 def _make_boosting(table: Table, is_category: np.ndarray) -> Any:

@@ -1,7 +1,9 @@
-"""Studies of tables that do not fit into memory.
+"""Measure the time and memory of studies on tables that do not fit into memory.
 
     python -m benchmarks.tables.scale study
     python -m benchmarks.tables.scale workers
+
+A client parses such a table into blocks of rows, and then computes each round's sum block by block.
 
 `benchmarks.tables.reading` writes the tables, with 30 columns. A small site has 10,000 rows, and a large site the rest.
 """
@@ -49,21 +51,22 @@ class Cost(NamedTuple):
 
 
 def write_sites(folder: Path, rows: int) -> None:
-    """Write large.csv and small.csv, without a repeated row."""
+    """Write large.csv and small.csv, with `rows` rows in total. Each part has its own seed, so no row repeats."""
     write_table(folder / "small.csv", _SMALL_SITE_ROWS)
-    with (folder / "large.csv").open("wb") as whole:
+    with (folder / "large.csv").open("wb") as large_file:
         for start in range(_SMALL_SITE_ROWS, rows, _PART_ROWS):
             write_table(folder / "part.csv", min(_PART_ROWS, rows - start), seed=start)
             with (folder / "part.csv").open("rb") as part:
-                if whole.tell():
+                if large_file.tell():
                     part.readline()  # only the first part keeps its header
-                shutil.copyfileobj(part, whole)
+                shutil.copyfileobj(part, large_file)
 
 
 def measure_command(folder: Path, arguments: str) -> Cost:
     """Run a command, and return its CPU time and peak memory.
 
-    The processes are polled. `getrusage` would miss the workers of a fork server, which the command does not wait for.
+    The processes are polled, because `getrusage` counts only children that were waited for. The command does not wait
+    for the workers of its fork server.
     """
     seconds = {}
     peak = 0
@@ -90,7 +93,7 @@ def _read_peak(process: psutil.Process) -> int:
     status = Path(f"/proc/{process.pid}/status")
     if status.exists():
         for line in status.read_text().splitlines():
-            if line.startswith("VmHWM"):
+            if line.startswith("VmHWM"):  # the "high-water mark" of the resident memory
                 _, kibibytes, _ = line.split()
                 return 1024 * int(kibibytes)
     return int(process.memory_info().rss)
@@ -111,7 +114,7 @@ def time_client(folder: Path, settings: FederationSettings, workers: int) -> tup
 
     start = time.perf_counter()
     parallel_map = choose_engine(client, folder)
-    list(parallel_map(abs, range(4 * workers)))  # trivial tasks, which wait for the workers to start
+    list(parallel_map(abs, range(4 * workers)))  # run trivial tasks, to wait until the workers have started
     start_seconds = time.perf_counter() - start
 
     start = time.perf_counter()
@@ -133,7 +136,7 @@ def time_client(folder: Path, settings: FederationSettings, workers: int) -> tup
 
 @click.group()
 def main() -> None:
-    """Measure studies on tables that are kept in blocks."""
+    """Measure studies on tables that do not fit into memory."""
 
 
 @main.command()
@@ -160,7 +163,10 @@ def study(rows: tuple[int, ...], full: bool) -> None:
 @main.command()
 @click.option("--rows", type=click.IntRange(500_000), default=500_000, show_default=True)
 def workers(rows: int) -> None:
-    """Print a client's wall time for a study without pairs, on one Dask worker and on two. It needs two idle cores."""
+    """Print a client's wall time with one Dask worker and with two. This needs two idle cores.
+
+    The study fits no pairwise interactions.
+    """
     with TemporaryDirectory() as name:
         folder = Path(name)
         write_sites(folder, rows)
@@ -172,9 +178,9 @@ def workers(rows: int) -> None:
         raise click.ClickException("the sums of one and of two workers differ")
     click.echo(f"{'seconds':<12}{'1 worker':>10}{'2 workers':>11}{'ratio':>7}")
     steps = ("start", "blocks", f"{settings.total_rounds} rounds", "all")
-    for step, serial, parallel in zip(
-        steps, [*serial_seconds, sum(serial_seconds)], [*parallel_seconds, sum(parallel_seconds)], strict=True
-    ):
+    serial_seconds.append(sum(serial_seconds))
+    parallel_seconds.append(sum(parallel_seconds))
+    for step, serial, parallel in zip(steps, serial_seconds, parallel_seconds, strict=True):
         click.echo(f"{step:<12}{serial:10.1f}{parallel:11.1f}{parallel / serial:7.2f}")
 
 

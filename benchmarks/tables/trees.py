@@ -1,4 +1,6 @@
-"""`python -m benchmarks.tables.trees [ROWS ...]`: the clients' CPU time for boosted trees, beside pooled scikit-learn.
+"""Compare the clients' CPU time for boosted trees with scikit-learn's time on the pooled rows.
+
+    python -m benchmarks.tables.trees [ROWS ...]
 
 Both use one thread, and fit the same number of trees on generated rows with 20 numeric and 10 categorical columns.
 "Warm" clients keep their parsed rows. "Cold" clients read their CSV file in every round, as after a cold start.
@@ -26,18 +28,18 @@ _CATEGORY_COLUMNS = 10
 
 
 def write_sites(folder: Path, rows: int) -> list[Path]:
-    """Write the sites' files, with a target that has interactions."""
+    """Write the sites' files. The target depends on single inputs and on two interactions."""
     random = np.random.default_rng(0)
     numbers = random.normal(size=(rows, _NUMERIC_COLUMNS)).round(3)
-    levels = random.integers(8, size=(rows, _CATEGORY_COLUMNS))
-    signal = numbers[:, :5].sum(axis=1) + numbers[:, 5] * numbers[:, 6] + (levels[:, 0] % 2) * numbers[:, 7]
+    category_codes = random.integers(8, size=(rows, _CATEGORY_COLUMNS))
+    signal = numbers[:, :5].sum(axis=1) + numbers[:, 5] * numbers[:, 6] + (category_codes[:, 0] % 2) * numbers[:, 7]
     labels = np.where(signal + random.logistic(size=rows) > 0, "yes", "no")
-    head = [*(f"x{n}" for n in range(_NUMERIC_COLUMNS)), *(f"c{n}" for n in range(_CATEGORY_COLUMNS)), "target"]
-    cells = np.column_stack([numbers.astype(str), np.array(list("abcdefgh"))[levels], labels])
+    header = [*(f"x{n}" for n in range(_NUMERIC_COLUMNS)), *(f"c{n}" for n in range(_CATEGORY_COLUMNS)), "target"]
+    cells = np.column_stack([numbers.astype(str), np.array(list("abcdefgh"))[category_codes], labels])
     files = [folder / f"site-{site}.csv" for site in range(_SITES)]
     for site, path in enumerate(files):
         with path.open("w", newline="") as file:
-            csv.writer(file).writerows([head, *cells[site::_SITES].tolist()])
+            csv.writer(file).writerows([header, *cells[site::_SITES].tolist()])
     return files
 
 
@@ -60,11 +62,11 @@ def measure(files: list[Path]) -> tuple[float, float, float]:
 
     inputs = np.column_stack([rows.values[name] for name in table.features])
     are_categories = [column.kind == "category" for column in table.features.values()]
-    peer = HistGradientBoostingClassifier(
+    pooled_model = HistGradientBoostingClassifier(
         max_iter=learner.schedule.trees, early_stopping=False, categorical_features=are_categories
     )
     start = time.process_time()
-    peer.fit(inputs, rows.values[table.target])
+    pooled_model.fit(inputs, rows.values[table.target])
     return sum_seconds, read_seconds * len(learner.plan), time.process_time() - start
 
 
@@ -74,10 +76,10 @@ def main() -> None:
     parser.add_argument("rows", type=int, nargs="*", default=[30_000, 300_000])
     for rows in parser.parse_args().rows:
         with TemporaryDirectory() as folder, threadpool_limits(1):
-            warm, reading, peer = measure(write_sites(Path(folder), rows))
+            warm, reading, pooled = measure(write_sites(Path(folder), rows))
         cold = warm + reading
-        times = f"warm {warm:.1f} s ({warm / peer:.1f}×); cold {cold:.1f} s ({cold / peer:.1f}×)"
-        print(f"{rows} rows: pooled {peer:.1f} s; {times}")
+        times = f"warm {warm:.1f} s ({warm / pooled:.1f}×); cold {cold:.1f} s ({cold / pooled:.1f}×)"
+        print(f"{rows} rows: pooled {pooled:.1f} s; {times}")
 
 
 if __name__ == "__main__":

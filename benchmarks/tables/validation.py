@@ -2,9 +2,12 @@
 
     python -m benchmarks.tables.validation FOLDER[:TARGET[:TIME]] … --runs 40 --json OUT
 
-A folder holds one `site-*.csv` per client. The target is the last column unless it is named, and with TIME it marks
-the events of a survival study, whose horizon is the median time. Each half of the rows is predicted by scikit-learn's
-boosting, trained on the other half. Each site adds its full noise. scikit-learn and statsmodels give the exact figures.
+A validation study measures how well existing predictions fit the sites' outcomes. A figure is one of its metrics.
+
+A folder holds one `site-*.csv` per client. TARGET defaults to the last column. With TIME, the study is a survival
+study: TARGET marks the events, and risks are predicted for the median time (the horizon). Each half of the rows is
+predicted by scikit-learn's boosting, trained on the other half. Each site adds the full noise, without secure
+aggregation. scikit-learn and statsmodels give the exact figures.
 
 The intervals without noise are checked too: for a sample of 500 rows, they should contain the whole table's figures.
 """
@@ -38,13 +41,18 @@ from fedbucket.protocol.sums import Total
 from fedbucket.tables.rows.columns import Columns, Split, join_columns
 
 ALL = "all"
-_MIN_INTERVALS = 20  # a table needs this many intervals for a figure to be reported as that figure's worst table
+_MIN_INTERVALS = 20  # tables with fewer released intervals are ignored in the search for the worst coverage
 _SAMPLE_ROWS = 500
 _RANDOM_EFFECTS_RUNS = 2000
 
 
 def make_table(is_class: bool, **section: Any) -> Table:
-    """Return the schema that validates the predictions `p` against the target `y`, with a time `t` and a group `g`."""
+    """Return the schema that validates the predictions `p` against the target `y`, with a time `t` and a group `g`.
+
+    Args:
+        is_class: whether the target is binary instead of numeric.
+        section: further settings for `[table.validation]`.
+    """
     number = {"kind": "numeric"}
     binary = {"kind": "category", "levels": ["0", "1"]}
     content = {
@@ -63,7 +71,7 @@ def make_table(is_class: bool, **section: Any) -> Table:
 def run_study(
     table: Table, sites: Mapping[str, Columns], epsilon: float | None, generator: np.random.Generator
 ) -> dict[str, Findings]:
-    """Return the findings of all rows, of each site and of each group, from a study in memory."""
+    """Run a study in memory, and return its results for all rows (under the key ALL), each site and each group."""
     site_sd = 1 / gaussian_mu(epsilon, 1e-5) if epsilon else 0.0
     total_sd = site_sd * math.sqrt(len(sites))
     row_count = sum(map(len, sites.values()))
@@ -75,7 +83,8 @@ def run_study(
         noise_sd = site_sd / math.sqrt(planned.share)
         parts = {}
         for site, rows in sites.items():
-            values = learner.for_site(site).row_sum(round_, state, Split(rows, rows.take(slice(0))))
+            split = Split(training=rows, held_out=rows.take(slice(0)))  # no row is held out
+            values = learner.for_site(site).row_sum(round_, state, split)
             parts[site] = Total(values + noise_sd * generator.standard_normal(planned.size), noise_sd)
         total = np.sum([part.values for part in parts.values()], axis=0)
         state = learner.advance(round_, state, Total(total, noise_sd * math.sqrt(len(sites)), parts=parts))
@@ -85,7 +94,7 @@ def run_study(
         if site_state is not None:
             findings[site] = reader.report(site_state)
     if len(reader.groups) > 1:
-        for level in reader.groups[:2]:  # the two levels of `g`
+        for level in reader.groups[:2]:  # the two values of the group column `g`
             findings[f"group {level}"] = reader.report(state, level)
     return findings
 
@@ -106,6 +115,7 @@ def judge_calibration(table: Table, findings: Findings, rows: Columns) -> Iterat
     """For each bin of a calibration curve, yield whether its interval contains the exact risk of the bin's rows."""
     predictions = rows.values["p"]
     for group in findings.calibration:
+        # The last bin includes a risk of exactly 1.
         is_below = (predictions < group.predicted_below) | (group.predicted_below == 1)
         group_rows = rows.take((predictions >= group.predicted_from) & is_below)
         if len(group_rows) == 0:
@@ -115,7 +125,7 @@ def judge_calibration(table: Table, findings: Findings, rows: Columns) -> Iterat
 
 
 def compute_exact(table: Table, rows: Columns) -> dict[str, float]:
-    """Return the figures of these rows by scikit-learn and statsmodels."""
+    """Return the exact figures of these rows, computed with scikit-learn and statsmodels."""
     targets = rows.values["y"]
     predictions = rows.values["p"]
     section = table.validation
@@ -159,12 +169,12 @@ def judge_study(
     generator = np.random.default_rng(0)
     for _ in range(runs):
         for name, findings in run_study(table, sites, epsilon, generator).items():
-            level = "overall" if name == ALL else "by site"
+            scope = "overall" if name == ALL else "by site"
             yield from (
-                (f"calibration, {level}", covers) for covers in judge_calibration(table, findings, row_sets[name])
+                (f"calibration, {scope}", covers) for covers in judge_calibration(table, findings, row_sets[name])
             )
             for figure, value in exact[name].items():
-                yield f"{_without_threshold(figure)}, {level}", _judge(findings.figures[figure], value)
+                yield f"{_without_threshold(figure)}, {scope}", _judge(findings.figures[figure], value)
 
 
 def judge_sampling(table: Table, rows: Columns, size: int, runs: int) -> Iterator[tuple[str, bool | None]]:
@@ -193,7 +203,7 @@ def cover_random_effects(sites: int, spread: float, runs: int) -> float:
         errors = generator.uniform(0.05, 0.3, sites)
         values = generator.normal(0, np.hypot(errors, spread))
         estimates = [estimate_from_sd(value, error) for value, error in zip(values, errors, strict=True)]
-        pooled = pool(estimates, "identity")
+        pooled = pool(estimates, scale="identity")
         if pooled is not None and _contains(pooled.mean, 0.0):
             covered += 1
     return covered / runs
@@ -224,13 +234,14 @@ def read_folder(name: str) -> tuple[Table, dict[str, Columns]]:
         labels = y
 
     predictions = _predict_out_of_fold(frame.drop(columns=outcome_columns), labels, is_class)
-    rows = Columns({"y": y, "p": predictions, "t": times, "g": np.zeros(len(y), int)}, np.ones(len(y)))
-    names = frame.index.get_level_values(0)
-    return table, {site: rows.take(names == site) for site in names.unique()}
+    rows = Columns({"y": y, "p": predictions, "t": times, "g": np.zeros(len(y), int)}, weights=np.ones(len(y)))
+    row_sites = frame.index.get_level_values(0)
+    return table, {site: rows.take(row_sites == site) for site in row_sites.unique()}
 
 
 def _predict_out_of_fold(frame: pd.DataFrame, labels: Any, is_class: bool) -> Any:
-    """Return each row's prediction by a model of the other half of the rows."""
+    """Return each row's prediction by a model that was trained on the other half of the rows."""
+    # Columns that hold neither floats nor integers are replaced by integer codes.
     codes = {name: pd.factorize(cells)[0] for name, cells in frame.items() if cells.dtype.kind not in "fi"}
     inputs = frame.assign(**codes).to_numpy(float)
     halves = KFold(2, shuffle=True, random_state=0)
@@ -280,7 +291,7 @@ def _summarize(by_table: Mapping[str, list[bool | None]]) -> dict[str, Any]:
 @click.option("--runs", default=40)
 @click.option("--json", "out", type=click.Path(path_type=Path))
 def main(folders: tuple[str, ...], runs: int, out: Path | None) -> None:
-    """Print the coverage of each kind of figure, that of its worst table, and the share that is given."""
+    """For each kind of figure, print its coverage overall and in the worst table, and the share not withheld."""
     trials: dict[tuple[float, str], dict[str, list[bool | None]]] = defaultdict(lambda: defaultdict(list))
     for folder in folders:
         table, sites = read_folder(folder)
@@ -294,7 +305,8 @@ def main(folders: tuple[str, ...], runs: int, out: Path | None) -> None:
         lines.append({"ε": f"{epsilon:g}", "figure": kind, **_summarize(by_table)})
     for count in (2, 3, 5, 10):
         lowest = min(cover_random_effects(count, spread, _RANDOM_EFFECTS_RUNS) for spread in (0.0, 0.2, 0.6))
-        lines.append(dict.fromkeys(lines[0]) | {"figure": f"random effects, {count} sites", "coverage": lowest})
+        empty_line = dict.fromkeys(lines[0])  # the same fields as the other lines
+        lines.append(empty_line | {"figure": f"random effects, {count} sites", "coverage": lowest})
     publish(lines, out)
 
 
