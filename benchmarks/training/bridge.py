@@ -1,4 +1,6 @@
-"""Flower's quickstart for PyTorch, federated by fedbucket and by Flower's simulation: `python -m benchmarks.bridge`.
+"""Train Flower's PyTorch quickstart app with fedbucket and with Flower's simulation, and compare the accuracies.
+
+    python -m benchmarks.bridge
 
 The app is the template from Flower 1.23, the last release whose package includes it. The app's client runs unchanged.
 """
@@ -22,7 +24,7 @@ from fedbucket.ui.cli import main as fedbucket
 
 _RELEASE = "flwr==1.23.0"
 _TEMPLATES = "flwr/cli/new/templates/app/code"
-# Stand-in modules, and the names that each takes from `flower_quickstart`.
+# The stand-ins for the app's data libraries: each file, and the names that it imports from `flower_quickstart`.
 _STAND_INS = {
     "flwr_datasets/__init__.py": "FederatedDataset",
     "flwr_datasets/partitioner.py": "IidPartitioner",

@@ -3,6 +3,8 @@
     pip install --no-deps -r benchmarks/training/architectures/requirements.txt
     python -m benchmarks.training.census [NAME ...] [--runs]
 
+Each NAME is a task file in the folder `architectures`.
+
 The plain loop takes one backward pass per example, and clips and sums in float64. fedbucket has two ways ("paths") to
 compute the sum: a vectorised path, and a general path that takes one example at a time.
 
@@ -49,7 +51,7 @@ _TOLERANCE = 1e-3  # the limit on a sum's relative error
 
 
 def sum_plainly(task: Task, model: nn.Module, examples: Any) -> Tensor:
-    """Return the sum of the examples' gradients, each clipped to 1."""
+    """Return the plain loop's sum of the examples' gradients, each clipped to an L2 norm of 1."""
     weights = [weight for weight in model.parameters() if weight.requires_grad]
     collate = getattr(task.module, "collate", default_collate)
     total = torch.zeros(sum(map(Tensor.numel, weights)), dtype=torch.float64)
@@ -76,8 +78,9 @@ def sum_generally(sums: RowSums) -> Tensor:
 
 @contextmanager
 def without_draws(model: nn.Module) -> Iterator[None]:
-    """Turn dropout off, and replace the draws of the autoencoder and the diffusion model by constants."""
-    # Gradient checkpointing needs training mode. The one model that uses it has no dropout.
+    """Turn dropout off, and replace the random draws of the autoencoder and the diffusion model by constants."""
+    # Evaluation mode turns dropout off. Gradient checkpointing needs training mode, but the only model that uses
+    # checkpointing has no dropout.
     model.train(getattr(model, "is_gradient_checkpointing", False))
     with (
         patch("torch.randn_like", torch.ones_like),
@@ -93,10 +96,10 @@ def measure_seconds(work: Callable[[], object]) -> float:
 
 
 def compare(name: str) -> dict[str, Any]:
-    """Return a model's path, its CPU times as multiples of the plain loop's, and the relative error of its sums."""
+    """Return the gradient path that a model takes, its CPU times relative to the plain loop, and its sums' error."""
     task = load_task(_TASKS / f"{name}.py")
     model = task.model(0)
-    examples = task.module.data("1", "train")
+    examples = task.module.data(source="1", split="train")
     convert_batch_norms(model, "auto")
 
     def bind() -> RowSums:
@@ -107,9 +110,10 @@ def compare(name: str) -> dict[str, Any]:
     default = bind()
     general = bind()
     ways = (lambda: sum_plainly(task, model, examples), lambda: sum_privately(default), lambda: sum_generally(general))
-    seconds = np.array([[measure_seconds(way) for way in ways] for _ in range(_REPEATS)])
+    seconds = np.array([[measure_seconds(way) for way in ways] for _ in range(_REPEATS)])  # shape (repeats, ways)
     loop_seconds, default_seconds, general_seconds = seconds.min(axis=0).tolist()
-    first_default_seconds = seconds.item(0, 1)  # the first repeat includes the trials that choose a path
+    # The first repeat of the default sum includes the trial runs by which fedbucket chooses a path.
+    first_default_seconds = seconds.item(0, 1)
     with without_draws(model):
         expected = sum_plainly(task, model, examples)
         error = max((way(bind()) - expected).norm() / expected.norm() for way in (sum_privately, sum_generally))
@@ -139,15 +143,17 @@ def create_study(folder: Path, examples: int, *options: str) -> Path:
         [sys.executable, "-m", "fedbucket", "new", "study", *options], cwd=folder, check=True, capture_output=True
     )
     study = folder / "study"
-    values = [(study / "federation.toml", "examples", str(examples)), (study / "local.toml", "test", '"4"')]
-    values += [(path, "data", f'"{number}"') for number, path in enumerate(sorted(study.glob("clients/*.toml")), 1)]
-    for path, key, value in values:
+    replacements = [(study / "federation.toml", "examples", str(examples)), (study / "local.toml", "test", '"4"')]
+    replacements += [
+        (path, "data", f'"{number}"') for number, path in enumerate(sorted(study.glob("clients/*.toml")), 1)
+    ]
+    for path, key, value in replacements:
         path.write_text(re.sub(rf"(?m)^{key} = .*$", f"{key} = {value}", path.read_text()))
     return study
 
 
 def trains(name: str, is_private: bool) -> bool:
-    """Return whether a run of two rounds ends as intended, with a model that loads."""
+    """Return whether a run of two rounds succeeds, and its final model loads."""
     with TemporaryDirectory() as folder:
         options = ["--epsilon", "4"] if is_private else []
         study = create_study(Path(folder), _ROWS, *options)
@@ -162,7 +168,7 @@ def trains(name: str, is_private: bool) -> bool:
 
 @click.command()
 @click.argument("names", nargs=-1)
-@click.option("--runs", is_flag=True, help="Also run a federation of each model, with and without privacy.")
+@click.option("--runs", is_flag=True, help="Also run a study of each model, with and without privacy.")
 @click.option("--out", type=click.Path(path_type=Path), help="A file for the results.")
 def main(names: tuple[str, ...], runs: bool, out: Path | None) -> None:
     os.environ["KERAS_BACKEND"] = "torch"
@@ -178,7 +184,7 @@ def main(names: tuple[str, ...], runs: bool, out: Path | None) -> None:
     median_general = statistics.median(figures["general"] for figures in models.values())
     publish({"models": models, "median, general": median_general}, out)
     if not all(figures["error"] < _TOLERANCE and figures.get("trains", True) for figures in models.values()):
-        sys.exit("a sum differs from the plain loop's, or a run failed")
+        sys.exit("a clipped gradient sum differs from the plain loop's sum, or a run failed")
 
 
 if __name__ == "__main__":

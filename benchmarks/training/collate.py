@@ -1,6 +1,8 @@
-"""Seconds for one private pass over 256 texts with a padding collate(): by default, and one example at a time.
+"""Time the clipped gradient sum of 256 texts, for a task whose collate() pads each batch.
 
     python -m benchmarks.training.collate
+
+The default batching is compared with computing one example at a time.
 
 The model has LoRA adapters on a frozen BERT of the size of MiniLM-L6, with random weights.
 """
@@ -22,7 +24,7 @@ from fedbucket.learners.neural.privacy.private_training import private_rows
 from fedbucket.learners.neural.task import task_of
 
 _TEXTS = 256
-_LENGTHS = {"16 tokens": (16, 17), "12 to 19 tokens": (12, 20)}
+_LENGTHS = {"16 tokens": (16, 17), "12 to 19 tokens": (12, 20)}  # ranges of text lengths; the upper end is excluded
 
 
 def model() -> nn.Module:
@@ -36,7 +38,10 @@ def collate(texts: list[Tensor]) -> tuple[dict[str, Tensor], Tensor]:
 
 
 def measure(lengths: tuple[int, int], micro_batch: int | None) -> float:
-    """Return the CPU seconds of a clipped sum. The second of two sums is timed, as the first inspects the model."""
+    """Return the CPU seconds of a clipped gradient sum.
+
+    The sum is computed twice. Only the second call is timed, because the first call also inspects the model.
+    """
     random = np.random.default_rng(0)
     texts: Any = [torch.from_numpy(random.integers(1, 999, size)) for size in random.integers(*lengths, _TEXTS)]
     task = task_of({"model": model, "data": lambda *_: texts, "collate": collate}, version="")

@@ -1,4 +1,6 @@
-"""`python -m benchmarks.training.encoders FILE.npz ...`: the private classifier on stored embeddings, over five seeds.
+"""Measure a private classifier on the stored embeddings of a pretrained encoder, averaged over five seeds.
+
+    python -m benchmarks.training.encoders FILE.npz ...
 
 A file has the embeddings `rows`, of shape (n, width), and `labels`. `--embed FOLDER` writes such files for
 Fashion-MNIST and for the rated texts of examples/lora_text.
@@ -30,7 +32,7 @@ from fedbucket.protocol.settings.tables.encoder import ENCODER_FILES
 from fedbucket.tables.rows.columns import Columns, Split
 
 SITES = 5
-TESTED = 1000  # test rows
+TESTED = 1000  # the number of test rows
 RUNS = 5
 ROWS = 5000  # the number of images, and of texts, that `--embed` embeds
 # With secure aggregation, each site adds 1 / (SITES − 1) of the needed variance, so that one site may collude.
@@ -50,26 +52,33 @@ def embedding_table(width: int, classes: int) -> Table:
     encoder = {"column": "x", "reads": "text", "name": "none", "width": width, "size": 8, "pooling": "mean"}
     content = {"version": 2, "method": 2, "task": "classification", "target": "y", "model": "encoder"}
     columns = {"y": {"kind": "category", "levels": [str(label) for label in range(classes)]}}
-    digests = dict.fromkeys(ENCODER_FILES["text"], "0" * 64)
+    digests = dict.fromkeys(ENCODER_FILES["text"], "0" * 64)  # placeholders, because no encoder is loaded
     return validate(Table, content | {"encoder": encoder | {"sha256": digests}, "columns": columns}, "the benchmark")
 
 
 def fit_and_measure(
     embeddings: NDArray[Any], labels: NDArray[Any], trained: int, noise_sd: float | None, seed: int
 ) -> dict[str, float]:
-    """Fit on `trained` rows, and return the metrics on other rows. A `noise_sd` of None gives the pooled baseline."""
+    """Fit a classifier, and return its metrics on separate test rows.
+
+    Args:
+        trained: the number of training rows.
+        noise_sd: a value of NOISES. None fits the pooled baseline.
+    """
     generator = np.random.default_rng(seed)
-    table = embedding_table(embeddings.shape[1], int(labels.max()) + 1)
-    rows = Columns({"x": embeddings, "y": labels}, np.ones(len(labels))).take(generator.permutation(len(labels)))
+    table = embedding_table(width=embeddings.shape[1], classes=int(labels.max()) + 1)
+    rows = Columns({"x": embeddings, "y": labels}, weights=np.ones(len(labels)))
+    rows = rows.take(generator.permutation(len(labels)))
     test = rows.take(slice(TESTED))
     training = rows.take(slice(TESTED, TESTED + trained))
     if noise_sd is None:
         head = fit_baseline(table, training)
     else:
         learner = EncoderKind.build_learner(StudyParameters(table, EncoderKind.default_rounds, len(training), noise_sd))
-        state = run_in_memory(learner, Split(training, rows.take(slice(0))), generator.standard_normal)
+        split = Split(training, held_out=rows.take(slice(0)))  # no row is held out
+        state = run_in_memory(learner, split, generator.standard_normal)
         head = Head.from_state(table, state)
-    assert head is not None, "there are rows"
+    assert head is not None, "a classifier can be fitted, because there are training rows"
     return dict(measure(head.outputs(test.values), test.values["y"]))
 
 
@@ -89,12 +98,13 @@ def embed_data(folder: Path) -> list[Path]:
     with TemporaryDirectory() as scratch:
         paths = [str(path) for path in write_images(Path(scratch), images, labels)]
         np.savez(folder / "fashion.npz", rows=_embed("image", paths, SIDE), labels=labels)
-    texts, is_good = zip(*rated_texts, strict=True)
-    np.savez(folder / "opinions.npz", rows=_embed("text", list(texts)), labels=np.array(is_good, np.int64))
+    texts, is_positive = zip(*rated_texts, strict=True)
+    np.savez(folder / "opinions.npz", rows=_embed("text", list(texts)), labels=np.array(is_positive, np.int64))
     return [folder / "fashion.npz", folder / "opinions.npz"]
 
 
 def _embed(reads: Literal["image", "text"], cells: list[str], side: int | None = None) -> NDArray[np.float32]:
+    """Embed texts or image files with the default encoder. `side` is the images' typical longer side, in pixels."""
     encoder = pin_encoder(DEFAULT_ENCODERS[reads], reads, "x", side)
     return Embedder(encoder, folder=None, cache=EmbeddingCache(), label="benchmark").embed(cells, Path())
 
@@ -102,9 +112,9 @@ def _embed(reads: Literal["image", "text"], cells: list[str], side: int | None =
 @click.command()
 @click.argument("files", nargs=-1, type=click.Path(exists=True, path_type=Path))
 @click.option("--embed", "folder", type=click.Path(path_type=Path), help="First embed both data sets into this folder.")
-@click.option("--rows", default=4000, show_default=True, help="Training rows of all sites.")
+@click.option("--rows", default=4000, show_default=True, help="The total number of training rows at all sites.")
 def main(files: tuple[Path, ...], folder: Path | None, rows: int) -> None:
-    """Print the mean metrics on 1,000 other rows."""
+    """Print the mean metrics on 1,000 test rows."""
     if folder:
         files += tuple(embed_data(folder))
     for file in files:

@@ -1,4 +1,4 @@
-"""The accuracy of the examples: `python -m benchmarks.examples --seeds 3 --json OUT`.
+"""The accuracy of the studies in examples/: `python -m benchmarks.examples --seeds 3 --json OUT`.
 
 Runs every example with and without privacy, once per seed, each as its own command, and prints means. A seed fixes the
 split, the initial weights and the batch order; privacy noise is never seeded.
@@ -18,6 +18,7 @@ import click
 
 from benchmarks.printing import publish
 
+# Each run's title, and the example's module name followed by its options.
 RUNS = {
     "digits, five of ten classes each, masked, ε = 2": ["digits", "--masked", "--epsilon", "2"],
     "digits, five of ten classes each": ["digits"],
@@ -32,6 +33,7 @@ RUNS = {
     "CNN": ["cnn"],
     "CNN, no noise": ["cnn", "--no-privacy"],
 }
+# The fields of summary.json to average. "ratio" is the federated accuracy divided by the local-only ("alone") accuracy.
 FIGURES = ("federated_accuracy", "alone_accuracy", "pooled_accuracy", "ratio", "seconds")
 
 

@@ -24,7 +24,8 @@ def images() -> tuple[NDArray[np.float32], NDArray[np.int64]]:
     """Return images of shape (n, 3, 32, 32) with values from 0 to 1, and their classes, in a fixed shuffled order."""
     pixels, classes = load_digits(return_X_y=True)
     order = np.random.default_rng(0).permutation(len(classes))
-    large = np.kron(pixels[order].reshape(-1, 8, 8), np.ones((4, 4))) / 16  # each pixel becomes 4 × 4 pixels
+    # Each pixel becomes 4 × 4 pixels. The digits' grey values range from 0 to 16.
+    large = np.kron(pixels[order].reshape(-1, 8, 8), np.ones((4, 4))) / 16
     return np.repeat(large[:, None], 3, axis=1).astype(np.float32), classes[order]
 
 
@@ -63,7 +64,7 @@ class Split(NamedTuple):
 
 
 class IidPartitioner(NamedTuple):
-    """Deals the images out to the clients."""
+    """Holds the number of clients among which the images are divided."""
 
     num_partitions: int
 
@@ -121,7 +122,7 @@ def main() -> None:
 
     @client.train()  # type: ignore[untyped-decorator]
     def train(message: Message, context: Context) -> Message:
-        """Pass the app its run config, for which `run_simulation` has no argument."""
+        """Call the app with CONFIG as its run config. `run_simulation` has no argument to set the run config."""
         return app(message, Context(context.run_id, context.node_id, context.node_config, context.state, CONFIG))
 
     @server.main()  # type: ignore[untyped-decorator]

@@ -1,6 +1,7 @@
-"""One training of `benchmarks.real_tasks` in Flower's simulation, each client on one core, evaluated after every round.
+"""Run one task of `benchmarks.real_tasks` in Flower's simulation.
 
-It runs in Flower's environment: `benchmarks.real_models` calls it.
+Each client gets one core, and the model is evaluated after every round. `benchmarks.real_models` runs this module in
+Flower's environment.
 """
 
 import argparse
@@ -25,7 +26,7 @@ Arrays = Sequence[NDArray[Any]]
 
 
 class Trainer(NumPyClient):  # type: ignore[misc]
-    """One client."""
+    """A Flower client, which trains the task `name` on one client's rows."""
 
     def __init__(self, name: str, client: int) -> None:
         self._name = name
@@ -39,7 +40,7 @@ class Trainer(NumPyClient):  # type: ignore[misc]
 
 
 def _name_arrays(like: Weights, arrays: Arrays) -> Weights:
-    """Return the arrays as tensors, under the names that `like` has."""
+    """Convert Flower's list of arrays to named tensors. The names are the keys of `like`, in order."""
     return {name: torch.from_numpy(np.array(array)) for name, array in zip(like, arrays, strict=True)}
 
 
@@ -73,7 +74,8 @@ def main() -> None:
 
     resources = {"client_resources": {"num_cpus": 1, "num_gpus": 0.0}}
     run_simulation(ServerApp(server_fn=server), ClientApp(client_fn=client), training.clients, backend_config=resources)
-    # Flower also evaluates the initial model. Skipping that entry leaves out the first round, as for the other systems.
+    # The first entry comes from evaluating the initial model. Without it, the differences cover every round except the
+    # first, as for the other systems.
     print(json.dumps({"round_s": statistics.median(np.diff(round_ends[1:])), "accuracy": accuracies[-1]}))
 
 

@@ -1,9 +1,9 @@
-"""How peak memory grows with a frozen bfloat16 base, beside a plain PyTorch step on the same model.
+"""How peak memory grows with the size of a frozen bfloat16 base model, compared with a plain PyTorch step.
 
     python -m benchmarks.training.frozen_base --mib 1024 --json OUT
 
-fedbucket runs two private rounds of three clients in one process, with its preflight and evaluation. Each figure comes
-from a process of its own.
+fedbucket runs two private rounds of three clients in one process, with its preflight and evaluation. Each peak is
+measured in a separate process.
 """
 
 import subprocess
@@ -63,7 +63,10 @@ def train(system: str, mib: int) -> None:
 
 
 def time_checks(mib: int) -> dict[str, float]:
-    """Return the CPU seconds of checking the frozen weights in a round, which takes one digest and two checksums."""
+    """Return the CPU seconds per round of checking that the frozen weights are unchanged.
+
+    The check takes one digest of all frozen tensors, and two checksums of each.
+    """
     base = list_frozen(Model(mib))
     start = time.process_time()
     digest_of(base)
@@ -75,12 +78,12 @@ def time_checks(mib: int) -> dict[str, float]:
 
 
 @click.command()
-@click.option("--mib", default=1024, show_default=True, help="The size of the base.")
+@click.option("--mib", default=1024, show_default=True, help="The size of the frozen base model, in MiB.")
 @click.option("--system", type=click.Choice(["fedbucket", "pytorch"]), hidden=True)
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(mib: int, system: str | None, out: Path | None) -> None:
-    """Print each system's peak MiB, and its growth as a multiple of the base's."""
-    if system is not None:
+    """Print each system's peak memory, and how many MiB the peak grows per MiB of frozen weights."""
+    if system is not None:  # this is one of the measured subprocesses that are started below
         train(system, mib)
         click.echo(peak_mib())
         return

@@ -1,9 +1,9 @@
-"""Peak memory of a private round and its evaluation as a lazy data set grows tenfold, beside a plain PyTorch loop.
+"""How the peak memory of a private round and its evaluation changes when a lazy data set grows tenfold.
 
     python -m benchmarks.training.lazy_memory --rows 300 --json OUT
 
-The rows are images of 3 × 128 × 128 that are made on demand, with one label per pixel. Each figure comes from a process
-of its own.
+The rows are images of 3 × 128 × 128 that are generated on demand, with one label per pixel. A plain PyTorch loop is
+measured for comparison. Each peak is measured in a separate process.
 """
 
 import subprocess
@@ -25,7 +25,7 @@ from fedbucket.learners.neural.task import task_of
 
 
 class Images(Dataset[tuple[Tensor, Tensor]]):
-    """Images that exist only while they are used."""
+    """A data set that generates each image when it is read, and stores none."""
 
     def __init__(self, rows: int) -> None:
         self._rows = rows
@@ -55,7 +55,7 @@ def train_and_evaluate(system: str, rows: int) -> None:
         dp_sgd(model, task.loss, inputs, targets, steps, normals=system_normals, uniforms=system_uniforms)
         score(task, model, images)
         return
-    for batch, labels in DataLoader(images, 64):
+    for batch, labels in DataLoader(images, batch_size=64):
         nn.functional.cross_entropy(model(batch), labels).backward()  # type: ignore[no-untyped-call]
 
 
@@ -65,7 +65,7 @@ def train_and_evaluate(system: str, rows: int) -> None:
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the figures to this file.")
 def main(rows: int, system: str | None, out: Path | None) -> None:
     """Print the peak MiB of each system at ROWS and at ten times ROWS."""
-    if system is not None:
+    if system is not None:  # this is one of the measured subprocesses that are started below
         train_and_evaluate(system, rows)
         click.echo(peak_mib())
         return

@@ -1,4 +1,4 @@
-"""Personalised models beside the federated and local-only ones: `python -m benchmarks.personalization RUN…`.
+"""Compare personalised, federated and local-only models: `python -m benchmarks.personalization RUN…`.
 
 Each RUN is the folder of a finished run with baselines. Runs of one federation are averaged. "own" scores each client's
 models on that client's held-out rows, and "test" scores them on the common test set. Both are means over the clients.
@@ -21,21 +21,21 @@ _MODELS = ("alone", "federated", "personalized")
 
 
 def list_scores(comparison: Comparison, metric: str, on_test_set: bool) -> dict[str, list[float]]:
-    """Return, by client, the metric of each of `_MODELS`."""
+    """Return each client's values of the metric, in the order of `_MODELS`."""
     scores = {}
     for client, personalized in comparison.personalized.items():
         rows_key = "" if on_test_set else client  # a comparison stores the test set's scores under ""
         values = []
-        for model in (comparison.alone[client], comparison.federated, personalized):
-            if rows_key in model and metric in model[rows_key].metrics:
-                values.append(model[rows_key].metrics[metric])
+        for model_scores in (comparison.alone[client], comparison.federated, personalized):
+            if rows_key in model_scores and metric in model_scores[rows_key].metrics:
+                values.append(model_scores[rows_key].metrics[metric])
         if len(values) == len(_MODELS):
             scores[client] = values
     return scores
 
 
 def summarize(comparisons: list[Comparison], metric: str) -> dict[str, Any]:
-    """Return the means over runs and clients, and the means of each run and of each client on its own rows."""
+    """Return each model's mean score. The scores on held-out rows are also averaged by run and by client."""
     held_out_by_run = []
     held_out_by_client = defaultdict(list)
     all_held_out: list[list[float]] = []
@@ -56,7 +56,7 @@ def summarize(comparisons: list[Comparison], metric: str) -> dict[str, Any]:
 
 
 def _average(rows: list[list[float]]) -> dict[str, float]:
-    """Return the mean of each model's column."""
+    """Return each model's mean score. Each row has one score per model, in the order of `_MODELS`."""
     if not rows:
         return {}
     columns = zip(*rows, strict=True)
@@ -68,7 +68,7 @@ def _average(rows: list[list[float]]) -> dict[str, float]:
 @click.option("--metric", default="accuracy", show_default=True)
 @click.option("--json", "out", type=click.Path(dir_okay=False, path_type=Path), help="Also write the results here.")
 def main(runs: tuple[Path, ...], metric: str, out: Path | None) -> None:
-    """Average what personalisation achieved in finished runs."""
+    """Print the mean scores of the local-only, federated and personalised models of finished runs."""
     by_name = defaultdict(list)
     for run in runs:
         path = RunFolder(run).comparison

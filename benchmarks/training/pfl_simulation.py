@@ -1,6 +1,6 @@
-"""One training of `benchmarks.real_tasks` in pfl-research's simulation, evaluated after every round.
+"""Run one task of `benchmarks.real_tasks` in pfl-research's simulation, and evaluate the model after every round.
 
-It runs in pfl-research's environment: `benchmarks.real_models` calls it.
+`benchmarks.real_models` runs this module in pfl-research's environment.
 """
 
 import argparse
@@ -26,7 +26,7 @@ from benchmarks.real_tasks import TRAININGS, accuracy_of, begin
 
 
 class Evaluator(TrainingProcessCallback):  # type: ignore[misc]
-    """Evaluates each global model, and records the time."""
+    """Evaluates each global model, and records each round's end time in `ends`."""
 
     def __init__(self, name: str, module: torch.nn.Module) -> None:
         self._name = name

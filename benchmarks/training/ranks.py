@@ -1,7 +1,8 @@
-"""A private round under torchrun, with one rank and with two: `python -m benchmarks.training.ranks`.
+"""Time a private round under torchrun, with one rank (process) and with two: `python -m benchmarks.training.ranks`.
 
-It needs two idle cores. Each rank has one thread. The job's second round is timed, by the job's own log. That time
-includes loading, digests, noise, the ledger and the upload, but not imports or the calibration of the noise.
+It needs two idle cores. Each rank has one thread. torchrun starts `fedbucket client job`, and the time of the second
+round is read from that job's log. The time includes loading, hashing, adding noise, charging the ledger and uploading.
+It excludes imports and the calibration of the noise.
 """
 
 import json
@@ -67,12 +68,19 @@ def start_federation(folder: Path, method: str, rows: int) -> str:
     settings = validate(FederationSettings, content, "benchmark")
     (folder / "task.py").write_text(TASK)
     rounds.start(open_store((folder / "parent").as_uri()), settings, first_model(folder / "task.py", settings))
-    Ledger(open_state((folder / "state").as_uri(), ()), "data").open("example", "add-or-remove", os.urandom(32))
+    ledger = Ledger(open_state((folder / "state").as_uri(), ()), "data")
+    ledger.open("example", "add-or-remove", os.urandom(32))
     return CLIENT.format(rows=rows, folder=folder.as_uri(), settings=settings)
 
 
 def time_job(folder: Path, client: str, ranks: int) -> tuple[float, float]:
-    """Return the wall seconds of the second round and of the whole job. The parent acts between the job's sweeps."""
+    """Return the wall seconds of the second round and of the whole job.
+
+    Whenever the job logs the end of a sweep, this process runs the parent's sweep to advance the study.
+
+    Args:
+        client: the text of client.toml.
+    """
     environment = os.environ | {
         "FEDBUCKET_CLIENT": client,
         "FEDBUCKET_POLL_SECONDS": "600",
@@ -106,9 +114,9 @@ def main(rows: int) -> None:
         for ranks in (1, 2):
             with TemporaryDirectory() as scratch:
                 seconds.append(time_job(Path(scratch), start_federation(Path(scratch), method, rows), ranks))
-        for part, one, two in zip(("round", "whole job"), *seconds, strict=True):
+        for part, one_rank, two_ranks in zip(("round", "whole job"), *seconds, strict=True):
             title = f"{method}, {part}"
-            click.echo(f"{title:<24}{one:9.1f}{two:9.1f}{two / one:8.2f}")
+            click.echo(f"{title:<24}{one_rank:9.1f}{two_ranks:9.1f}{two_ranks / one_rank:8.2f}")
 
 
 if __name__ == "__main__":

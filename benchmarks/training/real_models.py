@@ -4,11 +4,11 @@
     python -m benchmarks.real_models --task resnet-11m --system fedbucket --system limit
     python -m benchmarks.real_models --task clients-1000 --system fedbucket-simulate --json OUT
 
-The systems take turns, each in a separate process, and medians are reported. Every system evaluates each global model
-on the same test rows, and trains no baseline.
+The runs alternate between the systems, each in a separate process, and medians are reported. Every system evaluates
+each global model on the same test rows, and trains no baseline.
 
-- "limit" is a plain PyTorch loop in one or in two processes, whichever is faster. Like a fedbucket worker, each process
-  has one thread.
+- "limit" shows the cost of the training without any framework. It is a plain PyTorch loop in one or in two processes,
+  whichever is faster. Like a fedbucket worker, each process has one thread.
 - "fedbucket-simulate" is `fedbucket run --simulate`.
 - Flower and pfl-research are installed under --cache, with the same build of torch. A system that cannot be installed
   is skipped with a message.
@@ -47,6 +47,7 @@ ROOT = Path(__file__).parents[2]
 _SUBREAPER = 36  # PR_SET_CHILD_SUBREAPER of <sys/prctl.h>
 QUICK = ("mlp-1m", "lora")
 SYSTEMS = ("fedbucket", "fedbucket-simulate", "limit", "flower", "pfl")
+# For each competing framework (peer), the function that installs it and returns its Python interpreter.
 _PEERS = {"flower": flower_simulation_python, "pfl": pfl_python}
 _TASK = """
 import sys
@@ -73,6 +74,7 @@ def fedbucket(name: str, folder: Path, options: Sequence[str] = ()) -> dict[str,
     lines = [json.loads(line) for line in (folder / "run/rounds.jsonl").read_text().splitlines()]
     round_ends = []
     for line in lines:
+        # A span starts with (kind of step, client, start time, end time). A round ends with its last aggregation.
         round_ends.append(max(end for kind, _, _, end, *_ in line["spans"] if kind == "aggregate"))
     update = next((folder / "run/buckets/parent" / name / "updates").rglob("*.safetensors"), None)
     # Report only the command's usage. This process's usage would include importing torch to write the data.
@@ -85,7 +87,7 @@ def fedbucket(name: str, folder: Path, options: Sequence[str] = ()) -> dict[str,
 
 
 def write_federation(name: str, training: Training, folder: Path) -> None:
-    """Write the settings, the task and the data of a training into a new folder."""
+    """Write the settings, the task file and the data for `training` into a new folder."""
     (folder / "clients").mkdir(parents=True)
     (folder / "task.py").write_text(_TASK.format(root=str(ROOT), name=name))
     batch = f"batch_size = {training.batch}\n" if training.batch else ""
@@ -104,7 +106,7 @@ def write_federation(name: str, training: Training, folder: Path) -> None:
 
 
 def plain(name: str, processes: int) -> dict[str, Any]:
-    """Run the same trainings in a loop, on `processes` processes."""
+    """Run a task's FedAvg rounds in a plain loop on `processes` processes. Return the round time and the accuracy."""
     training = TRAININGS[name]
     weights = begin(name)
     round_ends = [time.perf_counter()]
@@ -116,6 +118,7 @@ def plain(name: str, processes: int) -> dict[str, Any]:
             weights = _average(list(map_clients(train_client, range(training.clients))))
             accuracy = accuracy_of(name, weights)
             round_ends.append(time.perf_counter())
+    # The first round is left out, as for the other systems.
     return {"round_s": statistics.median(np.diff(round_ends[1:])), "accuracy": accuracy}
 
 
@@ -193,7 +196,7 @@ def _measure_command(command: Sequence[str], monitors_memory: bool = True) -> tu
 def _become_subreaper() -> None:
     """Adopt all orphaned descendants, so that this process can wait for them and count their CPU time."""
     if ctypes.CDLL(None).prctl(_SUBREAPER, 1, 0, 0, 0):
-        raise OSError("prctl: expected Linux")
+        raise OSError("prctl(PR_SET_CHILD_SUBREAPER) failed; this benchmark needs Linux")
 
 
 def measure(name: str, system: str, cache_folder: Path) -> dict[str, Any]:
@@ -204,7 +207,8 @@ def measure(name: str, system: str, cache_folder: Path) -> dict[str, Any]:
     else:
         python = Path(sys.executable)
         script = ["benchmarks.training.real_models", "--worker", system]
-    monitors_memory = not system.startswith("fedbucket")  # fedbucket's worker measures its own command's memory
+    # For fedbucket, the subprocess itself monitors the memory of the `fedbucket run` command that it starts.
+    monitors_memory = not system.startswith("fedbucket")
     output, usage = _measure_command([str(python), "-W", "ignore", "-m", *script, "--task", name], monitors_memory)
     json_line = next(line for line in output.splitlines() if '"round_s"' in line)
     figures: dict[str, Any] = json.loads(json_line)
@@ -216,7 +220,7 @@ def _try_to_install(system: str, cache_folder: Path) -> bool:
     try:
         _PEERS[system](cache_folder)
     except (RuntimeError, subprocess.CalledProcessError) as error:
-        click.echo(f"{system}: left out: it could not be installed: {error}", err=True)
+        click.echo(f"skipping {system}, because it could not be installed: {error}", err=True)
         return False
     return True
 
@@ -231,7 +235,7 @@ def row(name: str, system: str, runs: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def _run_worker(name: str, worker: str) -> dict[str, Any]:
-    """Run one of fedbucket's modes or, if `worker` is a number, the plain loop on so many processes."""
+    """Run a task with the fedbucket system that `worker` names, or with the plain loop if it is a process count."""
     if worker.isdecimal():
         return plain(name, int(worker))
     options = ["--simulate"] if worker.endswith("simulate") else []
@@ -240,7 +244,7 @@ def _run_worker(name: str, worker: str) -> dict[str, Any]:
 
 
 def _compare_systems(name: str, systems: list[str], repeats: int, cache_folder: Path) -> list[dict[str, Any]]:
-    """Run a task in each system, in turns, and return one row per system."""
+    """Run a task `repeats` times in each system, alternating between the systems. Return one row per system."""
     workers = []
     for system in systems:
         if system == "limit":
@@ -280,7 +284,7 @@ def main(
 ) -> None:
     """Run each task in each system, and print the medians as JSON."""
     _become_subreaper()
-    if worker:
+    if worker:  # this is the subprocess that `measure` starts
         print(json.dumps(_run_worker(tasks[0], worker)))
         return
 
@@ -290,7 +294,8 @@ def main(
     rows: list[dict[str, Any]] = []
     for name in tasks:
         if not installed(name):
-            click.echo(f"{name}: left out: `fedbucket new --template lora-text` says what it needs", err=True)
+            advice = "`fedbucket new --template lora-text` prints how to install them"
+            click.echo(f"skipping {name}, because its libraries are missing: {advice}", err=True)
             continue
         rows += _compare_systems(name, available, repeats, folder)
     conditions = {

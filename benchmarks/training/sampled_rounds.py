@@ -2,7 +2,8 @@
 
     python -m benchmarks.sampled_rounds --examples 50000 --sites 5 --runs 3
 
-Each site answers from a script, with real ledgers and masks in folders, and with the settings of `new_from_model`.
+Each site trains through `fedbucket.connect`, as a user's script would. The study has the settings of `new_from_model`,
+with real ledgers and secure aggregation. Local folders serve as buckets.
 """
 
 import time
@@ -30,7 +31,7 @@ Rows = tuple[torch.Tensor, torch.Tensor]
 
 
 def read_rows(split: str, count: int) -> Rows:
-    """Return the first images of a split, halved and scaled as in `fashion_task`."""
+    """Return the first `count` images of a split and their labels, downsampled and normalised as in `fashion_task`."""
     from examples.pretrained import read_fashion  # needs Pillow
 
     images, labels = read_fashion(split, count)
@@ -40,19 +41,19 @@ def read_rows(split: str, count: int) -> Rows:
 
 def start_study(file: Path, bucket: str) -> list[Connection]:
     """Start the study in a bucket, and return each site's connection."""
-    pins = f'parent = "{bucket}"\nsettings_sha256 = "{read_federation(file).sha256}"\n'
+    agreement_lines = f'parent = "{bucket}"\nsettings_sha256 = "{read_federation(file).sha256}"\n'
     _run_command("start", str(file), "--parent", bucket, "--yes")
     connections = []
     for client in sorted(file.parent.glob("clients/*.toml")):
         state_url = client.with_suffix("").as_uri()
-        client.write_text(f'state = "{state_url}"\n{client.read_text()}{pins}')
+        client.write_text(f'state = "{state_url}"\n{client.read_text()}{agreement_lines}')
         _run_command("privacy", "open", str(client))
         connections.append(fedbucket.connect(client, quiet=True))
     return connections
 
 
 def measure(folder: Path, sites: dict[str, Rows], test: Rows, share: float, seed: int) -> tuple[float, float]:
-    """Return the final accuracy, and the CPU seconds of all clients."""
+    """Return the final accuracy, and the CPU seconds of all clients. Each round samples a `share` of the rows."""
     torch.manual_seed(seed)
     model = fashion_task.model()
     counts = {site: len(labels) for site, (_, labels) in sites.items()}
@@ -80,17 +81,17 @@ def _run_command(*arguments: str) -> None:
 
 
 @click.command()
-@click.option("--examples", default=50_000, show_default=True, help="At all sites together.")
+@click.option("--examples", default=50_000, show_default=True, help="The total number of examples at all sites.")
 @click.option("--sites", default=5, show_default=True)
 @click.option("--share", "shares", default=[1.0, 0.1], multiple=True, show_default=True)
 @click.option("--runs", default=3, show_default=True)
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
 def main(examples: int, sites: int, shares: tuple[float, ...], runs: int, out: Path | None) -> None:
-    """Compare the shares."""
+    """Print the accuracy and the sites' CPU time for each --share, the fraction of the rows that a round samples."""
     torch.set_num_threads(1)
     images, labels = read_rows("train", examples)
     site_rows = {f"site-{site}": (images[site::sites], labels[site::sites]) for site in range(sites)}
-    test = read_rows("t10k", 10_000)
+    test = read_rows("t10k", 10_000)  # "t10k" is Fashion-MNIST's name for its test split
     rows = []
     for share in shares:
         accuracies = []
