@@ -1,4 +1,4 @@
-"""The training tasks of `benchmarks.real_models`, in plain PyTorch, which every system runs unchanged.
+"""The training tasks of `benchmarks.real_models`, in plain PyTorch, so that all compared systems run the same code.
 
 The data are synthetic. The benchmark measures time, memory and bytes, and the accuracies only confirm that all systems
 learn equally well.
@@ -65,8 +65,8 @@ def _images(random: np.random.Generator, rows: int) -> tuple[Tensor, Tensor]:
 
 def _sequences(random: np.random.Generator, rows: int) -> tuple[Tensor, Tensor]:
     """Return random sequences of 64 tokens. The class is the number of tokens below 512, modulo 4."""
-    words = random.integers(4096, size=(rows, 64))
-    return torch.from_numpy(words), torch.from_numpy((words < 512).sum(1) % 4)
+    tokens = random.integers(4096, size=(rows, 64))
+    return torch.from_numpy(tokens), torch.from_numpy((tokens < 512).sum(1) % 4)
 
 
 def _perceptron(*widths: int) -> nn.Module:
@@ -105,7 +105,7 @@ def _small_resnet() -> nn.Module:
 
 
 class Transformer(nn.Module):
-    """Classifies 64 words into 4 classes. It has 1.5 million weights, half of them in the embedding."""
+    """Classifies sequences of 64 tokens into 4 classes. It has 1.5 million weights, half of them in the embedding."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -121,15 +121,17 @@ class Transformer(nn.Module):
         return logits
 
 
-def _adapter() -> ModuleType:
+def _import_lora_task() -> ModuleType:
     """Return the task that `fedbucket new --template lora-text` writes; its libraries must be installed."""
     return importlib.import_module("fedbucket.studies.create.lora_text_task")  # slow: it imports transformers
 
 
 def _messages(random: np.random.Generator, rows: int) -> tuple[Tensor, Tensor]:
-    from fedbucket.studies.create.templates import make_texts  # the other systems do not need fedbucket
+    """Return the token ids and labels of the synthetic messages of the `lora-text` template."""
+    # Imported here, so that the other systems can use this module without fedbucket.
+    from fedbucket.studies.create.templates import make_texts
 
-    task = _adapter()
+    task = _import_lora_task()
     content = make_texts(random, rows, client=3).decode()
     messages = list(csv.DictReader(StringIO(content)))
     tokenizer = task.AutoTokenizer.from_pretrained(task.ENCODER)
@@ -183,7 +185,14 @@ TRAININGS = {
         learning_rate=0.5,
     ),
     "lora": Training(
-        lambda: _adapter().model(), _messages, clients=4, rows=100, rounds=5, batch=32, learning_rate=0.1, test=100
+        lambda: _import_lora_task().model(),
+        _messages,
+        clients=4,
+        rows=100,
+        rounds=5,
+        batch=32,
+        learning_rate=0.1,
+        test=100,
     ),
 }
 

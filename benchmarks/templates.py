@@ -1,6 +1,8 @@
-"""Test accuracy with the settings that `new --epsilon 4` writes, for both mechanisms, at 3 and 10 sites.
+"""Measure the test accuracy of the settings that `fedbucket new --epsilon 4` writes, with 3 and 10 sites.
 
     python -m benchmarks.templates [CASE]... [--sites 10] [--runs 3]
+
+Both privacy mechanisms are measured: one noisy full-batch step per round, and DP-SGD.
 
 A case is a template on its synthetic data, or a task on public data. Each class of the public data is divided among the
 sites in Dirichlet(0.5) proportions. Fashion-MNIST needs Debian's dataset-fashion-mnist, and the "opinions" cases need
@@ -31,7 +33,7 @@ from fedbucket.studies.create.templates import DP_SGD, FULL_BATCH, TEMPLATES
 
 EPSILON = 4.0
 _TEST_ROWS = 2000
-_TUNED_ON = 15_000  # the first images of Fashion-MNIST, on which FedAdam's settings were chosen
+_TUNED_ON = 15_000  # FedAdam's settings were tuned on this many images from the start of Fashion-MNIST
 
 Examples = tuple[NDArray[Any], NDArray[np.int64]]
 
@@ -68,12 +70,12 @@ def load_opinions() -> Examples:
 
 
 CASES = {
-    "default": Case(None),
-    **{name: Case(name) for name, kind in TEMPLATES.items() if kind.private},
-    "cnn/fashion": Case(None, load_fashion, 5000, Path(__file__).parent / "training" / "fashion_task.py"),
-    "image/fashion": Case("image", load_fashion, 4500),
-    "text/opinions": Case("text", load_opinions, 9000),
-    "lora-text/opinions": Case("lora-text", load_opinions, 450),
+    "default": Case(template=None),
+    **{name: Case(name) for name, template in TEMPLATES.items() if template.private},
+    "cnn/fashion": Case(None, load_fashion, rows=5000, task=Path(__file__).parent / "training" / "fashion_task.py"),
+    "image/fashion": Case("image", load_fashion, rows=4500),
+    "text/opinions": Case("text", load_opinions, rows=9000),
+    "lora-text/opinions": Case("lora-text", load_opinions, rows=450),
 }
 
 
@@ -89,7 +91,7 @@ def write_examples(stem: Path, inputs: NDArray[Any], labels: NDArray[np.int64]) 
 
 
 def use_public_data(folder: Path, case: Case, seed: int) -> None:
-    """Replace a new federation's data, classes and declared counts. Its other settings stay as they were written."""
+    """Replace a new federation's data, class labels and declared examples. Its other settings are unchanged."""
     assert case.load is not None
     inputs, labels = case.load()
     random = np.random.default_rng(seed)

@@ -1,4 +1,8 @@
-"""The figures of `benchmarks.privacy_price` and `deep_price`: a panel per example, and a curve per unit of privacy."""
+"""Draw the plots of accuracy by ε for `benchmarks.privacy_price` and `benchmarks.deep_price`.
+
+There is one panel per example study, and one curve per privacy unit. The word "example" has two meanings in the data:
+`row["example"]` names a study, while the unit "example" means that one training example is protected.
+"""
 
 from collections.abc import Sequence
 from math import ceil, log2
@@ -9,7 +13,7 @@ from markupsafe import Markup
 from benchmarks.pictures import Plot, format_exponent, format_share, picture
 from fedbucket.reports.figures.svg import spread_labels, text
 
-_MARGINS = 180  # the total height above and below the panels
+_MARGINS = 180  # the total height above and below the panels, in pixels
 _ROW_HEIGHT = 410
 _WEAK_EPSILON = 10  # fedbucket warns of a larger ε
 # For each unit: its CSS class, its label, and its adjacency in words.
@@ -17,7 +21,7 @@ _UNITS = {
     "example": ("first", "one example", "added or removed"),
     "client": ("second", "one site", "its data replaced"),
 }
-# For each example: the bottom of its y axis, and the position (ε, accuracy) of each curve's label.
+# For each study: the bottom of its y axis, and the position (ε, accuracy) of each curve's label.
 _PANEL_LAYOUTS = {
     "digits": (0.0, {"example": (2.2, 0.66), "client": (48.0, 0.24)}),
     "digits, CNN": (0.0, {"example": (2.6, 0.55), "client": (44.0, 0.2)}),
@@ -26,7 +30,7 @@ _PANEL_LAYOUTS = {
     "texts, an adapter": (0.4, {"example": (2.6, 0.62)}),
 }
 _BASELINE_LABELS = {"pooled": "all data pooled", "no noise": "together, no noise", "alone": "a site alone"}
-_Row = dict[str, Any]
+_Row = dict[str, Any]  # the accuracies of one study, curve and ε; a baseline's "epsilon" is None
 
 
 def draw(measurements: dict[str, Any], title: str, notes: Sequence[str]) -> str:
@@ -61,16 +65,16 @@ def _panel(
     left: float, top: float, name: str, sizes: dict[str, Any], rows: list[_Row], shows_adjacency: bool
 ) -> list[Markup]:
     budgets = sorted({row["epsilon"] for row in rows if row["epsilon"] is not None})
-    lowest, label_positions = _PANEL_LAYOUTS[name]
+    y_min, label_positions = _PANEL_LAYOUTS[name]
     x_range = (log2(budgets[0]) - 0.5, log2(budgets[-1]) + 0.5)
-    plot = Plot(left, top + 38, width=285, height=300, across=x_range, up=(lowest, 1.0))
+    plot = Plot(left, top + 38, width=285, height=300, across=x_range, up=(y_min, 1.0))
     head = f"{name[0].upper()}{name[1:]}: {sizes['clients']} sites, {sizes['training_examples']:,} examples"
     parts = [text(head, class_="head", x=left, y=top)]
     parts += [text(f"{sizes['weights']:,} weights, {sizes['rounds']} rounds", class_="small dim", x=left, y=top + 20)]
     if budgets[-1] > _WEAK_EPSILON:
         parts += plot.band(log2(_WEAK_EPSILON), "weak privacy")
-    tenths_per_line = 1 if lowest else 2
-    parts += plot.levels([tenths / 10 for tenths in range(round(10 * lowest), 11, tenths_per_line)])
+    grid_step = 1 if y_min else 2  # the distance between horizontal grid lines, in tenths
+    parts += plot.levels([tenths / 10 for tenths in range(round(10 * y_min), 11, grid_step)])
     parts += plot.marks([(log2(budget), f"{budget:g}".removeprefix("0")) for budget in budgets])
     parts.append(text("ε", class_="dim strong", x=plot.left + plot.width + 8, y=plot.top + plot.height + 20))
     parts += _baselines(plot, [row for row in rows if row["epsilon"] is None])
@@ -81,6 +85,7 @@ def _panel(
 
 
 def _baselines(plot: Plot, rows: list[_Row]) -> list[Markup]:
+    """Draw each non-private baseline as a horizontal line, with its label to the right of the plot."""
     label_positions = spread_labels([plot.y(row["mean"]) for row in rows], gap=17)
     parts = [plot.level(row["mean"], "third") for row in rows]
     for row, y in zip(rows, label_positions, strict=True):
@@ -110,6 +115,7 @@ def _label_curve(plot: Plot, unit: str, position: tuple[float, float], shows_adj
 
 
 def _description(conditions: dict[str, Any], rows: list[_Row]) -> str:
+    """Return the picture's alternative text, which lists every mean accuracy."""
     sentences = []
     for name in conditions["examples"]:
         example_rows = [row for row in rows if row["example"] == name]

@@ -46,7 +46,13 @@ CLIP_NORM = 0.3
 
 @dataclass(frozen=True)
 class Point:
-    """One run's settings, and the test accuracy of its last model."""
+    """One run's settings, and the test accuracy of its last model.
+
+    Attributes:
+        example: the study's name.
+        curve: the privacy unit ("example" or "client"), or a baseline ("pooled", "alone" or "no noise").
+        epsilon: None for a baseline.
+    """
 
     example: str
     curve: str
@@ -67,28 +73,29 @@ def settings_of(dealt: Dealt, unit: str, epsilon: float) -> FederationSettings:
 def measure(
     examples: Mapping[str, Example], seeds: range, epsilons: dict[str, tuple[float, ...]], rounds: int | None = None
 ) -> Iterator[Point]:
-    """Yield every run of every example, seed by seed.
+    """Yield the result of every run of every example study, seed by seed.
 
     Args:
-        rounds: overrides the examples' numbers of rounds.
+        epsilons: the values of ε to measure, by privacy unit.
+        rounds: overrides each study's number of rounds.
     """
     for seed in seeds:
         for name, example in examples.items():
             with tempfile.TemporaryDirectory() as folder:
-                dealt = deal(example, seed, Path(folder))
-                clients = list(dealt.clients)
-                yield Point(name, "pooled", None, seed, dealt.baseline(clients))
-                local_only = statistics.mean(dealt.baseline([client]) for client in clients)
+                study = deal(example, seed, Path(folder))
+                clients = list(study.clients)
+                yield Point(name, "pooled", None, seed, study.baseline(clients))
+                local_only = statistics.mean(study.baseline([client]) for client in clients)
                 yield Point(name, "alone", None, seed, local_only)
-                noiseless = dealt.federated(_with_rounds(dealt.settings(epsilon=None), rounds))
+                noiseless = study.federated(_with_rounds(study.settings(epsilon=None), rounds))
                 yield Point(name, "no noise", None, seed, noiseless)
                 for unit, budgets in epsilons.items():
                     for epsilon in budgets:
-                        settings = _with_rounds(settings_of(dealt, unit, epsilon), rounds)
+                        settings = _with_rounds(settings_of(study, unit, epsilon), rounds)
                         assert settings.privacy.mechanism != "none"
                         assert settings.privacy.delta == DELTA
                         assert settings.privacy.adjacency == ADJACENCY[unit]
-                        yield Point(name, unit, epsilon, seed, dealt.federated(settings))
+                        yield Point(name, unit, epsilon, seed, study.federated(settings))
 
 
 def _with_rounds(settings: FederationSettings, rounds: int | None) -> FederationSettings:
@@ -124,13 +131,13 @@ def conditions(examples: Mapping[str, Example], seeds: range) -> dict[str, Any]:
     sizes = {}
     for name, example in examples.items():
         with tempfile.TemporaryDirectory() as folder:
-            dealt = deal(example, seeds[0], Path(folder))
-            settings = dealt.settings(epsilon=1.0)  # the sizes are the same for any ε
+            study = deal(example, seeds[0], Path(folder))
+            settings = study.settings(epsilon=1.0)  # the sizes are the same for any ε
             sizes[name] = {
                 "clients": len(settings.client),
                 "training_examples": sum(entry.examples for entry in settings.client),
-                "test_examples": len(dealt.test),
-                "weights": sum(weight.numel() for weight in dealt.task.model(0).parameters() if weight.requires_grad),
+                "test_examples": len(study.test),
+                "weights": sum(weight.numel() for weight in study.task.model(0).parameters() if weight.requires_grad),
                 "rounds": settings.rounds,
             }
     return {
@@ -159,9 +166,9 @@ def draw(measurements: dict[str, Any]) -> str:
 @click.command()
 @click.option("--seeds", default=5, show_default=True, help="The number of seeds.")
 @click.option("--out", type=click.Path(path_type=Path), default=Path("docs/images/privacy-price"), show_default=True)
-@click.option("--redraw", is_flag=True, help="Draw the figures in OUT.json again, and measure nothing.")
+@click.option("--redraw", is_flag=True, help="Redraw OUT.svg from the results in OUT.json, without measuring.")
 def main(seeds: int, out: Path, redraw: bool) -> None:
-    """Measure, and draw."""
+    """Measure accuracy by ε, and write OUT.json and OUT.svg."""
     torch.set_num_threads(1)
     json_file = out.with_suffix(".json")
     svg_file = out.with_suffix(".svg")

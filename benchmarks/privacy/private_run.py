@@ -3,8 +3,9 @@
     python -m benchmarks.private_run --json OUT
 
 Five clients with 2,000 rows each train for ten rounds of one epoch. An epoch has four steps, as in the examples, or
-ten. The number of steps matters, because each private step draws noise for every weight. Whole commands are timed in
-turn, with and without the baselines that a run trains at its end. Medians are reported.
+ten. The number of steps matters, because each private step draws noise for every weight. The whole `fedbucket run`
+command is timed, alternating between private and non-private runs. Each case is measured with and without the baselines
+that a run trains at its end. Medians are reported.
 """
 
 import os
@@ -25,15 +26,18 @@ from benchmarks.training.real_models import write_federation
 
 MODELS = {"650 weights": "clients-1000", "74 thousand weights": "table-74k"}  # each model's key in TRAININGS
 STEPS = (4, 10)  # steps per round
+_ROWS = 2000  # per client
 _GUARANTEE = 'unit = "example"\nadjacency = "add-or-remove"\nepsilon = 4.0\ndelta = 1e-5\n'
 
 
 def seconds(task: str, steps: int, folder: Path, *, private: bool, baselines: bool) -> float:
     """Return how long `fedbucket run` takes with the model of a task."""
-    training = replace(TRAININGS[task], clients=5, rows=2000, rounds=10, batch=None if private else 2000 // steps)
+    batch_size = None if private else _ROWS // steps  # DP-SGD draws its batches by `sampling_probability` instead
+    training = replace(TRAININGS[task], clients=5, rows=_ROWS, rounds=10, batch=batch_size)
     write_federation(task, training, folder)
     settings = folder / "federation.toml"
     if private:
+        # Replace the mechanism "none" in the study's and the clients' settings, and give each client a budget.
         privacy = f'"dp-sgd"\n{_GUARANTEE}clip_norm = 1.0\nsampling_probability = {1 / steps}'
         settings.write_text(settings.read_text().replace('"none"', privacy))
         for client in folder.glob("clients/*.toml"):

@@ -1,6 +1,8 @@
-"""The time to add the operating system's noise to an update, and to round the result to a lattice. Prints JSON.
+"""The time to add Gaussian noise to an update, and to round the result to a lattice. Prints JSON.
 
-python -m benchmarks.release --parameters 1000000
+    python -m benchmarks.release --parameters 1000000
+
+The noise is computed from the operating system's random bytes. The time to draw these bytes is also reported by itself.
 """
 
 import json

@@ -1,7 +1,7 @@
 """How long the report page of a large run takes to load: `python -m benchmarks.page --json OUT`. It needs Chromium.
 
-The run is synthetic, with the same records as a real one: one client is absent from each round, each model has
-intervals, and each client has a privacy ledger. The page's file is opened several times, each in a new tab.
+The run is synthetic, with the same records as a real run: one client is absent from each round, each model's metrics
+have confidence intervals, and each client has a privacy ledger. The page is opened several times, each in a new tab.
 """
 
 from pathlib import Path
@@ -55,7 +55,9 @@ def _line(settings: FederationSettings, round_: int) -> dict[str, Any]:
     absent = settings.roster[round_ % len(settings.roster)]
     present = [client for client in settings.roster if client != absent]
     start = round_ * len(present) / 2
-    spans: list[Span] = [("aggregate", None, start + len(present) / 2, start + len(present) / 2 + 0.1)]
+    training_end = start + len(present) / 2
+    # Each span is (step, client, start, end), in seconds since the run started.
+    spans: list[Span] = [("aggregate", None, training_end, training_end + 0.1)]
     for number, client in enumerate(present):
         end = start + number // 2 + 1
         spans += [("train", client, end - 1, end), ("record", client, end, end + 0.01)]
@@ -82,13 +84,14 @@ def _line(settings: FederationSettings, round_: int) -> dict[str, Any]:
 
 
 def _scores(accuracy: float) -> Scores:
-    parts = tuple({"accuracy": accuracy + (group - _GROUPS / 2) / 1000} for group in range(_GROUPS))
-    return Scores(rows=500, metrics={"accuracy": accuracy}, partial=parts)
+    """Return scores with this accuracy. The jackknife values vary slightly, so that the page shows an interval."""
+    jackknife = tuple({"accuracy": accuracy + (group - _GROUPS / 2) / 1000} for group in range(_GROUPS))
+    return Scores(rows=500, metrics={"accuracy": accuracy}, partial=jackknife)
 
 
 def _summary(settings: FederationSettings) -> dict[str, Any]:
     constant = ConstantScores(**_scores(0.1).model_dump(), answer="majority class")
-    # Scores are keyed by the set of rows. The name of the common test set is "".
+    # Scores are keyed by the name of their test set. The common test set has the name "".
     alone = {client: {"": _scores(0.4 + number / 1000)} for number, client in enumerate(settings.roster)}
     comparison = Comparison(
         constant={"": constant}, federated={"": _scores(0.9)}, pooled={"": _scores(0.95)}, alone=alone

@@ -2,8 +2,9 @@
 
     python -m benchmarks.flower_masking CLIENTS DROPPED PARAMETERS
 
-This module runs in Flower's environment, and prints JSON. The client time is the time in `secaggplus_mod` over all four
-exchanges, averaged over three clients. The server time is the workflow's time minus the time of all clients.
+`benchmarks.masking` runs this module in Flower's environment, and reads the JSON that it prints. The client time is the
+time in `secaggplus_mod` over all four stages of the protocol, averaged over three clients. The server time is the
+workflow's time minus the time of all clients.
 
 With up to twenty clients, the aggregated mean is checked. With more clients, only the three timed clients compute their
 masks, and the others reuse one fixed mask. That saves minutes, and leaves the server's work unchanged.
@@ -36,12 +37,14 @@ EXAMPLES = 100
 
 
 class Clients:
-    """The grid that the workflow sends its messages to; the clients answer in this process.
+    """A stand-in for Flower's `Grid`, which delivers the server's messages. The clients answer in this process.
+
+    Flower calls a client a node. Nodes are numbered from 0, and the first `dropped` nodes drop out before they upload.
 
     Attributes:
         seconds: each client's CPU time.
-        sending: seconds in which messages were copied, which is neither side's work.
-        uploaded: the bytes of a masked update.
+        sending: the CPU time spent on copying messages. It counts as neither client nor server time.
+        uploaded: the size of a masked update, in bytes.
     """
 
     def __init__(self, clients: int, dropped: int, parameters: int) -> None:
@@ -55,7 +58,7 @@ class Clients:
         self._mask = [numbers[0], numbers]  # Flower masks the client's weighting factor as well as its update
 
     def send_and_receive(self, messages: list[Message], *, timeout: float | None = None) -> list[Message]:
-        """Return the clients' answers to one exchange; the dropped ones send no update."""
+        """Return the clients' answers in one stage of the protocol. Dropped clients send no update."""
         stage = messages[0].content.config_records[RECORD_KEY_CONFIGS][Key.STAGE]
         first_present = self._dropped if stage == Stage.COLLECT_MASKED_VECTORS else 0
         return [self._answer(message, stage) for message in messages if message.metadata.dst_node_id >= first_present]
@@ -68,7 +71,7 @@ class Clients:
         node = message.metadata.dst_node_id
         computes_masks = len(self._contexts) <= ALL_REAL or node < self._dropped + TIMED
         start = time.process_time()
-        message.content = deepcopy(message.content)  # several messages share one content, which a client changes
+        message.content = deepcopy(message.content)  # messages share their content, and a client modifies it in place
         self.sending += time.process_time() - start
         start = time.process_time()
         with self._masks(computes_masks):

@@ -2,10 +2,11 @@
 
     python -m benchmarks.masked_memory --clients 100 --absent 2 --megabytes 100 --json OUT
 
-Creates a parent bucket in a folder, with receipts for all clients that are not absent. A new process freezes the cohort
-and requests the unmasking shares, as a cloud function would. The main process answers for the clients. A second new
-process checks the answers and writes the model. Both new processes report their peak resident memory, including Python
-and NumPy. The updates are sparse files, with zeros for the masked values and with real shares.
+Creates a parent bucket in a folder, with receipts for all clients that are not absent. A new process fixes the list of
+updates to average and requests the unmasking shares, as a cloud function would. The main process answers for the
+clients. A second new process checks the answers and writes the model. Both new processes report their peak resident
+memory, including Python and NumPy. The updates are sparse files: their masked values are zero, but their secret shares
+are real.
 """
 
 import json
@@ -41,7 +42,7 @@ from fedbucket.protocol.weights.file import digest, open_weights
 
 _NAME = "memory"
 _FLOATS_PER_MB = 250_000
-_BODY_DIGEST = "0" * 64  # the digest that the shares are bound to; the parent does not recompute it
+_BODY_DIGEST = "0" * 64  # a placeholder for an update's digest; the parent does not recompute it while aggregating
 
 
 def settings_of(clients: int, absent: int) -> FederationSettings:
@@ -60,14 +61,14 @@ def settings_of(clients: int, absent: int) -> FederationSettings:
 
 
 def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, absent: int) -> dict[str, Party]:
-    """Fill the bucket up to the receipts of round 0, and return each client's masking state."""
+    """Write the settings, model 0, and the updates and receipts of round 0. Return each client's masking state."""
     header = layout.encode_header(
         {"layer": ("F32", (megabytes * _FLOATS_PER_MB,))}, {"federation": _NAME, "round": "0"}
     )
     bucket.create(str(keys.Settings(_NAME)), settings.to_bytes())
     _write_sparse(bucket, str(keys.Model(_NAME, 0)), header, {})
     model = open_model(bucket, _NAME, 0)
-    binding = Binding(settings.sha256, 0, digest(model))
+    binding = Binding(settings.sha256, round=0, model_sha256=digest(model))
     parties = {client: Party(settings, client, _key(client), binding) for client in settings.roster}
     shapes = {name: (tensor.dtype, tensor.shape) for name, tensor in masked_tensors(settings, model).items()}
     header = layout.encode_header(shapes, {BODY: _BODY_DIGEST})
@@ -75,8 +76,11 @@ def prepare(bucket: FileStore, settings: FederationSettings, megabytes: int, abs
         party = parties[client]
         pair_secrets = [0 if other == client else party.pair_secret(other) for other in settings.roster]
         self_secret = int.from_bytes(system_bytes(31))  # 31 bytes are always below Shamir's prime, 2²⁵⁵ − 19
-        rows, commitments = deal_shares(party, [self_secret, *pair_secrets], system_bytes)
-        sealed = [party.seal(other, row, _BODY_DIGEST) for other, row in zip(settings.roster, rows, strict=True)]
+        shares_by_client, commitments = deal_shares(party, [self_secret, *pair_secrets], system_bytes)
+        sealed = [
+            party.seal(other, shares, _BODY_DIGEST)
+            for other, shares in zip(settings.roster, shares_by_client, strict=True)
+        ]
         update = str(keys.Answer(_NAME, client, 0))
         _write_sparse(bucket, update, header, {"commit": commitments.tobytes(), "sealed": b"".join(sealed)})
         info = bucket.stat(update)
@@ -153,7 +157,7 @@ def _key(client: str) -> X25519PrivateKey:
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the JSON there.")
 @click.option("--worker", "root", type=click.Path(path_type=Path), hidden=True)
 def main(clients: int, absent: int, megabytes: int, folder: Path | None, out: Path | None, root: Path | None) -> None:
-    """Measure, and print."""
+    """Print the coordinator's time and peak memory in both steps of unmasking, as JSON."""
     if root is not None:
         print(json.dumps(work(root)))
         return

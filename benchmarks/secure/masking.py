@@ -1,11 +1,12 @@
 """The CPU time of secure aggregation, compared with Flower's SecAgg+, for `benchmarks.secure_aggregation`.
 
 One round with a float32 model runs in one process with one thread. The `dropped` clients send no update. A round of up
-to ten clients runs nine times, with both systems in turn, and the medians are returned.
+to ten clients runs nine times, alternating between the two systems, and the medians are returned.
 
 For fedbucket, the client time covers `masked_file` and `answer_for`, averaged over three clients. The server time
-covers the parent's handler `aggregate`, which freezes the cohort, requests and checks the shares, removes the masks and
-writes the next model. Drawing the noise is timed separately (`noise_s`), because Flower adds no noise.
+covers the parent's handler `aggregate`, which fixes the list of updates to average, requests and checks the shares,
+removes the masks and writes the next model. Drawing the noise is timed separately (`noise_s`), because Flower adds no
+noise.
 
 Flower is measured by `benchmarks.flower_masking`, in a separate environment.
 """
@@ -70,7 +71,7 @@ class Task:
 
 
 def cost_rows(tasks: list[Task], cache: Path) -> list[dict[str, Any]]:
-    """Return a row for each task and system."""
+    """Return a row of median CPU times for each task and system. Flower is installed in the folder `cache`."""
     ours(Task(clients=5, dropped=1, parameters=1000))  # a warm-up, for the imports
     rows = []
     for task in tasks:
@@ -104,7 +105,7 @@ def ours(task: Task) -> dict[str, float]:
     round_ = _Round(task)
     masking_seconds = [round_.upload(client) for client in round_.present]
     round_.time += round_.settings.round.deadline  # the parent waits for the dropped clients until the deadline
-    server_seconds = _seconds(round_.aggregate)  # freezes the cohort and requests the shares
+    server_seconds = _seconds(round_.aggregate)  # fixes the list of updates and requests the shares
     answer_seconds = [round_.answer(client) for client in round_.present]
     server_seconds += _seconds(round_.aggregate)  # removes the masks and writes the model
     round_.check()
@@ -121,7 +122,7 @@ class _Round:
 
     Attributes:
         present: the clients that are not dropped.
-        noise_seconds: the seconds in which each client drew its noise.
+        noise_seconds: the CPU time that each client took to add its noise.
         time: the time on the bucket's clock.
     """
 
@@ -144,10 +145,10 @@ class _Round:
     def upload(self, client: str) -> float:
         """Upload a client's masked update, and let the parent validate it. Return the CPU seconds of the masking."""
         mechanism = mechanism_of(self.settings, client)
-        assert mechanism is not None, "the settings have one"
-        learned = {"weights": np.random.default_rng().uniform(-1e-3, 1e-3, self._sum.size)}
+        assert mechanism is not None, "SETTINGS has a privacy mechanism"
+        update = {"weights": np.random.default_rng().uniform(-1e-3, 1e-3, self._sum.size)}
         start = time.process_time()
-        noised, statement = mechanism.release_share(learned, system_normals)
+        noised, statement = mechanism.release_share(update, system_normals)
         self.noise_seconds.append(time.process_time() - start)
         self._sum += noised["weights"]
         metadata = {"federation": NAME, "round": "0", "client": client, "privacy": json.dumps(statement)}
@@ -180,7 +181,7 @@ class _Round:
         np.testing.assert_allclose(model, self._sum / (EXAMPLES * len(self.present)), rtol=0, atol=1e-3)
 
     def _party(self, client: str) -> Party:
-        binding = Binding(self.settings.sha256, 0, sha256(self._model))
+        binding = Binding(self.settings.sha256, round=0, model_sha256=sha256(self._model))
         return Party(self.settings, client, self._private_keys[client], binding)
 
 

@@ -6,7 +6,8 @@ Accuracy is measured on examples/digits (ten clients) and examples/breast_cancer
 privacy (add-or-remove, δ = 1e-5). There are three kinds of noise:
 
 - "local": each client adds the full noise.
-- "masked": the clients share the noise. All take part, the quorum is all but one, and one client may collude.
+- "masked": with secure aggregation, each client adds only a share of the noise. All clients take part, but the shares
+  are large enough for one client to drop out and for one to collude.
 - "none": there is no noise.
 
 The production handlers run in one process, with buckets in memory. A seed fixes the split, the initial weights and the
@@ -56,8 +57,8 @@ Accuracies = dict[tuple[str, float, str], list[float]]
 
 
 @click.command()
-@click.option("--quick", is_flag=True, help="Only ε = 1 with five seeds, and only the costs of ten sites.")
-@click.option("--seeds", type=click.IntRange(min=1), help="In place of ten, or of five with --quick.")
+@click.option("--quick", is_flag=True, help="Measure accuracy only at ε = 1, and CPU time only for ten sites.")
+@click.option("--seeds", type=click.IntRange(min=1), help="The number of seeds. The default is 10, or 5 with --quick.")
 @click.option("--cache", type=click.Path(path_type=Path), default=Path(".cache/benchmarks"), show_default=True)
 @click.option("--json", "out", type=click.Path(path_type=Path), help="Also write the figures there.")
 def main(quick: bool, seeds: int | None, cache: Path, out: Path | None) -> None:
