@@ -1,4 +1,7 @@
-"""Print the seconds of each finished round of a trial, by the bucket's clock: `round_times.py PARENT_URL`."""
+"""Print the duration of each finished round of the study "trial": `round_times.py PARENT_URL`.
+
+The durations come from the creation times of the global models in the coordinator's bucket.
+"""
 
 import sys
 

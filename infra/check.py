@@ -1,8 +1,8 @@
 """Check every Terraform folder under infra/: fmt, validate, test and tflint. `make terraform` runs this.
 
 Tests use mock providers, so no cloud account is needed. The checks run in a temporary copy without your state,
-terraform.tfvars or cards. Providers come from the registry, or only from the local plugin folders that
-FEDBUCKET_TF_PLUGINS lists (separated like PATH).
+terraform.tfvars or Terraform cards. Providers come from the registry. If FEDBUCKET_TF_PLUGINS lists local plugin
+folders (separated like PATH), providers come only from these folders.
 
 Exit status: 0 if everything passed, 1 if a check failed, 2 if nothing failed but something could not be checked.
 """
@@ -80,7 +80,7 @@ def check_tree(root: Path, names: Sequence[str], environment: Mapping[str, str])
 
 
 def copy_sources(source: Path, target: Path) -> None:
-    """Copy the tree without the files that applying an example leaves in it."""
+    """Copy the tree without a user's own files: Terraform's state and caches, variable files, and Terraform cards."""
     shutil.copytree(source, target, ignore=shutil.ignore_patterns(*USER_FILES))
     for cards in target.glob("examples/*/cards"):
         shutil.rmtree(cards)
@@ -126,10 +126,11 @@ def main() -> int:
             parser.error(f"no Terraform folder {', '.join(sorted(unknown))}; expected one of: {', '.join(names)}")
         cache.mkdir()
         defaults = {
-            "CHECKPOINT_DISABLE": "1",
+            "CHECKPOINT_DISABLE": "1",  # turns off Terraform's online check for a newer version
             "TFLINT_DISABLE_VERSION_CHECK": "1",
             "TF_INPUT": "0",
-            # One download per provider, not per folder. The lock files are discarded with the copy.
+            # Download each provider once for all folders. The cache can leave the lock files incomplete, which is
+            # harmless because they are deleted with the temporary copy.
             "TF_PLUGIN_CACHE_DIR": str(cache),
             "TF_PLUGIN_CACHE_MAY_BREAK_DEPENDENCY_LOCK_FILE": "1",
         }
