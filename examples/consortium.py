@@ -31,7 +31,7 @@ COUNTS = "cardio.eligible"
 VALIDATION = "cardio.readmission-validation"
 BIRTHS = "cardio.births"
 _ROWS = 600  # per table of admissions
-_BIRTHS = 150  # rows per table of births
+_BIRTHS_PER_HOSPITAL = 150  # rows per table of births
 _STEP_TIMEOUT = 600  # seconds for one step, on a busy machine
 
 Grant = Callable[[str, Path], Mapping[str, str]]
@@ -132,7 +132,7 @@ def write_admissions(path: Path, seed: int) -> None:
 
 def write_births(path: Path, seed: int) -> None:
     """Write synthetic births, a table with other columns than the admissions."""
-    weeks = np.random.default_rng(seed).integers(28, 42, _BIRTHS)
+    weeks = np.random.default_rng(seed).integers(28, 42, _BIRTHS_PER_HOSPITAL)
     rows = (f"{week},{'yes' if week < 33 else 'no'}\n" for week in weeks)
     path.write_text("weeks,ventilated\n" + "".join(rows), encoding="utf-8")
 

@@ -16,7 +16,7 @@ from fedbucket.protocol.settings.tables.models import NEWEST_SOLVER
 
 __all__ = ["CalibrationBin", "Estimate", "Evaluation", "list_notices", "list_warnings", "read_evaluation"]
 
-_TOO_FEW = "too few held-out rows to evaluate the model under this noise"
+_TOO_FEW_HELD_OUT = "too few held-out rows to evaluate the model under this noise"
 _USEFUL_MARGIN = 0.2  # the gain in AUC or r² over a constant prediction from which a model is useful
 _IMPRECISE_EVALUATION = Notice(
     "imprecise-evaluation",
@@ -31,7 +31,7 @@ def read_evaluation(table: Table, state: State) -> Evaluation:
         return Evaluation(withheld="the model has not been evaluated on held-out rows")
     evaluation = read_figures(table, state)
     if evaluation.withheld == TOO_FEW:
-        return evaluation.model_copy(update={"withheld": _TOO_FEW})
+        return evaluation.model_copy(update={"withheld": _TOO_FEW_HELD_OUT})
     return evaluation
 
 

@@ -22,7 +22,7 @@ beta_1 = 0.8
 tau = 1e-6
 
 {privacy}"""
-_DP_SGD = """\
+_DP_SGD_TOML = """\
 [train]
 optimizer = "sgd"
 learning_rate = {rate}
@@ -82,7 +82,9 @@ def _protect_federation(text: str, epsilon: float, private: PrivateSettings, pub
     privacy = format_privacy(epsilon, "example", private.mechanism)
     if private.mechanism == DP_SGD:
         rounds = private.rounds
-        sections = _DP_SGD.format(rate=private.learning_rate, privacy=privacy, probability=private.sampling_probability)
+        sections = _DP_SGD_TOML.format(
+            rate=private.learning_rate, privacy=privacy, probability=private.sampling_probability
+        )
     else:
         rounds = FULL_BATCH_ROUNDS
         sections = FULL_BATCH_SECTIONS.format(more_training="", rate=private.server_rate, privacy=privacy)
