@@ -129,6 +129,7 @@ def _measure_flood(flood: Flood, router: Router, host: Host, duplicates: int, se
     start = time.monotonic()
     event_count = flood.run(router, duplicates, seconds)
     sending_seconds = time.monotonic() - start
+    # "Warm" is sampled after all events are sent. If the function kept up with them, it equals the final figure.
     flood.wait_for_acknowledged(int(WARM * event_count))
     warm_mib = max(memory(host.pid or 0, "VmRSS"))
     flood.wait_for_acknowledged(event_count)

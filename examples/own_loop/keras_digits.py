@@ -52,6 +52,8 @@ def take_part(settings: str) -> None:
 
 
 if __name__ == "__main__":
+    if len(sys.argv) < 2:
+        sys.exit(__doc__)
     if sys.argv[1] == "new":
         initial = {variable.path: variable.numpy() for variable in model.trainable_variables}
         fedbucket.new_from_model("digits", initial, dict.fromkeys(SITES, ROWS), epsilon=4)

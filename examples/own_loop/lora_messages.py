@@ -57,6 +57,8 @@ def take_part(settings: str) -> None:
 
 
 if __name__ == "__main__":
+    if len(sys.argv) < 2:
+        sys.exit(__doc__)
     if sys.argv[1] == "new":
         fedbucket.new_from_model("messages", build_model(), dict.fromkeys(SITES, ROWS), epsilon=4)
     else:
