@@ -1,4 +1,9 @@
-"""Faults in secure aggregation: invalid shares, unreadable answers, late updates and inconsistent cohorts."""
+"""Faults in secure aggregation: invalid shares, unreadable answers, late updates and inconsistent cohorts.
+
+A client hides its update under a self mask, and under one pairwise mask for each other client. As a *dealer*, it gives
+every client secret shares of the masks' seeds. The parent freezes the *cohort* (the updates to add up), and each client
+*answers* with the shares that unmask the cohort's sum. Here the parent needs answers from four of the five clients.
+"""
 
 from collections.abc import Callable
 from itertools import combinations
@@ -24,7 +29,8 @@ from tests.support.federations.masked import FIVE, MaskedFederation, masked_sett
 from tests.support.federations.unmasking import outcome, replace_object, request, start_unmasking
 from tests.support.settings import PRIVATE
 
-HONEST = FIVE[1:]
+HONEST = FIVE[1:]  # all but alder, the faulty client in these tests
+# Edits the tensors and the metadata of an upload in place.
 Change = Callable[[MaskedFederation, dict[str, Any], dict[str, str]], None]
 
 
@@ -77,7 +83,7 @@ def test_unreadable_answer_does_not_block_the_deadline() -> None:
     federation = start_unmasking()
     answer_all(federation, ("alder",))
     make_unreadable(federation, "alder")
-    federation.clock.advance(10**7)
+    federation.clock.advance(10**7)  # far past the deadline for answers
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert outcome(federation).void_because == "answers"
 
@@ -86,7 +92,7 @@ def test_a_parent_that_can_read_no_answer_blames_nobody() -> None:
     federation = start_unmasking()
     answer_all(federation)
     make_unreadable(federation, *FIVE)
-    federation.clock.advance(10**7)
+    federation.clock.advance(10**7)  # far past the deadline for answers
     with pytest.raises(Refused, match="refused with 400"):
         parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     assert not exists(federation.parent_bucket, str(keys.Outcome("orchard", 0)))
@@ -97,6 +103,7 @@ def test_inconsistent_shares_identify_their_dealer(monkeypatch: pytest.MonkeyPat
     federation = MaskedFederation(masked_settings(rounds=2)).start()
 
     def split_inconsistently(*arguments: Any) -> list[int]:
+        # Adding a term of degree 7 moves the shares off the low-degree polynomial that encodes the secret.
         return [(share + index**7) % PRIME for index, share in enumerate(split(*arguments))]
 
     with monkeypatch.context() as patched:
@@ -106,13 +113,13 @@ def test_inconsistent_shares_identify_their_dealer(monkeypatch: pytest.MonkeyPat
     decision = outcome(federation)
     assert decision.void_because == "shares"
     assert decision.faulty == ("alder",)
-    assert decision.forgiven is True
+    assert decision.forgiven is True  # this void round does not count towards ending the run
     assert [federation.summary(round_).averaged for round_ in range(2)] == [(), HONEST]
     assert [verdict.verdict for verdict in verify(federation.parent_bucket, "orchard")] == ["good"] * 2
 
 
 def change_body_digest(federation: MaskedFederation, tensors: dict[str, Any], metadata: dict[str, str]) -> None:
-    metadata["body"] = "0" * 64
+    metadata["body"] = "0" * 64  # "body" is the digest that binds the shares to the masked words and the commitments
 
 
 def replay_previous_round(federation: MaskedFederation, tensors: dict[str, Any], metadata: dict[str, str]) -> None:
@@ -140,7 +147,7 @@ def test_replayed_shares_exclude_their_client(change: Change) -> None:
             change(federation, tensors, metadata)
             replace_object(federation, uploaded, layout.dump(tensors, metadata))
 
-    federation.instead["alder", 1] = deal
+    federation.instead["alder", 1] = deal  # runs in place of alder's handler in round 1
     federation.run()
     assert [federation.summary(round_).averaged for round_ in range(3)] == [FIVE, (), HONEST]
     assert {dealer for dealer, _ in outcome(federation, 1).disputes} == {"alder"}
@@ -161,6 +168,7 @@ def test_late_update_keeps_its_self_mask() -> None:
     secrets = outcome(federation).secrets
     assert all(list(revealed.pairs) == ["elm"] for revealed in secrets.values())
     words = layout.load(late.parent_bucket.read(str(uploaded)))["masked"].copy()
+    # Remove elm's pairwise masks. In each pair, the client with the later name has subtracted the mask.
     for other, revealed in secrets.items():
         add_mask(words, PAIR, int(revealed.pairs["elm"], 16), 0, +1 if other < "elm" else -1)
     # Unmasked words would be a few hundred fixed-point steps in size. Masked words fill the whole 32-bit range.
@@ -177,6 +185,7 @@ def test_replayed_model_reveals_an_update_without_dp() -> None:
     event = federation.start().deliver_until(keys.Model("orchard", 1))
     model_0, model_1 = (layout.load(model) for model in federation.models)
     metadata = layout.layout_of(federation.models[1]).metadata
+    # The parent replaces the weights of model 1 by those of model 0, before it announces round 1.
     replace_object(federation, keys.Model("orchard", 1), layout.dump(model_0, metadata))
     federation.offline.add("elm")
     federation.deliver(event)

@@ -71,7 +71,7 @@ def test_client_cannot_write_outside_its_prefix(key: keys.Key):
             store.create(str(key), update_file(trained(FIRST, "alder", 0), "alder", 0))
         store.create(str(keys.Answer("orchard", "birch", 0)), update_file(trained(FIRST, "birch", 0), "birch", 0))
 
-    federation.instead[("birch", 0)] = forge
+    federation.instead[("birch", 0)] = forge  # runs in place of birch's handler in round 0
     assert federation.run().models == reference(federation.settings, [CLIENTS] * 3)
 
 
