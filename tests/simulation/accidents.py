@@ -1,4 +1,7 @@
-"""Accidents to a client's private state (pruning, a lost release, a rollback), and their repair."""
+"""Accidents to a client's private state (pruning, a lost release, a rollback), and their repair.
+
+`Others` calls `Accidents.interfere` when a client uploads an update in a simulated run (a `World`).
+"""
 
 from __future__ import annotations
 
@@ -42,6 +45,7 @@ class Accidents:
         if accident is not None:
             world.act(f"{name} {accident}", _STRIKES_AFTER, partial(self._strike, client, round_, accident))
 
+        # This is a yes-or-no draw, so its only option needs no name.
         pruning = world.choices.departure(f"{client} prunes after round {round_}", world.scenario.accidents, ("",))
         if pruning is not None:
             world.act(f"{client} prunes its releases", _STRIKES_AFTER, partial(self._prune, client))
@@ -62,34 +66,35 @@ class Accidents:
         """Apply an accident, if the client has uploaded its own release for the round."""
         world = self._world
         state = self._world.states[client]
-        release = str(keys.Release(self._name, round_))
-        update = str(keys.Answer(self._name, client, round_))
+        release_key = str(keys.Release(self._name, round_))
+        update_key = str(keys.Answer(self._name, client, round_))
         if world.faults.quiet or self.missing[client]:
             return
-        if not state.has(release) or not world.parent.has(update):
+        if not state.has(release_key) or not world.parent.has(update_key):
             return
-        if world.parent.read(update) != state.read(release):
+        if world.parent.read(update_key) != state.read(release_key):
             return
         if world.scheduler.is_running(client):
             return  # an operator stops the functions before restoring a backup
 
-        lost_keys = {release}
+        lost_keys = {release_key}
         if accident == ROLLED_BACK and world.scenario.private and not world.others.lacks_updates(client):
-            charge_digest = layout.layout_of(state.read(release)).metadata[ENTRY]
-            entries = [key for key in state.first if key.startswith(keys.LEDGERS)]
-            digests = [state.first[key].sha256 for key in entries]
+            # The backup predates the round's charge, so that ledger entry and all later entries are lost too.
+            charge_digest = layout.layout_of(state.read(release_key)).metadata[ENTRY]
+            ledger_keys = [key for key in state.first if key.startswith(keys.LEDGERS)]
+            digests = [state.first[key].sha256 for key in ledger_keys]
             if charge_digest not in digests:  # a broken client has rewritten its ledger after an earlier accident
                 return
-            lost_keys |= set(entries[digests.index(charge_digest) :])
-            cohort_note = str(keys.Unmasked(self._name, round_))
-            if state.has(cohort_note):
-                lost_keys.add(cohort_note)
+            lost_keys |= set(ledger_keys[digests.index(charge_digest) :])
+            cohort_note_key = str(keys.Unmasked(self._name, round_))
+            if state.has(cohort_note_key):
+                lost_keys.add(cohort_note_key)
 
         self.missing[client] = {key: state.read(key) for key in sorted(lost_keys)}
         for key in lost_keys:
             state.lose(key)
         if accident == RELEASE_AND_UPLOAD_LOST:
-            world.others.lose(update)
+            world.others.lose(update_key)
         world.act(f"an operator restores the private state of {client}", _RESTORED_AFTER, partial(self.restore, client))
 
     def _prune(self, client: str) -> None:

@@ -1,4 +1,8 @@
-"""Answers that a client uploads with another tool: valid, late, contradictory or malformed."""
+"""Answers that a client uploads with another tool: valid, late, contradictory or malformed.
+
+An answer is a client's update for a round, or its withdrawal from that round. `Others` writes these files straight into
+the simulated parent bucket, as a person could do without fedbucket.
+"""
 
 from collections.abc import Iterator
 
@@ -56,7 +60,7 @@ def files(
     delay = _LATE if kind.endswith("late") else 0.0
     if kind.startswith("withdraws"):
         yield delay, True, withdrawal
-    if kind.startswith(("uploads", "deals")):
+    if kind.startswith(("uploads", "deals")):  # the kinds that start with "deals" are in `liars.UPLOAD_FAULTS`
         yield delay, False, update
     if kind.endswith("then uploads"):
         yield 2.0, False, update

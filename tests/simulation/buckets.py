@@ -1,4 +1,8 @@
-"""In-memory buckets that record their whole history."""
+"""In-memory buckets that record their whole history, so that the simulation can check its invariants afterwards.
+
+A *task* is one invocation of a serverless function, or one action of an outside party. A *step* is a point in the run,
+measured by the number of store calls so far.
+"""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -16,7 +20,7 @@ class Creation:
 
     Attributes:
         by, event_id: the name and the event id of the writing task. Both are empty during setup.
-        step, at: the time of the attempt, in scheduler steps and in true seconds.
+        step, at: the time of the attempt, in steps and in seconds on the scheduler's clock.
     """
 
     key: str

@@ -1,4 +1,8 @@
-"""Run many schedules on all cores, and search for a schedule that detects each mutant."""
+"""Run many schedules on all cores, and search for a schedule that detects each mutant.
+
+A *schedule* is the simulated run that a seed determines. A *mutant* is a deliberate bug in the code under test. A
+schedule detects the mutant if an invariant is violated, and `Outcome.law` then names that invariant.
+"""
 
 import logging
 import os
@@ -62,8 +66,8 @@ def run_some(seeds: Sequence[int]) -> Tally:
     with quiet_and_memoized():
         for seed in seeds:
             outcome = run(seed)
-            failed = [seed] if outcome.law else []
-            tally += Tally(1, outcome.store_calls, outcome.crashes, outcome.duplicates, failed)
+            failed_seeds = [seed] if outcome.law else []
+            tally += Tally(1, outcome.store_calls, outcome.crashes, outcome.duplicates, failed_seeds)
     return tally
 
 

@@ -1,7 +1,8 @@
-"""The random choices that make up a schedule.
+"""The random choices that make up a schedule (one simulated run).
 
-A schedule is a set of *departures* from the default behaviour, each named after the point at which it occurs. Every
-other point takes its default, so any subset of the departures is a schedule too. Shrinking relies on this.
+A schedule is a set of *departures* from the default behaviour, such as a lost event. Each is named after the point at
+which it occurs. Every other point takes its default, so any subset of the departures is a schedule too. This lets
+`schedule.shrink` reduce a failing schedule to the departures that matter.
 """
 
 from collections.abc import Mapping, Sequence
@@ -61,7 +62,7 @@ class Recorded:
         self._recorded = recorded
 
     def rate(self, options: Sequence[float]) -> float:
-        return 0.0
+        return 0.0  # unused, because `departure` ignores the rate in a replay
 
     def setting(self, name: str, options: Sequence[T]) -> T:
         default = options[0]

@@ -21,7 +21,7 @@ def step(consortium, random):
                 consortium.deliver(event)
             return
         consortium.clock.advance(TIME_LIMIT)
-        party = random.choice([*CLIENTS, None])
+        party = random.choice([*CLIENTS, None])  # None stands for the parent
         if party is None:
             consortium.sweep_parent()
         elif party not in consortium.offline:

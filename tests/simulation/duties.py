@@ -2,6 +2,11 @@
 
 An acknowledged event is not delivered again, so a function that returns must have completed its work.
 Each `_owes_*` function raises Violation if a task was obliged to write an object and did not.
+
+The simulated cloud (`World`) calls `check` after each *task*, which is one invocation of a serverless function.
+`bucket.has(key)` asks whether an object exists now, and `bucket.had(key, task.began)` whether it had been created when
+the task started. A *decision* is the record that determines the next model: the round's cohort or, with secure
+aggregation, the outcome of unmasking. The first task to write that record *freezes* it.
 """
 
 import json
@@ -46,6 +51,7 @@ def check(world: World, task: Task, trigger: Trigger, error: BaseException | Non
             _owes_answer(world, task, trigger.actor, round_)
         case keys.UnmaskTicket(_, round_):
             unmasking.owes_shares(world, task, trigger.actor, round_)
+        # A trigger without a key is a timer, which starts a sweep.
         case None if trigger.actor == PARENT:
             _owes_pending_work(world, task, trigger.event_id)
         case None:
@@ -79,6 +85,7 @@ def _check_failure(world: World, task: Task, trigger: Trigger, error: BaseExcept
         round_ = trigger.key.round
     else:
         round_ = world.newest(task.began)
+    # The parent cannot write its ticket where a forged ticket already has the key.
     occupied_inboxes = {client for client, ticket_round in world.others.forged_tickets if ticket_round == round_}
     _owes_tickets(world, task, round_, failed_inboxes | occupied_inboxes)
 
@@ -190,7 +197,7 @@ def _owes_model(world: World, task: Task, round_: int, event_id: str) -> None:
 
 
 def _find_obligation(world: World, task: Task, decision: keys.Cohort | keys.Outcome, event_id: str) -> str | None:
-    """Return the law that obliges this task to act on a decision, or None if no law does."""
+    """Return the name of the invariant that obliges this task to act on a decision, or None if there is none."""
     parent = world.parent
     is_same_event = json.loads(parent.bytes_of(decision))["frozen_by"] == event_id
     existed_at_start = parent.had(decision, task.began)
@@ -241,6 +248,7 @@ def _owes_answer_to_newest_round(world: World, task: Task, client: str) -> None:
     state = world.states[client]
     round_ = world.newest(task.began)
     marker_keys = [key for key in state.first if key.startswith(training_marker_prefixes(world, round_))]
+    # A marker that was written after the sweep started counts as brand new.
     ages = [state.age(key, task.began_at) if state.had(key, task.began) else 0.0 for key in marker_keys]
     if min(ages, default=float("inf")) > TIME_LIMIT + _CLOCK_RESOLUTION:
         _owes_answer(world, task, client, round_)

@@ -1,4 +1,4 @@
-"""Fault injection at a function's calls to a store."""
+"""Fault injection at a simulated serverless function's calls to a store."""
 
 from fedbucket.protocol.errors import AlreadyExists
 from fedbucket.protocol.stores import Store
@@ -7,6 +7,7 @@ from tests.simulation.choices import Choices
 from tests.simulation.scheduler import Scheduler
 from tests.support.stores.watched import Killed, Unavailable, WatchedStore
 
+# `_strike` parses these descriptions: the first word selects the fault, and the number is the delay.
 BEFORE = ("fails before", "dies before", "waits 3 s before", "waits 15 s before", "waits 40 s before")
 AFTER = ("fails after", "dies after", "waits 3 s after", "waits 15 s after", "waits 40 s after")
 CREATED = ("succeeds, but the SDK's retry reports that the object already exists",)

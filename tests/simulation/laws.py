@@ -1,4 +1,9 @@
-"""Invariants of the buckets at the end of every schedule."""
+"""Invariants of the buckets at the end of every schedule (one simulated run, held by a `World`).
+
+The checks read the history that each bucket records (see `buckets.Bucket`). Writes are ordered by their `step`, the
+number of store calls so far, so `bucket.had(key, step - 1)` means that `key` was created strictly before that step.
+A *cohort* is the record that lists the updates of a round to average. It is *frozen* when it is first written.
+"""
 
 from collections.abc import Sequence
 
@@ -89,7 +94,7 @@ def _models_follow_from_their_cohorts(world: World, cohorts: list[Cohort]) -> No
     """Recompute all models with NumPy from the updates that the cohorts name."""
     settings = world.settings
     void_rounds = 0
-    forgiven_void_rounds = 0
+    forgiven_void_rounds = 0  # void rounds that revealed a new fault, and so do not count towards ending the run
     model = layout.load(world.parent.bytes_of(keys.Model(settings.name, 0)))
     for round_, cohort in enumerate(cohorts):
         members = unmasking.averaged(world, cohort)
@@ -138,7 +143,7 @@ def _mean(world: World, members: Sequence[StoredUpdate], model: Arrays) -> Array
     if world.scenario.masked:
         return world.masking.mean([member.sha256 for member in members], model) or model
     updates = [world.parent.known[member.sha256] for member in members]
-    weights = [EXAMPLES.get(member.client, 10) for member in members]
+    weights = [EXAMPLES.get(member.client, 10) for member in members]  # the same default as in `federation_settings`
     return mean(list(zip(map(layout.load, updates), weights, strict=True)), model)
 
 
@@ -159,8 +164,8 @@ def _cohort_is_legal(world: World, round_: int, cohort: Cohort) -> None:
         raise Violation("a cohort is sorted", f"round {round_}: {members}")
     earlier_receipts = [receipt for step, receipt in receipts(world, round_) if step < frozen.step]
     if not any(
-        _follows_from_receipts(world, cohort, earlier_receipts[:number], age)
-        for number in range(len(earlier_receipts) + 1)
+        _follows_from_receipts(world, cohort, earlier_receipts[:receipt_count], age)
+        for receipt_count in range(len(earlier_receipts) + 1)
     ):
         outcomes = {receipt.client: receipt.outcome for receipt in earlier_receipts}
         raise Violation(
@@ -230,7 +235,7 @@ def _only_the_winner_aggregates(world: World, round_: int, cohort: Cohort) -> No
 
 
 def _members_were_in_the_bucket(world: World, round_: int, cohort: Cohort) -> None:
-    """The call that wrote the model saw each member unchanged in the bucket, whatever its instance had cached."""
+    """The function that wrote the model checked each update of the cohort in the bucket, even if it was cached."""
     writer = _creation_of(world, keys.Model(world.settings.name, round_ + 1)).by
     for member in cohort.members:
         if (writer, member.key, world.parent.known[member.sha256]) not in world.parent.seen:
@@ -248,6 +253,7 @@ def _nobody_was_left_out(world: World, round_: int, cohort: Cohort) -> None:
     if world.quiet_at is None or opened_at < world.quiet_at:
         return
 
+    # Once another tool has answered for any client, a dispute about secret shares may exclude an honest client too.
     accused = {client for client, code in cohort.rejected.items() if code == "disputed" and world.others.by_hand}
     for client in set(participants_of(world, round_)) - accused:
         had_interference = (client, round_) in world.others.by_hand | world.others.forged_tickets
@@ -272,6 +278,7 @@ def _nothing_follows_the_final_model(world: World) -> None:
     for bucket in [world.parent, *world.inboxes.values(), *world.states.values()]:
         for key, creation in bucket.first.items():
             parsed = keys.parse(key)
+            # A write without an event id comes from the setup or an outside party, and not from the code under test.
             if getattr(parsed, "federation", None) != name or not creation.event_id or isinstance(parsed, keys.Model):
                 continue
             if getattr(parsed, "round", -1) >= final_round:

@@ -1,4 +1,9 @@
-"""Byzantine parties in secure aggregation: clients with invalid shares, and a parent that presents two cohorts."""
+"""Byzantine parties in secure aggregation: clients with invalid shares, and a parent that presents two cohorts.
+
+With its update, a client *deals* secret shares of its masks' seeds: one *sealed* (encrypted) row for each client. The
+parent later requests the shares that unmask the sum of a *cohort*, the updates that the round averages. `Others`
+injects these faults into a simulated run (a `World`).
+"""
 
 from __future__ import annotations
 
@@ -52,11 +57,16 @@ def corrupt_shares(masking: Masking, client: str, round_: int, model_sha256: str
     if kind == WRONG_COMMITMENT:
         commitments = arrays["commit"].copy()
         commitments[0, 0] = 0  # the commitment to the secret that the shares must reconstruct
-        body = hashlib.sha256(arrays["masked"].tobytes() + commitments.tobytes()).hexdigest()
-        rows = [party.seal(other, row[SEAL_BYTES:].tobytes(), body) for other, row in zip(roster, sealed, strict=True)]
+        # A sealed row is bound to the digest of the words and commitments, so seal each row again for the new digest.
+        # The simulation's seal does not encrypt: the plaintext follows the first SEAL_BYTES bytes.
+        body_digest = hashlib.sha256(arrays["masked"].tobytes() + commitments.tobytes()).hexdigest()
+        rows = [
+            party.seal(other, row[SEAL_BYTES:].tobytes(), body_digest)
+            for other, row in zip(roster, sealed, strict=True)
+        ]
         arrays["commit"] = commitments
         sealed = np.frombuffer(b"".join(rows), np.uint8).reshape(sealed.shape)
-        metadata[BODY] = body
+        metadata[BODY] = body_digest
     elif kind == UNREADABLE_FOR_ONE:
         sealed[-1] = 0
     else:
@@ -120,6 +130,7 @@ class Liars:
         elif kind == _WRONG_COHORT:
             answer = honest_answer.model_copy(update={"cohort_sha256": "0" * 64})
         elif kind == _FALSE_COMPLAINTS:
+            # None in place of a dealer's shares is a complaint about that dealer.
             answer = honest_answer.model_copy(update={"shares": dict.fromkeys(honest_answer.shares)})
         data = b"no answer at all" if kind == _MALFORMED_ANSWER else answer.to_bytes()
         if kind not in (_LATE_ANSWER, _FALSE_COMPLAINTS):

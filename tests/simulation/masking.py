@@ -1,4 +1,7 @@
-"""Secure aggregation in a schedule: real masks, with a record of each update's plaintext."""
+"""Secure aggregation in a schedule (one simulated run): real masks, with a record of each update's plaintext.
+
+The invariants use the plaintexts to recompute each model without removing any mask.
+"""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -90,7 +93,7 @@ class Masking:
         return update
 
     def altered(self, data: bytes) -> bytes:
-        """Return a valid update with the masks of `data`, in which every value is one step larger."""
+        """Return a valid update with the masks of `data`, in which every value is one fixed-point step larger."""
         arrays = layout.load(data)
         plaintext = self.plaintexts[sha256(data).hexdigest()]
         arrays["masked"] = arrays["masked"] + arrays["masked"].dtype.type(1)
@@ -114,7 +117,7 @@ class Masking:
         entries = [self._settings.entry(update.client) for update in updates]
         examples = [entry.examples for entry in entries if entry]
         step = fixed_point_of(self._settings).step
-        weight = sum(weight_of(self._settings, count) for count in examples)
+        total_weight = sum(weight_of(self._settings, count) for count in examples)
         totals = {name: sum(update.steps[name] for update in updates) for name in updates[0].steps}
 
         flat_total = np.concatenate([np.ravel(total) for total in totals.values()])
@@ -124,7 +127,7 @@ class Masking:
 
         next_model = dict(model)
         for name, total in totals.items():
-            change = np.asarray(total, np.float64) * (step / weight)
+            change = np.asarray(total, np.float64) * (step / total_weight)
             next_model[name] = (change + model[name]).astype(model[name].dtype)
         return next_model
 

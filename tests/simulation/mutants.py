@@ -1,4 +1,8 @@
-"""Deliberate faults in the code under test. The invariants of the simulation must detect every one of them."""
+"""Deliberate faults in the code under test. The invariants of the simulation must detect every one of them.
+
+A mutant replaces text in a function's source, compiles the result, and swaps it in for the function's code. In the
+lists below, each edit is a tuple of ("module:function", old text, new text).
+"""
 
 import inspect
 import textwrap
@@ -86,6 +90,7 @@ _FALLS_TO = "fedbucket.aggregator.frozen:Frozen.falls_to"
 _VIEW = "fedbucket.protocol.stores.cached:StepView"
 _COMMIT = "fedbucket.aggregator.next_model:commit"
 
+# Fragments of source text that the edits search for or insert.
 _SUMMARY = """\
             with suppress(AlreadyExists):
                 summary = planned.summary(settings, cohort, change)
@@ -142,6 +147,7 @@ _SECURE_AGGREGATION_MUTANTS = (
         (
             "fedbucket.client.update:update_file",
             "account.charge(sha256(model))",
+            # With masks, compute the digest that the charge would have, without writing the charge to the ledger.
             "(lambda due: due if isinstance(due, str) else sha256(due.to_bytes()))(account._ledger._plan_charge("
             "account._ledger.chain(), account._budget, __import__('dataclasses').replace("
             "account._spending, model_sha256=sha256(model)))) if masks else account.charge(sha256(model))",
@@ -184,6 +190,7 @@ _SECURE_AGGREGATION_MUTANTS = (
     ),
 )
 
+# In these mutants, a step is the lifetime of one `StepView`, the caching wrapper through which a handler reads a store.
 _CACHE_STATE = "vars(self._cache)"  # a dictionary in which a mutant can keep values from one step to the next
 _STALE_CACHE_MUTANTS = (
     _mutant(
@@ -263,6 +270,7 @@ MUTANTS = (
     ),
     _mutant(
         "the model is committed before its summary",
+        # With less indentation, the summary is written after the `with` block that commits the model.
         (_COMMIT, _SUMMARY, "            pass\n" + textwrap.indent(textwrap.dedent(_SUMMARY), " " * 8)),
     ),
     _mutant(
@@ -338,6 +346,7 @@ MUTANTS = (
         (
             "fedbucket.client.update:update_file",
             "account.charge(sha256(model))",
+            # Compute the digest that the charge would have, without writing the charge to the ledger.
             "(lambda due: due if isinstance(due, str) else sha256(due.to_bytes()))"
             "(account._ledger._plan_charge(account._ledger.chain(), account._budget, account._spending))",
         ),

@@ -1,4 +1,8 @@
-"""Outside interference: other tools, other federations, accidents, and the operators who repair them."""
+"""Outside interference: other tools, other federations, accidents, and the operators who repair them.
+
+The simulated cloud (`World`) calls `Others.interfere` for each new object, until fault injection ends. Each
+`choices.departure` draws one of the given faults at the given rate, and returns None if no fault occurs.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +54,7 @@ class Others:
         match key:
             case keys.Model(_, round_):
                 self._answer_by_hand(round_)
-            case keys.Answer(_, client, round_, False) if client != _STRANGER:
+            case keys.Answer(_, client, round_, False) if client != _STRANGER:  # an update, and not a withdrawal
                 self._draw_tampering(str(key), f"update of {client} in round {round_}")
                 self.accidents.interfere(client, round_)
             case keys.UnmaskRequest(_, client, round_):
@@ -129,6 +133,7 @@ class Others:
         if world.choices.departure(name, world.scenario.spending, ("a small charge",)) is None:
             return
         ledger = Ledger(world.faults.watch(world.states[client]), "data")
+        # "meadow" is the other federation, with a made-up settings digest. A noise multiplier of 50 costs little.
         spending = Spending("meadow", "e" * 64, round_, "test", (GaussianRelease(50.0),))
         budget = budget_of(world.scenario, client)
         assert budget is not None
@@ -149,10 +154,10 @@ class Others:
 
     def _tamper(self, key: str, lost: bool) -> None:
         parent = self._world.parent
-        update = keys.parse(key)
-        assert isinstance(update, keys.Answer | keys.UnmaskAnswer)
+        parsed_key = keys.parse(key)
+        assert isinstance(parsed_key, keys.Answer | keys.UnmaskAnswer)
         # A client that loses its release, its ledger entry and its upload together cannot detect the loss.
-        if self._world.faults.quiet or not parent.has(key) or self.accidents.is_rolled_back(update.client):
+        if self._world.faults.quiet or not parent.has(key) or self.accidents.is_rolled_back(parsed_key.client):
             return
         if lost:
             parent.lose(key)

@@ -1,9 +1,9 @@
 """Detect the reuse of any part of a mask.
 
-The other laws cannot detect reuse, because the masks still cancel. This check takes the view of the parent bucket's
-owner, who sees each masked update and can remove the masks whose shares were revealed. A masked update is an array of
-integers (words), and a window is a run of consecutive words. Two windows under the same mask differ only by their
-plaintexts, and are therefore unusually close.
+The simulation's other invariants cannot detect reuse, because the masks still cancel. This check takes the view of the
+parent bucket's owner, who sees each masked update and can remove the masks whose shares were revealed. A masked update
+is an array of integers (words), and a window is a run of consecutive words. Two windows under the same mask differ only
+by their plaintexts, and are therefore unusually close.
 """
 
 from collections.abc import Iterator
@@ -32,10 +32,11 @@ def check(world: World, cohorts: list[Cohort]) -> None:
         return
     windows = np.concatenate([np.lib.stride_tricks.sliding_window_view(words, _WINDOW) for words in views])
     windows = windows[np.argsort(windows[:, 0])]  # close windows become neighbours
+    # The words wrap around, so read their differences as signed. The distance of two windows is their largest gap.
     gaps = (windows[1:] - windows[:-1]).view(fixed_point_of(world.settings).signed)
-    closest = np.abs(gaps.astype(np.float64)).max(axis=1).min()
-    if closest < 2.0 ** (8 * windows.itemsize - _SPARE_BITS):
-        raise Violation("no part of a mask is reused", f"two windows differ by {closest:g} at most")
+    smallest_distance = np.abs(gaps.astype(np.float64)).max(axis=1).min()
+    if smallest_distance < 2.0 ** (8 * windows.itemsize - _SPARE_BITS):
+        raise Violation("no part of a mask is reused", f"two windows differ by {smallest_distance:g} at most")
 
 
 def _visible_words(world: World, cohort: Cohort) -> Iterator[NDArray[Any]]:
@@ -45,6 +46,8 @@ def _visible_words(world: World, cohort: Cohort) -> Iterator[NDArray[Any]]:
     for client, secrets in outcome(world, cohort.round).secrets.items():
         member = next(member for member in cohort.members if member.client == client)
         words = layout.load(world.parent.known[member.sha256])["masked"].copy()
+        # The last argument is the sign that undoes the mask. A client adds its self mask, adds the pairwise masks that
+        # it shares with later names, and subtracts those that it shares with earlier names.
         add_mask(words, OWN, int(secrets.own, 16), 0, -1)
         for other, secret in secrets.pairs.items():
             add_mask(words, PAIR, int(secret, 16), 0, -1 if client < other else +1)

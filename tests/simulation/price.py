@@ -10,7 +10,8 @@ from scipy.special import ndtr
 
 def epsilon_of(multipliers: Iterable[float], delta: float) -> float:
     """Return the total ε at `delta` of releases with these noise multipliers, by Gaussian DP (Dong et al. 2019)."""
-    return _epsilon(math.sqrt(math.fsum(z**-2 for z in multipliers)), delta)
+    # A release has μ = 1 / multiplier, and the squares of μ add up under composition.
+    return _epsilon(math.sqrt(math.fsum(multiplier**-2 for multiplier in multipliers)), delta)
 
 
 @lru_cache(maxsize=4096)
@@ -19,6 +20,7 @@ def _epsilon(mu: float, delta: float) -> float:
         return 0.0
 
     def excess_delta(epsilon: float) -> float:
+        # The δ of μ-Gaussian DP at this ε, minus the target δ. `ndtr` is the standard normal distribution function.
         return ndtr(mu / 2 - epsilon / mu) - math.exp(epsilon) * ndtr(-mu / 2 - epsilon / mu) - delta
 
     return float(brentq(excess_delta, 0, 100))

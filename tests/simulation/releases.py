@@ -1,4 +1,9 @@
-"""Invariants of each client's training, releases, uploads and privacy ledger at the end of a schedule."""
+"""Invariants of each client's training, releases, uploads and privacy ledger at the end of a simulated run.
+
+`laws.check` calls `check` for each client. The checks read the history that each bucket records (see `buckets.Bucket`).
+A *task* is one invocation of a serverless function. A *step* is the number of store calls so far, so
+`bucket.had(key, step - 1)` means that `key` was created strictly before that step. To *withdraw* is to skip one round.
+"""
 
 import json
 
@@ -142,7 +147,7 @@ def _ledger_is_correct(world: World, client: str) -> None:
         raise Violation("no budget is exceeded", f"{client} spent ε = {spent} of {budget.epsilon}, {budget.unit}")
     entries = {creation.sha256: creation for key, creation in state.first.items() if key.startswith(keys.LEDGERS)}
     for digest, charge in chain.charges.items():
-        if charge.federation != "meadow":
+        if charge.federation != "meadow":  # `Others` adds the charges of "meadow" without any training
             _charge_was_due(world, client, charge.round, entries[digest])
     _releases_match_ledger(world, client, chain, entries, paid_rounds)
 
@@ -153,12 +158,12 @@ def _releases_match_ledger(
     state = world.states[client]
     for key, creation in state.first.items():
         match keys.parse(key):
-            case keys.Release(_, round_, True):
+            case keys.Release(_, round_, True):  # a withdrawal
                 earlier_charges = [
                     charge for digest, charge in chain.charges.items() if entries[digest].step < creation.step
                 ]
                 _withdrawal_was_due(world, client, creation, earlier_charges, round_ in paid_rounds)
-            case keys.Release(_, round_, False):
+            case keys.Release(_, round_, False):  # an update
                 _release_is_paid(world, round_, creation, chain, entries)
     for round_ in range(world.settings.rounds):
         _release_is_noted(world, client, round_, entries)
@@ -174,10 +179,10 @@ def _multipliers(charges: list[Charge]) -> list[float]:
 
 def _charge_was_due(world: World, client: str, round_: int, entry: Creation) -> None:
     """A charge follows training, in a round that was still open when the training ended."""
-    ended = [learning.ended for learning in world.learned if learning.task.name == entry.by]
-    if not ended:
+    training_end_steps = [learning.ended for learning in world.learned if learning.task.name == entry.by]
+    if not training_end_steps:
         raise Violation("a charge follows completed training", f"{entry.by} charged round {round_} of {client}")
-    if world.parent.had(keys.Model(world.settings.name, round_ + 1), ended[0] - 1):
+    if world.parent.had(keys.Model(world.settings.name, round_ + 1), training_end_steps[0] - 1):
         raise Violation("no privacy is spent on a round that has closed", f"{entry.by} charged round {round_}")
 
 
@@ -193,8 +198,8 @@ def _withdrawal_was_due(
     mechanism = mechanism_of(world.settings, client)
     assert budget is not None
     assert mechanism is not None
-    next_round = [event.noise_multiplier for event in mechanism.events]
-    if epsilon_of(_multipliers(earlier_charges) + next_round, budget.delta) <= budget.epsilon:
+    next_round_multipliers = [event.noise_multiplier for event in mechanism.events]
+    if epsilon_of(_multipliers(earlier_charges) + next_round_multipliers, budget.delta) <= budget.epsilon:
         raise Violation("a client withdraws only if it cannot pay", f"{release.by} withdrew")
 
 
@@ -212,15 +217,15 @@ def _release_is_paid(world: World, round_: int, release: Creation, chain: Chain,
     study_charges = {
         digest: charge for digest, charge in chain.charges.items() if charge.settings_sha256 == world.settings.sha256
     }
-    entry = metadata.get(ENTRY, "")
-    if entry not in study_charges or study_charges[entry].round != round_:
-        raise Violation("a release names its charge in the ledger", f"{release.key} names {entry}")
-    if entries[entry].step >= release.step:
+    charge_digest = metadata.get(ENTRY, "")
+    if charge_digest not in study_charges or study_charges[charge_digest].round != round_:
+        raise Violation("a release names its charge in the ledger", f"{release.key} names {charge_digest}")
+    if entries[charge_digest].step >= release.step:
         raise Violation("a release is paid for before it is stored", release.key)
     statement = json.loads(metadata["privacy"])
     charges = list(study_charges.values())
     # The stated ε covers this charge, and may also cover rounds that were charged after it.
-    fewest_charges = list(study_charges).index(entry) + 1
+    fewest_charges = list(study_charges).index(charge_digest) + 1
     charge_counts = range(fewest_charges, len(study_charges) + 1)
     epsilons = [_epsilon(charges[:count], statement["delta"]) for count in charge_counts]
     if not any(abs(statement["epsilon_federation"] - spent) < 1e-6 * spent for spent in epsilons):

@@ -1,4 +1,4 @@
-"""Memoize pure functions of the code under test, which thousands of schedules call with the same arguments."""
+"""Memoize pure functions of the code under test, which thousands of simulated runs call with the same arguments."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -22,7 +22,7 @@ _PURE_FUNCTIONS: tuple[tuple[Any, str], ...] = (
     (ornstein_uhlenbeck, "gaussian_mu"),
     (noise, "gaussian_mu"),
 )
-_CACHE_SIZE = 1 << 14  # one schedule creates a few hundred documents
+_CACHE_SIZE = 1 << 14  # one run creates a few hundred documents
 
 
 @lru_cache(maxsize=_CACHE_SIZE)

@@ -1,4 +1,4 @@
-"""The federation and the fault rates of a schedule, which are drawn before it starts."""
+"""The federation and the fault rates of a schedule (one simulated run), which are drawn before it starts."""
 
 from dataclasses import dataclass
 from functools import lru_cache
@@ -13,7 +13,7 @@ from tests.support.settings import DEADLINE, PRIVATE, client_settings, federatio
 NAMES = ("alder", "birch", "cedar", "dogwood", "elm")
 NEVER = float("inf")
 _NO_OUTAGE = (NEVER, NEVER)
-# Intervals in seconds. Repeating an option makes it more likely.
+# Intervals (start, end), in seconds from the start of the run. Repeating an option makes it more likely.
 _ABSENCES = (_NO_OUTAGE,) * 6 + ((0.0, 150.0), (120.0, 400.0), (0.0, NEVER))
 _INBOX_OUTAGES = (_NO_OUTAGE,) * 6 + ((0.0, 130.0), (60.0, 300.0))
 _SMALLEST_BUDGET = 0.01  # a budget must be positive; this ε pays for no round
@@ -35,7 +35,7 @@ class Scenario:
         whole_seconds: whether stores report the time in whole seconds.
         duration: seconds that training takes.
         delivery: how often an event or a timer is lost, delayed or duplicated.
-        behaviour: how often a client answers with another tool.
+        behaviour: how often a client's answer is uploaded without fedbucket, and so may be late or malformed.
         tampering: how often an object is replaced, lost or planted.
         accidents: how often private state is pruned, loses a release, or is rolled back.
         spending: how often another federation charges a client's ledger during training.
@@ -160,6 +160,7 @@ def _own_settings(settings: FederationSettings, client: str, agrees: bool, round
     site_settings = client_settings(client, settings, **pinned, **key)
     if site_settings.budget is None:
         return site_settings
+    # The budget pays for exactly `rounds_paid` rounds, with a small margin for rounding errors.
     budget = site_settings.budget.model_copy(
         update={"epsilon": _epsilon_of_rounds(settings, client, rounds_paid) * (1 + 1e-6)}
     )

@@ -1,4 +1,8 @@
-"""Run and check one schedule, and shrink a failing schedule."""
+"""Run and check one schedule, and shrink a failing schedule.
+
+A *schedule* is one simulated run. It is defined by its *departures*: the settings and faults in which it differs from
+the default run. A *law* is an invariant that every schedule must satisfy.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -76,7 +80,7 @@ def shrink(failed: Outcome) -> Outcome:
 
 
 def _without_a_part(items: list[tuple[str, str]], parts: int) -> Iterator[dict[str, str]]:
-    """Split the departures into `parts` runs, and yield the departures that remain when each run is left out."""
+    """Split the departures into `parts` slices. For each slice, yield all the departures outside it."""
     edges = [number * len(items) // parts for number in range(parts + 1)]
     for begin, end in pairwise(edges):
         yield dict(items[:begin] + items[end:])

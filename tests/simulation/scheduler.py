@@ -14,7 +14,7 @@ BEGIN = 1_700_000_000.0  # the start of every schedule, in seconds since 1970
 
 
 class Violation(BaseException):
-    """The code under test violated a law. This is a BaseException so that no handler catches it."""
+    """The code under test violated an invariant, named by `law`. As a BaseException, it escapes every handler."""
 
     def __init__(self, law: str, detail: str) -> None:
         super().__init__(f"{law}: {detail}")
@@ -31,7 +31,7 @@ class Task:
         limit: seconds after which the platform kills the task.
         ended: called at the end with the task's error, or with None if the task returned.
         skew: seconds by which the clock of its machine is wrong.
-        began, began_at: the start, in steps and in true seconds.
+        began, began_at: the values of `Scheduler.step` and `Scheduler.now` when the task started.
         injected_faults: descriptions of the faults that were injected into the task.
         calls: how often the task has made each store call so far.
         turns: how often the task was first in line while other tasks were ready too.
@@ -83,6 +83,7 @@ class Scheduler:
     def run(self, is_over: Callable[[], bool]) -> None:
         """Run tasks until `is_over()` is true or no task is left."""
         while not is_over() and (self._ready or self._delayed):
+            # Wake the tasks that are due. If no task is ready, advance the clock to the next delayed task.
             while self._delayed and (not self._ready or self._delayed[0][0] <= self.now):
                 due, _, task = heappop(self._delayed)
                 self.now = max(self.now, due)
@@ -104,7 +105,7 @@ class Scheduler:
         """Draw whether another task runs before the current task continues.
 
         Args:
-            name: the current task's position, which names the departure.
+            name: the current task and its store call. The draw is recorded under this name, so that it can be replayed.
             factor: multiplies the probability of a switch.
         """
         if self._ready:

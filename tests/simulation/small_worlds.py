@@ -30,7 +30,7 @@ from tests.support.stores.buckets import Bucket
 from tests.support.stores.watched import Killed
 
 PAIR = ("alder", "birch")
-Act = Callable[[Federation], object]
+Act = Callable[[Federation], object]  # one of the racing functions
 Step = tuple[int, bool]  # the function's index, and whether it crashes instead of making its next call
 Path = list[Step]
 State = tuple[Any, ...]
@@ -126,7 +126,7 @@ def explore(race: Race, next_paths: Callable[["Run"], list[Path]] = every_write)
 
 
 def _check_end(race: Race, federation: Federation, run: "Run") -> None:
-    federation.watch = lambda store: store
+    federation.watch = lambda store: store  # the race is over, so store calls are no longer suspended
     try:
         for function, error in zip(race.functions, run.errors, strict=True):
             assert error is None or isinstance(error, Killed), error
@@ -186,6 +186,7 @@ class Run:
         self.errors = [None] * len(self.functions)
         self.seen = [[] for _ in self.functions]
         self.waiting = [None] * len(self.functions)
+        # Each function has its own noise generator, so that its noise does not depend on the interleaving.
         draws = [np.random.default_rng(number).standard_normal for number in range(len(self.functions))]
         self.federation.watch = lambda store: _SteppedStore(store, self)
         self.federation._normals = lambda count: draws[self._current](count)
@@ -195,7 +196,7 @@ class Run:
 
     @property
     def alive(self) -> list[int]:
-        """The functions that have not ended."""
+        """The indices of the functions that have not ended."""
         return [number for number, call in enumerate(self.waiting) if call is not None]
 
     def leads_to(self, path: Path) -> bool:
@@ -302,7 +303,7 @@ class _SteppedStore:
                 yield out
                 self._run.stop(_Call(self._inner, key, creates=True))
         finally:
-            self._run.note(("commit", key, sys.exc_info()[0]))
+            self._run.note(("commit", key, sys.exc_info()[0]))  # the type of the error, or None on success
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
         return iter(self._step(lambda: tuple(self._inner.list(prefix)), "list", prefix))
@@ -397,7 +398,7 @@ def races() -> list[Race]:
                 f"train and its redelivery, with DP, {in_round}",
                 partial(_ready_to_train, round_, {"privacy": PRIVATE}),
                 [_deliver_ticket(round_)] * 2,
-                lambda federation: None,
+                lambda federation: None,  # noisy models have no reference, so only the checks of `_check_end` apply
             ),
         ]
     return all_races

@@ -51,7 +51,7 @@ class World:
 
     def __init__(self, seed):
         self.random = Random(seed)
-        self.faults = Flaky(seed, 0.003)
+        self.faults = Flaky(seed, 0.003)  # the probability of a fault before, and again after, each store call
         self.event_counts = Counter()
         self.consortium = consortium = Consortium(budget=BUDGET)
         for client, learn in consortium.learners.items():
@@ -93,6 +93,7 @@ class World:
         def decide():
             free_reservations(consortium.member(client))
             rounds = estimate_cost(consortium.ledger(client), BUDGET, client, settings).affordable_rounds
+            # Approve as many rounds as the budget pays for. If it pays for none, decline with the reason "budget".
             if 0 < rounds < settings.total_rounds:
                 fields = {"rounds": rounds}
             elif rounds:
@@ -103,6 +104,7 @@ class World:
                 consortium.approve(settings, client, expires_at=int(consortium.clock()) + expires_in, **fields)
 
         def is_settled():
+            # The member has decided, or has seen the parent's record that the study has started or ended without it.
             opening = str(keys.Opening(settings.name))
             return self.approval(client, settings) or exists(consortium.states[client], opening)
 
@@ -182,7 +184,7 @@ def approve_studies(world, accident):
 
 
 def simulate(seed):
-    """Run one schedule, and return the counts of its endings and other notable events."""
+    """Simulate both studies for one seed, and return the counts of their endings and other notable events."""
     world = World(seed)
     consortium = world.consortium
     random = world.random
@@ -218,6 +220,7 @@ def simulate(seed):
 
 def test_two_studies_on_a_tight_budget_survive_crashes():
     event_counts = sum(map(simulate, SEEDS), Counter())
+    # The seeds must cover four reasons for which a study ends, and two special situations.
     assert {event for event, count in event_counts.items() if count > 0} >= {
         "rounds",
         "declined",
@@ -229,6 +232,7 @@ def test_two_studies_on_a_tight_budget_survive_crashes():
 
 
 STUDIES = "fedbucket.client.consortium"
+# For each deliberate bug: a pattern for the message of the assertion that must fail, then the edits that cause the bug.
 MUTANTS = {
     "a study continues beyond a partial approval": (
         "beyond the approval",

@@ -22,12 +22,13 @@ from tests.support.stores.watched import Flaky, WatchedStore
 from tests.support.studies.consortium import DAY, MASKED, Consortium
 
 pytestmark = pytest.mark.lengthy
+# For each accident, the reasons for which the study may end. "rounds" means that it completed all its rounds.
 ENDINGS = {"absence": {"rounds"}, "stop": {"stopped", "rounds"}, "withdrawal": {"abandoned", "declined", "rounds"}}
 
 
 def simulate(seed, accident):
     random = Random(seed)
-    faults = Flaky(seed, 0.004)
+    faults = Flaky(seed, 0.004)  # the probability of a fault before, and again after, each store call
     consortium = Consortium()
     settings = consortium.start(rounds=2, **MASKED)
 
@@ -64,7 +65,7 @@ def check_invariants(consortium, settings, accident, earlier_charges):
     ending = consortium.ending(settings)
     charged = consortium.charged_rounds(settings)
     assert ending is not None, f"stuck at model {newest_model(consortium.bucket, settings.name)}"
-    assert ending[0] in ENDINGS[accident]
+    assert ending[0] in ENDINGS[accident]  # an ending is (reason, final round)
     assert {verdict.verdict for verdict in inspection.verify(consortium.bucket, settings.name)} <= {"good"}
     if accident == "absence":
         assert charged == {client: [0, 1] for client in CLIENTS}
@@ -72,8 +73,8 @@ def check_invariants(consortium, settings, accident, earlier_charges):
     stopped_clients = {"absence": (), "stop": CLIENTS, "withdrawal": ("cedar",)}
     for client in stopped_clients[accident]:
         assert charged[client] == earlier_charges[client], f"{client} paid after the {accident}"
-    uploads = Counter(key for key, _ in set(consortium.bucket.attempts) if "/updates/" in key)
-    assert max(uploads.values(), default=1) == 1, "two different uploads under one key"
+    distinct_uploads_per_key = Counter(key for key, _ in set(consortium.bucket.attempts) if "/updates/" in key)
+    assert max(distinct_uploads_per_key.values(), default=1) == 1, "two different uploads under one key"
     consortium.assert_clean()
     assert all(exists(state, str(keys.Closed(settings.name))) for state in consortium.states.values())
 
@@ -85,6 +86,7 @@ def test_a_study_ends_soundly_under_crashes(accident):
     assert len(endings) >= fewest_endings, "the accident always struck at the same moment"
 
 
+# For each accident, a deliberate bug in the code that handles it: (function, old text, new text).
 MUTANTS = {
     "absence": Edit(
         "fedbucket.aggregator.cohort:close", "age >= settings.longest_wait", "age >= 2 * settings.round.deadline"

@@ -1,5 +1,8 @@
 """Random schedules, and checks that the simulation is reproducible and detects broken handlers.
 
+A *schedule* is one simulated run, and its *departures* are the settings and faults in which it differs from the default
+run. A *law* is an invariant, and `outcome.law` names the violated one. A *mutant* is a deliberate bug in the handlers.
+
 The first seed is drawn for each test run and printed in pytest's header.
 """
 
@@ -86,6 +89,7 @@ def test_most_mutants_are_found_by_the_first_schedules():
         for number in range(len(MUTANTS))
         if campaign.find_detecting_seed(number, first_seed=0, max_schedules=6) is not None
     )
+    # At least 20 mutants must be detected. The search is lazy, so it stops at the twentieth.
     assert len(list(islice(detected_mutants, 20))) == 20
 
 

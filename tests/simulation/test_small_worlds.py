@@ -57,5 +57,6 @@ def test_the_reduction_finds_the_ends_of_all_interleavings(name: str):
     ids=["cohort", "noise"],
 )
 def test_a_fault_that_needs_a_race_is_found(mutant: str, race: Race):
+    # `explore` adds the failing interleaving to the error, in a note with the words "in the order".
     with campaign.find_mutant(mutant).applied(), pytest.raises(AssertionError, match="in the order"):
         explore(race)

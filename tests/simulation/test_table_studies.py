@@ -37,7 +37,7 @@ def assert_one_charged_release_per_round(federation):
         charges = charges_of(federation, client)
         state = contents(federation.states[client])
         assert [charge.round for charge in charges] == list(range(settings.total_rounds))
-        assert 3.999 < epsilon(events_of(charges), 1e-5) <= 4
+        assert 3.999 < epsilon(events_of(charges), 1e-5) <= 4  # the study spends its whole ε of 4, and no more
         ledger = b"".join(data for key, data in state.items() if key.startswith(keys.LEDGERS))
         for round_ in range(settings.total_rounds):
             upload = uploads[str(keys.Answer("study", client, round_))]
@@ -75,7 +75,7 @@ def test_function_killed_before_a_write_is_resumed(tmp_path, round_, call):
 
 
 def test_crashes_do_not_change_a_model_without_dp(tmp_path):
-    undisturbed = study(tmp_path, Crash(), privacy=NO_PRIVACY).run(Random(1))
+    undisturbed = study(tmp_path, Crash(), privacy=NO_PRIVACY).run(Random(1))  # `Crash()` injects no fault
     crashed = study(tmp_path, Flaky(1, 0.004), privacy=NO_PRIVACY).run(Random(1))
     for name, tensor in undisturbed.state().items():
         np.testing.assert_array_equal(crashed.state()[name], tensor)

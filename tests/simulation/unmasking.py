@@ -1,4 +1,12 @@
-"""Postconditions and final invariants of the unmasking phase of secure aggregation."""
+"""Postconditions and final invariants of the unmasking phase of secure aggregation.
+
+The parent freezes a *cohort* (the updates to add up) and requests secret shares from the clients. Each client *answers*
+with shares that it received from the cohort's members, the *dealers*. The parent then records the *outcome*: the
+reconstructed secrets, or the reason why the round is void.
+
+`duties` calls the `owes_*` functions after a *task*, which is one invocation of a serverless function. `laws` calls
+`check` at the end of a *schedule*, which is one simulated run.
+"""
 
 from __future__ import annotations
 
@@ -123,15 +131,15 @@ def _one_cohort_per_round(world: World, client: str, round_: int) -> None:
     """A client durably records one cohort per round, and reveals only the shares for that cohort."""
     state = world.states[client]
     answers = _attempted_answers(world, client, round_)
-    self_masks = set()
-    pair_masks = set()
+    self_mask_owners = set()
+    pair_mask_owners = set()
     for _, answer in answers:
         for dealer, shares in answer.shares.items():
             if shares:
-                self_masks.add(dealer)
-                pair_masks.update(shares.pairs)
+                self_mask_owners.add(dealer)
+                pair_mask_owners.update(shares.pairs)
 
-    exposed_clients = self_masks & pair_masks
+    exposed_clients = self_mask_owners & pair_mask_owners
     if exposed_clients:
         raise Violation(
             "a client's self mask and pairwise masks are never both revealed",
@@ -179,6 +187,7 @@ def _outcome_is_legal(world: World, cohort: Cohort, decision: Outcome) -> None:
     if not decision.void or cohort.void or world.parent.tampered:
         return
 
+    # An outcome repeats the blame and the disputes of the previous round. Check only those that are new.
     previous = None
     blamed = set(decision.faulty)
     disputes = set(decision.disputes)
@@ -187,6 +196,7 @@ def _outcome_is_legal(world: World, cohort: Cohort, decision: Outcome) -> None:
         blamed -= set(previous.faulty)
         disputes -= set(previous.disputes)
 
+    # Only a client for which another tool answered can be at fault. Each dispute must involve such a client.
     at_fault = {client for client, round_ in world.others.by_hand if round_ == cohort.round}
     if not blamed <= at_fault or not all(at_fault & set(dispute) for dispute in disputes):
         raise Violation("no honest client is blamed", f"round {cohort.round}: {sorted(blamed)}, {disputes}")

@@ -1,4 +1,9 @@
-"""A simulated cloud: a federation's buckets and functions, with unreliable events and timers."""
+"""A simulated cloud: a federation's buckets and functions, with unreliable events and timers.
+
+`schedule.run` creates one `World` for each *schedule*, which is one simulated run. A *task* is one invocation of a
+serverless function, or one action of an outside party. *True* time is the scheduler's time: the clocks of the buckets
+and functions are wrong on purpose.
+"""
 
 import hashlib
 import time
@@ -90,7 +95,7 @@ Ended = Callable[[Task, BaseException | None], None]
 
 
 class World:
-    """One schedule.
+    """The buckets, functions and history of one simulated run.
 
     Args:
         seed: the seed of the noise and the masks.
@@ -98,7 +103,7 @@ class World:
         on_calm: called just before fault injection ends.
 
     Attributes:
-        parent, inboxes, states: the buckets.
+        parent, inboxes, states: the parent bucket, and the clients' inboxes and private states by client.
         learned: all completed trainings.
         quiet_at: the time at which fault injection ended, or None until then.
         duplicates: the number of events that were delivered twice.
@@ -110,6 +115,7 @@ class World:
         self.choices = choices
         self.scenario = scenario = draw(choices)
         self.settings = scenario.settings
+        # Draw this run's probabilities, per store call, of a switch to another task and of a fault.
         self.scheduler = Scheduler(choices, choices.rate((0.0, 0.02, 0.1, 0.3)))
         self.faults = Faults(self.scheduler, choices, choices.rate((0.0, 0.002, 0.01, 0.04)))
         self.learned: list[Learning] = []
@@ -155,7 +161,7 @@ class World:
         return self.scheduler.now - BEGIN
 
     def newest(self, step: int | None = None) -> int:
-        """Return the number of the newest model, now or at a step."""
+        """Return the number of the newest model: now, or at scheduler step `step` if it is given."""
         prefix = keys.models(self.settings.name)
         models = [creation for key, creation in self.parent.first.items() if key.startswith(prefix)]
         if step is not None:
@@ -170,7 +176,7 @@ class World:
         for client, state in self.states.items():
             budget = budget_of(self.scenario, client)
             if budget is not None:
-                Ledger(state, "data").open(budget.unit, budget.adjacency, bytes(32))
+                Ledger(state, "data").open(budget.unit, budget.adjacency, bytes(32))  # a fixed nonce
         self.others.plant_tickets()
         model = _MASKED_MODEL if self.scenario.masked else _MODEL
         parent_rounds.start(self.parent, self.settings, model_file(self.settings, 0, model))
@@ -291,6 +297,7 @@ class World:
     def begin(self, name: str, event_id: str, run: Callable[[], None], ended: Ended, delay: float = 0.0) -> None:
         """Start a function in `delay` seconds, on a machine whose clock is wrong by up to 128 seconds."""
         name = f"{name} ({self._count_occurrence(name)})"
+        # The first byte of the name's hash gives a reproducible clock error without a random draw.
         skew = hashlib.sha256(name.encode()).digest()[0] - 128.0
         self.scheduler.add(Task(name, run, ended, event_id, TIME_LIMIT, skew), delay)
 
