@@ -12,7 +12,7 @@ _DURATIONS: dict[Kind, tuple[float, float]] = {  # the shortest and the longest 
     "kill -9": (0.0, 3.0),  # until the process is restarted
     "stall": (30.0, 30.0),  # three times the functions' time limit
     "cut off": (9.0, 18.0),  # longer than the 6 s for which a request is retried
-    "unkind network": (5.0, 15.0),
+    "unkind network": (5.0, 15.0),  # a third of the requests fail or are delayed
     "full disk": (5.0, 15.0),
 }
 

@@ -9,7 +9,7 @@ from typing import Any
 from fedbucket.local.emulators.stores.processes import Created
 from tests.support.stores.faulty import CUT, DELAYED, LOST, REFUSED, Fault, Faulty
 
-_FAULTS = (REFUSED, LOST, CUT, DELAYED, 503)
+_FAULTS = (REFUSED, LOST, CUT, DELAYED, 503)  # a number is the HTTP status to answer with
 # This is higher than in a real cloud, because killing an emulator hardly ever loses a notification.
 _NOTIFICATION_LOSS_RATE = 1 / 10
 

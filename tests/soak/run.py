@@ -78,18 +78,18 @@ def disturbed(setup: Setup, folder: Path, parent: Cloud, seed: int, scale: float
     finished = Event()
     with small_disk(folder / "disk") as disk:
         placement = OwnDisk(setup.federation, parent, disk / "state")
-        with world(placement, folder, seed) as running, ThreadPoolExecutor(2) as lanes:
+        with world(placement, folder, seed) as running, ThreadPoolExecutor(2) as pool:
             victims = running.victims
             store = open_store(placement.parent_bucket)
             rounds.start(store, placement.settings(), setup.first)
             plans = (kills(seed, victims, scale), troubles(seed, victims, scale))
-            futures = [lanes.submit(_disturb, running, plan, finished, began, history) for plan in plans]
+            futures = [pool.submit(_disturb, running, plan, finished, began, history) for plan in plans]
             try:
                 newest = _wait_for_end(store)
             finally:
                 finished.set()
-            for lane in futures:
-                lane.result()
+            for future in futures:
+                future.result()
             running.find_dead([*running.hosts, *running.storage])
             problems = [*find_problems(store, setup.models, newest), *running.died]
     return {
@@ -107,7 +107,7 @@ def disturbed(setup: Setup, folder: Path, parent: Cloud, seed: int, scale: float
 def _disturb(
     running: World, plan: Iterator[Disturbance], finished: Event, began: float, history: list[dict[str, Any]]
 ) -> None:
-    """Apply a lane's disturbances one after another, and log each in `history`, until `finished` is set."""
+    """Apply the disturbances of `plan` one after another, and log each in `history`, until `finished` is set."""
     for disturbance in plan:
         if finished.wait(disturbance.after):
             return

@@ -14,6 +14,7 @@ from tests.soak.disturbances import Victims, kills, troubles
 from tests.soak.run import NAME, disturbed, find_problems, models_in, undisturbed
 from tests.support.stores.buckets import Clock
 
+# In order: the hosts of functions, the stores that survive a kill, all stores, and the disks.
 VICTIMS = Victims(["parent 0", "hospital-a 0"], ["azure", "gcs"], ["azure", "gcs", "s3"], ["own hardware"])
 
 
@@ -26,9 +27,9 @@ def test_killed_processes_do_not_change_the_models(tmp_path: Path) -> None:
 
 
 def test_seed_determines_the_disturbances() -> None:
-    for lane in (kills, troubles):
-        assert list(islice(lane(7, VICTIMS), 20)) == list(islice(lane(7, VICTIMS), 20))
-        assert list(islice(lane(7, VICTIMS), 20)) != list(islice(lane(8, VICTIMS), 20))
+    for draw_disturbances in (kills, troubles):
+        assert list(islice(draw_disturbances(7, VICTIMS), 20)) == list(islice(draw_disturbances(7, VICTIMS), 20))
+        assert list(islice(draw_disturbances(7, VICTIMS), 20)) != list(islice(draw_disturbances(8, VICTIMS), 20))
 
 
 def test_every_applicable_disturbance_is_drawn() -> None:
@@ -45,6 +46,7 @@ def test_wrong_models_foreign_keys_and_stalls_are_reported() -> None:
         bucket.create(str(keys.Model(NAME, 0)), b"model 0")
         bucket.create(str(keys.Model(NAME, 1)), data)
     expected = models_in(store, rounds_=1)
+    # Without finished.json, the run counts as stalled even though its last model exists.
     assert "stands still: model 1 of 1" in find_problems(store, expected, newest=1)[0]
     for bucket in (store, other):
         bucket.create(str(keys.Finished(NAME)), b"{}")

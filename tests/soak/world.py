@@ -33,7 +33,7 @@ _DISK_MOUNT_OPTIONS = "size=1m"  # the self-hosted client's disk; ten rounds nee
 
 @dataclass(frozen=True)
 class OwnDisk(Placement):
-    """A placement with short time limits, in which the self-hosted client keeps its state on a disk."""
+    """An assignment of parties to clouds, with short time limits. The self-hosted client keeps its state on `disk`."""
 
     disk: Path
 
@@ -154,6 +154,7 @@ def world(placement: OwnDisk, folder: Path, seed: int) -> Iterator[World]:
             monkeypatch.setenv(variable, value)
         _create_buckets_and_data(placement)
         lines = {name: running.enter_context(serving(Line(_url(emulator), seed))) for name, emulator in storage.items()}
+        # The functions get the proxies' URLs in place of the emulators' URLs.
         environment = {
             variable: value.replace(_url(emulator), lines[name].url)
             for name, emulator in storage.items()
