@@ -1,4 +1,8 @@
-"""The first screen states what the ledger will charge, and a member's limits hold."""
+"""The first screen of `fedbucket approve` states what the ledger will charge, and a member's limits hold.
+
+The fixtures are a consortium named "grove", with one member or with three. `start` proposes the study "grove.first",
+and `step` lets every party poll once.
+"""
 
 import re
 import shutil
@@ -67,6 +71,8 @@ def list_codes(grove):
     ],
 )
 def test_the_epsilon_and_its_warning_are_those_of_the_ledger(alone, sections):
+    # Both studies state an ε below 10, but cost the ledger more than 10. The first has a larger δ than the budget.
+    # In the second, one row can be in both the training sums and the evaluation sums.
     alone.start(**sections)
     screen = text(alone.approve("alder"))
     reserved = read_json("privacy", "ledger", alone.client)["epsilon_with_reservations"]
@@ -81,6 +87,7 @@ def test_the_screen_says_if_no_collusion_is_allowed_for(three):
 
 
 def test_screen_names_inputs_person_and_shared_identifier(alone):
+    # The study takes each visit for a person, although every ten visits belong to the same mother.
     alone.rows.write_text(
         "mother,visit,smoker,sick\n" + "".join(f"M{n // 10},{n},no,{('no', 'yes')[n % 2]}\n" for n in range(400))
     )
@@ -93,6 +100,7 @@ def test_screen_names_inputs_person_and_shared_identifier(alone):
 
 @pytest.mark.parametrize(("offered", "codes"), [(500, set()), (100, {"outgrown-offer"})])
 def test_a_table_beyond_its_offer_is_a_warning_and_no_refusal(alone, offered, codes):
+    # The table has 400 rows.
     alone.offer("cohort", "--data", alone.rows, "--examples", offered)
     alone.start(terms={"table": "cohort"}, client=[{"id": "alder", "examples": offered}])
     assert list_codes(alone) == codes
@@ -139,6 +147,8 @@ def test_a_review_says_how_many_rows_a_logarithm_leaves_out(alone):
     ],
 )
 def test_an_approval_binds_the_declarations_of_its_own_columns(alone, released, declaration, answers):
+    # `released` rounds are answered before client.toml changes how the file is read. The member keeps answering only
+    # if the change affects none of the study's columns.
     alone.start()
     alone.approve("alder")
     alone.step(released)
@@ -156,6 +166,7 @@ def test_changed_declaration_answers_if_confirmed_or_unbound(alone, way):
     if way == "confirmed":
         run("approve", alone.client, "first", "--confirm-table", "--yes")
     else:
+        # Imitate an approval by version 0.3.0, which did not record the [file] settings.
         alone.member("alder").approvals.remove(str(keys.ApprovedDeclarations("grove.first", 1)))
     alone.step(2)
     assert alone.has_answered()
@@ -171,18 +182,20 @@ def test_a_used_table_keeps_its_ledger_under_any_name(alone, privacy):
     alone.approve("alder")
     alone.step(2)
     before = alone.client.read_text()
-    fresh = ("--new-ledger", "--budget", 4)
-    assert "grove.first has used the table" in text(alone.offer("births", *fresh))
+    new_ledger_options = ("--new-ledger", "--budget", 4)
+    assert "grove.first has used the table" in text(alone.offer("births", *new_ledger_options))
     shutil.copy(births, copy)
-    assert "grove.first has used the table" in text(alone.offer("copy", "--data", copy, *fresh))
+    assert "grove.first has used the table" in text(alone.offer("copy", "--data", copy, *new_ledger_options))
     births.unlink()
-    assert "grove.first has used the table" in text(alone.offer("moved", "--data", copy, *fresh))
+    assert "grove.first has used the table" in text(alone.offer("moved", "--data", copy, *new_ledger_options))
     assert alone.client.read_text() == before
-    assert alone.offer("other", "--data", other, *fresh).exit_code == 0
+    assert alone.offer("other", "--data", other, *new_ledger_options).exit_code == 0
 
 
 @pytest.mark.parametrize(("limit", "delta", "is_approved"), [(6.1, 1e-5, True), (5.9, 1e-5, False), (6.5, 1e-3, False)])
 def test_fallback_limit_applies_at_the_members_delta(three, limit, delta, is_approved):
+    # If secure aggregation fails, the study has ε ≈ 6.0 at δ = 1e-5. The ε of a study with δ = 1e-3 is first converted
+    # to the member's δ of 1e-5, and then exceeds 6.5.
     append(three.file("alder"), f"max_epsilon_if_masks_fail = {limit}")
     three.start(secure_aggregation={}, privacy=PRIVACY | {"delta": delta})
     decided = three.approve("alder")

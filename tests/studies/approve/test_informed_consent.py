@@ -1,4 +1,7 @@
-"""What people are shown and asked: at `join`, in a review, on a sheet, and about a further study."""
+"""What people are shown and asked: at `join`, in a review, on an approval sheet, and about a further study.
+
+A number after a command in `parties.run` or `parties.parent` is the expected exit status.
+"""
 
 import json
 import re
@@ -20,7 +23,7 @@ from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, 
 from tests.support.studies.parties import Parties
 
 NO_PRIVACY = {"mechanism": "none"}
-FIRST = "start federation.toml --purpose Audit"
+FIRST = "start federation.toml --purpose Audit"  # proposes the study "readmission", at ε = 4
 
 
 @pytest.fixture
@@ -45,7 +48,7 @@ def test_member_that_requires_dp_refuses_an_exact_study(parties):
 
 @pytest.mark.parametrize(("answer", "accepted"), [(True, ("dp-sgd", "ornstein-uhlenbeck")), (False, None)])
 def test_interactive_join_asks_about_dp_once(parties, monkeypatch, answer, accepted):
-    answers = [answer]
+    answers = [answer]  # a second question would fail on the empty list
     monkeypatch.setattr(join, "is_interactive", lambda: True)
     monkeypatch.setattr("click.confirm", lambda *_, **__: answers.pop())
     monkeypatch.setattr("click.prompt", lambda *_, **__: 0)
@@ -56,7 +59,7 @@ def test_interactive_join_asks_about_dp_once(parties, monkeypatch, answer, accep
 
 @pytest.mark.parametrize(("requires_dp", "answer", "min_rows"), [(False, 11, 11), (False, 0, None), (True, 11, None)])
 def test_an_interactive_join_offers_a_minimum_for_exact_studies(parties, monkeypatch, requires_dp, answer, min_rows):
-    answers = [answer]
+    answers = [answer]  # a second question would fail on the empty list
     monkeypatch.setattr(join, "is_interactive", lambda: True)
     monkeypatch.setattr("click.confirm", lambda *_, **__: requires_dp)
     monkeypatch.setattr("click.prompt", lambda *_, **__: answers.pop())
@@ -73,10 +76,11 @@ def test_study_without_dp_needs_a_separate_confirmation(tmp_path, monkeypatch):
     with pytest.raises(ConsentRefused, match="no differential privacy"):
         decisions.approve(member, review, [], grove.fingerprint, "tester", 60)
     monkeypatch.setattr(approve, "is_interactive", lambda: True)
-    words = ("approve", grove.file("alder"), "--fingerprint", grove.fingerprint)
-    assert run(*words, input="first\nn\n").exit_code == 1
-    assert run(*words, input="y\ny\n").exit_code == 1
-    assert run(*words, input="first\ny\n").exit_code == 0
+    command = ("approve", grove.file("alder"), "--fingerprint", grove.fingerprint)
+    # The person must type the study's name, "first", and then confirm with "y".
+    assert run(*command, input="first\nn\n").exit_code == 1
+    assert run(*command, input="y\ny\n").exit_code == 1
+    assert run(*command, input="first\ny\n").exit_code == 0
 
 
 def test_the_review_shows_every_value_of_the_schema_and_of_privacy():
@@ -91,6 +95,7 @@ def test_the_review_shows_every_value_of_the_schema_and_of_privacy():
     values = flatten_settings(
         settings.model_dump(mode="json", include={"table", "privacy", "round"}, exclude_none=True)
     )
+    # No setting is missing from the review. The replacement also finds values that are printed inside a JSON object.
     assert [
         path for path, value in values.items() if f"= {json.dumps(value)}" not in review_text.replace('": ', " = ")
     ] == []
@@ -100,6 +105,7 @@ def test_the_review_shows_every_value_of_the_schema_and_of_privacy():
 def test_changes_are_sentences():
     earlier = table_settings()
     table = schema({"age": NUMERIC, "ph": NUMERIC}, include={"age": {"at_least": 18.0}})
+    # The earlier study has the clients a, b and c, and the later study has a, b and d.
     later = table_settings("abd", privacy=PRIVACY | {"epsilon": 6.0}, table=table)
     assert [change.sentence for change in describe_changes(earlier, later)] == [
         "c is left out",
@@ -117,12 +123,14 @@ def test_sheets_state_coordinator_epsilon_and_retention(parties):
     parties.run("basel", "approve client.toml --show")
     for sheet in ("parent/draft-readmission.html", "basel/approval-cardio.readmission.html"):
         page = (parties.root / sheet).read_text()
+        # 54.6 is exp(ε) at ε = 4.
         for fact in ("Heart &lt;Network&gt;", "Audit", "more than 54.6 times as likely", "until it deletes them"):
             assert fact in page, sheet
         assert "declared counts are public" in page, sheet
 
 
 def test_grown_consortium_gets_a_remedy_for_its_fallback(parties):
+    # The fallback is the ε if secure aggregation fails. It rises with more members, because each adds less noise.
     parties.admit("basel", "genoa", "lyon")
     parties.parent(FIRST)
     parties.admit("porto", "quito", "riga", "sofia")
@@ -134,13 +142,14 @@ def test_grown_consortium_gets_a_remedy_for_its_fallback(parties):
     assert "guarantee stays" not in with_larger_epsilon
     suggested_option = re.search(r"--set privacy.epsilon=[0-9.]*[0-9]", refusal)[0]
     parties.parent(f"start --from readmission --name next {suggested_option}")
-    first = epsilon_if_masks_fail(read_settings(parties.store, "cardio.readmission"))
-    second = epsilon_if_masks_fail(read_settings(parties.store, "cardio.next"))
-    assert 0.98 * first < second <= first
+    first_fallback = epsilon_if_masks_fail(read_settings(parties.store, "cardio.readmission"))
+    second_fallback = epsilon_if_masks_fail(read_settings(parties.store, "cardio.next"))
+    assert 0.98 * first_fallback < second_fallback <= first_fallback
 
 
 @pytest.mark.parametrize(("budget", "further"), [(3.9, 0), (5.9, 1), (10.0, 4)])
 def test_studies_counts_how_many_more_the_budget_allows(tmp_path, budget, further):
+    # Each study has ε = 4. Gaussian costs compose to less than their sum, so a budget of 10 pays for four studies.
     grove = MemberFolders(tmp_path, budget=budget)
     grove.start()
 
@@ -164,7 +173,7 @@ def test_after_a_survival_study_a_member_evaluates_and_predicts(tmp_path):
         for n in range(400):
             smoker = "yes" if n % 2 else "no"
             sick = "yes" if n % 7 else "no"
-            days = 1 + n % 13 + 6 * (1 - n % 2)
+            days = 1 + n % 13 + 6 * (1 - n % 2)  # six days longer for non-smokers
             rows.append(f"{smoker},{sick},{days}")
         (tmp_path / client / "rows.csv").write_text("\n".join(["smoker,sick,days", *rows]))
     survival = {"time": "days", "event": "yes", "grid": [5, 10, 20]}
@@ -181,4 +190,4 @@ def test_after_a_survival_study_a_member_evaluates_and_predicts(tmp_path):
         assert "without noise" in evaluation["privacy"]
     assert "without noise" in text(run("client", "evaluate", grove.file("alder")))
     predicted = run("predict", tmp_path / "alder/models/grove.first", tmp_path / "alder/rows.csv")
-    assert len(predicted.stdout.splitlines()) == 401
+    assert len(predicted.stdout.splitlines()) == 401  # a header and 400 rows

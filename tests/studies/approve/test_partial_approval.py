@@ -1,4 +1,8 @@
-"""A partial approval is a limit that every party knows, and nobody pays for rounds that cannot give a model."""
+"""A partial approval is a limit that every party knows, and nobody pays for rounds that cannot give a model.
+
+A partial approval covers only a study's first rounds. `consortium.ending` returns (reason, number of the final model).
+The reason "rounds" means that the study completed all its rounds.
+"""
 
 import pytest
 
@@ -59,7 +63,7 @@ def test_nobody_pays_for_a_round_that_cannot_have_a_quorum():
 
 def test_a_plan_whose_fitting_is_not_approved_ends_uncharged():
     consortium, settings = table_study()
-    assert count_rounds_for_model(settings) == settings.total_rounds - 2
+    assert count_rounds_for_model(settings) == settings.total_rounds - 2  # the last two rounds only evaluate
     approve_partly(consortium, settings, settings.total_rounds - 3)
     consortium.settle()
     assert consortium.ending(settings) == ("declined", 0)
@@ -73,6 +77,7 @@ def test_a_parent_can_neither_ignore_nor_hide_the_limit(published_rounds, reason
     consortium, settings = table_study()
     approve_partly(consortium, settings, 1)
     consortium.sweep_clients()
+    # A dishonest parent starts the study anyway. It publishes alder's limit of one round, or removes the limit.
     uploaded = {client: consortium.bucket.read(str(keys.Decision(settings.name, client))) for client in CLIENTS}
     ready = {client: relay.Decision.from_bytes(data, client) for client, data in uploaded.items()}
     ready["alder"] = ready["alder"].model_copy(update={"rounds": published_rounds})

@@ -1,4 +1,4 @@
-"""The summary of a review: short, from the settings, and with every warning that may not be folded away."""
+"""The summary that `fedbucket approve` prints is derived from the settings, and keeps every essential warning."""
 
 import html
 
@@ -18,7 +18,7 @@ def grove(tmp_path_factory):
 
 
 def print_summary(grove, study):
-    """Return what `approve` prints before it finds that it cannot ask."""
+    """Return the output of `approve`, which prints the summary and then stops for lack of a terminal to prompt on."""
     return " ".join(run("approve", grove.file("alder"), study).stdout.split())
 
 
@@ -72,7 +72,7 @@ def test_labels_appear_only_as_quotes_in_the_full_review(grove):
 
 def test_a_study_without_privacy_qualifies_the_cost_of_later_ones(tmp_path):
     grove = MemberFolders(tmp_path, clients=("alder",))
-    grove.sweep = lambda client: None
+    grove.sweep = lambda client: None  # `start` would let birch poll, but birch is not a member here
     grove.start("open", privacy=NO_PRIVACY, table=COUNT, rounds=1)
     grove.approve("alder")
     run("parent", "run", "--parent", grove.bucket.url, "--once")

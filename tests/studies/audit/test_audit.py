@@ -1,4 +1,12 @@
-"""`fedbucket privacy audit` trains real models, and detects a row that moves an update by more than is claimed."""
+"""`fedbucket privacy audit` trains real models, and detects a row that moves an update by more than is claimed.
+
+An audit has up to three lower bounds on ε. `found` comes from *canaries*, planted updates that test only the noise.
+`trained` comes from training *probes*, models with hostile weights, on data sets that differ in one row.
+`trained_general` does the same on the general path. `kept` is true if no bound exceeds the claimed ε.
+
+With "slots off", rows keep their order instead of getting secret positions. Removing one row then moves the later
+rows, which changes how their gradients are rounded.
+"""
 
 import numpy as np
 import pytest
@@ -21,9 +29,10 @@ def one_round(**privacy: object) -> FederationSettings:
 
 
 def run_audit(settings: FederationSettings) -> Audited:
-    sources = np.random.default_rng(1)
+    generator = np.random.default_rng(1)
     with uneven_rounding():
-        return audit_round(settings, "alder", 100, 0.95, sources.standard_normal, sources.random)
+        # 100 trials, at a confidence of 95 %.
+        return audit_round(settings, "alder", 100, 0.95, generator.standard_normal, generator.random)
 
 
 @pytest.fixture(autouse=True)
@@ -34,7 +43,7 @@ def few_probes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.lengthy
 def test_with_slots_off_the_audit_refutes_the_claim(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(audit_module, "_GENERAL_ROWS", 2)  # the other game must refute it
+    monkeypatch.setattr(audit_module, "_GENERAL_ROWS", 2)  # `trained` must refute the claim, not `trained_general`
     monkeypatch.setattr(secret_slots, "random_slots", lambda rows, total, uniforms: in_order(rows, total))
     audit = run_audit(one_round())
     assert audit.found is not None
@@ -53,6 +62,7 @@ def test_with_slots_the_claim_stands_whatever_the_weights():
 
 @pytest.mark.lengthy
 def test_audit_refutes_the_general_path_without_restoring(monkeypatch: pytest.MonkeyPatch):
+    # Unlike `GeneralPath.run`, this does not restore the model's state, so one row can affect later rows' gradients.
     def keep_state(self, function, row, key):
         self.model.zero_grad()
         return function(*row)
@@ -81,7 +91,7 @@ def test_dp_sgd_is_tried_by_training_and_refuted_with_slots_off(monkeypatch: pyt
     assert audit.found is None, "there is no single release for canaries"
     assert audit.trained is not None
     assert audit.kept
-    monkeypatch.setattr(audit_module, "_GENERAL_ROWS", 2)  # the other game must refute it
+    monkeypatch.setattr(audit_module, "_GENERAL_ROWS", 2)  # `trained` must refute the claim, not `trained_general`
     monkeypatch.setattr(private_steps, "random_slots", lambda rows, total, uniforms: in_order(rows, total))
     assert not run_audit(settings).kept
 

@@ -16,7 +16,10 @@ EXAMPLE = PRIVATE | {"unit": "example", "epsilon": 4.0}
 
 
 def run_audit(skipping: bool = False, **sections: object) -> tuple[AuditResult, float]:
-    """Return the audit's result for a single round that spends ε = 4, and the claimed ε."""
+    """Return the audit's result for a single round that spends ε = 4, and the claimed ε.
+
+    The audit has 40,000 trials and 99 % confidence. With `skipping`, one of the three honest clients adds no noise.
+    """
     mechanism = mechanism_of(masked_settings(rounds=1, privacy=EXAMPLE, **sections), "alder")
     assert mechanism is not None
     draws = np.random.default_rng(1)
@@ -40,6 +43,7 @@ def test_the_sum_is_audited_before_a_server_optimizer_changes_it() -> None:
 
 
 def test_noise_that_forgets_the_colluding_client_is_refuted(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The clients divide the noise among one more honest client than a sum must contain, so each adds too little.
     monkeypatch.setattr(numbers, "min_honest_clients", lambda *arguments: min_honest_clients(*arguments) + 1)
     audit, claimed = run_audit()
     assert audit.epsilon > claimed

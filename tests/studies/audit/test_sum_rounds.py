@@ -1,4 +1,7 @@
-"""The audit of a table model covers every kind of round, and detects too little noise and a broken bound."""
+"""The audit of a table model covers every kind of round, and detects too little noise and a broken sensitivity bound.
+
+`audit.round` is the round's (number, kind), and `audit.kept` is true if the audit agrees with the claimed ε.
+"""
 
 import numpy as np
 import pytest
@@ -14,14 +17,16 @@ def run_audit(generator, noise=1.0, **settings):
     def normals(count):
         return noise * generator.standard_normal(count)
 
+    # Audit client "a" with 20,000 trials, at a confidence of 99.99 %.
     return audit_plan(table_settings(rounds=5, **settings), "a", 20_000, 0.9999, normals, generator.random)
 
 
 @pytest.mark.parametrize("settings", [{}, {"masked": True, "quorum": 3}])
 def test_every_round_passes_only_with_enough_noise(generator, settings):
-    rounds = run_audit(generator, **settings)
-    assert {audit.round[1] for audit in rounds} == {"ranges", "marginals", "fit", "evaluation"}
-    assert all(audit.kept for audit in rounds)
+    audits = run_audit(generator, **settings)
+    assert {audit.round[1] for audit in audits} == {"ranges", "marginals", "fit", "evaluation"}
+    assert all(audit.kept for audit in audits)
+    # With 0.3 times the noise, every round must fail.
     assert not any(audit.kept for audit in run_audit(generator, 0.3, **settings))
 
 

@@ -14,7 +14,8 @@ from tests.support.studies.member_folders import PRIVACY, WEIGHTS, MemberFolders
 from tests.support.studies.parties import Parties
 from tests.support.ui.visitor import Visitor
 
-# μ² of ε = 1, 2 and 4 over that of ε = 10, at δ = 1e-5. Balle and Wang's σ are 3.7306, 1.9938, 1.0812 and 0.49989.
+# For each ε, its share of a budget of ε = 10 at δ = 1e-5. The share is (σ of the budget / σ of the study)².
+# Balle and Wang's analytic Gaussian mechanism has σ = 3.7306, 1.9938, 1.0812 and 0.49989 for ε = 1, 2, 4 and 10.
 SHARES = {1.0: 0.017955, 2.0: 0.062861, 4.0: 0.213778}
 
 
@@ -32,7 +33,7 @@ def test_the_shares_of_studies_add_up_to_that_of_the_ledger(tmp_path):
     assert {round(entry["epsilon"], 3): entry["share"] for entry in budget["costs"]} == pytest.approx(SHARES, rel=1e-3)
     assert budget["share_with_reservations"] == cost["share_after"] == pytest.approx(sum(SHARES.values()), rel=1e-3)
     assert budget["share_spent"] == 0
-    assert "left: 71 %" in text(run("studies", grove.file("alder")))
+    assert "left: 71 %" in text(run("studies", grove.file("alder")))  # the three shares add up to 29 %
 
 
 @pytest.mark.lengthy
@@ -45,7 +46,7 @@ def test_a_ledger_with_dp_sgd_shows_its_total_epsilon_instead(tmp_path):
     assert "The total rises to ε = 1.0 from 0.0; the budget is 10." in text(grove.approve("birch"))
     page = Visitor(grove.file("birch")).overview().text
     assert "ε = 1.0 of 10" in page
-    assert "%" not in re.sub("<[^>]+>", "", page)
+    assert "%" not in re.sub("<[^>]+>", "", page)  # the visible text, without HTML tags
 
 
 def test_steps_of_dp_sgd_have_no_share():
@@ -75,6 +76,7 @@ def parties(tmp_path_factory):
 
 
 def test_join_says_how_many_typical_studies_the_budget_allows(parties):
+    # The budget is ε = 10, so each number is 1 / SHARES[ε], rounded down.
     assert "4 models (ε = 4), or 15 validations (ε = 2), or 55 baseline tables (ε = 1)" in parties.join("basel")
 
 
@@ -93,6 +95,7 @@ def test_a_baseline_table_costs_epsilon_1_unless_another_is_set(parties, name, o
 
 @pytest.mark.parametrize("options", ["--statistics --set privacy.epsilon=1.5", "--set privacy.epsilon=1"])
 def test_more_than_its_kind_needs_is_still_weaker_protection(parties, options):
+    # The study "count" has ε = 0.5. Each option exceeds the default ε of its kind of study, so `start` exits with 1.
     assert "instead of ε = 0.5" in parties.parent(f"start --from count --name larger {options}", 1)
 
 

@@ -1,4 +1,7 @@
-"""An approval reserves a study's whole cost, so that no two studies overdraw a ledger or starve each other."""
+"""An approval reserves a study's whole cost, so that no two studies overdraw a ledger or starve each other.
+
+Each study costs ε = 8, and has three rounds by default. A budget of 10 pays for one study, and a budget of 13 for two.
+"""
 
 import pytest
 
@@ -14,6 +17,7 @@ from tests.support.studies.consortium import Consortium
 
 
 def spent(consortium, client="alder"):
+    # Item 1 of `read()` is the list of charges, and 1e-5 is δ.
     return epsilon(events_of(consortium.ledger(client).read()[1]), 1e-5)
 
 
@@ -68,6 +72,7 @@ def test_partial_approval_leaves_other_reservations_intact():
     consortium.approve(second, "birch", "cedar")
     consortium.settle()
     assert consortium.charged_rounds(second)["alder"] == list(range(affordable))
+    # Birch and cedar have approved all of the second study, so they need a larger budget to approve the first.
     consortium.budget = consortium.budget.model_copy(update={"epsilon": 20.0})
     consortium.approve(first, "birch", "cedar")
     consortium.settle()

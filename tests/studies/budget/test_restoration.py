@@ -1,4 +1,8 @@
-"""A ledger that was restored from a backup is detected, and one command restores its lost charges."""
+"""A ledger that was restored from a backup is detected, and one command restores its lost charges.
+
+`back_up` returns a function that rolls alder's private state back, and so loses the newer charges. `restore_all`
+repairs that loss, as `fedbucket privacy restore` does.
+"""
 
 import shutil
 
@@ -27,6 +31,7 @@ def restore_all(consortium):
 
 
 def spent(consortium):
+    # Item 1 of `read()` is the list of charges, and 1e-5 is δ.
     return epsilon(events_of(consortium.ledger("alder").read()[1]), 1e-5)
 
 
@@ -34,14 +39,14 @@ def lose_a_study(when="before the approval", prefix="", **fields):
     """Run a study and then restore alder's earlier backup. Return the consortium, the settings and the true ε."""
     consortium = Consortium()
     settings = consortium.start(quorum=2)
-    restore = back_up(consortium, prefix)
+    roll_back = back_up(consortium, prefix)
     consortium.approve(settings, "alder", **fields)
     consortium.approve(settings, "birch", "cedar")
     if when == "after the approval":
-        restore = back_up(consortium, prefix)
+        roll_back = back_up(consortium, prefix)
     consortium.settle()
     true_epsilon = spent(consortium)
-    restore()
+    roll_back()
     return consortium, settings, true_epsilon
 
 
@@ -77,11 +82,11 @@ def test_running_study_stops_when_other_charges_are_lost():
     second = consortium.start("second", quorum=2)
     consortium.approve(second, "alder")
     consortium.settle()
-    restore = back_up(consortium)
+    roll_back = back_up(consortium)
     consortium.approve(first)
     consortium.sweep_clients()
     consortium.deliver_until(keys.Model(first.name, 1))
-    restore()
+    roll_back()
     consortium.offline.add("alder")
     consortium.approve(second, "birch", "cedar")
     consortium.settle()
@@ -93,19 +98,20 @@ def test_running_study_stops_when_other_charges_are_lost():
     consortium.settle()
     assert consortium.ending(first) == consortium.ending(second) == ("rounds", 3)
     assert not exists(consortium.bucket, str(keys.Answer(first.name, "alder", 1)))
+    # The restoration charges all approved rounds, although alder took part in round 0 only.
     assert sorted(consortium.charged_rounds(first)["alder"]) == [0, 1, 2]
 
 
 @pytest.mark.parametrize("case", ["declined", "no privacy"])
 def test_a_lost_study_that_cost_nothing_blocks_nothing(case):
     consortium = Consortium()
-    restore = back_up(consortium)
+    roll_back = back_up(consortium)
     sections = {"privacy": {"mechanism": "none"}} if case == "no privacy" else {}
     settings = consortium.start(**sections)
     consortium.approve(settings, "alder", "birch")
     consortium.approve(settings, "cedar", answer="declined" if case == "declined" else "ready")
     consortium.settle()
-    restore()
+    roll_back()
     assert find_uncharged(consortium.member("alder")) == []
 
 
@@ -139,11 +145,11 @@ def test_a_withdrawal_survives_a_backup_from_before_it(privacy, is_deleted):
     consortium.approve(settings)
     consortium.sweep_clients()
     consortium.deliver_until(keys.Model(settings.name, 0))
-    restore = back_up(consortium)
+    roll_back = back_up(consortium)
     alder = consortium.member("alder")
     record_withdrawal(alder, settings.name, "tester")
     relay.sweep(alder)
-    restore()
+    roll_back()
     if is_deleted:
         relay.sweep(alder)
         consortium.bucket.remove(str(keys.Departure(settings.name, "alder")))
@@ -157,10 +163,10 @@ def test_a_withdrawal_survives_a_backup_from_before_it(privacy, is_deleted):
 def test_approval_after_a_restore_keeps_the_signed_limit():
     consortium = Consortium()
     settings = consortium.start(quorum=2)
-    restore = back_up(consortium)
+    roll_back = back_up(consortium)
     consortium.approve(settings, "alder", rounds=1)
     relay.sweep(consortium.member("alder"))
-    restore()
+    roll_back()
     consortium.approve(settings)
     consortium.settle()
     assert consortium.charged_rounds(settings)["alder"] == [0]
@@ -183,10 +189,11 @@ def test_an_idle_sweep_does_not_list_the_uploads():
     consortium.approve(consortium.start())
     consortium.start("waiting")
     consortium.settle()
-    plan = Crash()
+    plan = Crash()  # only records the store calls
     consortium.watch = lambda store: CrashingStore(store, plan)
     relay.sweep(consortium.member("alder"))
     assert plan.calls
+    # Departure records and heartbeats are stored under /updates/ too, but they are not model updates.
     assert not [call for call in plan.calls if "/updates/" in call and "departure" not in call and "_heart" not in call]
 
 

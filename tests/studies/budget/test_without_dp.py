@@ -1,4 +1,4 @@
-"""A study without differential privacy says what it gives away, and every total of ε names it afterwards."""
+"""A study without differential privacy warns of its disclosures, and is afterwards named beside every total of ε."""
 
 import shutil
 
@@ -36,12 +36,13 @@ def test_exact_model_studies_warn_of_reconstruction(model, privacy):
 
 
 def run_both_kinds():
+    # Two studies without DP: "exact" runs, and "unstarted" never starts, because only alder approves it.
     consortium = Consortium()
-    restore = back_up(consortium)
+    roll_back = back_up(consortium)
     consortium.approve(consortium.start("exact", privacy=NO_PRIVACY))
     consortium.approve(consortium.start("unstarted", privacy=NO_PRIVACY), "alder")
     consortium.settle()
-    return consortium, restore
+    return consortium, roll_back
 
 
 def remove(store, prefix):
@@ -51,17 +52,17 @@ def remove(store, prefix):
 
 def test_the_record_precedes_the_first_upload():
     consortium = Consortium()
-    calls = Crash()
+    recorder = Crash()  # only records the store calls
     settings = consortium.start("exact", privacy=NO_PRIVACY)
     consortium.approve(settings)
     consortium.sweep_clients()
     consortium.deliver_until(keys.Model(settings.name, 0))
-    consortium.watch = lambda store: CrashingStore(store, calls)
+    consortium.watch = lambda store: CrashingStore(store, recorder)
     relay.sweep(consortium.member("alder"))
     record = keys.WithoutDp("data", settings.name)
     upload = keys.Answer(settings.name, "alder", 0)
-    assert calls.calls.index(f"create {record}") < calls.calls.index(f"create {upload}")
-    assert consortium.ledger("alder").chain().length == 1
+    assert recorder.calls.index(f"create {record}") < recorder.calls.index(f"create {upload}")
+    assert consortium.ledger("alder").chain().length == 1  # the ledger has only its opening entry
 
 
 def test_only_a_study_that_got_an_update_without_noise_is_named():
@@ -82,9 +83,9 @@ def test_older_study_is_found_from_releases_or_approval():
 
 
 def test_a_record_that_was_lost_with_a_backup_returns():
-    consortium, restore = run_both_kinds()
-    restore()
-    find_uncharged(consortium.member("alder"))
+    consortium, roll_back = run_both_kinds()
+    roll_back()
+    find_uncharged(consortium.member("alder"))  # also writes the lost record again
     assert exists(consortium.states["alder"], str(keys.WithoutDp("data", "grove.exact")))
 
 
@@ -94,6 +95,7 @@ def test_every_command_that_shows_the_total_names_the_study(tmp_path, has_budget
     grove = MemberFolders(tmp_path)
     client = grove.file("alder")
     if not has_budget:
+        # Remove the line that starts with "budget", and the ledger.
         client.write_text("\n".join(line for line in client.read_text().splitlines() if "budget" not in line[:6]))
         shutil.rmtree(tmp_path / "alder/state/ledger")
     grove.start("exact", privacy=NO_PRIVACY)
@@ -102,5 +104,6 @@ def test_every_command_that_shows_the_total_names_the_study(tmp_path, has_budget
     grove.step(2)
     grove.start("next", privacy=NO_PRIVACY)
     for command in (["privacy", "ledger"], ["studies"], ["approve", "--show"]):
+        # The first letter is left out, to match both "No" and "no".
         assert "o ε covers grove.exact," in text(run(*command, client)), command
         assert read_json(*command, client)["studies_without_dp"] == ["grove.exact"], command

@@ -6,12 +6,13 @@ from tests.support.studies.member_folders import MemberFolders, read_json, run, 
 from tests.support.studies.parties import Parties, write_table
 
 
+# The table has four groups of 100 identical rows. `most_rows` is the largest number of rows that could be one person's.
 @pytest.mark.parametrize(
     ("column", "identify", "most_rows"),
     [
         ("patient_id", lambda row: row, 1),
         ("patient_id", lambda row: row // 2, 2),
-        ("patient_id", lambda row: row if row >= 3 else "", 4),
+        ("patient_id", lambda row: row if row >= 3 else "", 4),  # three rows without an ID, and one row with an ID
         ("visit_id", lambda row: row, 100),  # visits say nothing about persons
     ],
 )
@@ -38,4 +39,5 @@ def test_declared_size_gets_advice_only_after_growth(tmp_path):
     review = ("approve", tmp_path / "basel/client.toml", "--show")
     assert "rows are declared" not in text(run(*review))
     write_table(tmp_path / "basel/rows.csv", "grown", rows=600)
+    # Basel joined with 150 rows, of which it declared 120.
     assert "120 rows are declared" in text(run(*review))

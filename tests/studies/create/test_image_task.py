@@ -12,4 +12,4 @@ def test_copies_in_hidden_folders_are_not_read(tmp_path):
         path.parent.mkdir(parents=True, exist_ok=True)
         Image.new("L", (28, 28)).save(path)
     _, labels = read_folder(folder)
-    assert labels.tolist() == [2, 0]
+    assert labels.tolist() == [2, 0]  # the indices of "cross" and "disc" in the template's LABELS

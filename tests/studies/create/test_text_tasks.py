@@ -1,4 +1,4 @@
-"""The text templates."""
+"""The task templates for text classification: reading a CSV file, and padding."""
 
 import pytest
 import torch
@@ -15,7 +15,7 @@ def excel_csv(tmp_path):
 
 def test_byte_order_mark_is_ignored(excel_csv):
     _, labels = text_task.data(excel_csv, "test").tensors
-    assert labels.tolist() == [1]
+    assert labels.tolist() == [1]  # the index of "delivery" in the template's LABELS
 
 
 @pytest.mark.lengthy
@@ -33,6 +33,7 @@ def test_lora_template_ignores_the_encoders_padding(tmp_path, monkeypatch, excel
     monkeypatch.setattr(lora_text_task, "ENCODER", str(tmp_path))
 
     model = lora_text_task.model().eval()
+    # Token 1 is this encoder's padding, so appending it must not change the output.
     torch.testing.assert_close(model(torch.tensor([[0, 2, 1, 1]])), model(torch.tensor([[0, 2]])))
     tokens, _ = lora_text_task.data(excel_csv, "test").tensors
     assert tokens[0, -1] == model.padding_id

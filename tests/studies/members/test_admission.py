@@ -1,4 +1,4 @@
-"""A member's functions before it is admitted, and a bucket that denies what discovery needs."""
+"""A member's functions before it is admitted, and a parent bucket that denies the requests for finding new studies."""
 
 from dataclasses import replace
 
@@ -19,7 +19,7 @@ def with_parent(member, store):
 
 def test_denial_is_an_error_only_after_the_first_study(caplog):
     grove = Consortium()
-    denied = with_parent(grove.member(CLIENTS[0]), permitted(grove.bucket, (), ()))
+    denied = with_parent(grove.member(CLIENTS[0]), permitted(grove.bucket, (), ()))  # no permissions at all
     relay.sweep(denied)
     assert [record.fields["event_type"] for record in caplog.records] == ["admission_waiting"]
     grove.start()
@@ -34,14 +34,18 @@ def test_doctor_finds_a_refused_discovery_request(refused, named):
     def refuse(call):
         if call.endswith(refused) or f"/{refused}/" in call:
             raise AccessDenied(f"403: {call}")
-        return 0
+        return 0  # `WatchedStore` passes this value to its second hook, which ignores it
 
     grove = Consortium()
     member = with_parent(grove.member(CLIENTS[0]), WatchedStore(grove.bucket, refuse, lambda _: None))
-    findings = {finding.check: finding.sound for finding in make_responder(member.client, grove.clock, {}).checks()}
-    discovery = {check: sound for check, sound in findings.items() if "partial" in check or "missing" in check}
+    passed_by_check = {
+        finding.check: finding.sound for finding in make_responder(member.client, grove.clock, {}).checks()
+    }
+    discovery = {
+        check: has_passed for check, has_passed in passed_by_check.items() if "partial" in check or "missing" in check
+    }
     assert sorted(discovery.values()) == [False, True]
-    assert named in next(check for check, sound in discovery.items() if not sound)
+    assert named in next(check for check, has_passed in discovery.items() if not has_passed)
 
 
 def test_doctor_blames_the_network_for_a_blocked_request():
@@ -51,6 +55,7 @@ def test_doctor_blames_the_network_for_a_blocked_request():
     grove = Consortium()
     member = with_parent(grove.member(CLIENTS[0]), WatchedStore(grove.bucket, block, lambda _: None))
     findings = make_responder(member.client, grove.clock, {}).checks()
+    # A finding's `came` is the observation, and its `todo` is the remedy.
     remedies = [finding.todo for finding in findings if "web filter" in finding.came]
     assert len(remedies) >= 3
     assert [remedy for remedy in remedies if "network path" not in remedy] == []

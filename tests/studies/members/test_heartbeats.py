@@ -34,7 +34,7 @@ def opening(consortium, settings):
 
 
 def approve_then_stop(consortium, settings, stopped, silence=2 * DAY):
-    """Let one member answer "ready" and stop; the others answer after its silence."""
+    """Let the member `stopped` approve and go offline. The other members approve `silence` seconds later."""
     consortium.approve(settings, stopped)
     consortium.settle()
     consortium.offline.add(stopped)
@@ -43,10 +43,10 @@ def approve_then_stop(consortium, settings, stopped, silence=2 * DAY):
     consortium.settle()
 
 
-@pytest.mark.parametrize("party", [FIRST, None])
+@pytest.mark.parametrize("party", [FIRST, None])  # None stands for the parent
 def test_cold_instances_send_one_heartbeat_per_hour(party):
     consortium = Consortium([FIRST])
-    for _ in range(6 * 26):
+    for _ in range(6 * 26):  # a sweep every ten minutes, for 26 hours
         consortium.sweep_clients()
         consortium.sweep_parent()
         consortium.clock.advance(600)
@@ -73,6 +73,7 @@ def test_wrong_member_clock_changes_neither_rate_nor_age(error):
     for _ in range(3):
         relay.send_heartbeats(replace(consortium.member(FIRST), clock=lambda: consortium.clock() + error))
         consortium.clock.advance(600)
+    # Only the first call has sent a heartbeat, which is now 3 × 600 seconds old.
     assert read_presence(consortium.bucket, NAME, FIRST, consortium.clock()) == Presence(1800, fedbucket.__version__)
 
 
@@ -92,7 +93,7 @@ def test_heartbeat_is_sent_before_the_data_are_read():
     consortium.learners[FIRST] = fail
     with pytest.raises(ExceptionGroup):
         relay.sweep(consortium.member(FIRST))
-    assert heartbeat_counts == [2]
+    assert heartbeat_counts == [2]  # the heartbeat of the first sweep, and that of the failing sweep
     contents = [json.loads(consortium.bucket.read(info.key)) for info in heartbeats(consortium.bucket, FIRST)]
     assert contents == [{"version": fedbucket.__version__}] * 2
 
@@ -104,6 +105,7 @@ def test_timer_sends_the_heartbeat_before_the_doctor_runs():
         def answer_waiting(self):
             calls.append("doctor")
 
+    # `print` and `id` are placeholders for the event handler and the sweep.
     dispatch.on_timer(lambda: dispatch.Side("a", None, print, id, Responder(), lambda: calls.append("heartbeat")))
     assert calls == ["heartbeat", "doctor"]
 
@@ -231,6 +233,7 @@ def test_excluded_member_of_unknown_version_still_prompts(parties):
     parties.admit("basel")
     start = "start federation.toml --purpose why --without basel"
     assert "version of basel is unknown" in parties.parent(f"{start} --name first")
+    # An upload without any heartbeat suggests version 0.2.0, which sends no heartbeats.
     parties.store.create(str(keys.Answer("cardio.first", "basel", 0, withdrawn=False)), b"")
     assert "basel may still run 0.2.0" in parties.parent(start, status=1)
     parties.run("basel", "client run client.toml --once")
@@ -241,6 +244,7 @@ def test_excluded_member_of_unknown_version_still_prompts(parties):
 def test_old_format_study_warns_once_a_newer_one_exists(parties):
     parties.admit("basel")
     draft = parties.root / "parent/federation.toml"
+    # With the older hold-out rule "inputs", version 0.2.0 can read the study.
     (draft.parent / "old.toml").write_text(draft.read_text().replace('"secret"', '"inputs"'))
     assert "0.2.0" not in parties.parent("start old.toml --purpose why --name before")
     parties.parent("start federation.toml --purpose why")

@@ -1,4 +1,10 @@
-"""A member offers several tables, and an approval holds for the one that was reviewed. All through the commands."""
+"""A member offers several tables, and an approval holds only for the table that was reviewed.
+
+The tests use the commands. `Network` is the consortium "one" with the single member "hill", which has joined with
+first.csv (600 rows). `network.offer` adds births.csv (130 rows of 65 mothers), with a declared size of 200 rows.
+Each call of `network.extract` adds 100 rows to a database, with n from 0 to 99, and writes all rows that meet the
+condition to cohort.parquet. A study only counts rows, unless `options=""` makes it fit a model.
+"""
 
 from contextlib import chdir
 from pathlib import Path
@@ -80,7 +86,7 @@ class TestOffers:
 
         network.extract("n < 90")
         network.run("offer client.toml --table births --data cohort.parquet --yes")
-        network.extract("n < 90")
+        network.extract("n < 90")  # the table grows from 90 to 180 rows
         network.step()
         assert sizes() == [100]
         network.run("offer client.toml --table births --yes")
@@ -95,6 +101,7 @@ class TestOffers:
         network.offer()
         members = read_members(network.bucket, "one")
         (offer,) = read_offers(network.bucket, members)
+        # Store the signed offer with a changed size, with a changed table, or unchanged under another table's key.
         label = "births" if "examples" in change else "deaths"
         network.bucket.create(str(keys.Offer("one", "hill", label, 1)), offer.model_copy(update=change).to_bytes())
         assert label not in [valid_offer.table for valid_offer in read_offers(network.bucket, members)]
@@ -115,9 +122,9 @@ class TestOffers:
         for name, options in {"b": "--from patients --table births", "c": "--from b", "d": "--from c --table="}.items():
             network.run(f"start --parent {network.url} --yes --name {name} {options}")
         studies = [read_settings(network.bucket, f"one.{name}") for name in "bcd"]
-        card = read_settings(network.bucket, "one.patients").declared("hill").examples
+        size_on_card = read_settings(network.bucket, "one.patients").declared("hill").examples
         tables_and_sizes = [(settings.study.table, settings.declared("hill").examples) for settings in studies]
-        assert tables_and_sizes == [("births", 200), ("births", 200), (None, card)]
+        assert tables_and_sizes == [("births", 200), ("births", 200), (None, size_on_card)]
 
     @pytest.mark.parametrize("label", ["default", "births", "first"])
     def test_a_label_selects_only_what_was_offered_to_that_consortium(self, network, label):
@@ -231,13 +238,13 @@ class TestApprovals:
         if what == "source":
             Path("copy.parquet").write_bytes(Path("cohort.parquet").read_bytes())
             network.edit("cohort.parquet", "copy.parquet")
-        elif what == "ledger" and network.uploads("births"):  # `offer` refuses that
+        elif what == "ledger" and network.uploads("births"):  # `offer` refuses a new ledger for a used table
             budget = 'budget = { unit = "example", adjacency = "add-or-remove", epsilon = 9.0, delta = 1e-5 }'
             network.edit("[tables.births]", f'[tables.births]\ndataset = "births"\n{budget}')
             Ledger(open_member(Path("client.toml")).state, "births").open("example", "add-or-remove", bytes(32))
         elif what == "ledger":
             network.run("offer client.toml --table births --new-ledger --budget 9 --yes")
-        else:
+        else:  # "assignment": the offered name now selects another table
             network.edit('births = "births"', 'births = "default"')
         return lambda: Path("client.toml").write_text(before)
 
@@ -315,11 +322,12 @@ class TestApprovals:
         network.step(2)
         assert network.uploads("births") == []
         network.extract("n < 90")
-        assert network.count("births") == near(270)
+        assert network.count("births") == near(270)  # each of the three extracts has added 90 matching rows
 
     def test_older_approval_binds_the_first_table_seen(self, network):
         network.start("model", options="")
         network.approve("model")
+        # Imitate an approval by an older version, which did not record the table.
         Path("private/hill/approvals", str(keys.TableApproval("one.model", 1))).unlink()
         network.step()
         write_table("second.csv", 150)
@@ -341,9 +349,9 @@ class TestLedgers:
         assert network.charged("births") == {"one.births"}
         client = read_client(Path("client.toml"))
         settings = read_settings(network.bucket, "one.births")
-        used = relay.prepare_study(network.member(), "one.births").settings
-        assert derive_holdout_key(settings, used) == derive_holdout_key(settings, client.with_table("births"))
-        assert derive_holdout_key(settings, used) != derive_holdout_key(settings, client)
+        study_client = relay.prepare_study(network.member(), "one.births").settings
+        assert derive_holdout_key(settings, study_client) == derive_holdout_key(settings, client.with_table("births"))
+        assert derive_holdout_key(settings, study_client) != derive_holdout_key(settings, client)
 
     def test_the_same_file_gets_no_second_ledger(self, network):
         line = "offer client.toml --table again --data ./first.csv --new-ledger --budget 5 --yes"

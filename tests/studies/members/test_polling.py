@@ -19,6 +19,7 @@ def test_pauses_grow_to_a_minute_unless_fixed():
     assert pauses[0] == 1
     assert pauses[-1] == 60
     assert sorted(pauses) == pauses
+    # A pause of more than a second is at most an eighth of the time already waited.
     assert all(pause <= max(1, waited / 8) for pause, waited in zip(pauses[1:], accumulate(pauses), strict=False))
     assert pacing.next_pause(has_progressed=True) == 1
     assert {Pacing(7).next_pause(has_progressed=has_progressed) for has_progressed in (True, False)} == {7}
@@ -45,7 +46,7 @@ def test_member_polls_slowly_when_idle_and_fast_in_rounds(tmp_path, monkeypatch)
     grove = MemberFolders(tmp_path)
     pauses = []
     grove.start(rounds=1)
-    grove.entries.pop(0)  # `step` then leaves alder alone
+    grove.entries.pop(0)  # `step` must not poll for alder, whose own loop is under test
 
     def between_polls(number, seconds):
         pauses.append(seconds)
@@ -69,7 +70,7 @@ def test_running_client_waits_for_valid_settings(tmp_path, monkeypatch):
     grove.start(rounds=1)
     grove.approve("alder")
     grove.approve("birch")
-    grove.entries.pop(0)
+    grove.entries.pop(0)  # `step` must not poll for alder, whose own loop is under test
     file = grove.file("alder")
     answered = []
     settings = file.read_text()
@@ -77,6 +78,7 @@ def test_running_client_waits_for_valid_settings(tmp_path, monkeypatch):
     def between_polls(number, _):
         answered.append(exists(grove.bucket, str(keys.Answer("grove.first", "alder", 0))))
         if number == 0:
+            # Make client.toml invalid, and add a title line that only the later, valid settings skip.
             file.write_text(settings + "mistake = 1\n")
             rows = tmp_path / "alder/rows.csv"
             rows.write_text("Export of May\n" + rows.read_text())

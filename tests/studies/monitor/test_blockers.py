@@ -21,6 +21,7 @@ def test_the_silent_member_is_named_with_the_real_wait(step, awaited):
     consortium.settle()
     consortium.settle(after=3 * DAY)
     report = status(consortium, settings)
+    # The study has waited for 3 days, and waits for at most 14.
     assert report.blocking == Blocking(awaited, ["cedar"], 3 * DAY, 14 * DAY)
     assert report.parent_due is None
     assert "of cedar: for 3 days so far, and at most 14 days" in status_table(report)

@@ -1,4 +1,7 @@
-"""What a proposal discloses, and notices about the limits of secure aggregation."""
+"""What a proposal discloses, and notices about the limits of secure aggregation.
+
+The *fallback* is the larger ε that still holds if secure aggregation fails.
+"""
 
 import pytest
 

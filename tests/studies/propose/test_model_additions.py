@@ -1,4 +1,4 @@
-"""Interactions and site effects in a consortium: who gets them, and what its members are told."""
+"""Which studies of a consortium get pairwise interactions and site effects, and what the members are told of them."""
 
 import pytest
 
@@ -55,6 +55,7 @@ def test_start_omits_features_that_a_member_cannot_run(tmp_path, monkeypatch):
         table = read_settings(parties.store, f"cardio.{name}").table
         return output, (table.pairs, table.site_effects, read_requirement(parties.store, f"cardio.{name}").version)
 
+    # Each tuple is (table.pairs, table.site_effects, the version of fedbucket that the study requires).
     all_features = ("auto", True, "0.4.0")
     no_features = (False, False, "0.3.0")
     assert start("whole", "new.toml")[1] == all_features
@@ -75,7 +76,7 @@ def test_start_omits_features_that_a_member_cannot_run(tmp_path, monkeypatch):
 @pytest.mark.lengthy
 def test_client_evaluate_warns_of_miscalibration(tmp_path):
     folders = MemberFolders(tmp_path)
-    rows = ["yes,yes"] * 20 + ["yes,no", "no,no"] * 190
+    rows = ["yes,yes"] * 20 + ["yes,no", "no,no"] * 190  # 5 % are sick at alder, and about half at birch
     (tmp_path / "alder/rows.csv").write_text("\n".join(["smoker,sick", *rows]))
     finish(folders, privacy=EXACT)
     output = text(run("client", "evaluate", folders.file("alder")))
