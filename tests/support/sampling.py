@@ -1,4 +1,4 @@
-"""A covering sample of a grid of test cases, for the marker `sampled`."""
+"""Choose a few cases of a parametrized test that cover all parameter values, for the pytest marker `sampled`."""
 
 
 def choose_covering(cases):
@@ -10,13 +10,13 @@ def choose_covering(cases):
     uses = dict.fromkeys(set().union(*cases), 0)
 
     def rank(index):
-        counts = [uses[value] for value in cases[index]]
+        counts = [uses[pair] for pair in cases[index]]
         return counts.count(0), -sum(counts)
 
     chosen = set()
     while 0 in uses.values():
         best = max(range(len(cases)), key=rank)
         chosen.add(best)
-        for value in cases[best]:
-            uses[value] += 1
+        for pair in cases[best]:
+            uses[pair] += 1
     return chosen

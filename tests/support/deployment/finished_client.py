@@ -17,12 +17,13 @@ def deploy(run, folder):
     settings = (study / "clients/a.toml").read_text()
     state = (folder / "state").as_uri()
     parent = (folder / "parent").as_uri()
-    pins = f'parent = "{parent}"\nsettings_sha256 = "{digest}"\n'
-    # `state` is a top-level setting, so it goes first. The pins extend [[agreement]], the file's last section.
-    (folder / "client.toml").write_text(f'state = "{state}"\n{settings}{pins}')
+    agreement_lines = f'parent = "{parent}"\nsettings_sha256 = "{digest}"\n'
+    # `state` is a top-level setting, so it goes first. The other lines extend [[agreement]], the file's last section.
+    (folder / "client.toml").write_text(f'state = "{state}"\n{settings}{agreement_lines}')
     return folder / "client.toml"
 
 
 def without_torch(*arguments):
+    # With None in `sys.modules`, every import of torch fails.
     code = "import sys; sys.modules['torch'] = None; from fedbucket.ui.cli import main; main()"
     return subprocess.run([sys.executable, "-c", code, *arguments], capture_output=True, text=True, check=False)

@@ -20,7 +20,7 @@ from tests.support.neural.task_file import task, write_data, write_task
 from tests.support.patience import PATIENCE
 from tests.support.settings import federation_settings
 
-STEPS = 20
+STEPS = 20  # local epochs per round
 # A task whose steps can be slowed down, so that a round lasts long enough to save checkpoints.
 SLOW = """
     import os, time
@@ -29,6 +29,7 @@ SLOW = """
         time.sleep(float(os.environ.get("SECONDS_A_STEP", "0")))
         return torch.nn.functional.cross_entropy(output, target)
 """
+# A federation of one client, without differential privacy.
 PLAIN = federation_settings(
     ["alder"], rounds=2, quorum=1, inboxes=False, train={"learning_rate": 0.1, "local_epochs": STEPS, "momentum": 0.9}
 )

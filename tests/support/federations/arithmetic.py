@@ -118,7 +118,10 @@ def file_of(arrays: Arrays, metadata: Mapping[str, str], order: Sequence[str] | 
 def model_file(
     settings: FederationSettings, round_: int, arrays: Arrays, final: str | None = None, **metadata: str
 ) -> bytes:
-    """Return the file of a global model, with `metadata` overriding the default fields."""
+    """Return the file of a global model, with `metadata` overriding the default fields.
+
+    `final` marks a run's last model with the reason for the end, such as "rounds" if all rounds were completed.
+    """
     defaults = {"federation": settings.name, "round": str(round_)}
     if final:
         defaults["final"] = final
@@ -131,7 +134,7 @@ def update_file(arrays: Arrays, client: str, round_: int, **metadata: str) -> by
 
 
 def reference(settings: FederationSettings, cohorts: Sequence[Sequence[str]]) -> list[bytes]:
-    """Return the files of all global models of a run that ends with its last round.
+    """Return the expected files of all global models, for a run that completes all its rounds.
 
     Args:
         cohorts: for each round, the clients that are averaged; none for a void round.

@@ -1,4 +1,4 @@
-"""A federation from `new --weights`, deployed in folders."""
+"""A federation that `fedbucket new --weights` creates, with local folders as its buckets."""
 
 import uuid
 
@@ -63,9 +63,9 @@ class Federation:
         self.settings = read_federation(self.folder / "federation.toml")
         for client in self.settings.roster:
             state = f'state = "{(folder / client).as_uri()}"\n'
-            pins = f'parent = "{self.bucket.url}"\nsettings_sha256 = "{self.settings.sha256}"\n'
-            # `state` is a top-level setting, so it goes first. The pins extend [[agreement]], the file's last section.
-            self.file(client).write_text(state + self.file(client).read_text() + pins)
+            agreement_lines = f'parent = "{self.bucket.url}"\nsettings_sha256 = "{self.settings.sha256}"\n'
+            # `state` is a top-level setting, so it goes first. The file's last section is [[agreement]].
+            self.file(client).write_text(state + self.file(client).read_text() + agreement_lines)
             if self.settings.guarantee:
                 run_successfully("privacy", "open", self.file(client))
         self.start_output = run_successfully("start", self.folder / "federation.toml", "--parent", self.bucket.url)

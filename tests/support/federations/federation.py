@@ -70,7 +70,7 @@ class Federation:
         privacy = self.settings.privacy
         if not isinstance(privacy, NoPrivacy):
             for client, state in self.states.items():
-                self._account(client, state).open(privacy.unit, privacy.adjacency, bytes(32))
+                self._account(client, state).open(privacy.unit, privacy.adjacency, bytes(32))  # a fixed nonce
         self.learners = {}
         for client in self.settings.roster:
             client_metrics = partial(metrics, client) if metrics else None

@@ -26,6 +26,7 @@ _SPECIAL_NAMES = ("__metadata__", "__class__", "$ref", "orchard", "alder", "inf"
 # Raw JSON text that is substituted for a value.
 _TOKENS = (*_ODD_VALUES, *_ODD_STRINGS, *_EXTREMES, *map(json.dumps, _INVALID_NAMES + _SPECIAL_NAMES))
 _PLACEHOLDER = "\x1ahere\x1a"  # a placeholder for a token, which `json.dumps` could not write itself
+# Malicious or nearly valid object keys. "orchard" is a valid federation, and "alder" is a valid client.
 PATHS = (
     "..",
     "../x",
@@ -59,6 +60,7 @@ def corrupted_documents(draw: st.DrawFn, original: bytes) -> bytes:
     tokens = []
     for number in range(draw(st.integers(0, 2))):
         node = content
+        # Descend to a random entry of the document, and corrupt it.
         while isinstance(node, dict | list) and node:
             names = sorted(node) if isinstance(node, dict) else range(len(node))
             name = draw(st.sampled_from(names))
@@ -136,6 +138,7 @@ def weight_files(draw: st.DrawFn, shapes: Mapping[str, tuple[int, ...]], metadat
     text = json.dumps(header).encode()
     if draw(st.integers(0, 3)) == 0:
         text = draw(corrupted_documents(text))
+    # The file starts with the length of its header. The correct length is the likeliest single option.
     length = draw(st.sampled_from((len(text),) * 6 + (len(text) + len(body), *_HEADER_LENGTHS)))
     data = length.to_bytes(8, "little") + text + body
     if draw(st.integers(0, 3)) == 0:
@@ -155,5 +158,5 @@ def _corrupt_header(draw: st.DrawFn, header: dict[str, Any]) -> None:
             header[draw(st.sampled_from(("", "n" * 70_000, "../x", "\0", *PATHS)))] = header.pop(name)
         case "missing":
             del header[name]
-        case _:
+        case _:  # "twin": the same entry under a second name
             header[draw(st.text(max_size=3))] = header[name]

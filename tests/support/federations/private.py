@@ -43,6 +43,7 @@ MECHANISMS: dict[str, dict[str, Any]] = {
         "sampling_probability": 0.5,
     },
 }
+# Keys in a client's private state, and then the keys of alder's answers in the parent bucket, for round 0.
 LEDGER = "ledger/data/"
 RELEASE = str(keys.Release("orchard", 0))
 WITHDRAWN = str(keys.Release("orchard", 0, withdrawn=True))
@@ -141,7 +142,7 @@ def with_history(federation: PrivateFederation) -> PrivateFederation:
 
 def gaussian_epsilon(multipliers: list[float]) -> float:
     """Return the ε of Gaussian releases from the Gaussian DP curve, independently of the code under test."""
-    mu = math.sqrt(sum(z**-2 for z in multipliers))
+    mu = math.sqrt(sum(multiplier**-2 for multiplier in multipliers))
 
     def excess_delta(epsilon: float) -> float:
         return norm.cdf(mu / 2 - epsilon / mu) - math.exp(epsilon) * norm.cdf(-mu / 2 - epsilon / mu) - DELTA
@@ -152,10 +153,10 @@ def gaussian_epsilon(multipliers: list[float]) -> float:
 def oracle_epsilon(gaussians: list[float], sampled: list[tuple[float, float, int]]) -> float:
     """Return dp-accounting's ε for Gaussian noise multipliers and sampled (rate, multiplier, steps) events."""
     accountant = PLDAccountant(dp_accounting.NeighboringRelation.ADD_OR_REMOVE_ONE)
-    for z in gaussians:
-        accountant.compose(dp_accounting.GaussianDpEvent(z))
-    for rate, z, steps in sampled:
-        step = dp_accounting.PoissonSampledDpEvent(rate, dp_accounting.GaussianDpEvent(z))
+    for multiplier in gaussians:
+        accountant.compose(dp_accounting.GaussianDpEvent(multiplier))
+    for rate, multiplier, steps in sampled:
+        step = dp_accounting.PoissonSampledDpEvent(rate, dp_accounting.GaussianDpEvent(multiplier))
         accountant.compose(dp_accounting.SelfComposedDpEvent(step, steps))
     return float(accountant.get_epsilon(DELTA))
 

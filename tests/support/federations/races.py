@@ -1,4 +1,7 @@
-"""Two of the parent's functions that run at the same time."""
+"""Two of the parent's functions that run at the same time.
+
+The functions take turns at their store calls. A *schedule* is a function (a `Chooser`) that decides whose turn is next.
+"""
 
 from collections.abc import Callable
 from functools import partial

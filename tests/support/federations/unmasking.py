@@ -6,7 +6,7 @@ from tests.support.federations.masked import MaskedFederation, masked_settings
 
 
 def start_unmasking(rounds: int = 1, **sections: object) -> MaskedFederation:
-    """Return a federation whose first cohort waits for its masks to be removed."""
+    """Return a federation in which round 0 has closed, and no client has yet revealed its shares of the masks."""
     federation = MaskedFederation(masked_settings(rounds=rounds, **sections)).start()
     federation.deliver_until(keys.UnmaskTicket("orchard", 0))
     federation.events.clear()
@@ -30,7 +30,7 @@ def replace_object(federation: MaskedFederation, key: keys.Key, data: bytes) -> 
 
 
 def garble_shares(federation: MaskedFederation, dealer: str, recipients: tuple[str, ...]) -> None:
-    """Overwrite with zeros the shares that `dealer` sealed for `recipients`."""
+    """Overwrite with zeros the secret shares that the client `dealer` encrypted for `recipients`."""
     for recipient in recipients:
         original = request(federation, recipient)
         members = list(original.members)

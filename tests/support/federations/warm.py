@@ -52,7 +52,7 @@ class WarmFederation(MaskedFederation):
     def _count(self, call):
         if not call.startswith(("begin", "write")):  # a small streamed upload is one request, sent at its commit
             self.requests[self._party, call] += 1
-        return 0
+        return 0  # `WatchedStore` passes this value to its second hook, which ignores it
 
 
 def start_private_federation(rounds):

@@ -6,6 +6,7 @@ from fedbucket.studies.audit.hostile_tables import generate_rows, honest_states,
 from fedbucket.tables.rows.columns import Split, join_columns
 from tests.support.data.tables import NUMERIC
 
+# Numbers without a range, with an agreed range and with an indicator for missing values; then a date and a category.
 INPUTS = {
     "free": NUMERIC,
     "agreed": {"kind": "numeric", "range": [0, 100], "missing": 20.0},

@@ -11,6 +11,7 @@ from click.testing import CliRunner
 import fedbucket
 from fedbucket.ui.cli import main
 
+# For each kind of target: the value of `table.task`, and the TOML that declares the target's column.
 TARGETS = {
     "binary": ("classification", '{ kind = "category", levels = ["no", "yes"] }'),
     "multiclass": ("classification", '{ kind = "category", levels = ["low", "mid", "high"] }'),

@@ -23,7 +23,7 @@ def start(folder, *options, initial=ZEROS, **arguments):
 
 def draw_rows(count):
     inputs = np.random.default_rng(count).normal(size=(count, 3)).astype(np.float32)
-    return inputs, inputs @ np.array([[1], [-1], [0]], np.float32)
+    return inputs, inputs @ np.array([[1], [-1], [0]], np.float32)  # the true weights are (1, -1, 0)
 
 
 def gradients(weights, batch, seeds):

@@ -1,4 +1,4 @@
-"""A client's local training without privacy, and its assignment."""
+"""A client's local training without differential privacy, and the `Assignment` that asks it to train for a round."""
 
 from pathlib import Path
 from typing import Any

@@ -1,4 +1,7 @@
-"""Small random feature extractors ("bodies"), one for each kind of layer."""
+"""Small random feature extractors ("bodies"), one for each kind of layer.
+
+`position_search` builds its models from these, to test whether one row of a batch can affect another row's gradient.
+"""
 
 from collections.abc import Callable, Mapping
 from random import Random
@@ -48,7 +51,7 @@ class Tokens(nn.Module):
         self.mix = nn.Linear(width, width)
 
     def forward(self, x: Tensor) -> Tensor:
-        indices = (x * 5).abs().long() % 17
+        indices = (x * 5).abs().long() % 17  # spreads the values over the embedding's 17 tokens
         return self.mix(self.embedding(indices).flatten(1, 2))
 
 
@@ -76,8 +79,8 @@ def _attention(draw: Random, tokens: int, width: int) -> nn.Module:
 
 
 def _conv2d(draw: Random, tokens: int, width: int) -> nn.Module:
-    kernel = nn.Conv2d(1, draw.randint(1, 9), draw.choice((1, 3)), padding=1)
-    return nn.Sequential(nn.Unflatten(1, (1, tokens)), kernel, nn.ReLU(), nn.MaxPool2d(2))
+    convolution = nn.Conv2d(1, draw.randint(1, 9), draw.choice((1, 3)), padding=1)
+    return nn.Sequential(nn.Unflatten(1, (1, tokens)), convolution, nn.ReLU(), nn.MaxPool2d(2))
 
 
 def _group_norm(draw: Random, tokens: int, width: int) -> nn.Module:

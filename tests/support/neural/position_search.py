@@ -1,6 +1,6 @@
 """A random search for rows that affect other rows, with weights that magnify rounding errors.
 
-A kernel's rounding can depend on a row's position in its batch. The product therefore gives each row a slot, a position
+A kernel's rounding can depend on a row's position in its batch. Fedbucket therefore gives each row a slot, a position
 that it keeps when another row is removed. Each comparison removes one row, once with slots and once without them. The
 second case is the control, which is expected to leak.
 """
@@ -131,11 +131,13 @@ def hostile(draw: Random, layer: str, scale: float) -> tuple[nn.Module, Tensor, 
     distinct_rows = torch.randn(KINDS, tokens, width)
     with torch.no_grad():
         features = torch.cat([body(row[None]) for row in distinct_rows]).double()
-        span = torch.linalg.qr(features.T).Q
+        # Remove from random weights their projection on the space that the features span.
+        feature_basis = torch.linalg.qr(features.T).Q
         weights = torch.randn(features.shape[1], dtype=torch.float64)
-        weights -= span @ (span.T @ weights)
+        weights -= feature_basis @ (feature_basis.T @ weights)
         head = nn.Linear(len(weights), 2)
         head.weight.copy_(torch.stack([torch.zeros_like(weights), scale * weights]))
+        # The bias cancels the mean output that remains after rounding to float32.
         head.bias.copy_(-(features.float() @ head.weight.T).mean(0))
     permutation = draw.sample(range(KINDS), KINDS)
     copies = draw.randint(*draw.choice(ROWS))

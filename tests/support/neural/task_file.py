@@ -1,4 +1,4 @@
-"""An organisation's task, as a file: a linear model of two inputs, and data from a NumPy archive."""
+"""A site's task, as a file: a linear model of two inputs, and data from a NumPy archive."""
 
 from pathlib import Path
 from textwrap import dedent
@@ -31,7 +31,7 @@ def write_task(folder: Path, *more: str, name: str = "task.py") -> Path:
 
 
 def task(folder: Path, *more: str, name: str = "task.py") -> Task:
-    """Return the task of `write_task`, loaded."""
+    """Write the task as `write_task` does, and load it."""
     return load_task(write_task(folder, *more, name=name))
 
 

@@ -42,6 +42,7 @@ def make_task(**functions):
 def trainer(task, settings, deployed=False):
     random = np.random.default_rng(0)
     client = client_settings("alder", settings)
+    # `tells` makes the training log its warnings about the data.
     return LocalTraining(client, Path(), random.standard_normal, random.random, load=lambda *_: task, tells=deployed)
 
 
@@ -55,13 +56,14 @@ def train_rounds(task, settings):
     """Return the module after the preflight and all rounds. Only DP-SGD's own noise is added."""
     training = trainer(task, settings)
     model = initial_model(task, settings)
-    training.look(settings)
+    training.look(settings)  # the preflight
     for round_ in range(settings.rounds):
         update = training(assignment(settings, model, round_))
         weights = layout.load(model)
         updated = {
             name: (weights[name] + change).astype(weights[name].dtype) for name, change in update.difference.items()
         }
+        # A tied weight is another name for the same tensor, so it gets the same new value.
         updated |= {name: updated[source_name] for name, source_name in update.tied.items() if source_name in updated}
         model = layout.dump({**weights, **updated, **update.weights}, layout.layout_of(model).metadata)
     module = task.model(0)

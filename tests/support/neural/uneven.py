@@ -1,7 +1,8 @@
-"""Make the last bits of a row depend on its position, on every processor.
+"""Make the last bits of a row's values depend on its position in the batch, on every processor.
 
-Many kernels round a row according to its position in the batch. This has not been observed with Intel's AVX-512
-kernels. On such a processor, a test of slots would pass even without slots, unless the effect is simulated.
+Many kernels round a row according to its position, so fedbucket gives each row a slot: a position that it keeps when
+another row is removed. The effect has not been observed with Intel's AVX-512 kernels. On such a processor, a test of
+slots would pass even without slots, unless the effect is simulated.
 """
 
 from collections.abc import Iterator

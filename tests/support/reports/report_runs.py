@@ -1,4 +1,7 @@
-"""Usual and unusual runs for report pages, and a parser of those pages."""
+"""Usual and unusual runs for report pages, and a parser of those pages.
+
+A run is a pair of made-up records: the content of summary.json, and the lines of rounds.jsonl.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from fedbucket.learners.results.scores import is_error
 from fedbucket.reports.render.page import render
 
 Json = dict[str, Any]
-VOID_ELEMENTS = {"meta", "br", "hr", "img", "link", "input"}
+VOID_ELEMENTS = {"meta", "br", "hr", "img", "link", "input"}  # HTML elements without an end tag
 UNSCORED: Json = {"metrics": {"federated": None, "pooled": None, "alone": {}}, "gains": {}, "by_client": {}}
 SPLIT = "each site holds five of the ten classes"
 DP = {"mechanism": "ornstein-uhlenbeck", "unit": "example", "adjacency": "add-or-remove"}
@@ -41,6 +44,7 @@ def make_rounds(
         spans, clock = make_spans(clients, clock, rng)
         _, _, round_start, _ = spans[0]
         _, _, _, round_end = spans[-1]
+        # A noisy learning curve that rises towards 0.931, the final accuracy in `make_summary`.
         accuracy = 0.931 - 0.6 * math.exp(-6 * (number + 1) / amount) + rng.uniform(-0.006, 0.006)
         rounds.append(
             {
@@ -71,7 +75,7 @@ def make_spans(clients: Sequence[str], clock: float, rng: random.Random) -> tupl
     A span is [step, client, start, end]. Two clients train at a time.
     """
     spans: list[list[Any]] = [["publish", None, clock, clock + 0.02]]
-    free_at = [clock + 0.03, clock + 0.03]
+    free_at = [clock + 0.03, clock + 0.03]  # the time at which each of the two workers is free
     for client in clients:
         worker = free_at.index(min(free_at))
         end = free_at[worker] + rng.uniform(0.08, 0.22)
@@ -83,7 +87,7 @@ def make_spans(clients: Sequence[str], clock: float, rng: random.Random) -> tupl
 
 
 def gain(value: float, half: float = 0.02) -> Json:
-    """Return a gain with an interval of half-width `half`."""
+    """Return the federated model's gain over a baseline, with an interval of half-width `half`."""
     return {"gain": value, "low": value - half, "high": value + half}
 
 
@@ -132,7 +136,7 @@ def compared(
     """
     clients = list(next(iter(alone.values())))
     alone_by_client = {client: {name: values[client] for name, values in alone.items()} for client in clients}
-    signs = {name: -1 if is_error(name) else 1 for name in federated}
+    signs = {name: -1 if is_error(name) else 1 for name in federated}  # so that a positive gain is always better
     baselines = {"pooled": pooled, "constant": constant, "alone": {n: fmean(alone[n].values()) for n in alone}}
 
     def gains(over: Mapping[str, float]) -> Json:
@@ -144,7 +148,7 @@ def compared(
         "by_client": {
             client: {
                 "rows": rows,
-                "own": False,
+                "own": False,  # whether the scores come from the client's own rows
                 "gains": gains(alone_by_client[client]),
                 "metrics": {
                     "constant": constant,
@@ -265,7 +269,7 @@ def untrained() -> tuple[Json, list[Json]]:
 
 
 def evenly_spread() -> tuple[Json, list[Json]]:
-    """Evenly spread data, with gains that are not statistically significant."""
+    """Return a run with evenly spread data, in which the clients' gains are not statistically significant."""
     clients = names(10)
     alone = {client: 0.9 + 0.003 * index for index, client in enumerate(clients)}
     rounds = make_rounds(clients, 40)

@@ -70,5 +70,5 @@ def queue(log: Path) -> Iterator[Queue]:
         new_queue = Queue(
             f"http://127.0.0.1:{port}/{account}/objects", {"AZURE_STORAGE_CONNECTION_STRING": connection_string}
         )
-        new_queue.ask("PUT", "")
+        new_queue.ask("PUT", "")  # creates the queue
         yield new_queue

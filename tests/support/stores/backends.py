@@ -1,4 +1,4 @@
-"""The backends that are tested against the store contract. To add one, list a context manager in BACKENDS.
+"""The backends that are tested against the store contract. To add one, list a `Backend` in BACKENDS.
 
 Each test uses its own prefix, so a backend may be a bucket that also holds other objects.
 """

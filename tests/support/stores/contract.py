@@ -1,4 +1,4 @@
-"""Operations and checks of the store contract that the tests of single backends reuse."""
+"""Operations and checks of the behaviour that every `Store` must have. The tests of individual backends reuse them."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from fedbucket.protocol.stores import ObjectInfo, PrunableStore, Store, Writer, 
 from tests.support.stores.backends import Bucket
 
 LARGE = 9 * 2**20  # bytes: more than one part of any cloud's multipart upload
+# Invalid keys: path traversal, hidden names, control or special characters, non-ASCII text and overlong names.
 NOT_KEYS = [
     "../x", "a/../b", "a/..", "..", ".", "./a", "a/./b", "/x", "/", "//", "a//b", ".tmp/x", ".hidden", "a/.hidden",
     "\0", "a\0b", "a\n", "a/b\n", "\na", "a b", " a", "a\\b", "..\\x", "C:\\x", "C:/x", "a?b", "a#b", "a%2Fb",

@@ -40,6 +40,7 @@ class Faulty:
         self.upstream = urlsplit(upstream).netloc
         self.plan: deque[Fault] = deque()
         self.always: Fault = None
+        # The server creates its own handlers, so they reach this proxy through an attribute of a new subclass.
         self.server = _Server(("127.0.0.1", 0), type("Handler", (_Handler,), {"faulty": self}))
         self.url = f"http://127.0.0.1:{self.server.server_address[1]}"
 
@@ -95,10 +96,10 @@ class _Handler(BaseHTTPRequestHandler):
             headers["Content-Range"] = f"bytes {begin}-{begin + len(body) - 1}/{total}"
             headers["Content-Length"] = str(len(body))
         connection.request(self.command, self.path, body, headers)
-        answer = connection.getresponse()
-        data = answer.read()
+        response = connection.getresponse()
+        data = response.read()
         connection.close()
-        if fault == DENIED and answer.status in (409, 412):
+        if fault == DENIED and response.status in (409, 412):  # the object already exists
             message = "me@example does not have storage.objects.delete access to the Google Cloud Storage object."
             error_headers = [
                 ("Content-Type", "application/json"),
@@ -108,10 +109,12 @@ class _Handler(BaseHTTPRequestHandler):
         elif fault == LOST or (fault == CUT and not data):
             self.close_connection = True
         else:
-            answer_headers = answer.getheaders()
+            response_headers = response.getheaders()
             if fault == UNRANGED:
-                answer_headers = [(name, value) for name, value in answer_headers if name.lower() != "content-range"]
-            self._answer(answer.status, answer_headers, data, cut=fault == CUT)
+                response_headers = [
+                    (name, value) for name, value in response_headers if name.lower() != "content-range"
+                ]
+            self._answer(response.status, response_headers, data, cut=fault == CUT)
 
     def _answer(self, status: int, headers: list[tuple[str, str]], data: bytes, cut: bool = False) -> None:
         self.send_response_only(status)

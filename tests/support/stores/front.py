@@ -15,7 +15,7 @@ import pytest
 from tests.support.servers import emulators
 from tests.support.stores.behind import open_with_sdk
 
-BLOCK = 2**16
+BLOCK = 2**16  # the number of bytes of a body that are transferred between two pauses
 
 
 @dataclass
@@ -62,12 +62,12 @@ class Handler(BaseHTTPRequestHandler):
         proxy.requests.append((request.method, request.path))
         refusal = proxy.rule(request)
         if refusal:
-            status, answer_headers, data = self.refuse(*refusal)
+            status, response_headers, data = self.refuse(*refusal)
         else:
-            status, answer_headers, data = self.forward(request)
+            status, response_headers, data = self.forward(request)
 
         self.send_response_only(status)
-        for name, value in answer_headers:
+        for name, value in response_headers:
             self.send_header(name, value)
         self.end_headers()
         for offset in range(0, len(data), BLOCK):
@@ -86,13 +86,13 @@ class Handler(BaseHTTPRequestHandler):
     def forward(self, request):
         connection = http.client.HTTPConnection(self.server.upstream)
         connection.request(request.method, request.path, request.body, request.headers)
-        answer = connection.getresponse()
-        data = answer.read()
+        response = connection.getresponse()
+        data = response.read()
         connection.close()
-        headers = [(name, value) for name, value in answer.getheaders() if name.lower() != "transfer-encoding"]
-        if answer.getheader("Content-Length") is None:
+        headers = [(name, value) for name, value in response.getheaders() if name.lower() != "transfer-encoding"]
+        if response.getheader("Content-Length") is None:
             headers.append(("Content-Length", str(len(data))))
-        return answer.status, headers, data
+        return response.status, headers, data
 
     def log_message(self, *_):
         pass

@@ -5,7 +5,7 @@ from fedbucket.protocol.errors import AccessDenied
 from fedbucket.protocol.stores import Store
 from tests.support.stores.watched import WatchedStore
 
-_CREATING = ("create", "begin", "write", "commit")
+_CREATING = ("create", "begin", "write", "commit")  # the last three are the stages of a streamed upload
 
 
 def permitted(store: Store, read: tuple[str, ...], create: tuple[str, ...]) -> Store:
@@ -16,7 +16,7 @@ def permitted(store: Store, read: tuple[str, ...], create: tuple[str, ...]) -> S
         allowed_prefixes = create if method in _CREATING else read
         if not key.startswith(allowed_prefixes):
             raise AccessDenied(f"403: {call}; granted are read {read}, create {create}")
-        return 0
+        return 0  # `WatchedStore` passes this value to its second hook, which ignores it
 
     return WatchedStore(store, before, lambda number: None)
 

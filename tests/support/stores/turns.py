@@ -81,7 +81,7 @@ class Turns:
             self.calls[number].append(call)
             self._arrived.put((number, False))
             assert self._semaphores[number].acquire(timeout=_TIMEOUT)
-        return 0
+        return 0  # `WatchedStore` passes this value to its second hook, which ignores it
 
 
 def after(*runs: tuple[int, int]) -> Chooser:
@@ -101,21 +101,21 @@ def after(*runs: tuple[int, int]) -> Chooser:
 
 
 def interruptions(calls: Sequence[Sequence[str]]) -> Iterator[Chooser]:
-    """Yield all schedules of two functions in which one is interrupted, anywhere, by a part or all of the other.
+    """Yield a chooser for each way in which one of two functions can interrupt the other once.
 
-    The interruption ends just before or just after a visible write, or at the function's end. Any other end is
-    equivalent to one of these.
+    The interruption may start at any call. The interrupting function then runs until just before or just after one of
+    its visible writes, or to its end. Stopping it anywhere else is equivalent to one of these cases.
 
     Args:
         calls: the names of the calls that each function makes when it runs by itself.
     """
     for leader, other in ((0, 1), (1, 0)):
-        lengths = {len(calls[other])}
+        interruption_lengths = {len(calls[other])}
         for index, call in enumerate(calls[other]):
             if call.split()[0] in _VISIBLE_WRITES:
-                lengths.update((index, index + 1))
+                interruption_lengths.update((index, index + 1))
         for leader_calls in range(len(calls[leader]) + 1):
-            for interrupting_calls in sorted(lengths - {0}):
+            for interrupting_calls in sorted(interruption_lengths - {0}):
                 yield after(
                     (leader, leader_calls), (other, interrupting_calls), (leader, _TO_THE_END), (other, _TO_THE_END)
                 )
