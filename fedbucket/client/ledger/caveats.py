@@ -26,6 +26,7 @@ def describe_caveats(state: Store, snapshot: LedgerSnapshot, chain: Chain, delta
     """Return the caveats of a ledger in `snapshot`. The store is read only for a newly charged federation."""
     entries = snapshot.entries
     dataset = chain.genesis.dataset
+    # `copied_settings` is a cache of the federations that earlier calls have seen, by the digest of their settings.
     newly_charged = chain.federations.keys() - entries.copied_settings.keys()
     if newly_charged:
         # Refresh `entries.newest_releases`: another process may have made a federation's first release in this step.
@@ -43,8 +44,9 @@ def describe_caveats(state: Store, snapshot: LedgerSnapshot, chain: Chain, delta
     federations_without_copy = set(chain.federations.values()) - copies.keys()
     if federations_without_copy:
         open_metrics |= select_open_metrics(chain, releases)
+    holdout_caveat = compute_true_bound(chain, delta, has_disjoint_sets)
     caveats = [
-        compute_true_bound(chain, delta, has_disjoint_sets),
+        holdout_caveat,
         describe_without_dp(select_without_dp(dataset, note_keys, releases)),
         describe_open_metrics(sorted(open_metrics)),
     ]

@@ -85,6 +85,8 @@ def study_of(settings: FederationSettings) -> StudyParameters:
 class SumLearner(ABC):
     """A learner made of two pure functions: `row_sum` at each client and `advance` at the parent.
 
+    A subclass implements `sum_rows` and `step`. `row_sum` and `advance` sanitise their inputs and then call these.
+
     Attributes:
         adds_up: whether a table can be summed block by block, as a table larger than memory requires. That is, adding
             `row_sum` over the blocks and applying `finish_sum` gives the `row_sum` of the whole table, provided that no

@@ -58,6 +58,8 @@ class ValidationKind(ReportKind):
     result_fields = ("validation", "row_flow", "tables")
     keeps_full_quorum = True
     init_file = MODEL_FILE
+    # How the plan describes each kind of round. "locate" estimates where the predicted values lie, and "fit" measures
+    # how well they match the outcomes.
     purposes = {"ranges": "to learn the outcome's range", "locate": "to locate the predictions", "fit": "to measure"}  # noqa: RUF012
 
     @classmethod
@@ -205,6 +207,7 @@ class ValidationKind(ReportKind):
         return list(self.table.features)
 
     def _name_groups(self, groups: list[int]) -> dict[int, str]:
+        """Return each group's label by its position. `groups` holds indices into the levels of the column `by`."""
         by = section_of(self.table).by
         if by is None:
             return {}
@@ -243,8 +246,9 @@ class ValidationKind(ReportKind):
             yield "The concordance compares rows within a site and group, over their whole follow-up."
             if section.model is not None and open_pinned(self.table, state, is_private=False).needs_own_rows:
                 yield (
-                    "A Cox model takes each site's own baseline hazard, which flatters observed over expected. A site "
-                    "without an event, or without follow-up up to the horizon, enters only the concordance."
+                    "A Cox model takes each site's own baseline hazard, so the ratio of observed to expected "
+                    "events looks better than it is. A site without an event, or without follow-up up to the horizon, "
+                    "enters only the concordance."
                 )
 
 
@@ -265,4 +269,5 @@ def _describe_score(score: Score) -> str:
 
 
 def _describe_steps(steps: Steps) -> str:
+    """Describe a step function by each step's value and lower bound: "1 from 65, 2 from 75"."""
     return ", ".join(f"{value:g} from {bound:g}" for bound, value in steps)

@@ -65,7 +65,7 @@ class Agreement(Document):
     the budget. None accepts any, with a warning."""
     max_rounds: Count | None = None
     max_examples: Count | None = None
-    """The largest number of examples that the organisation will disclose."""
+    """The largest number of examples that the study's roster may declare for this client."""
     share_metrics: bool = False
 
 
@@ -154,7 +154,10 @@ class ClientSettings(Document):
     file: FileFormat | None = Field(None, exclude_if=absent_unless_used)
     """How the site's table is written."""
     encoder: str | None = Field(None, exclude_if=absent_unless_used)
-    """A folder, relative to the settings, or a bucket's prefix with the study's encoder, in place of the Hub."""
+    """The site's copy of the study's encoder, used instead of the Hugging Face Hub.
+
+    It is a folder (relative to the settings) or a prefix in a bucket.
+    """
     scratch: Text | None = Field(None, exclude_if=absent_unless_used)
     """The absolute path of a folder for a large table's blocks. None selects $FEDBUCKET_SCRATCH, or else $TMPDIR."""
     dask: DaskSettings | None = Field(None, exclude_if=absent_unless_used)

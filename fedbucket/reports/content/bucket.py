@@ -78,7 +78,7 @@ def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dic
 
 
 def read_assessment(store: Store, settings: FederationSettings, round_: int) -> dict[str, Any]:
-    """Return the results stored in global model `round_`. Only models that are fitted from sums are read."""
+    """Return the study's results at global model `round_`, as fields of summary.json; empty if there are none."""
     if settings.study:
         has_trained_model = round_ > 0 and exists(store, str(keys.Model(settings.name, round_)))
         if not has_trained_model:

@@ -102,7 +102,7 @@ def forecast_regression(settings: FederationSettings, event_rate: float | None =
     if not study.noise_sd or table.has_only_curves:
         return Forecast()
     if table.regression.version == 1:
-        return Forecast(notices=(WEIGHTED_ROWS,))
+        return Forecast(notices=(WEIGHTED_ROWS,))  # the first version of the method has no forecast of its width
     notices = [IGNORED_TAIL] if ignores_tail(table) else []
     if settings.rounds < PRIVATE_ROUNDS:
         warning = f"With fewer than {PRIVATE_ROUNDS} rounds, intervals are wider and more often withheld."
