@@ -25,7 +25,7 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.stores import ObjectInfo, Store, exists
 
 # The notice that accompanies a status which was read from a member's copies.
-COPIED = "Limited view: these are the function's copies, as of its last sweep. They have no other site's rounds."
+COPIED = "Limited view: this is what your cloud function copied at its last sweep, without other sites' answers."
 
 
 def is_copy(store: Store, federation: str) -> bool:

@@ -23,7 +23,7 @@ VOID_REASONS: Mapping[str, str] = {
     "quorum": "too few sites were accepted",
     "answers": "too few sites helped to remove the masks of the sum",
     "shares": "a site sent invalid secret shares, or accused another site of doing so",
-    "norm": "the sum is larger than honest sites can make it: an update is corrupt, and masks hide whose",
+    "norm": "the sum is larger than honest sites can make it: an update is corrupt, but the masks hide which one",
     "stopped": "the coordinator stopped the study",
 }
 """Why a round with secure aggregation was void, by a summary's `void_because`."""

@@ -50,4 +50,6 @@ def test_three_corrupt_sums_end_the_run() -> None:
     assert ending.reason == "void"
     assert ending.round == 3
     reason = status(federation.parent_bucket, "orchard").last_void
-    assert reason == "the sum is larger than honest sites can make it: an update is corrupt, and masks hide whose"
+    assert (
+        reason == "the sum is larger than honest sites can make it: an update is corrupt, but the masks hide which one"
+    )

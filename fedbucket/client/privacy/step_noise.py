@@ -70,15 +70,15 @@ class StepNoise:
         sentence = "The noise will probably swamp the signal."
         ratio = self.signal_to_noise(dimension) if dimension else math.inf
         if ratio < _MIN_SIGNAL_TO_NOISE:
-            detail = f"Over all steps it is at least {1 / ratio:.2g} times as large."
+            detail = f"Over all steps, the noise is at least {1 / ratio:.2g} times as large."
             remedy = "Train fewer weights (a head or an adapter on a frozen model), or use more examples or a larger ε."
             notices.append(Notice("excess-noise", sentence, detail, remedy))
         elif ratio * _USUAL_GRADIENT / self.clip_norm < _MIN_SIGNAL_TO_NOISE:  # the ratio for gradients of usual norm
-            detail = f"It grows with the clip norm, and few gradients are as long as {self.clip_norm:g}."
+            detail = f"The noise grows with the clip norm, and few gradients reach a norm of {self.clip_norm:g}."
             remedy = "Lower the clip norm to about the median gradient norm, or to 1."
             notices.append(Notice("excess-noise", sentence, detail, remedy))
         if self.drift is not None and self.drift > _MAX_DRIFT:
-            detail = f"It alone moves each weight by about {self.drift:.3g}."
+            detail = f"The noise alone moves each weight by about {self.drift:.3g}."
             remedy = "Lower the clip norm or the learning rate."
             notices.append(Notice("excess-noise", "The noise will probably swamp the model.", detail, remedy))
         return notices

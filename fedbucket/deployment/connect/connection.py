@@ -386,5 +386,5 @@ class Connection:
     def _describe_withdrawal(self, number: int) -> str:
         return (
             f"{self.study}: {self.id} skips {self._name_round(number)} and sends no weights: its privacy budget or its "
-            "approval does not cover the round, or a dispute about masks excludes it"
+            "approval does not cover the round, or it is excluded after a secure aggregation dispute"
         )

@@ -34,8 +34,8 @@ class AdditiveKind(SumKind):
     can_personalize = True
     purposes: ClassVar[Mapping[str, str]] = {
         **SumKind.purposes,
-        "magnitudes": "to size the amounts",
-        "level": "to set the level",
+        "magnitudes": "to estimate the target's scale",
+        "level": "to calibrate the mean",
         "screening": "to choose pairs",
         "pairs": "to fit pairs",
     }

@@ -22,7 +22,7 @@ _UNEXPLAINED_RATIO = 0.65
 _EXCESS_NOISE = Notice(
     "excess-noise",
     "There are too few rows for this noise, so the model's predictions can be far off.",
-    "It may not even find the ranges of the numbers.",
+    "Even the learned ranges of the numeric columns may be wrong.",
     "Give each number a `range`, or use more rows, fewer columns or a larger ε.",
 )
 

@@ -41,7 +41,7 @@ _AGREEMENT_TOLERANCE = 0.1  # the relative difference up to which two estimates 
 _GROUPS_HELD_OUT = Notice(
     "narrow-intervals",
     "The model has few inputs, and rows with the same inputs are held out together.",
-    "If many rows share theirs, the evaluation describes only the held-out combinations, and its intervals are too "
+    "If many rows are alike, the evaluation describes only the held-out combinations, and its intervals are too "
     "narrow for all rows.",
 )
 

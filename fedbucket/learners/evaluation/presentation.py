@@ -216,7 +216,7 @@ def _plot_curves(evaluation: Evaluation, table: Table, names: Names, is_exact: b
     else:
         notes.append("Each class against the rest.")
     notes.append(
-        f"The dashed lines are guessing and perfect calibration. Vertical bars are 95{SPACE}% intervals, and "
+        f"The dashed lines show random guessing and perfect calibration. Vertical bars are 95{SPACE}% intervals, and "
         "horizontal ones span each group's predictions. Groups with too few rows are left out."
     )
     caption = f"Discrimination and calibration on held-out {names.nouns}"

@@ -19,8 +19,8 @@ _MIN_ROWS = 10
 _SIGNIFICANT_SDS = 2.5  # a count of rows above the cap is significant beyond this many standard deviations of noise
 _EMPTY_COUNT = 1e-3  # added to that threshold, so that rounding error is not significant if there is no noise
 _MAX_CAPPED_SHARE = 0.02  # if the cap is expected to remove more of the total, the ratio is only an upper bound
-_NO_R2 = "the held-out rows are too few for the spread of the amounts"
-_LARGE_PREDICTIONS = "too many predictions exceed the cap of its private sum"
+_NO_R2 = "there are too few held-out rows for amounts that vary so widely"
+_LARGE_PREDICTIONS = "too many predictions exceed the cap that differential privacy requires"
 
 
 def sum_totals(cap: float, predicted: Floats, observed: Floats, weights: Floats) -> Floats:

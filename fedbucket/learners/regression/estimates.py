@@ -27,7 +27,9 @@ _REASONS_BY_STATUS = {
     FitStatus.UNSETTLED: "the fit had not converged in its last round. Use more rounds",
 }
 _REASONS_BY_CODE = {
-    Withheld.NO_INFORMATION: "the noise hides it: it is nearly collinear, or it or its reference has few events",
+    Withheld.NO_INFORMATION: (
+        "the noise hides this term: it is nearly collinear, or its level or the reference level has few events"
+    ),
     Withheld.TOO_WIDE: "the noise is too large for its rows and events, or for those of its reference level",
     Withheld.OUTLIERS: "an input has values very far from the rest: take its logarithm, or agree on a range or a scale",
     Withheld.LONG_TAIL: "the outcome may have a long tail that noise hides: merge rare levels, or narrow its bounds",

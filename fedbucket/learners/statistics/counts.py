@@ -109,7 +109,7 @@ def describe_counts(
     if None in sites.values():
         notes.append("A site without a count did not answer.")
     if unit == "persons" or persons:
-        notes.append("A person whom two sites have counts twice.")
+        notes.append("A person who appears at two sites is counted twice.")
 
     table = ResultTable(
         name="eligible", title=f"Eligible {unit}", columns=tuple(columns), rows=tuple(rows), notes=tuple(notes)

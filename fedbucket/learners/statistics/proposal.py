@@ -46,7 +46,7 @@ class StatisticsRequest(ModelRequest):
             type=bool,
             selects="counts",
         ),
-        Option("--by", "by", "Divide the baseline table by this category.", "COLUMN"),
+        Option("--by", "by", "Group the baseline table by this category.", "COLUMN"),
         Option(
             "--per-site/--no-per-site",
             "per_site",

@@ -95,7 +95,7 @@ class SumLearner(ABC):
     """
 
     adds_up = False
-    needs_all_rows = "the sums of its method do not add up over blocks"
+    needs_all_rows = "its method cannot be computed block by block"
 
     def __init__(self, study: StudyParameters) -> None:
         self.study = study

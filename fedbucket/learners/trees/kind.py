@@ -34,7 +34,7 @@ class TreesKind(SumKind):
 
     default_rounds = 26  # the two binning and two evaluation rounds bring the total to 30
     keeps_full_quorum = True
-    purposes = {**SumKind.purposes, "grid": "to find the values", "zoom": "to place bins"}  # noqa: RUF012
+    purposes = {**SumKind.purposes, "grid": "to find the value ranges", "zoom": "to place bins"}  # noqa: RUF012
 
     @classmethod
     def make_learner(cls, study: StudyParameters) -> TreesLearner:
@@ -64,7 +64,7 @@ class TreesKind(SumKind):
     def describe_fit(self, names: Names) -> str:
         return (
             f"We fitted gradient-boosted trees of {names.phrase(self.table.target)} on {names.list_inputs()}, from "
-            "binned values. The held-out loss chose the number of trees, which slightly flatters the evaluation."
+            "binned values. The held-out loss chose the number of trees, so the evaluation is slightly optimistic."
         )
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:

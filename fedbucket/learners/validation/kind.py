@@ -60,7 +60,11 @@ class ValidationKind(ReportKind):
     init_file = MODEL_FILE
     # How the plan describes each kind of round. "locate" estimates where the predicted values lie, and "fit" measures
     # how well they match the outcomes.
-    purposes = {"ranges": "to learn the outcome's range", "locate": "to locate the predictions", "fit": "to measure"}  # noqa: RUF012
+    purposes = {  # noqa: RUF012
+        "ranges": "to learn the outcome's range",
+        "locate": "to find the predictions' range",
+        "fit": "to measure performance",
+    }
 
     @classmethod
     def make_learner(cls, study: StudyParameters) -> ValidationLearner:
@@ -113,7 +117,7 @@ class ValidationKind(ReportKind):
             source = f"the column {section.column!r}"
         if len(table.classes) == 2 and section.thresholds:
             thresholds = ", ".join(f"{threshold:g}" for threshold in section.thresholds)
-            details.append(f"Rows are also counted at the risks {thresholds}.")
+            details.append(f"Rows are also counted above and below the risk thresholds {thresholds}.")
         groups = f", also by {section.by!r}" if section.by else ""
         model = f"Validation of {source} against {outcome}, on all included rows{groups}"
         notices = (*self.reconstruction_notices, *self.per_site_notices, *self._describe_overlap())

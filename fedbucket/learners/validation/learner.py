@@ -49,7 +49,7 @@ _DECILE_SPAN = 2.5  # a normal distribution's first and last decile are about th
 # The weights of the two parts of a row's vector, for a pinned model. Their squares add up to 1.
 _MEASURED_WEIGHT = math.sqrt(0.97)
 _UNFAMILIAR_WEIGHT = math.sqrt(0.03)
-_NONE_TO_COMPARE = "too few rows, or none with one of the outcomes"
+_NONE_TO_COMPARE = "there are too few rows, or one of the outcomes never occurs"
 _TOTALS = "validation.totals"
 _NOISE = "validation.noise_sd"
 

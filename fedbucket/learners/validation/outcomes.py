@@ -22,8 +22,8 @@ from fedbucket.tables.rows.encoding import Floats
 Figure = Estimate | str
 """An estimate, or the reason why it is withheld."""
 
-FEW_SURVIVORS = "most rows have the event, and noise hides the others"
-UNDERESTIMATED = "more events occur than the model expects, which is too few to divide by"
+FEW_SURVIVORS = "most rows have the event, and the noise hides the few rows without it"
+UNDERESTIMATED = "more events occur than the model expects, but the expected number is too small for a ratio"
 RESULT_DEPENDENT_REASONS = (CLIPPED, FEW_SURVIVORS, UNDERESTIMATED)
 """Reasons for withholding that depend on a site's own result. Pooling only the other sites would be biased."""
 _SIGNIFICANT_SDS = 3.0  # standard deviations of noise

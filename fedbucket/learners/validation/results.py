@@ -157,7 +157,8 @@ class ValidationResults:
         missing = self._list_missing(name)
         missing_by_result = [site for site, reason in missing.items() if reason in RESULT_DEPENDENT_REASONS]
         if missing_by_result:
-            return f"There is no summary: it would lack {series(missing_by_result)} because of the result there."
+            sites = series(missing_by_result)
+            return f"There is no summary: it would lack {sites} because of the result there, and so be biased."
         if summary is None:
             return "There is no summary: fewer than two sites have this figure."
 

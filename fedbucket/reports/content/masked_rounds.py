@@ -105,5 +105,5 @@ def _list_faults(unmasking: UnmaskingFacts) -> list[str]:
         faults.append(f"void: {reason}")
     faults += [f"{' and '.join(pair)} dispute a share" for pair in unmasking.disputes]
     faults += [f"{client} dealt inconsistent shares" for client in unmasking.faulty]
-    faults += [f"{client} gave shares that it was not dealt" for client in unmasking.refused]
+    faults += [f"{client} sent secret shares that differ from those it received" for client in unmasking.refused]
     return faults

@@ -137,7 +137,7 @@ def _to_notices(site: Site[Any], notes: list[str]) -> tuple[Notice, ...]:
     notices = []
     for note in notes:
         text = capitalize_first(note)
-        remark = Notice("task-remark", "The trial of the task has a remark.", text)
+        remark = Notice("task-remark", "The trial run of the task found something to check.", text)
         notices.append(model_warnings.get(text, remark))
     return tuple(notices)
 

@@ -125,7 +125,7 @@ def list_format_problems(detection: Detection, checked: Checked) -> list[str]:
     if detection.is_needed:
         problems.append("the file is not written as client.toml declares: `fedbucket check --fix` updates [file]")
     for name in checked.missing_columns:
-        remedy = f'if the file calls it otherwise, declare `name = "…"` in {column_heading(name)}'
+        remedy = f'if the file uses another name, declare `name = "…"` in {column_heading(name)}'
         problems.append(f"{name!r} is missing: {remedy}")
     return problems
 

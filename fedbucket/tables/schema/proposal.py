@@ -309,7 +309,7 @@ def _list_doubts(
     inputs = [name for name in columns if name in counts]
     for name in inputs:
         if is_measurement(name, counts[name], len(sites.files)) and not COUNTED.search(name):
-            doubtful[name] = "is taken for a count: if it is an identifier, move it to `ignore`"
+            doubtful[name] = "is treated as a count: if it is an identifier, move it to `ignore`"
     for name, column in columns.items():
         doubts = [doubtful[name]] if name in doubtful else []
         doubts += sites.list_doubts(name, column["kind"])

@@ -32,7 +32,10 @@ def test_faults_are_listed_by_round_and_client() -> None:
     rows = [row[1:] for row in page(masked()).rows if len(row) > 1 and row[1].startswith(("all five", "nobody"))]
     assert rows[0] == ["all five sites", "all but client-05", "0.50 s", "none"]
     assert rows[2][3] == f"void: {VOID_REASONS['shares']}; client-02 and client-04 dispute a share"
-    assert rows[4][3] == "client-03 dealt inconsistent shares; client-05 gave shares that it was not dealt"
+    assert (
+        rows[4][3]
+        == "client-03 dealt inconsistent shares; client-05 sent secret shares that differ from those it received"
+    )
 
 
 def test_bucket_report_shows_unmasking_and_wrong_shares() -> None:
@@ -51,7 +54,7 @@ def test_bucket_report_shows_unmasking_and_wrong_shares() -> None:
     assert line["unmasking"]["refused"] == ["alder"]
     assert line["unmasking"]["seconds"]["birch"] >= 7
     assert summary["privacy"]["epsilon_if_masks_fail"] > summary["privacy"]["epsilon"] == 8
-    assert "alder gave shares that it was not dealt" in Page(render(summary, [line])).text
+    assert "alder sent secret shares that differ from those it received" in Page(render(summary, [line])).text
 
 
 def test_secure_aggregation_without_dp_is_explained() -> None:

@@ -113,13 +113,13 @@ def warn_of_total(table: Table, state: State, evaluation: Evaluation) -> Iterato
     is_settled = min_factor < fit.last_level_factor < max_factor
 
     if not fit.magnitudes.any():
-        detail = "Too few positive amounts were counted to find their size."
+        detail = "Too few positive amounts were counted to estimate their scale."
         yield Notice("excess-noise", f"{subject} can be far off.", detail, "Use more rows or a larger ε.")
     elif high < 1 - _TOTAL_TOLERANCE or low > 1 + _TOTAL_TOLERANCE:
         side = "low" if high < 1 else "high"
         yield Notice("clipped-values", f"{subject} are too {side} on average on held-out rows.", remedy=_REMEDY)
     elif not fit.level_rounds or not is_settled:
-        detail = "The rounds that set their level are missing, or ended with a large correction."
+        detail = "The rounds that calibrate their mean are missing, or ended with a large correction."
         yield Notice("clipped-values", f"{subject} can be far off on average.", detail, _REMEDY)
     elif Amounts.from_state(state).estimate_lost_share(fit.residual_cap) > _NOTABLE_LOSS:
         detail = "Its largest amounts exceed what a bounded sum can count, and noise can move their total either way."

@@ -31,7 +31,7 @@ from fedbucket.wording import count
 @click.option("--parent", metavar="URL", help="Instead of FEDERATION: the bucket of a finished statistics study.")
 @click.option("--study", metavar="NAME", help="With --parent: the study, if the bucket holds several.")
 @click.option("--means", is_flag=True, help="Measure the baseline table's means instead of estimating them from bins.")
-@click.option("--by", metavar="COLUMN", help="Divide the baseline table by this category. Implies --means.")
+@click.option("--by", metavar="COLUMN", help="Group the baseline table by this category. Implies --means.")
 @click.option("--per-site", is_flag=True, help="Also give each site's own figures, without secure aggregation.")
 @click.option("--counts", "only_counts", is_flag=True, help="Only count the eligible rows or persons, in one round.")
 @click.option("--forecast", "only_forecast", is_flag=True, help="Only print the expected margins, and charge nothing.")
