@@ -31,7 +31,7 @@ from tests.support.stores.watched import CountingStore
 SHAPES = {name: array.shape for name, array in FIRST.items() if array.dtype.kind == "f"}
 METADATA = {"federation": "orchard", "round": "0", "client": "birch"}
 A_PICKLE = b"\x80\x04\x95\x1b\x00\x00\x00\x00\x00\x00\x00\x8c\x08builtins\x8c\x05print\x93\x94\x8c\x02hi\x85\x94R\x94."
-MODEL_HEADER = 1000  # bytes; more than that of FIRST
+MODEL_HEADER = 1000  # an upper bound, in bytes, on the header of the test model FIRST
 
 
 @settings(max_examples=200)
@@ -65,28 +65,28 @@ def test_huge_header_is_refused_unread(length: int, elements: int, code: str):
     key = keys.Answer("orchard", "birch", 0)
     text = json.dumps({"__metadata__": METADATA}).encode()
     bucket.create(str(key), length.to_bytes(8, "little") + text.ljust(length))
-    spec = federation_settings(rounds=1)
-    # Only the model's header matters: an update may be as large as its tensors let it be.
+    study_settings = federation_settings(rounds=1)
+    # Only the model's header matters, because the sizes of its tensors determine the largest allowed update.
     model = WeightFile(bucket, "model", "1", Layout({"w": Tensor("w", "F32", (elements,), 0, 4 * elements)}, {}, 80, 0))
     store = CountingStore(bucket)
-    receipt = validate_answer(store, spec, spec.declared("birch"), key, model)
+    receipt = validate_answer(store, study_settings, study_settings.declared("birch"), key, model)
     assert receipt.code == code
-    assert store.asked <= 8
+    assert store.asked <= 8  # at most the 8 bytes that state the header's length were read
 
 
 @pytest.mark.parametrize("last", [1.0, np.nan])
 def test_a_receipt_is_the_same_for_any_number_of_threads(last: float):
     bucket = Bucket(Clock())
     key = keys.Answer("orchard", "birch", 0)
-    spec = federation_settings(rounds=1)
+    study_settings = federation_settings(rounds=1)
     old, new = np.random.default_rng(0).standard_normal((2, 1_500_000), np.float32)
     new[-1] = last
     bucket.create("model", dump({"w": old}, {}))
     data = dump({"w": new}, METADATA)
     bucket.create(str(key), data)
     model = open_weights(bucket, "model")
-    serial = validate_answer(bucket, spec, spec.declared("birch"), key, model, workers=1)
-    parallel = validate_answer(bucket, spec, spec.declared("birch"), key, model, workers=3)
+    serial = validate_answer(bucket, study_settings, study_settings.declared("birch"), key, model, workers=1)
+    parallel = validate_answer(bucket, study_settings, study_settings.declared("birch"), key, model, workers=3)
     assert serial == parallel
     if np.isnan(last):
         assert parallel.code == "non-finite"
@@ -107,8 +107,8 @@ def is_valid_update(data: bytes) -> bool:
         return False
     largest = float(np.finfo(np.float32).max)
     with np.errstate(invalid="ignore"):  # a signalling NaN
-        wide = [array.astype(np.float64) for array in arrays.values() if array.dtype.kind == "f"]
-    return len(wide) == len(arrays) and all(bool(np.all(np.abs(array) <= largest)) for array in wide)
+        floating = [array.astype(np.float64) for array in arrays.values() if array.dtype.kind == "f"]
+    return len(floating) == len(arrays) and all(bool(np.all(np.abs(array) <= largest)) for array in floating)
 
 
 def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -127,11 +127,11 @@ def _metadata_fits(data: bytes) -> bool:
 def _decode_tensor(entry: dict[str, Any]) -> np.ndarray[Any, Any]:
     data = bytes(entry["data"])
     shape = tuple(entry["shape"])
-    if entry["dtype"] == "BF16":
+    if entry["dtype"] == "BF16":  # a bfloat16 is the upper half of a float32
         return (np.frombuffer(data, "<u2").astype("<u4") << 16).view("<f4").reshape(shape)
     dtype = {"F64": "<f8", "F32": "<f4", "F16": "<f2"}.get(entry["dtype"])
     if dtype is None:
-        return np.zeros(shape, np.int8)
+        return np.zeros(shape, np.int8)  # the values do not matter: any non-floating tensor makes the update invalid
     return np.frombuffer(data, dtype).reshape(shape)
 
 
@@ -154,7 +154,7 @@ def test_malformed_settings_raise_only_known_errors(data: bytes):
 
 
 class InboxesAtAnyUrl(dict[str, Bucket]):
-    """Inboxes: a bucket at whatever URL the settings name."""
+    """A mapping of inboxes that returns an empty bucket for any unknown URL, which corrupted settings may contain."""
 
     def __missing__(self, url: str) -> Bucket:
         return Bucket(Clock())

@@ -1,4 +1,7 @@
-"""Server optimizers only average buffers, and early stopping names the best model."""
+"""Buffers bypass the server optimizer, and early stopping records the best model.
+
+Buffers are tensors that are not trained by gradient, such as running statistics. They are simply averaged.
+"""
 
 import numpy as np
 import pytest
@@ -18,8 +21,8 @@ OPTIMIZERS = [{"name": "fedavgm"}, {"name": "fedadam", "learning_rate": 0.1}]
 
 def run(strategy, buffers=()):
     federation = Federation(federation_settings(strategy=strategy))
-    first = model_file(federation.settings, 0, FIRST, **make_buffer_metadata(federation.settings, buffers))
-    rounds.start(federation.parent_bucket, federation.settings, first)
+    first_model = model_file(federation.settings, 0, FIRST, **make_buffer_metadata(federation.settings, buffers))
+    rounds.start(federation.parent_bucket, federation.settings, first_model)
     return federation.run()
 
 
@@ -27,11 +30,11 @@ def run(strategy, buffers=()):
 def test_buffers_are_averaged_without_the_optimizer(strategy):
     federation = run(strategy, ["layer.bias"])
     weights = layout.load(federation.models[-1])
-    stepped = layout.load(run(strategy).models[-1])
+    optimized = layout.load(run(strategy).models[-1])
     averaged = layout.load(run({"name": "fedavg"}).models[-1])
     assert np.array_equal(weights["layer.bias"], averaged["layer.bias"])
-    assert not np.allclose(stepped["layer.bias"], averaged["layer.bias"])
-    assert np.array_equal(weights["layer.weight"], stepped["layer.weight"])
+    assert not np.allclose(optimized["layer.bias"], averaged["layer.bias"])
+    assert np.array_equal(weights["layer.weight"], optimized["layer.weight"])
     assert {verdict.verdict for verdict in inspection.verify(federation.parent_bucket, "orchard")} == {"good"}
 
 

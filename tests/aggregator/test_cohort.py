@@ -17,6 +17,7 @@ VOID = "is void"
 
 
 def receipt(client: str, letter: str) -> Receipt:
+    """Return a client's receipt for round 4. `letter` is the outcome: a(ccepted), r(ejected) or w(ithdrawn)."""
     if letter == "w":
         return Receipt(federation="orchard", round=4, client=client, outcome="withdrawn")
     if letter == "r":
@@ -35,7 +36,10 @@ def receipt(client: str, letter: str) -> Receipt:
 
 
 def close_round(answers: str, age: float, quorum: int):
-    """Try to close a round. `answers` has one letter per client: a(ccepted), r(ejected), w(ithdrawn) or - (none)."""
+    """Try to close a round that is `age` seconds old. Return its cohort, or None if the round stays open.
+
+    `answers` has one letter per client: a(ccepted), r(ejected), w(ithdrawn) or - (no answer).
+    """
     receipts = {
         client: receipt(client, letter) for client, letter in zip(CLIENTS, answers, strict=True) if letter != "-"
     }
@@ -51,7 +55,7 @@ def close_round(answers: str, age: float, quorum: int):
         ("aar", 0, 2, "alder birch"),
         ("waa", 0, 2, "birch cedar"),
         ("wra", 0, 1, "cedar"),
-        # a quorum, but somebody may still come: wait for the deadline
+        # a quorum, but another client may still answer: wait for the deadline
         ("aa-", 0, 2, OPEN),
         ("aa-", BEFORE_DEADLINE, 2, OPEN),
         ("aa-", DEADLINE, 2, "alder birch"),
@@ -66,9 +70,9 @@ def close_round(answers: str, age: float, quorum: int):
         ("---", BEFORE_LONGEST_WAIT, 1, OPEN),
         ("---", LONGEST_WAIT, 1, VOID),
         ("aa-", LONGEST_WAIT, 3, VOID),
-        # a quorum within that time closes the round at once
+        # a quorum that is reached after the deadline closes the round at once
         ("aa-", DEADLINE + 50, 2, "alder birch"),
-        # the quorum is unreachable: no need to wait
+        # the round is void as soon as the quorum is unreachable
         ("ra-", 0, 3, VOID),
         ("ww-", 0, 2, VOID),
         ("rrr", 0, 1, VOID),
@@ -142,5 +146,5 @@ def test_closing_later_gives_the_same_cohort(quorum: int):
     ages = (0, BEFORE_DEADLINE, DEADLINE, BEFORE_LONGEST_WAIT, LONGEST_WAIT)
     for answers in map("".join, product("arw-", repeat=3)):
         outcomes = [close_round(answers, age, quorum) for age in ages]
-        first = next(index for index, cohort in enumerate(outcomes) if cohort is not None)
-        assert all(cohort == outcomes[first] for cohort in outcomes[first:])
+        first_closed = next(index for index, cohort in enumerate(outcomes) if cohort is not None)
+        assert all(cohort == outcomes[first_closed] for cohort in outcomes[first_closed:])

@@ -56,8 +56,8 @@ def test_a_crash_at_any_call_of_a_run_changes_nothing(
     undisturbed = reference(SETTINGS, [PAIR, PAIR])
     calls = count_calls(Federation.run, Federation(settings).start())
     assert calls > 100
-    for at in range(calls):
-        plan = Crash(at, when, error)
+    for call_index in range(calls):
+        plan = Crash(call_index, when, error)
         federation = Federation(settings).start()
         inject_crashes(federation, plan)
         try:
@@ -68,7 +68,7 @@ def test_a_crash_at_any_call_of_a_run_changes_nothing(
             assert federation.ending().round == settings.rounds
             federation.assert_sound()
         except AssertionError as failure:
-            failure.add_note(f"after a crash {when} call {at}, {plan.calls[at]}")
+            failure.add_note(f"after a crash {when} call {call_index}, {plan.calls[call_index]}")
             raise
 
 
@@ -112,6 +112,7 @@ class Scene:
     timer: str | None = None
 
     def act(self, federation: Federation) -> None:
+        """Trigger the handler once."""
         if self.event is not None:
             federation.deliver(self.event)
         elif self.timer == "parent":
@@ -146,9 +147,13 @@ class Scene:
 
 
 def _without_event(key: str, data: bytes) -> object:
+    """Return a cohort without the id of the event that froze it, and any other object unchanged."""
     if isinstance(keys.parse(key), keys.Cohort):
         return Cohort.from_bytes(data, key).model_copy(update={"frozen_by": ""})
     return data
+
+
+# Each of the following functions prepares a scene, and is named after the work that the scene's handler will do.
 
 
 def publish() -> Scene:
@@ -251,15 +256,17 @@ def test_handler_recovers_from_a_crash_at_any_call(prepare: Callable[[], Scene],
     assert undisturbed.outcome() != before
     undisturbed.retry()
     for error in (Unavailable, Killed):
-        for at in range(calls):
+        for call_index in range(calls):
             scene = prepare()
-            plan = Crash(at, when, error)
+            plan = Crash(call_index, when, error)
             inject_crashes(scene.federation, plan)
             with suppress_injected_failures():
                 scene.act(scene.federation)
-            assert plan.crashed, f"call {at} did not fail"
+            assert plan.crashed, f"call {call_index} did not fail"
             scene.retry()
-            assert scene.outcome() == undisturbed.outcome(), f"after a crash {when} call {at}, {plan.calls[at]}"
+            assert scene.outcome() == undisturbed.outcome(), (
+                f"after a crash {when} call {call_index}, {plan.calls[call_index]}"
+            )
             scene.federation.assert_sound()
 
 
@@ -290,9 +297,9 @@ def test_release_is_stored_before_it_is_uploaded(settings: FederationSettings):
 def test_crashed_client_releases_and_pays_once(when: str, error: type[BaseException]):
     scene = train(DP_SETTINGS)
     calls = count_calls(scene.act, scene.federation)
-    for at in range(calls):
+    for call_index in range(calls):
         scene = train(DP_SETTINGS)
-        plan = Crash(at, when, error)
+        plan = Crash(call_index, when, error)
         inject_crashes(scene.federation, plan)
         with suppress_injected_failures():
             scene.act(scene.federation)

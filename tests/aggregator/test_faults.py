@@ -1,4 +1,10 @@
-"""Exclusion after disputes, and an exhaustive search for the most rounds that Byzantine clients can void."""
+"""Exclusion after disputes, and an exhaustive search for the most rounds that Byzantine clients can void.
+
+In secure aggregation, each client (the dealer) sends secret shares to the others. If a recipient's complaint about a
+share voids a round, the two clients are in a dispute, written (dealer, complainant). The parent cannot tell who lied,
+so it excludes a cover: a set of clients with a party to every dispute. It prefers to exclude suspects, the clients that
+stayed silent while their opponent was excluded.
+"""
 
 from collections.abc import Iterator
 from itertools import combinations, product
@@ -24,6 +30,7 @@ NO_FAULTS = Outcome(
 
 
 def up_to_two(clients: list[str]) -> Iterator[tuple[str, ...]]:
+    """Yield every subset of at most two clients."""
     for size in range(3):
         yield from combinations(clients, size)
 
@@ -55,6 +62,7 @@ class Game:
         """Return the most consecutive void rounds. Raises RecursionError if there is no bound.
 
         Args:
+            before: the previous round's outcome, which holds the disputes and suspects so far.
             absences: how often an honest client is missing, at times that the Byzantine clients choose.
         """
         state = (self._canonical_form(before), absences)
@@ -96,7 +104,14 @@ class Game:
     def _play_round(
         self, before: Outcome, active: list[str], plan: dict[str, Move], missing: tuple[str, ...], after_upload: bool
     ):
-        """Return the outcome of a void round, or None if the round succeeds."""
+        """Return the outcome of a void round, or None if the round succeeds.
+
+        Args:
+            active: the clients that are not excluded.
+            plan: each active Byzantine client's move.
+            missing: the honest client that drops out, if any.
+            after_upload: whether that client drops out only after it has uploaded its update.
+        """
         absent = {liar for liar, move in plan.items() if move.action == "absent"}
         if not after_upload:
             absent |= set(missing)
@@ -149,6 +164,7 @@ def test_smallest_cover_of_the_disputes_is_excluded() -> None:
 
 
 def test_only_a_decisive_complaint_is_a_dispute() -> None:
+    # The arguments give, by dealer, the number of missing shares and the clients that complained.
     assert disputes_of({"birch": 1}, {"birch": ["alder"]}) == {("birch", "alder")}
     assert disputes_of({"birch": 2}, {"birch": ["alder"]}) == set(), "the round is void whatever alder says"
     assert disputes_of({"birch": 0}, {"birch": ["alder"]}) == set()

@@ -26,11 +26,12 @@ def bucket(monkeypatch: pytest.MonkeyPatch) -> Bucket:
 
 
 def forge(bucket: Bucket, data: bytes) -> None:
-    """Give the object other bytes under the same version."""
+    """Replace the bytes of object "a" without changing its version."""
     bucket._objects["a"] = dataclasses.replace(bucket._objects["a"], data=data)
 
 
 def read(source: HashedObject | Bucket, offset: int, count: int) -> bytes:
+    """Read `count` bytes from version "1" of object "a"."""
     data = bytearray(count)
     source.read_into("a", offset, memoryview(data), "1")
     return bytes(data)

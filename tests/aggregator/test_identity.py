@@ -36,12 +36,12 @@ from tests.support.settings import federation_settings
 from tests.support.stores.backends import BACKENDS
 
 DTYPES = ("F64", "F32", "F16", "BF16")
-Wide = dict[str, NDArray[np.float64]]
+Wide = dict[str, NDArray[np.float64]]  # tensors by name, widened to float64
 
 
 @dataclass(frozen=True)
 class Case:
-    """A model and its updates, as the numbers that their files hold.
+    """The specification of a random model and its updates.
 
     Attributes:
         dtypes: the tensors' dtypes in the model, and then in each update.
@@ -102,7 +102,7 @@ seeds = st.integers(0, 2**32 - 1)
 
 
 def rules(case: Case, model: WeightFile, files: list[WeightFile]) -> dict[str, Rule]:
-    """Return all rules for these updates."""
+    """Return each aggregation rule for these updates, by name."""
     weighted = mean_of(list(zip(files, case.weights, strict=True)))
     adam = fedadam.optimizer(FedAdaptive(name="fedadam", learning_rate=0.1), model, None)
     return {
@@ -134,20 +134,21 @@ def expected(case: Case) -> dict[str, Callable[[str], NDArray[np.float64]]]:
         return total / (len(updates) - 2 * cut)
 
     def adam(name: str) -> NDArray[np.float64]:
+        # The first step, with the defaults β₁ = 0.9, β₂ = 0.99 and τ = 1e-3. The two moments start at 0 and τ².
         delta = weighted(name) - model[name]
-        moment = 0.9 * 0.0 + (1 - 0.9) * delta
-        second = 0.99 * (1e-3 * 1e-3) + (1 - 0.99) * (delta * delta)
-        return model[name] + 0.1 * (moment / (np.sqrt(second) + 1e-3))
+        first_moment = 0.9 * 0.0 + (1 - 0.9) * delta
+        second_moment = 0.99 * (1e-3 * 1e-3) + (1 - 0.99) * (delta * delta)
+        return model[name] + 0.1 * (first_moment / (np.sqrt(second_moment) + 1e-3))
 
     def median(name: str) -> NDArray[np.float64]:
         ranked = np.sort(rows(name), axis=0)
-        return ranked[(len(ranked) - 1) // 2] / 2 + ranked[len(ranked) // 2] / 2 + 0.0
+        return ranked[(len(ranked) - 1) // 2] / 2 + ranked[len(ranked) // 2] / 2 + 0.0  # adding 0.0 turns -0.0 into 0.0
 
     return {"mean": weighted, "median": median, "trimmed mean": trimmed, "fedadam": adam}
 
 
 def patch_block_sizes(random: Random) -> ExitStack:
-    """Cut everything into pieces of random, odd sizes for as long as the context lasts."""
+    """Patch the strategies' block and stripe sizes with random values, until the returned context exits."""
     stack = ExitStack()
     block = random.choice([1, 3, 50, 2**15])
     for module in (stripes, mean):
@@ -160,7 +161,7 @@ def patch_block_sizes(random: Random) -> ExitStack:
 
 
 def store_files(case: Case, store: Store, random: Random) -> tuple[WeightFile, list[WeightFile]]:
-    """Return model and updates in a store, each file with its tensors in an order of its own."""
+    """Store the model and its updates, each with a random order of tensors, and return the opened files."""
     files = []
     for number, (dtypes, values) in enumerate(zip(case.dtypes, case.values, strict=True)):
         order = random.sample(list(case.shapes), len(case.shapes))
@@ -173,7 +174,7 @@ def apply_rules(case: Case, store: Store, random: Random, small: bool = True) ->
     """Return each rule's model data and optimizer state, and multi-Krum's selection as bytes.
 
     Args:
-        small: whether to cut everything into small pieces: many calls to the store.
+        small: whether to use random, mostly small block sizes, which cause many calls to the store.
     """
     model, files = store_files(case, store, random)
     outputs = {}
@@ -183,7 +184,7 @@ def apply_rules(case: Case, store: Store, random: Random, small: bool = True) ->
             state = bytearray()
             write_data(model, rule, data.extend, random.choice([1, 2, 3]), state.extend)
             outputs[name] = bytes(data), bytes(state)
-        if len(files) >= 5:
+        if len(files) >= 5:  # multi-Krum needs 2f + 3 updates to tolerate f = 1 Byzantine update
             chosen = select_nearest(model, files, [1.0] * len(files), 1, len(files) - 1, random.choice([1, 2]))
             outputs["multi-krum"] = bytes(chosen), b""
     return outputs
@@ -194,15 +195,15 @@ def apply_rules(case: Case, store: Store, random: Random, small: bool = True) ->
 @given(cases(), seeds)
 def test_rules_match_numpy_for_any_partition(case: Case, seed: int):
     random = Random(seed)
-    first = apply_rules(case, MemoryStore(lambda: 0.0), random)
+    outputs = apply_rules(case, MemoryStore(lambda: 0.0), random)
     with TemporaryDirectory() as folder:
-        assert apply_rules(case, FileStore(Path(folder)), random) == first
+        assert apply_rules(case, FileStore(Path(folder)), random) == outputs
     model_dtypes = case.dtypes[0]
     order = layout.file_order({name: (model_dtypes[name], shape) for name, shape in case.shapes.items()})
-    for rule, value in expected(case).items():
-        assert first[rule][0] == b"".join(layout.encode(model_dtypes[name], value(name)).tobytes() for name in order), (
-            rule
-        )
+    for rule, reference in expected(case).items():
+        assert outputs[rule][0] == b"".join(
+            layout.encode(model_dtypes[name], reference(name)).tobytes() for name in order
+        ), rule
 
 
 @pytest.mark.lengthy
@@ -268,5 +269,6 @@ def test_four_gigabyte_tensor_is_averaged(tmp_path: Path):
         change = write_data(model, mean_of(list(zip(files, (3, 1), strict=True))), out.write, workers=2)
     values = np.memmap(tmp_path / "next", np.float32, "r")
     assert values.size == count
+    # The two updates exceed the model by 1 and 2, so their weighted mean exceeds it by (3·1 + 1·2) / 4 = 1.25.
     assert [values[position] for position in positions] == [np.float32(position % 97 + 1.25) for position in positions]
     assert change.moved == pytest.approx(np.sqrt(len(positions)) * 1.25)

@@ -1,4 +1,7 @@
-"""A federation's status, and the verification of its history."""
+"""A federation's status, and the verification of its history.
+
+A run's exit status is 0 for success, 1 for failure, and 4 if some client's updates were never averaged.
+"""
 
 from dataclasses import replace
 
@@ -114,7 +117,7 @@ def test_client_is_late_after_the_deadline():
 def test_status_reports_an_unreadable_update():
     federation = Federation().start()
     federation.upload("alder", 0, b"for nobody")
-    federation.parent_bucket.closed = {str(keys.Answer("orchard", "alder", 0))}
+    federation.parent_bucket.closed = {str(keys.Answer("orchard", "alder", 0))}  # reading this key now fails
     by_client = {answer.client: answer for answer in status(federation.parent_bucket, "orchard").answers}
     assert by_client["alder"].state == "uploaded"
     assert by_client["birch"].state == "waiting"
@@ -236,7 +239,7 @@ def test_verify_detects_a_change_under_the_same_version():
     assert verdicts(federation) == ["good", "bad", "good"]
 
 
-# Verify, after the retention command.
+# Verify, after old updates have been pruned.
 
 
 def pruned(federation: Federation, round_: int, *members: StoredUpdate) -> Federation:

@@ -31,7 +31,7 @@ SHAPES: dict[str, tuple[int, ...]] = {
     "a": (),
     "empty": (0, 3),
     "M": (1,),
-    "long": (70_003,),  # more than two of the blocks in which it is folded
+    "long": (70_003,),  # longer than two of the blocks in which the mean is accumulated
     "a.b": (2, 3, 4),
     "ü/weight": (3,),
 }
@@ -44,7 +44,7 @@ def open_bytes(data: bytes) -> WeightFile:
 
 
 def average(model: bytes, updates: Sequence[tuple[bytes, int]], workers: int = 1) -> tuple[bytes, Change]:
-    """Return the file of the next model."""
+    """Return the next model's file and its change. `updates` holds each update's file and number of examples."""
     global_model = open_bytes(model)
     parts = [model_header(global_model, {"round": "1"})]
     rule = None
@@ -143,7 +143,7 @@ def test_model_keeps_its_dtype_for_any_update_dtype(model_dtype: torch.dtype):
         total = torch.zeros(5_003, dtype=torch.float64)
         for tensors, count in members:
             total += tensors[name].double() * count
-        mean = (total / 1188).numpy()
+        mean = (total / 1188).numpy()  # 1188 is the sum of the members' counts
         rounded = mean.astype({torch.float64: "f8", torch.float16: "f2"}.get(model_dtype, "f4"))
         assert next_model[name].dtype == model_dtype
         assert torch.equal(next_model[name], torch.from_numpy(rounded).to(model_dtype))
@@ -207,8 +207,8 @@ def test_overflowing_relative_change_is_none(change: Change):
 
 # Memory.
 
-_ELEMENTS = 2**20  # of the model: 4 MiB
-_STRIPE = 2**14  # elements: 128 KiB of accumulators
+_ELEMENTS = 2**20  # the model's size: 4 MiB in float32
+_STRIPE = 2**14  # elements per stripe: 128 KiB of float64 accumulators
 
 
 def peak_of_mean(clients: int, workers: int) -> int:
@@ -226,8 +226,9 @@ def peak_of_mean(clients: int, workers: int) -> int:
 @pytest.mark.parametrize("workers", [1, 2])
 def test_averaging_uses_bounded_memory(monkeypatch: pytest.MonkeyPatch, workers: int):
     monkeypatch.setattr(mean_module, "STRIPE_ELEMENTS", _STRIPE)
-    bound = (workers + 1) * 8 * 8 * _STRIPE  # a worker's stripe: its sums, and some arrays of the same size
-    assert bound < 4 * _ELEMENTS
+    # Allow eight float64 arrays of a stripe's size (its sums and temporaries) per worker, and eight more.
+    bound = (workers + 1) * 8 * 8 * _STRIPE
+    assert bound < 4 * _ELEMENTS  # less than one copy of the model
     assert peak_of_mean(2, workers) < bound
     assert peak_of_mean(20, workers) < bound
 
@@ -243,4 +244,4 @@ def test_validation_uses_bounded_memory(monkeypatch: pytest.MonkeyPatch):
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert federation.receipt("birch", 0).outcome == "accepted"
-    assert peak < 8 * 8 * _STRIPE + 2**19  # and some room for whatever else a handler does
+    assert peak < 8 * 8 * _STRIPE + 2**19  # eight float64 blocks, plus 512 KiB for the rest of the handler

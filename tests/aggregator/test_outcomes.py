@@ -1,4 +1,4 @@
-"""The parent's requests for shares, and the verification of an abandoned unmasking."""
+"""Secure aggregation: the parent's requests for secret shares, and the verification of an abandoned unmasking."""
 
 from threading import Barrier
 
@@ -34,7 +34,7 @@ def test_shares_are_requested_concurrently() -> None:
 
 def test_void_outcome_verifies_despite_a_late_answer() -> None:
     federation = start_unmasking()
-    for client in FIVE[:3]:
+    for client in FIVE[:3]:  # one answer fewer than the quorum of 4
         client_rounds.unmask(federation.client(client), "orchard", 0)
     federation.clock.advance(federation.settings.secure_aggregation.unmask_deadline + 1)
     cohort = federation.cohort(0)
@@ -42,7 +42,8 @@ def test_void_outcome_verifies_despite_a_late_answer() -> None:
     void_outcome = decide_outcome(federation.parent_bucket, federation.settings, cohort, "event", ReadCache())
     assert void_outcome is not None
     assert void_outcome.void_because == "answers"
-    federation.parent_bucket.remove(str(keys.Outcome("orchard", 0)))  # it is not written yet
+    # Simulate a race: the fourth answer arrives after the parent has decided on the outcome, but before it is stored.
+    federation.parent_bucket.remove(str(keys.Outcome("orchard", 0)))
     client_rounds.unmask(federation.client("doug"), "orchard", 0)
     federation.clock.advance(1)
     federation.parent_bucket.create(str(keys.Outcome("orchard", 0)), void_outcome.to_bytes())

@@ -1,4 +1,9 @@
-"""Precision weights follow their formula and use the agreed noise, whatever an update claims."""
+"""Precision weights follow their formula and use the agreed noise, whatever an update claims.
+
+A client's weight w is proportional to 1 / (τ²/n + s²). Here n is its number of examples, s is the standard deviation of
+its noise, and τ² is the heterogeneity of the clients' data. Weights are integers, scaled so that the largest is 2²⁰.
+The three test clients have 100, 50 and 7 examples.
+"""
 
 from functools import partial
 from typing import Any
@@ -60,14 +65,14 @@ def stored_update(client: str, norm: float) -> StoredUpdate:
 
 
 def test_weights_are_quadratic_when_noise_dominates():
-    # Unit "example": s ∝ 1/n, so that without heterogeneity w ∝ n²; 7² of 100² is .0049, of 2²⁰ 5,138.
+    # With the unit "example", s ∝ 1/n. Without heterogeneity, w ∝ n², which gives the ratios 1 : 0.25 : 0.0049.
     members = [stored_update(client, 1.0) for client in CLIENTS]
     client_weights = weights(settings_of(PER_EXAMPLE), members, moved=1.0, elements=10)
     assert client_weights == [2**20, 2**18, round(2**20 * 0.0049)]
 
 
 def test_weights_are_linear_when_heterogeneity_dominates():
-    # w ∝ n.
+    # The large norms make τ² large, so w ∝ n, which gives the ratios 1 : 0.5 : 0.07.
     members = [stored_update(client, 1e6) for client in CLIENTS]
     assert weights(settings_of(PER_EXAMPLE), members, moved=0.0, elements=10) == [2**20, 2**19, round(2**20 * 0.07)]
 
@@ -83,6 +88,7 @@ def test_single_update_gets_the_full_weight():
 
 @pytest.mark.parametrize("norms", [(1.3e154, 1.0, 1.0), (1.3e154, 1.3e154, 1.0)], ids=["one liar", "two liars"])
 def test_overflowing_norms_leave_positive_weights(norms: tuple[float, ...]):
+    # The square of 1.3e154 is just below the largest float64.
     members = [stored_update(client, norm) for client, norm in zip(CLIENTS, norms, strict=True)]
     assert weights(settings_of(PER_EXAMPLE), members, moved=0.0, elements=1) == [2**20, 2**19, round(2**20 * 0.07)]
 
@@ -97,9 +103,11 @@ def test_weights_recover_the_true_heterogeneity():
         3.0 + generator.standard_normal(elements) * np.sqrt(tau**2 / EXAMPLES[client] + sd**2)
         for client, sd in zip(CLIENTS, noise, strict=True)
     ]
-    members = [stored_update(client, float(np.linalg.norm(u))) for client, u in zip(CLIENTS, releases, strict=True)]
+    members = [
+        stored_update(client, float(np.linalg.norm(release))) for client, release in zip(CLIENTS, releases, strict=True)
+    ]
     client_weights = weights(settings, members, float(np.linalg.norm(np.mean(releases, axis=0))), elements)
-    precisions = np.array([1 / (tau**2 / EXAMPLES[c] + sd**2) for c, sd in zip(CLIENTS, noise, strict=True)])
+    precisions = np.array([1 / (tau**2 / EXAMPLES[client] + sd**2) for client, sd in zip(CLIENTS, noise, strict=True)])
     assert np.array(client_weights) / 2**20 == pytest.approx(precisions / precisions.max(), rel=0.02)
 
 
@@ -118,7 +126,7 @@ def test_run_uses_precision_weights_and_ignores_claims():
     client_weights = weights(federation.settings, members, moved, elements=9)
     for name in ("layer.weight", "layer.bias"):
         parts = [layout.load(data)[name].astype(np.float64) for data in updates.values()]
-        expected = sum(part * count for part, count in zip(parts, client_weights, strict=True)) / sum(client_weights)
+        expected = sum(part * weight for part, weight in zip(parts, client_weights, strict=True)) / sum(client_weights)
         assert np.allclose(honest[name], expected, rtol=1e-6)
 
     forged_run = Federation(settings_of(PER_EXAMPLE, rounds=1)).start()

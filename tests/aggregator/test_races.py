@@ -1,4 +1,4 @@
-"""Races between two functions: every single interruption at a store call, and some random interleavings."""
+"""Races between two serverless functions: every single interruption at a store call, and some random interleavings."""
 
 from collections.abc import Callable
 from typing import Any
@@ -24,7 +24,7 @@ MODEL_1 = reference(SETTINGS, [PAIR])[1]
 
 
 def ready_to_close() -> Federation:
-    """Return a federation in which both clients have their receipts and nobody has acted on these."""
+    """Return a federation in which both clients' receipts are stored, but their events have not been handled."""
     federation = Federation(SETTINGS).start()
     federation.deliver_until(keys.Receipt("orchard", 0, "alder"))
     federation.events.clear()
@@ -122,7 +122,7 @@ def test_concurrent_takeovers_write_the_same_bytes():
             digest for key, digest in federation.parent_bucket.attempts if "models/000001" in key or "summary" in key
         }
         assert federation.models[1:] == [MODEL_1]
-        assert len(digests) == 2  # one model, one summary, whoever wrote them and how often
+        assert len(digests) == 2  # all attempts wrote the same model and the same summary
 
 
 @pytest.mark.parametrize("moment", ["begin", "write", "commit"])
@@ -131,7 +131,7 @@ def test_existing_model_is_tolerated_at_any_write_stage(moment: str):
     key = "orchard/public/models/000001.safetensors"
 
     def before(call: str) -> int:
-        if call == f"{moment} {key}":
+        if call == f"{moment} {key}":  # at this moment, a second function writes the whole model
             federation.watch = lambda store: store
             federation.deliver(receipt_event("alder"))
             assert federation.models[1:] == [MODEL_1]

@@ -50,9 +50,10 @@ def a_zip() -> bytes:
     return data.getvalue()
 
 
-# A pickle of {"weights": [0.0]} that would print on being loaded; nothing ever loads it.
+# A pickle that would call print("hi") if it were loaded. Nothing ever loads it.
 A_PICKLE = b"\x80\x04\x95\x1b\x00\x00\x00\x00\x00\x00\x00\x8c\x08builtins\x8c\x05print\x93\x94\x8c\x02hi\x85\x94R\x94."
 
+# For each case: the uploaded bytes, the rejection code, and a pattern that the receipt's detail must match.
 REJECTED = {
     "nothing": (b"", "not-safetensors", "at least 8 bytes; this one has 0"),
     "seven bytes": (VALID_UPDATE[:7], "not-safetensors", "this one has 7"),
@@ -174,6 +175,7 @@ def test_metadata_length_is_limited():
         key = federation.upload("birch", 0, update_file(WEIGHTS, "birch", 0, notes="x" * length))
         parent_rounds.record(federation.parent, key)
         codes.append(federation.receipt("birch", 0).code)
+    # As the metadata grows, the update is first accepted, then exceeds the header's limit, and then the file's limit.
     assert list(dict.fromkeys(codes)) == [None, "not-safetensors", "too-large"]
 
 
@@ -244,7 +246,7 @@ def test_agreed_privacy_statement_is_accepted():
 
 def test_norm_is_the_distance_from_the_global_model():
     far = {name: array + np.float32(0.5) for name, array in FIRST.items() if array.dtype.kind == "f"}
-    expected = 0.5 * np.sqrt(9)
+    expected = 0.5 * np.sqrt(9)  # each of the model's 9 weights moves by 0.5
     federation = run_with_upload(update_file(far, "birch", 0))
     assert federation.receipt("birch", 0).update.norm == pytest.approx(expected, rel=1e-6)
     assert federation.summary(0).norms["birch"] == federation.receipt("birch", 0).update.norm
@@ -285,6 +287,7 @@ def test_overflowing_norm_is_rejected():
     ],
 )
 def test_value_is_accepted_only_if_it_rounds_to_finite(dtype: type, beyond: float, accepted: bool):
+    """`beyond` exceeds the dtype's largest value. From halfway to the next power of two, it rounds to infinity."""
     largest = float(np.finfo(dtype).max)
     federation = Federation(federation_settings(["birch"], rounds=1, quorum=1))
     first = {"w": np.array([largest, 0], dtype)}
@@ -418,7 +421,7 @@ def test_update_replaced_during_validation_is_retried(moment: str):
     with pytest.raises(VersionMismatch):
         parent_rounds.record(federation.parent, key)
     assert federation.receipt("birch", 0) is None
-    parent_rounds.record(federation.parent, key)  # a redelivery finds one version, whole
+    parent_rounds.record(federation.parent, key)  # a redelivery reads only the new version
     replacement = contents(federation.parent_bucket)[str(key)]
     assert federation.receipt("birch", 0).update.size == len(replacement)
     assert federation.receipt("birch", 0).outcome == "accepted"
@@ -436,7 +439,7 @@ def test_update_replaced_during_validation_is_retried(moment: str):
 @pytest.mark.parametrize("stop", [{}, {"tolerance": 1e-9}], ids=["one-pass", "two-passes"])
 @pytest.mark.parametrize("replacement", [with_bias(1, 2, 3), b"gone"], ids=["sound", "broken"])
 def test_replaced_member_stops_aggregation(moment: str, stop: dict, replacement: bytes, monkeypatch):
-    monkeypatch.setattr(cached, "SMALL_OBJECT", 0)  # stream the updates, as those of a large model are
+    monkeypatch.setattr(cached, "SMALL_OBJECT", 0)  # stream the updates instead of caching them, as for a large model
     monkeypatch.setattr(cached, "_HEAD_BYTES", 0)
     federation = Federation(federation_settings(stop=stop)).start()
     event = federation.deliver_until(keys.Receipt("orchard", 0, "alder"))
@@ -460,7 +463,7 @@ def test_cached_update_is_averaged_as_validated():
 
 @pytest.mark.parametrize("stop", [{}, {"tolerance": 1e-9}], ids=["one-pass", "two-passes"])
 def test_restored_member_is_averaged(stop: dict):
-    """A restored object has a new version."""
+    """An update that is restored from a backup has a new version, but is still averaged because its bytes match."""
     federation = Federation(federation_settings(stop=stop)).start()
     event = federation.deliver_until(keys.Receipt("orchard", 0, "alder"))
     replace_after_call(
@@ -476,6 +479,7 @@ def test_restored_member_is_averaged(stop: dict):
     ids=["by name", "by name, of a model with two dtypes in turn", "reversed"],
 )
 def test_tensor_order_that_needs_many_reads_is_rejected(wide: int, step: int, code: str | None):
+    """With `wide=2`, every second tensor of the model is float64. With `step=-1`, the update's tensors are reversed."""
     names = [f"layer.{number:04d}" for number in range(1200)]
     model = {}
     for name in names:

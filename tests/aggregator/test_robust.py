@@ -25,6 +25,7 @@ def apply_rule(rule: Rule, model: Arrays = MODEL, workers: int = 1) -> Arrays:
 
 
 def rows(*values: Sequence[float]) -> list[Arrays]:
+    """Return one update per sequence of values."""
     return [{"w": np.array(row, np.float32)} for row in values]
 
 
@@ -49,7 +50,7 @@ def test_trimmed_mean_trims_both_ends():
 
 
 def random_members(count: int, dtype: Any = np.float32) -> list[Arrays]:
-    """Members with many equal values, zeros of both signs among them."""
+    """Return `count` updates with many tied values, including negative zeros."""
     generator = np.random.default_rng(count)
     return [{"w": (generator.integers(-3, 4, 5_003) * -0.1).astype(dtype)} for _ in range(count)]
 
@@ -59,7 +60,7 @@ def sorted_values(members: Sequence[Arrays]) -> NDArray[np.float64]:
 
 
 def reference_median(members: Sequence[Arrays]) -> NDArray[np.float64]:
-    return np.median(sorted_values(members), axis=0) + 0.0
+    return np.median(sorted_values(members), axis=0) + 0.0  # adding 0.0 turns -0.0 into 0.0
 
 
 def reference_trimmed_mean(members: Sequence[Arrays], byzantine: int) -> NDArray[np.float64]:
@@ -125,7 +126,8 @@ def krum_selection(
 
 
 def test_krum_by_hand():
-    # On a line at 0, 1, 3, 4, 10 with f = 1, a score sums the squared distances to the n − f − 2 = 2 nearest:
+    # The n = 5 updates lie on a line, at 0, 1, 3, 4 and 10. With f = 1 Byzantine update, an update's score is the sum
+    # of its squared distances to its n − f − 2 = 2 nearest neighbours:
     # 1 + 9 = 10, 1 + 4 = 5, 1 + 4 = 5, 1 + 9 = 10, 36 + 49 = 85.
     members = rows(*([place, 0, 0, 0] for place in (0, 1, 3, 4, 10)))
     assert krum_selection(members, byzantine=1, select=1) == [1], "of equal scores, the first"
@@ -135,11 +137,12 @@ def test_krum_by_hand():
 
 
 def exact_scores(members: Sequence[Arrays], byzantine: int) -> list[Fraction]:
-    """Scores in exact arithmetic, of the updates as they are."""
+    """Return each update's Krum score in exact arithmetic, without the rounding that `select_nearest` applies."""
     vectors = [[Fraction(float(value)) for value in arrays["w"]] for arrays in members]
     scores = []
-    for one in vectors:
-        distances = sorted(sum((a - b) ** 2 for a, b in zip(one, other, strict=True)) for other in vectors)
+    for vector in vectors:
+        distances = sorted(sum((a - b) ** 2 for a, b in zip(vector, other, strict=True)) for other in vectors)
+        # The first distance is the update's distance to itself.
         scores.append(sum(distances[1 : len(members) - byzantine - 1], Fraction(0)))
     return scores
 
@@ -170,9 +173,9 @@ ATTACKS = {
 @pytest.mark.parametrize("lie", ATTACKS)
 def test_krum_excludes_outliers_of_any_size(lie: str):
     members = updates_near(1.0, 10, seed=1)
-    for liar in (2, 7):
-        members[liar] = {"w": ATTACKS[lie](members[liar]["w"])}
-    members[5] = {"w": members[5]["w"] + 5}  # a lie of a moderate size beside the large ones
+    for attacker in (2, 7):
+        members[attacker] = {"w": ATTACKS[lie](members[attacker]["w"])}
+    members[5] = {"w": members[5]["w"] + 5}  # a moderate outlier, in addition to the two large outliers
     selection = krum_selection(members, byzantine=3, select=7, model={"w": np.zeros(50, np.float32)})
     assert selection == [0, 1, 3, 4, 6, 8, 9]
 
@@ -218,7 +221,7 @@ def test_inner_products_are_exact_for_any_partition(
 
 
 def test_the_products_of_few_long_updates_are_exact():
-    size = 2**18 + 1  # in one sum the squares would go beyond 2⁵³
+    size = 2**18 + 1  # the sum of all squares exceeds 2⁵³, above which float64 cannot hold every integer
     largest = 2**18 - 1
     files = files_of([{"w": np.full(size, largest, np.float32)}] * 3)
     products = krum_module._compute_gram_matrix(

@@ -1,4 +1,7 @@
-"""The storage requests of a private, masked round of three clients with warm instances."""
+"""The number of storage requests in a round of three clients, with DP and secure aggregation.
+
+All parties are warm: they keep their caches between calls.
+"""
 
 import pytest
 
@@ -9,11 +12,13 @@ from tests.support.federations.warm import start_private_federation
 
 @pytest.fixture(scope="module")
 def requests():
+    """Return the request counts of an early and a late round, each keyed by (party, request)."""
     federation = start_private_federation(rounds=25)
     return {round_: federation.count_round(round_) for round_ in (3, 23)}
 
 
 def count(requests, party, start=""):
+    """Return how many of a party's requests begin with `start`."""
     return sum(times for (who, call), times in requests.items() if who == party and call.startswith(start))
 
 

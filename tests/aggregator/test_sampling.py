@@ -19,6 +19,7 @@ ROUNDS = 5
 
 
 def sampling(sample: int = 3, quorum: int = 3) -> FederationSettings:
+    """Return settings that sample from six clients, of which the first four have an inbox."""
     round_section = {"quorum": quorum, "deadline": DEADLINE, "sample": sample}
     return federation_settings(SIX, ROUNDS, quorum, SIX[:4], round=round_section)
 
@@ -26,10 +27,10 @@ def sampling(sample: int = 3, quorum: int = 3) -> FederationSettings:
 def expected_sample(federation: Federation, round_: int) -> list[str]:
     """Compute a round's sample as docs/specification/format.md specifies it."""
     if round_:
-        before = federation.models[round_ - 1]
+        seed_source = federation.models[round_ - 1]
     else:
-        before = federation.folder("public/federation.json").popitem()[1]
-    seed = hashlib.sha256(before).hexdigest()
+        seed_source = federation.folder("public/federation.json").popitem()[1]
+    seed = hashlib.sha256(seed_source).hexdigest()
     order = sorted(SIX, key=lambda client: hashlib.sha256(f"{seed}/{round_}/{client}".encode()).digest())
     return sorted(order[: federation.settings.round.sample])
 
@@ -66,10 +67,10 @@ def test_sample_does_not_depend_on_event_delivery():
 
 def test_answer_from_an_unsampled_client_is_ignored():
     federation = Federation(sampling()).start()
-    stranger = next(client for client in SIX if client not in expected_sample(federation, 0))
-    federation.upload(stranger, 0, b"an update")
+    unsampled = next(client for client in SIX if client not in expected_sample(federation, 0))
+    federation.upload(unsampled, 0, b"an update")
     federation.run()
-    assert federation.receipt(stranger, 0) is None
+    assert federation.receipt(unsampled, 0) is None
     assert federation.models == Federation(sampling()).run().models
 
 
@@ -94,12 +95,12 @@ def test_unsampled_client_is_not_reported_missing():
 def test_verify_detects_an_unsampled_client_in_a_cohort():
     federation = Federation(sampling()).run()
     cohort = federation.cohort(1)
-    stranger = next(client for client in SIX if client not in expected_sample(federation, 1))
-    forged = cohort.model_copy(update={"absent": (stranger,)})
+    unsampled = next(client for client in SIX if client not in expected_sample(federation, 1))
+    forged = cohort.model_copy(update={"absent": (unsampled,)})
     federation.parent_bucket.replace(str(keys.Cohort("orchard", 1)), forged.to_bytes())
     bad = [verdict for verdict in verify(federation.parent_bucket, "orchard") if verdict.verdict == "bad"]
     assert [verdict.round for verdict in bad] == [1]
-    assert f"names sites that the round did not ask: {stranger}" in bad[0].detail
+    assert f"names sites that the round did not ask: {unsampled}" in bad[0].detail
 
 
 @pytest.mark.lengthy

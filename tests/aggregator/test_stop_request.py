@@ -80,8 +80,8 @@ def test_stop_survives_a_crash_at_any_call(when):
 
     no_crash = Crash()
     expected = run(no_crash).models
-    for at in range(len(no_crash.calls)):
-        federation = run(Crash(at, when, Killed))
+    for call_index in range(len(no_crash.calls)):
+        federation = run(Crash(call_index, when, Killed))
         assert_stopped_and_verified(federation)
         assert federation.models == expected
         assert count_charges(federation) == [1, 1]
@@ -113,6 +113,7 @@ def test_verify_refuses_a_discarded_round_without_a_stop_request():
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("masked", "frozen"), [(False, False), (True, False), (True, True)])
 def test_stopped_table_study_keeps_its_fitted_model(tmp_path, masked, frozen):
+    """The stop arrives in round 5. `frozen` says whether that round's cohort has already been frozen."""
     if masked:
         masks = {"secure_aggregation": {"unmask_deadline": 10**6}}
     else:
@@ -136,7 +137,7 @@ def test_stopped_table_study_keeps_its_fitted_model(tmp_path, masked, frozen):
     assert plan.crashed
     assert_stopped_and_verified(federation)
     assert count_charges(federation) == charges
-    if frozen:  # the paid round is unmasked for its one cohort, and the next one is discarded
+    if frozen:  # round 5 is already paid for, so it is completed with the same cohort, and round 6 is discarded
         assert federation.cohort(5) == cohort
         assert federation.summary(5).averaged == ("a", "b", "c")
     else:

@@ -73,7 +73,7 @@ def test_void_round_does_not_trigger_the_tolerance():
 
 
 def run_with_accuracies(*accuracies: float | None, rounds: int | None = None, **stop: object) -> Federation:
-    """Return a run in which all clients find these accuracies of model 0, 1, …, and share them."""
+    """Return a run in which all clients report these accuracies for models 0, 1, …. None means no report."""
     settings = federation_settings(rounds=rounds or len(accuracies), metrics={"share": "open"}, stop=stop)
 
     def metrics(_: str, round_: int) -> dict[str, float]:
@@ -89,14 +89,14 @@ def run_with_accuracies(*accuracies: float | None, rounds: int | None = None, **
     ("accuracies", "patience", "end"),
     [
         ([0.5, 0.4, 0.4, 0.4], 1, ("patience", 2)),
-        ([0.5, 0.5, 0.9, 0.9], 1, ("patience", 2)),  # as good is not better
+        ([0.5, 0.5, 0.9, 0.9], 1, ("patience", 2)),  # a tie is not an improvement
         ([0.5, 0.6, 0.55, 0.6, 0.7], 2, ("patience", 4)),
         ([0.5, 0.4, 0.51, 0.4, 0.52, 0.4], 2, ("rounds", 6)),
         ([0.1, 0.2, 0.3], 1, ("rounds", 3)),
         ([-3.0, -2.0, -1.0, -1.5], 1, ("patience", 4)),  # a loss, negated
-        ([0.5, 0.4, 0.4], 2, ("patience", 3)),  # the last round, too, says patience: it comes first
+        ([0.5, 0.4, 0.4], 2, ("patience", 3)),  # in the last round, "patience" takes priority over "rounds"
         ([None, None, None], 1, ("rounds", 3)),
-        ([0.5, None, None, 0.6, None, 0.55], 1, ("patience", 6)),  # silence is no sign of anything
+        ([0.5, None, None, 0.6, None, 0.55], 1, ("patience", 6)),  # rounds without a metric do not use up patience
     ],
 )
 def test_patience_ends_a_run_without_improvement(accuracies: list[float | None], patience: int, end: tuple[str, int]):
@@ -248,4 +248,4 @@ def test_a_summary_is_a_pure_function():
     other_event = cohort("alder", "cedar", b=0.1, a=0.3).model_copy(update={"frozen_by": "another event"})
     assert summary_of(settings, other_event, Change(1, 3)).to_bytes() == first.to_bytes()
     assert first.relative_change == 0.333333
-    assert first.num_examples == 107
+    assert first.num_examples == 107  # alder's 100 and cedar's 7

@@ -28,10 +28,10 @@ from tests.support.stores.buckets import contents
 from tests.support.stores.watched import Crash, CrashingStore, Killed
 
 FIVE = ("alder", "birch", "cedar", "dogwood", "elder")
-ETA = 0.3
-BETA_1 = 0.8
-BETA_2 = 0.9
-TAU = 0.05
+ETA = 0.3  # the server's learning rate
+BETA_1 = 0.8  # the decay rate of the first moment, m
+BETA_2 = 0.9  # the decay rate of the second moment, v
+TAU = 0.05  # added to √v in the step's denominator
 
 Moments = dict[str, list[np.ndarray[Any, Any]]]
 
@@ -42,7 +42,13 @@ def weighted_mean(members: Sequence[tuple[Arrays, int]], name: str) -> np.ndarra
 
 
 def adaptive(second: Callable[[Any, Any], Any]) -> Callable[..., Any]:
-    """Reddi et al. 2021, algorithm 2, lines 11 to 13."""
+    """Return an adaptive optimizer's step, following Reddi et al. 2021, algorithm 2, lines 11 to 13.
+
+    The step maps (mean difference, m, v) to (change of the model, new m, new v).
+
+    Args:
+        second: computes the new second moment from v and the squared mean difference.
+    """
 
     def step(delta: Any, m: Any, v: Any) -> Any:
         m = BETA_1 * m + (1 - BETA_1) * delta
@@ -99,6 +105,7 @@ def expected_models(name: str, cohorts: Sequence[Sequence[str]]) -> list[Arrays]
         next_model: dict[str, Any] = dict(model)
         for key, (m, v) in moments.items():
             change, m, v = step(weighted_mean(members, key) - model[key], m, v)
+            # Between rounds, the moments are stored in float32.
             moments[key] = [part.astype(np.float32).astype(np.float64) for part in (m, v)]
             next_model[key] = (model[key] + change).astype(np.float32)
         model = next_model
@@ -122,8 +129,8 @@ def test_server_optimizer_matches_its_paper(name: str):
 
 
 def test_fedadam_by_hand():
-    # One element at 1, one update at 3: Δ = 2, m = .2·2 = .4, v = .9·.0025 + .1·4 = .40225,
-    # x = 1 + .3·.4/(√.40225 + .05) = 1.175389…
+    # The model's only weight is 1, and the update is 3. So Δ = 2, m = 0.2·2 = 0.4 and v = 0.9·0.05² + 0.1·4 = 0.40225.
+    # The new weight is 1 + 0.3·m / (√v + 0.05).
     strategy = settings_of("fedadam").strategy
     model = store_and_open(file_of({"w": np.array([1.0])}, {}))
     optimizer = fedadam.optimizer(strategy, model, None)
@@ -218,13 +225,13 @@ def test_optimizer_survives_a_crash_at_any_call():
     counted.run()
     assert any(call == "commit orchard/rounds/000001/optimizer.safetensors" for call in plan.calls)
     for when in ("before", "after"):
-        for at in range(0, len(plan.calls)):
-            crash = Crash(at, when, Killed)
+        for call_index in range(0, len(plan.calls)):
+            crash = Crash(call_index, when, Killed)
             federation = Federation(settings).start()
             federation.watch = lambda store, crash=crash: CrashingStore(store, crash)
             federation.run()
             federation.watch = lambda store: store
-            assert federation.models == undisturbed.models, plan.calls[at]
+            assert federation.models == undisturbed.models, plan.calls[call_index]
             assert federation.folder("rounds/000001/optimizer") == undisturbed.folder("rounds/000001/optimizer")
 
 
@@ -241,7 +248,7 @@ def abandoned_cohort(settings: FederationSettings) -> Federation:
     with pytest.raises(Killed):
         federation.deliver(receipt_event("alder"))
     federation.watch = lambda store: store
-    federation.clock.advance(1000)
+    federation.clock.advance(1000)  # past the crashed function's time limit, so that another function may take over
     return federation
 
 
@@ -252,12 +259,12 @@ def aggregate(client: str) -> Act:
 @pytest.mark.lengthy
 def test_concurrent_aggregators_write_the_same_state():
     prepare = partial(abandoned_cohort, settings_of("fedadam", PAIR, rounds=1))
-    alone = prepare()
-    alone.deliver(receipt_event("alder"))
+    without_race = prepare()
+    without_race.deliver(receipt_event("alder"))
     for choose in schedules(prepare, aggregate("alder"), aggregate("birch")):
         federation = race(prepare, aggregate("alder"), aggregate("birch"), choose)
-        assert federation.models == alone.models
-        assert federation.folder("rounds/") == alone.folder("rounds/")
+        assert federation.models == without_race.models
+        assert federation.folder("rounds/") == without_race.folder("rounds/")
 
 
 @pytest.mark.parametrize("at", [-1, 20, 8])
@@ -337,9 +344,9 @@ def test_uniform_weights_ignore_example_counts():
 
 
 def test_nothing_but_the_state_is_added_to_the_bucket():
-    plain = contents(Federation(settings_of("fedavg")).run().parent_bucket).keys()
-    state = contents(Federation(settings_of("fedadam")).run().parent_bucket).keys()
-    assert state - plain == {f"orchard/rounds/{round_:06d}/optimizer.safetensors" for round_ in range(3)}
+    fedavg_keys = contents(Federation(settings_of("fedavg")).run().parent_bucket).keys()
+    fedadam_keys = contents(Federation(settings_of("fedadam")).run().parent_bucket).keys()
+    assert fedadam_keys - fedavg_keys == {f"orchard/rounds/{round_:06d}/optimizer.safetensors" for round_ in range(3)}
 
 
 @pytest.mark.parametrize("strategy", [None, FedAvgM(name="fedavgm")])

@@ -19,6 +19,7 @@ def upload(bucket, name):
 
 
 def trigger(bucket, names):
+    """Call the parent's function with an object-created event for each of these keys."""
     parent = rounds.Parent(bucket, open_store, 0)
     side = dispatch.Side(
         None, "gs://b", lambda event: rounds.handle(parent, event), print, report_stray=StrayLog(bucket).check_object

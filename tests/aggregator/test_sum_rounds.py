@@ -1,4 +1,9 @@
-"""The additive model through the production handlers: noise, ledger, secure aggregation, absences and verification."""
+"""The additive model through the production handlers: noise, ledger, secure aggregation, absences and verification.
+
+The default study has six rounds besides its `rounds` fitting rounds. Rounds 0 to 2 estimate ranges, round 3 estimates
+marginal distributions, and the last two rounds evaluate the model on held-out rows. It has ε = 4 and δ = 1e-5, and
+each client has about 800 training rows. The best possible AUC is about 0.86.
+"""
 
 import json
 import math
@@ -76,6 +81,7 @@ def test_independent_accountant_confirms_epsilon(finished, held_out):
 
 
 def test_parallel_composition_applies_only_within_a_study(finished):
+    """Training rows and held-out rows are disjoint, so each group of rounds may spend the whole ε."""
     charges = charges_of(finished, "a")
     assert 3.999 < epsilon(events_of(charges), 1e-5) <= 4
     assert epsilon(events_of([charges[0], *charges[-2:]]), 1e-5) == pytest.approx(4, abs=1e-6), "missed most training"
@@ -93,7 +99,7 @@ def test_every_upload_has_the_noise_that_its_charge_claims(finished):
             uploaded = layout.load(finished.parent_bucket.read(str(keys.Answer("study", client, charge.round))))["sum"]
             noise = uploaded - learner.row_sum(charge.round, finished.state(charge.round), split)
             standardized.setdefault(charge.round, []).extend(noise / charge.events[0].noise_multiplier)
-    for draws in standardized.values():
+    for draws in standardized.values():  # both tolerances are four standard errors
         assert np.std(draws) == pytest.approx(1, abs=4 / math.sqrt(2 * len(draws)))
         assert np.mean(draws) == pytest.approx(0, abs=4 / math.sqrt(len(draws)))
 
@@ -138,10 +144,11 @@ def test_masked_study_with_pairs_and_absences_verifies(tmp_path):
     assert verdicts(federation.parent_bucket) == {"good"}
     assert list(AdditiveModel.from_state(federation.settings.table, federation.state()).site_effects) == [*"abc"]
     assert read_bucket(federation.parent_bucket, "study")[0]["row_flow"]["missing_sites"] == {"d": {"fitting": 3}}
-    spent = sum(
+    # In Gaussian DP, a release with the noise multiplier z adds 1/z² to μ².
+    mu_squared = sum(
         charge.events[0].noise_multiplier ** -2 for charge in charges_of(federation, "a") if not charge.held_out
     )
-    assert spent**0.5 == pytest.approx(gaussian_mu(4, 1e-5), rel=1e-3)
+    assert mu_squared**0.5 == pytest.approx(gaussian_mu(4, 1e-5), rel=1e-3)
 
 
 def test_verify_checks_the_total_to_the_byte(finished):
@@ -181,9 +188,11 @@ def test_masked_totals_have_the_expected_noise(tmp_path, monkeypatch):
     for round_, (planned, charge) in enumerate(zip(learner.plan, charges_of(federation, "a"), strict=True)):
         exact = sum(learner.row_sum(round_, federation.state(round_), split) for split in splits)
         client_sd = charge.events[0].noise_multiplier / math.sqrt(count_honest_clients(settings))
+        # The total has the noise of three clients. The tolerance is four standard errors.
         assert np.std(totals[round_].values - exact) == pytest.approx(
             client_sd * 3**0.5, rel=4 / math.sqrt(2 * planned.size)
         )
+        # The fixed-point step is the largest power of two that is at most 1/64 of the noise's standard deviation.
         assert client_sd / 128 < sum_fixed_point(settings, planned).step <= client_sd / 63
     upload = layout.load(federation.parent_bucket.read(str(keys.Answer("study", "a", 0))))
     assert set(upload) == {"masked", "commit", "sealed"}
@@ -255,6 +264,7 @@ def test_a_study_without_a_fitted_round_ends_as_failed(tmp_path):
 
 def test_rows_beyond_the_declared_count_are_used(tmp_path):
     federation = TableFederation(tmp_path, table_settings(rounds=1, examples=500)).run()
+    # The last three entries count rows by target value. They total 3 × 800 training rows, not the declared 3 × 500.
     assert federation.state()["model.mass"][-3:].sum() == pytest.approx(2400, rel=0.1)
 
 

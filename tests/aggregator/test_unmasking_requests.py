@@ -24,7 +24,7 @@ def requests_of_answers(clients: int) -> int:
 
     store = WatchedStore(federation.parent_bucket, record_call, lambda number: None)
     parent = Parent(store, federation._open_inbox, time_limit=1)
-    federation.clock.advance(2)  # past the time limit, so that other invocations may repeat the requests
+    federation.clock.advance(2)  # past the time limit, after which any invocation may resend the requests for shares
     for client in names:
         client_rounds.unmask(federation.client(client), "orchard", 0)
         parent_rounds.aggregate(parent, "orchard", 0, client)

@@ -30,7 +30,7 @@ def verify_forged_round(change: Change, federation: Federation | None = None) ->
             case keys.Cohort():
                 store.create(name, cohort.to_bytes())
             case keys.Model(round=1) | keys.Summary() | keys.Finished():
-                pass
+                pass  # omit the results of the honest round
             case _:
                 store.create(name, data)
     commit(store, federation.settings, cohort, 1)
@@ -38,6 +38,8 @@ def verify_forged_round(change: Change, federation: Federation | None = None) ->
 
 
 def with_cedar(**changes: object) -> Change:
+    """Return a function that overrides these fields of cedar's update in a cohort."""
+
     def change(cohort: Cohort) -> Cohort:
         def change_member(member: StoredUpdate) -> StoredUpdate:
             if member.client == "cedar":
@@ -93,6 +95,7 @@ def test_false_rejection_is_detected() -> None:
 
 
 def verify_forged_receipt(federation: Federation, outcome: str) -> list[Verdict]:
+    """Verify a round in which the parent falsely records cedar's update as "rejected" or "withdrawn"."""
     key = str(keys.Receipt("orchard", 0, "cedar"))
     receipt = Receipt.from_bytes(federation.parent_bucket.read(key), key)
     code = RejectionCode.NORM if outcome == "rejected" else None

@@ -17,13 +17,14 @@ from tests.support.settings import federation_settings
 from tests.support.stores.watched import WatchedStore
 
 CLIENTS = [f"client-{number:03d}" for number in range(100)]
-# Cloud requests per store call. A cold instance also lists each folder that it finds, here one.
+# The number of cloud requests that each kind of store call makes. `folders` makes two: a new instance lists the bucket,
+# and then each folder that it finds, and these buckets have one folder.
 LISTS = {"list": 1, "folders": 2}
 READS = {"read": 1, "read_into": 1, "stat": 1}
 
 
 class Waiting:
-    """A federation with a hundred inboxes, of which half have answered round `rounds`."""
+    """A federation of a hundred clients with inboxes. Half of the clients have answered round `rounds`."""
 
     def __init__(self, rounds: int) -> None:
         self._calls: list[str] = []
@@ -74,7 +75,7 @@ def test_a_poll_makes_a_fixed_number_of_requests(rounds: int) -> None:
 
 
 def requests_of_a_round(clients: int) -> dict[str, int]:
-    """Count the requests of a later, event-driven round on warm instances, by kind."""
+    """Count the requests of round 1 by kind, when events drive the round and the parent keeps its caches."""
     calls: list[str] = []
     names = CLIENTS[:clients]
     settings = federation_settings(names, rounds=3, quorum=clients, inboxes=names)
@@ -105,8 +106,8 @@ def test_requests_grow_linearly_with_clients():
     few, more, many = map(requests_of_a_round, (10, 20, 40))
     per_client = {kind: (more[kind] - few[kind]) // 10 for kind in few}
     assert many == {kind: more[kind] + 20 * per_client[kind] for kind in per_client}
-    thousand = {kind: few[kind] + 990 * per_client[kind] for kind in per_client}
-    assert list(thousand.values()) == [6002, 16007, 5003]  # lists, reads, writes
+    for_1000_clients = {kind: few[kind] + 990 * per_client[kind] for kind in per_client}
+    assert list(for_1000_clients.values()) == [6002, 16007, 5003]  # lists, reads, writes
 
 
 def test_tickets_are_sent_concurrently_and_independently():

@@ -259,7 +259,7 @@ def test_unreachable_inbox_does_not_block_others(error: type[Exception]):
 
 def test_slow_inboxes_do_not_block_aggregation():
     federation = Federation().start()
-    second = federation_settings(name="apiary")  # the first that a sweep comes to
+    second = federation_settings(name="apiary")  # a sweep visits "apiary" before "orchard"
     start(federation.parent_bucket, second, model_file(second, 0, FIRST))
     for settings in (federation.settings, second):
         for client in ("alder", "birch"):
@@ -349,7 +349,8 @@ def test_instance_reads_each_receipt_once():
     while federation.events:
         event = federation.events.pop(0)
         if event.bucket == "parent":
-            is_answer = isinstance(keys.parse(event.key), keys.Answer)  # an instance knows its own receipts
+            # Other instances write the receipts. If `instance` wrote them, it would cache them and never read them.
+            is_answer = isinstance(keys.parse(event.key), keys.Answer)
             handle(federation.parent if is_answer else instance, event)
     assert {reads[f"read {keys.Receipt('orchard', 0, client)}"] for client in CLIENTS} == {1}
     assert federation.finished
