@@ -1,4 +1,7 @@
-"""The aggregator's benchmarks run, agree with their peers, and measure what the documents say. Nothing is timed."""
+"""The aggregation benchmarks run, the compared aggregators agree, and peak memory stays within its estimate.
+
+No test asserts on speed.
+"""
 
 import json
 import sys

@@ -54,9 +54,10 @@ def models_of(strategy: dict[str, Any], model: NDArray[np.float32], updates: NDA
 
 @pytest.fixture(scope="module")
 def numbers() -> dict[str, Any]:
+    """Return the inputs that both libraries aggregate."""
     generator = np.random.default_rng(7)
     updates = generator.standard_normal((ROUNDS, len(CLIENTS), ELEMENTS)).astype(np.float32)
-    updates[:, 4] += 3
+    updates[:, 4] += 3  # make one client an outlier
     return {
         "model": generator.standard_normal(ELEMENTS).astype(np.float32),
         "updates": updates,
@@ -66,6 +67,7 @@ def numbers() -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def flowers(numbers: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    """Return Flower's model after each round, by strategy."""
     folder = tmp_path_factory.mktemp("flower")
     np.savez(folder / "in.npz", **numbers)
     python = flower_python(ROOT / ".cache" / "benchmarks")

@@ -1,4 +1,4 @@
-"""The latency benchmark counts the SDKs' real requests, of the checkout that it is given."""
+"""The latency benchmark counts the cloud SDKs' real requests, and can measure another checkout of the repository."""
 
 import pytest
 

@@ -9,7 +9,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 CACHE_CAPACITY = 16  # MiB of small objects, which a function keeps between calls
-ALLOWED_GROWTH = CACHE_CAPACITY + 16  # MiB; the rest is for garbage that has not been collected yet
+ALLOWED_GROWTH = CACHE_CAPACITY + 16  # MiB; the extra 16 are for garbage that has not been collected yet
 PARAMETERS = 200_000  # the 100 updates then have 76 MiB, so keeping them all would fail the test
 
 

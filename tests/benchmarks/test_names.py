@@ -1,4 +1,4 @@
-"""Benchmarks keep their short `python -m` names, and name what they need."""
+"""Benchmarks still run under their short names (`python -m benchmarks.NAME`), and report a missing library."""
 
 import re
 import subprocess

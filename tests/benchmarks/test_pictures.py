@@ -22,7 +22,7 @@ RENDERERS: dict[str, Callable[[dict[str, Any]], str]] = {
     "cnn-opacus": cnn_picture.draw,
     "poisoned": poison_picture.draw,
 }
-PRIVATE = [name for name in RENDERERS if name != "poisoned"]  # those that show an ε
+PRIVATE = [name for name in RENDERERS if name != "poisoned"]  # the pictures that show an ε
 
 
 def figures(name: str) -> dict[str, Any]:

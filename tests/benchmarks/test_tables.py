@@ -38,6 +38,7 @@ def test_four_files_become_a_private_model_by_three_commands(tmp_path: Path) -> 
 
 @pytest.mark.lengthy
 def test_auc_interval_has_coverage_with_few_patterns(tmp_path: Path) -> None:
+    """The only input has four values, so the rows' predictions are heavily tied."""
     generator = np.random.default_rng(0)
     grades = generator.integers(4, size=5000)
     lines = [f"{'abcd'[grade]},{int(generator.random() < 0.1 + 0.2 * grade)}" for grade in grades]
@@ -47,5 +48,5 @@ def test_auc_interval_has_coverage_with_few_patterns(tmp_path: Path) -> None:
     result = CliRunner().invoke(holdout.main, options)
     assert result.exit_code == 0, result.output
     auc = json.loads((tmp_path / "out.json").read_text())["cases"][0]["figures"]["auc"]
-    assert auc["given"] == 1
+    assert auc["given"] == 1  # the fraction of runs that reported an AUC
     assert auc["coverage"] >= 0.85
