@@ -103,7 +103,7 @@ def test_huge_header_is_refused_after_one_short_read():
     federation.watch = count_reads
     with pytest.raises(InvalidTensorFile, match="header of 95000000 bytes"):
         client_rounds.handle(federation.client("alder"), ObjectCreated("alder", TICKET, "event"))
-    assert sum(store.asked for store in stores) == 2**14
+    assert sum(store.asked for store in stores) == 2**14  # only the file's first 16 KiB were requested
     assert federation.uploads() == {}
 
 

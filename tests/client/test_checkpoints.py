@@ -108,11 +108,12 @@ class Case:
         return initial_model(task(self.folder, *self.extra_code), self.settings)
 
     def saves(self, pace: Pace, begun: float = 0.0, model: str = "m") -> Checkpoints:
+        """Return the checkpointer of one invocation. `begun` is its start time, and `model` the model's digest."""
         training = {"client": self.client, "model_sha256": model, "settings_sha256": self.settings.sha256}
         return Checkpoints(self.state, "orchard", 0, lambda: training, pace, begun, lambda: True)
 
     def learn(self, saves: Checkpoints) -> Learned:
-        """Train as a new process would, with nothing but the checkpoints of earlier ones."""
+        """Train as a new process would, with nothing but the checkpoints of earlier processes."""
         torch.manual_seed(np.random.default_rng().integers(1000))
         site_settings = client_settings(self.client, self.settings).model_copy(
             update={"data": "own.npz", "micro_batch": 16}
@@ -175,18 +176,18 @@ every_loop = pytest.mark.parametrize(
 )
 
 
-# The same bytes.
+# Resumed training gives the same result as uninterrupted training.
 
 
 @pytest.mark.lengthy
 @every_loop
 def test_pausing_at_any_step_gives_the_same_bytes(tmp_path: Path, name: str):
     case, steps = case_of(tmp_path, name)
-    whole = case.train_uninterrupted()
-    for piece in range(1, steps + 1):
-        resumed, invocations = with_empty_state(case).train_with_pauses(piece)
-        assert resumed == whole
-        assert invocations == steps // piece + 1
+    uninterrupted = case.train_uninterrupted()
+    for steps_per_invocation in range(1, steps + 1):
+        resumed, invocations = with_empty_state(case).train_with_pauses(steps_per_invocation)
+        assert resumed == uninterrupted
+        assert invocations == steps // steps_per_invocation + 1
 
 
 AUGMENTED = """
@@ -211,21 +212,21 @@ def test_full_batch_step_resumes_with_random_augmentation(tmp_path: Path):
     write_task(tmp_path, AUGMENTED)
     case.extra_code = (AUGMENTED,)
     case.uniforms = np.random.default_rng(9).random
-    pieces, invocations = with_empty_state(case).train_with_pauses(1)
+    resumed, invocations = with_empty_state(case).train_with_pauses(1)
     assert invocations == 5
     for name, tensor in layout.load(case.train_uninterrupted()).items():
-        assert layout.load(pieces)[name] == pytest.approx(tensor, abs=1e-6)
+        assert layout.load(resumed)[name] == pytest.approx(tensor, abs=1e-6)
 
 
 def test_resumed_sum_keeps_its_slots(tmp_path: Path):
     """With new slots in each invocation, some examples would be added twice and others never."""
     case, _ = case_of(tmp_path, "one step")
     case.uniforms = np.random.default_rng(9).random
-    whole = layout.load(case.train_uninterrupted())
+    uninterrupted = layout.load(case.train_uninterrupted())
     resumed, _ = with_empty_state(case).train_with_pauses(1)
-    pieces = layout.load(resumed)
-    for name, tensor in whole.items():
-        assert pieces[name] == pytest.approx(tensor, rel=1e-5, abs=1e-12)
+    resumed_tensors = layout.load(resumed)
+    for name, tensor in uninterrupted.items():
+        assert resumed_tensors[name] == pytest.approx(tensor, rel=1e-5, abs=1e-12)
 
 
 def sampled_case(folder):
@@ -237,11 +238,11 @@ def sampled_case(folder):
 
 
 def test_a_sampled_round_resumes_with_its_first_sample(tmp_path):
-    whole = layout.load(sampled_case(tmp_path).train_uninterrupted())
-    pieces, invocations = sampled_case(tmp_path).train_with_pauses(1)
+    uninterrupted = layout.load(sampled_case(tmp_path).train_uninterrupted())
+    resumed, invocations = sampled_case(tmp_path).train_with_pauses(1)
     assert invocations > 2
-    for name, tensor in whole.items():
-        assert layout.load(pieces)[name] == pytest.approx(tensor, rel=1e-5, abs=1e-12)
+    for name, tensor in uninterrupted.items():
+        assert layout.load(resumed)[name] == pytest.approx(tensor, rel=1e-5, abs=1e-12)
 
 
 def test_a_sampled_round_starts_again_on_other_rows(tmp_path):
@@ -260,7 +261,7 @@ def test_a_sampled_round_starts_again_on_other_rows(tmp_path):
 @every_loop
 def test_crashed_training_resumes_from_its_checkpoint(tmp_path: Path, name: str):
     case, steps = case_of(tmp_path, name)
-    whole = case.train_uninterrupted()
+    uninterrupted = case.train_uninterrupted()
     clock = StepClock()
 
     def crashing_clock() -> float:
@@ -273,7 +274,7 @@ def test_crashed_training_resumes_from_its_checkpoint(tmp_path: Path, name: str)
     saved = len(case.checkpoints())
     assert saved >= 1
     resumed_clock = StepClock()
-    assert serialize(case.learn(case.saves(Pace(resumed_clock)))) == whole
+    assert serialize(case.learn(case.saves(Pace(resumed_clock)))) == uninterrupted
     assert resumed_clock.now < steps
 
 
@@ -285,7 +286,8 @@ def test_resuming_does_not_reload_used_examples(tmp_path: Path):
     training = LocalTraining(site_settings, tmp_path, np.zeros, np.zeros)
     training(Assignment(site_settings.agreement[0], case.settings, 0, case.model, None, case.saves(Pace(StepClock()))))
     (loaded,) = {id(cached.module.loaded): cached.module.loaded for cached in training._tasks.values()}.values()
-    assert len(loaded) == 1 + 3 * 22 - (22 + 18)  # one to see that examples are pairs
+    # One example is loaded to check its format. Of 3 epochs of 22 examples, the first 7 batches had covered 22 + 18.
+    assert len(loaded) == 1 + 3 * 22 - (22 + 18)
 
 
 def test_batch_order_matches_torch():
@@ -319,20 +321,20 @@ def test_resumed_dp_sgd_uses_fresh_noise_once_per_step(tmp_path: Path):
     clock = StepClock()
 
     def crashing_clock() -> float:
-        if clock() == 5:  # saving looks at the clock, too
+        if clock() == 5:  # after the fourth step, because saving the checkpoint also reads the clock
             raise Killed
         return clock.now
 
     with pytest.raises(Killed):
         case.learn(case.saves(Pace(crashing_clock, save_every=3)))  # saved after the third step, died after the fourth
-    assert len(drawn) == 2 * steps
+    assert len(drawn) == 2 * steps  # each step draws noise for the weight and for the bias
     assert len(case.checkpoints()) == 1
     resumed = case.learn(case.saves(Pace(StepClock()))).difference
     draws_per_step = len(drawn) // (steps + 1)
     used_noise = [array for index, array in enumerate(drawn) if index // draws_per_step != 3]  # all but the lost step
     replayed: Iterator[np.ndarray] = iter(used_noise)
-    whole = replace(with_empty_state(case), normals=lambda _: next(replayed))
-    assert serialize(whole.learn(whole.saves(Pace(StepClock())))) == layout.dump(resumed, {})
+    uninterrupted = replace(with_empty_state(case), normals=lambda _: next(replayed))
+    assert serialize(uninterrupted.learn(uninterrupted.saves(Pace(StepClock())))) == layout.dump(resumed, {})
     assert next(replayed, None) is None
     assert len({array.tobytes() for array in drawn}) == len(drawn)
 
@@ -355,7 +357,7 @@ def test_checkpoint_of_another_training_is_ignored(tmp_path: Path):
     assert steps_of(replace(case, client="alder")) == steps
     assert steps_of(replace(case, settings=republished(case.settings, rounds=9))) == steps
     assert steps_of(replace(case, extra_code=(STATEFUL_TASK, "# mended"))) == steps
-    write_data(tmp_path / "own.npz", examples=24)  # as many batches
+    write_data(tmp_path / "own.npz", examples=24)  # more examples, but the same number of batches
     assert steps_of(case) == steps
 
 
@@ -372,36 +374,36 @@ def test_sum_restarts_when_rows_are_reordered(tmp_path: Path):
 
 def test_newest_valid_checkpoint_is_used(tmp_path: Path, caplog: pytest.LogCaptureFixture):
     case, steps = case_of(tmp_path, "momentum")
-    whole = case.train_uninterrupted()
+    uninterrupted = case.train_uninterrupted()
     for _ in range(2):
         with pytest.raises(TrainingPaused):
             case.learn(case.saves(Pace(StepClock(), stop_after=3)))
     case.state.create(str(keys.Checkpoint("orchard", 0, 2)), b"\x08\0\0\0\0\0\0\0{}")
     case.state.create(str(keys.Checkpoint("orchard", 1, 0)), b"of another round")
     clock = StepClock()
-    assert serialize(case.learn(case.saves(Pace(clock)))) == whole
+    assert serialize(case.learn(case.saves(Pace(clock)))) == uninterrupted
     assert clock.now == steps - 6
     assert "000000/0002.safetensors in memory:// is not a valid checkpoint" in caplog.text
 
 
 def test_overlapping_invocations_give_the_same_result(tmp_path: Path):
     case, _ = case_of(tmp_path, "momentum")
-    whole = case.train_uninterrupted()
+    uninterrupted = case.train_uninterrupted()
     updates = []
 
     class Overlapped(StepClock):
         def __call__(self) -> float:
             if self.now == 4:
-                with torch.random.fork_rng():  # the other one is another process
+                with torch.random.fork_rng():  # a real second invocation would have its own random state
                     updates.append(serialize(case.learn(case.saves(Pace(StepClock(), save_every=2)))))
             return super().__call__()
 
     updates.append(serialize(case.learn(case.saves(Pace(Overlapped(), save_every=1)))))
-    assert updates == [whole, whole]
+    assert updates == [uninterrupted, uninterrupted]
     assert [keys.parse(key) for key in case.checkpoints()] == [
         keys.Checkpoint("orchard", 0, number) for number in range(len(case.checkpoints()))
     ]
-    assert case.train_with_pauses(100) == (whole, 1)
+    assert case.train_with_pauses(100) == (uninterrupted, 1)
 
 
 def test_checkpoint_number_collision_takes_the_next():
@@ -455,10 +457,10 @@ def test_save_and_pause_times(paced: Callable[..., Pace], saved: list[int], stop
 
 def test_failed_checkpoint_does_not_end_training(tmp_path: Path, caplog: pytest.LogCaptureFixture):
     case, _ = case_of(tmp_path, "momentum")
-    whole = case.train_uninterrupted()
+    uninterrupted = case.train_uninterrupted()
     crash = Crash(at="create " + str(keys.Checkpoint("orchard", 0, 1)))
     case = replace(case, state=CrashingStore(MemoryStore(lambda: 0.0), crash))
-    assert serialize(case.learn(case.saves(Pace(StepClock(), save_every=2)))) == whole
+    assert serialize(case.learn(case.saves(Pace(StepClock(), save_every=2)))) == uninterrupted
     assert crash.crashed
     assert "training continues without a checkpoint" in caplog.text
 
@@ -536,7 +538,7 @@ def test_sweep_resumes_only_an_old_checkpoint():
     federation, learn = start_stepped_training(seconds=TIME_LIMIT * 0.3)
     with pytest.raises(TrainingPaused):
         federation.deliver(TICKET)
-    federation.clock.advance(TIME_LIMIT - 1)  # the attempt is older than that
+    federation.clock.advance(TIME_LIMIT - 1)  # the attempt is now older than the time limit, but its checkpoint is not
     federation.sweep_client("birch")
     assert learn.steps == 3
     federation.clock.advance(1)
@@ -599,7 +601,7 @@ def test_federations_share_a_sweeps_time_limit():
         )
     assert [type(error) for error in caught.value.exceptions] == [TrainingPaused, TrainingPaused]
     assert trained_federations == ["orchard", "apiary"]
-    assert learn.steps == 3 + 1  # the second one's first step is its last
+    assert learn.steps == 3 + 1  # the first federation used up the time, so the second pauses after one step
 
 
 def test_checkpoint_in_a_closed_round_raises():

@@ -28,12 +28,14 @@ def agreeing_to(settings: FederationSettings, **agreement: Any) -> ClientSetting
 
 
 def at_delta(site_settings: ClientSettings, delta: float) -> ClientSettings:
+    """Return the site's settings with a practically unlimited budget at this δ."""
     assert site_settings.budget is not None
     return site_settings.model_copy(
         update={"budget": site_settings.budget.model_copy(update={"delta": delta, "epsilon": 1e6})}
     )
 
 
+# For each case: the federation's settings, birch's own settings, and a pattern that the refusal must match.
 OBJECTIONS = {
     "settings that changed": (
         PLAIN,
@@ -146,7 +148,7 @@ def test_all_objections_are_listed_at_once():
     )
     with pytest.raises(ConsentRefused) as caught:
         consent.check(site_settings, "orchard", OPEN)
-    assert len(str(caught.value).splitlines()) == 6
+    assert len(str(caught.value).splitlines()) == 6  # a heading and five objections
     assert str(caught.value).startswith("birch does not agree to orchard; nothing was sent:")
 
 

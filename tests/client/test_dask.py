@@ -1,4 +1,4 @@
-"""Blocks on real Dask processes, all on loopback."""
+"""A client sums a table's blocks of rows on real Dask processes, which all listen on the loopback interface."""
 
 import gc
 import json
@@ -28,7 +28,7 @@ from tests.support.data.tables import NUMERIC, schema, table_settings
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 
 SETTINGS = table_settings(table=schema({"age": NUMERIC, "months": NUMERIC}, holdout="secret", method=2))
-FIT = SETTINGS.total_rounds - 3
+FIT = SETTINGS.total_rounds - 3  # the last fitting round, which two evaluation rounds follow
 LOOPBACK = ["--host", "127.0.0.1", "--no-dashboard", "--dashboard-address", "127.0.0.1:0"]
 
 
@@ -62,9 +62,10 @@ class Processes(ExitStack):
 
 @pytest.fixture
 def root(monkeypatch, tmp_path):
+    """Make blocks tiny, and yield the folder in which they are stored."""
     yield use_tiny_blocks(monkeypatch, tmp_path)
     close_clusters()
-    gc.collect()  # so that no later test gets these warnings
+    gc.collect()  # trigger the warnings about Dask's leftovers now, instead of in a later test
 
 
 @pytest.fixture
@@ -73,7 +74,7 @@ def source(root, tmp_path):
 
 
 def sum_with(source, **settings):
-    """Build the blocks, and return the bytes of a fitting round."""
+    """Split the table into blocks, and return the bytes of its sum in round FIT."""
     return sum_round(TableSums(client_with(source, **settings), source.parent, None), SETTINGS, FIT).tobytes()
 
 

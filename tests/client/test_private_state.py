@@ -84,7 +84,7 @@ def test_world_writable_folder_is_refused_with_a_fix(tmp_path: Path, mode: int) 
     _, _, command = str(refused.value).partition(f"{mode:o}: ")
     subprocess.run(shlex.split(command), check=True)
     assert open_state(folder.as_uri()).read(KEY) == b"weights without noise"
-    assert {mode[1:] for mode in modes(folder).values()} == {"00"}
+    assert {mode[1:] for mode in modes(folder).values()} == {"00"}  # no access for the group or for others
 
 
 @pytest.mark.parametrize("link", ["orchard", "orchard/checkpoints", "orchard/checkpoints/000000", KEY])

@@ -472,7 +472,8 @@ def test_training_reads_each_ledger_entry_once():
     plan = Crash()
     federation.watch = lambda store: CrashingStore(store, plan)
     federation.sweep_client("birch")
-    entries = [f"read {keys.LedgerEntry('data', number)}" for number in range(7)]  # not the two that it writes
+    # The opening entry, and a charge and a release for each of three rounds. This round's own entries are not read.
+    entries = [f"read {keys.LedgerEntry('data', number)}" for number in range(7)]
     assert [call for call in plan.calls if call.startswith("read ledger/")] == entries
 
 

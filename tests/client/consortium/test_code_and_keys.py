@@ -18,13 +18,14 @@ from tests.support.studies.member_folders import MemberFolders, run, text
 
 ARRAYS = "def initial_weights(): return {'w': [0.0]}\ndef train(weights, *_): return {'w': weights['w'] + 1}\n"
 TORCH = "def model(): pass\ndef data(source, split): pass\n"
-TRACE = "open(__file__ + '.ran', 'a').write('{}')\n"
+TRACE = "open(__file__ + '.ran', 'a').write('{}')\n"  # a line of task code that leaves a file behind if it runs
 KINDS = pytest.mark.parametrize(
     "code", [ARRAYS, pytest.param(TORCH, marks=pytest.mark.lengthy)], ids=["numpy", "torch"]
 )
 
 
 def load(path, approved):
+    """Load the task at `path` for a study whose approved source code is `approved`."""
     return kind_of(Consortium().settings(terms={"task_sha256": sha256(approved.encode())}), path).load_task()
 
 
@@ -50,19 +51,20 @@ def test_cached_bytecode_of_other_code_does_not_run(tmp_path, code):
 @pytest.mark.parametrize("command", [("approve", "--show"), ("check",)], ids=["approve", "check"])
 @pytest.mark.parametrize(("place", "may_run"), [("stray.py", False), ("tasks/task.py", True)])
 def test_before_a_decision_only_an_installed_task_runs(tmp_path, command, place, may_run):
-    grove = MemberFolders(tmp_path)
+    members = MemberFolders(tmp_path)
     code = ARRAYS + "from pathlib import Path\nPath(__file__ + '.ran').touch()\n"
     (tmp_path / "alder/tasks").mkdir()
     (tmp_path / "alder" / place).write_text(code)
     model = layout.dump({"w": np.zeros(1)}, {"federation": "grove.first", "round": "0"})
-    grove.start(terms={"task_sha256": sha256(code.encode())}, table=None, model=model, privacy={"mechanism": "none"})
-    result = run(command[0], grove.file("alder"), *command[1:])
+    members.start(terms={"task_sha256": sha256(code.encode())}, table=None, model=model, privacy={"mechanism": "none"})
+    result = run(command[0], members.file("alder"), *command[1:])
     assert (tmp_path / "alder" / f"{place}.ran").exists() == may_run
     assert may_run or "tasks/" in text(result)
 
 
 @pytest.mark.parametrize("killed", ["before the link", "after the link", "in an earlier version"])
 def test_deleting_a_key_removes_its_temporary_copies(tmp_path, monkeypatch, killed):
+    """The store writes a key to a temporary file, and then links it into place. A killed process leaves that file."""
     store = open_state((tmp_path / "keys").as_uri())
     key = str(keys.MaskingKey("grove.first"))
     link = os.link
@@ -75,7 +77,7 @@ def test_deleting_a_key_removes_its_temporary_copies(tmp_path, monkeypatch, kill
     monkeypatch.setattr(os, "link", note_copy)
     for study in ("grove.first", "grove.second"):
         create_masking_key(store, study, os.urandom)
-    for source, secret in temporary_files:
+    for source, secret in temporary_files:  # recreate the temporary files, as if the process had been killed
         source.write_bytes(secret)
     first_temporary, _ = temporary_files[0]
     _, second_secret = temporary_files[1]
@@ -85,4 +87,5 @@ def test_deleting_a_key_removes_its_temporary_copies(tmp_path, monkeypatch, kill
         first_temporary.unlink()
         link(store.root / key, first_temporary.with_name("0" * 32))
     store.remove(key)
+    # Only the second study's key and its temporary copy remain.
     assert [path.read_bytes() for path in store.root.rglob("*") if path.is_file()] == [second_secret] * 2

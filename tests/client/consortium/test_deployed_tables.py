@@ -1,4 +1,4 @@
-"""A deployed member checks its table before "ready", and keeps a copy only while a study uses it."""
+"""A deployed member checks its table before it reports that it is ready, and keeps a copy only during a study."""
 
 from itertools import count
 from pathlib import Path

@@ -1,4 +1,8 @@
-"""Whatever the parent relays or replays, a member pays only for what a person approved, among confirmed members."""
+"""A member spends its budget only on approved studies among confirmed members, whatever the parent forges or replays.
+
+Each member answers a proposed study with a signed decision, which carries its public masking key. The parent publishes
+the decisions of the members that are ready in the study's opening record (opening.json).
+"""
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -36,6 +40,7 @@ def replace_object(bucket, key, data):
 
 
 def signed(decision, key, **fields):
+    """Return `decision` with `fields` changed, and signed with `key`."""
     changed = decision.model_copy(update=fields)
     return changed.model_copy(update={"signature": key.sign(changed.signed_text).hex()})
 
@@ -82,14 +87,16 @@ def test_a_decision_from_an_earlier_study_is_refused():
 def test_clients_shown_different_keys_cannot_be_unmasked():
     consortium, settings = open_study()
     opening = read_opening(consortium.bucket, settings.name)
-    colluding = read_signing_key(consortium.states["cedar"], NAME)
-    other = opening.ready | {"cedar": signed(opening.ready["cedar"], colluding, masking_key=new_key()[1])}
+    colluder_key = read_signing_key(consortium.states["cedar"], NAME)
+    alders_view = opening.ready | {"cedar": signed(opening.ready["cedar"], colluder_key, masking_key=new_key()[1])}
     consortium.states["alder"].create(
-        str(keys.Opening(settings.name)), opening.model_copy(update={"ready": other}).to_bytes()
+        str(keys.Opening(settings.name)), opening.model_copy(update={"ready": alders_view}).to_bytes()
     )
     consortium.settle()
     answer = consortium.bucket.read(str(keys.UnmaskAnswer(settings.name, "birch", 0)))
-    assert b'"alder": null' in answer  # both hold the right keys of each other, and still share no secret
+    # Alder and birch have each other's correct keys. Birch still cannot read alder's share, because the two clients
+    # were shown different keys for cedar.
+    assert b'"alder": null' in answer
 
 
 def test_a_study_that_starts_without_an_approval_gets_nothing():

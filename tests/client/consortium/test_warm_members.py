@@ -1,4 +1,4 @@
-"""A member whose instance stays warm through several studies."""
+"""A member whose function instance stays warm, and so keeps its caches, through several studies."""
 
 from dataclasses import replace
 
@@ -16,7 +16,7 @@ from tests.support.studies.consortium import Consortium
 
 class WarmConsortium(Consortium):
     def __init__(self):
-        self.log = Crash()
+        self.log = Crash()  # without arguments, it only records the store calls
         self._members = {}
         super().__init__(["alder", "birch"], budget=100.0, watch=lambda store: CrashingStore(store, self.log))
 
@@ -38,6 +38,7 @@ class WarmConsortium(Consortium):
 
 
 def list_requests(earlier_studies):
+    """Return alder's store calls in one round, after `earlier_studies` studies with DP and as many without."""
     consortium = WarmConsortium()
     for number in range(earlier_studies):
         consortium.finish_study(f"private-{number}")

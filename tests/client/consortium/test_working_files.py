@@ -22,6 +22,11 @@ def store_working_files(state, study):
 
 
 def start_two(erasable=None):
+    """Start two studies with working files, approve only the first, and return the consortium and the member alder.
+
+    Args:
+        erasable: the store through which alder deletes files. The default is its private state.
+    """
     consortium = Consortium()
     ending = consortium.start()
     waiting = consortium.start("waiting")
@@ -57,9 +62,9 @@ def test_a_denied_deletion_is_reported_and_stops_nothing(caplog):
 
 @pytest.mark.parametrize(("client", "named"), [("birch", "client prune"), ("alder", "deletes the training")])
 def test_review_states_how_files_are_deleted(tmp_path, client, named):
-    grove = MemberFolders(tmp_path)
-    grove.start()
-    member = open_member(grove.file(client))
+    members = MemberFolders(tmp_path)
+    members.start()
+    member = open_member(members.file(client))
     review = review_study(member, refresh_study(member, "grove.first"), None)
     with_checkpoints = review.settings.model_copy(update={"table": None})
     assert named in list_sections(replace(review, settings=with_checkpoints))["Retention"][-1]
@@ -67,27 +72,27 @@ def test_review_states_how_files_are_deleted(tmp_path, client, named):
 
 @pytest.mark.lengthy
 def test_client_run_deletes_files_when_the_study_ends(tmp_path):
-    grove = MemberFolders(tmp_path)
-    grove.start()
-    grove.approve("alder")
-    state = grove.member("alder").state
+    members = MemberFolders(tmp_path)
+    members.start()
+    members.approve("alder")
+    state = members.member("alder").state
     store_working_files(state, "grove.first")
-    grove.step()
+    members.step()
     assert list_working_files(state, "grove")
-    run("stop", grove.bucket.url, "--study", "grove.first", "--yes")
-    grove.step()
+    run("stop", members.bucket.url, "--study", "grove.first", "--yes")
+    members.step()
     assert not list_working_files(state, "grove")
 
 
 @pytest.mark.lengthy
 def test_prune_deletes_files_of_ended_and_abandoned_runs(tmp_path):
-    grove = MemberFolders(tmp_path)
-    grove.start("left")
-    grove.start("running")
-    grove.approve("birch", "left")
-    run("withdraw", grove.file("birch"), "--study", "left", "--yes")
-    state = grove.member("birch").state
+    members = MemberFolders(tmp_path)
+    members.start("left")
+    members.start("running")
+    members.approve("birch", "left")
+    run("withdraw", members.file("birch"), "--study", "left", "--yes")
+    state = members.member("birch").state
     for name in ("grove.left", "grove.running", "abandoned"):
         store_working_files(state, name)
-    assert run("client", "prune", grove.file("birch"), "--yes").exit_code == 0
+    assert run("client", "prune", members.file("birch"), "--yes").exit_code == 0
     assert [*list_working_files(state, "grove"), *list_working_files(state, "abandoned")] == ["grove.running"]

@@ -1,6 +1,6 @@
 """A data set's privacy ledger is created once, is append-only, and is never overdrawn, even by concurrent charges.
 
-A damaged ledger is an error, and never a fresh budget.
+A ledger is a hash chain whose first entry is the genesis. A damaged ledger is an error, and never a fresh budget.
 """
 
 import json
@@ -36,7 +36,7 @@ from tests.support.stores.buckets import Bucket, Clock, contents
 from tests.support.stores.turns import Turns, interruptions
 from tests.support.stores.watched import Crash, CrashingStore, WatchedStore
 
-PARENT = Bucket(Clock())  # a parent bucket that has nothing of this client
+PARENT = Bucket(Clock())  # a parent bucket without any upload from this client
 NONCE = bytes(range(32))
 LARGE_BUDGET = Budget(unit="example", adjacency="add-or-remove", epsilon=50.0, delta=DELTA)
 SAMPLED = SampledSteps(0.5, 1.0, 4)
@@ -44,6 +44,7 @@ MODEL = "d" * 64  # the digest of every round's global model
 
 
 def spending(round_: int, *events: PrivacyEvent, federation: str = "orchard", settings: str = "a" * 64) -> Spending:
+    """Return a round's spending: by default, one Gaussian release with a noise multiplier of 5."""
     return Spending(federation, settings, round_, "test", events or (GaussianRelease(5.0),), MODEL)
 
 
@@ -140,7 +141,7 @@ def test_budget_must_match_the_unit_and_adjacency(unit: str, adjacency: str, bud
     ledger.charge(LARGE_BUDGET, spending(0))
     before = contents(state)
     for act in (ledger.check, ledger.charge):
-        for round_ in (0, 1):  # also where the round is paid for
+        for round_ in (0, 1):  # the mismatch is refused even for round 0, which is already charged
             with pytest.raises(
                 LedgerError, match=rf"is for unit example \(add-or-remove\), the budget is for {budget_unit}"
             ):
@@ -359,10 +360,12 @@ def test_any_changed_byte_is_detected(released: Mapping[str, bytes]):
 
 
 def rewritten(data: bytes) -> bytes:
-    return json.dumps(json.loads(data)).encode()  # the same content in other bytes
+    """Return the same JSON content with different formatting."""
+    return json.dumps(json.loads(data)).encode()
 
 
 def cheaper(data: bytes) -> bytes:
+    """Return a ledger entry with one field forged. A charge loses its events, and so costs nothing."""
     content = json.loads(data)
     changes_by_kind = {
         "genesis": {"adjacency": "replace-one"},
@@ -512,18 +515,19 @@ def test_concurrent_release_is_not_mistaken_for_a_loss(
 
 def test_interleaved_charges_never_overdraw():
     """Try every schedule in which one charge interrupts the other at a store call."""
+    # The budgets that cover exactly one charge, and exactly two.
     prices = {1: budget_of(gaussian_epsilon([5.0]) * 1.0001), 2: budget_of(gaussian_epsilon([5.0] * 2) * 1.0001)}
 
     def race(paid: int, turns: Turns, store: Store) -> list[Callable[[], object]]:
         ledger = Ledger(turns.watch(store), "data")
         return [lambda round_=round_: ledger.charge(prices[paid], spending(round_)) for round_ in range(2)]
 
-    alone = Turns()
+    serial_run = Turns()
     store = Bucket(Clock())
     open_ledger(store)
-    for charge in race(2, alone, store):
-        alone.run([charge], lambda waiting: waiting[0])
-    schedules = list(interruptions([alone.calls[0]] * 2))
+    for charge in race(2, serial_run, store):
+        serial_run.run([charge], lambda waiting: waiting[0])
+    schedules = list(interruptions([serial_run.calls[0]] * 2))
     assert len(schedules) > 10
     for paid in (1, 2):
         for schedule in schedules:
@@ -608,7 +612,8 @@ def test_concurrent_processes_never_overdraw(tmp_path: Path):
     open_ledger(store)
     budget = gaussian_epsilon([charging_process.MULTIPLIER] * 9) * 1.0001
     command = [sys.executable, "-m", charging_process.__name__, store.url, str(budget)]
-    rounds = [map(str, [*range(first, 24, 4), 0]) for first in range(4)]  # and all of them round 0
+    # The four processes divide 24 rounds among themselves, and each also charges round 0.
+    rounds = [map(str, [*range(first, 24, 4), 0]) for first in range(4)]
     processes = [
         subprocess.Popen([*command, *process_rounds], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         for process_rounds in rounds

@@ -1,4 +1,7 @@
-"""A client whose private state has lost the record of the cohort for which it revealed shares."""
+"""A client reveals secret shares for only one cohort per round, even if it loses parts of its private state.
+
+Shares for two different cohorts would let the parent subtract the two sums, and so expose single updates.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -20,7 +23,7 @@ REQUEST = keys.UnmaskRequest("orchard", "alder", 0)
 
 
 def answered_once(sections: Mapping[str, Any]) -> MaskedFederation:
-    """Return a federation whose parent asks alder for a second cohort, after it has answered for the first."""
+    """Return a federation in which alder has revealed shares for one cohort, and is now asked about a smaller one."""
     federation = start_unmasking(**sections)
     client_rounds.unmask(federation.client("alder"), "orchard", 0)
     federation.parent_bucket.remove(str(ANSWER))

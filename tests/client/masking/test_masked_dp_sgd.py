@@ -89,6 +89,7 @@ def test_real_training_fits_the_fixed_point_range(train, privacy):
     task = make_task(model=lambda: torch.nn.Linear(4, 3).double(), data=lambda *_: rows, loss=lambda out, _: out.sum())
     difference = trainer(task, settings)(assignment(settings, initial_model(task, settings))).difference["bias"]
     released, _ = mechanism_of(settings, "alder").release_share({"bias": difference}, None)
+    # The release is the difference times the client's weight, so nothing was clipped.
     assert np.array_equal(released["bias"], len(rows) * difference)
     assert fixed_point_of(settings).step < 1e-6 * np.abs(released["bias"]).max()
 

@@ -1,4 +1,8 @@
-"""Whole rounds with masked updates, through the production handlers."""
+"""Whole rounds with masked updates, through the production handlers.
+
+Once the cohort is frozen, the parent asks each client to reveal the secret shares that remove the masks from the sum.
+The request holds one row per member of the cohort: the shares that this member encrypted (sealed) for the client.
+"""
 
 import json
 from base64 import b64encode
@@ -71,6 +75,7 @@ def test_masked_bits_look_uniform() -> None:
     masked = [layout.load(data)["masked"] for key, data in federation.folder("updates/").items() if "unmask" not in key]
     bits = np.unpackbits(np.concatenate(masked).view(np.uint8))
     assert len(masked) == 5
+    # The fraction of ones is within five standard errors of a half.
     assert abs(bits.mean() - 0.5) < 5 * 0.5 / np.sqrt(len(bits)), "a frozen tensor, or a sign, would show"
 
 
@@ -87,6 +92,7 @@ def test_client_answers_for_one_cohort_per_round() -> None:
 
 
 def test_ledger_blocks_a_second_cohort_if_the_note_is_lost() -> None:
+    """A client records the cohort twice: in its ledger, and in a separate note (`keys.Unmasked`)."""
     federation = start_unmasking(privacy=PRIVATE, strategy={"name": "fedavg", "weights": "uniform"})
     client = federation.client("alder")
     client_rounds.unmask(client, "orchard", 0)
@@ -187,6 +193,7 @@ def test_dispute_voids_one_round_and_excludes_a_client() -> None:
 
 
 def test_disputed_round_is_forgiven_until_the_next_mean() -> None:
+    """A forgiven void round does not count towards the three consecutive void rounds that end a run."""
     federation = start_unmasking(rounds=9)
     garble_shares(federation, "birch", ("alder", "cedar", "elm"))
     for client in FIVE:
@@ -215,7 +222,7 @@ def test_too_few_answers_make_a_void_round_after_the_deadline() -> None:
 
 
 def test_a_forged_row_is_refused() -> None:
-    """Sealing a row in a client's name requires the pair's secret."""
+    """Only the two clients know the secret that seals their row, so the parent cannot forge the row."""
     federation = start_unmasking()
     original = request(federation, "alder")
     forged_member = original.members[1].model_copy(update={"row": b64encode(b"\1" * 240)})

@@ -1,4 +1,8 @@
-"""The test vectors of docs/specification/format.md: a client in another language must get the same bytes."""
+"""The test vectors of docs/specification/format.md: a client in another language must get the same bytes.
+
+In the vectors' names, b is the secret of alder's own mask, k is the secret that a pair of clients shares, and PRG is
+the pseudorandom stream that a secret generates.
+"""
 
 import re
 from pathlib import Path
@@ -21,17 +25,19 @@ DIFFERENCE = {"weight": np.array([0.5, -0.25, 0.0, 1.0])}
 
 
 def ones(count: int) -> bytes:
+    """Return fixed bytes, as a stand-in for a source of randomness."""
     return b"\x01" * count
 
 
 def stream(kind: bytes, secret: int) -> str:
+    """Return the first four words of a secret's mask, in hexadecimal."""
     words = np.zeros(4, np.uint64)
     add_mask(words, kind, secret, 0, +1)
     return words.tobytes().hex()
 
 
 def vectors() -> dict[str, str]:
-    """Return what alder computes in round 0, by name."""
+    """Return the values that alder computes in round 0, by name."""
     settings = masked_settings(THREE, quorum=3, secure_aggregation={"colluding": 0})
     model = layout.dump({"weight": np.zeros(4, np.float32)}, {"federation": "orchard", "round": "0"})
     binding = Binding(settings.sha256, 0, sha256(model))
@@ -39,7 +45,7 @@ def vectors() -> dict[str, str]:
     self_secret = int.from_bytes(ones(31))
     pairs = {client: party.pair_secret(client) for client in THREE[1:]}
     file = masked_file(party, ones, DIFFERENCE, model, {})
-    share = split(self_secret, 3, 3, ones)[1].to_bytes(32)
+    share = split(self_secret, 3, 3, ones)[1].to_bytes(32)  # birch's share, the second of three
     return {
         "settings": settings.sha256,
         "model": sha256(model),
@@ -49,6 +55,7 @@ def vectors() -> dict[str, str]:
         "PRG b": stream(OWN, self_secret),
         "PRG k alder birch": stream(PAIR, pairs["birch"]),
         "share of b for birch": share.hex(),
+        # A commitment is indexed by (secret, place). Secret 0 is b. Place 0 is the secret itself, and 2 birch's share.
         "hash of b": binding.commitment("alder", 0, 0, self_secret.to_bytes(32)).hex(),
         "hash of that share": binding.commitment("alder", 0, 2, share).hex(),
         "masked": layout.load(file)["masked"].tobytes().hex(),

@@ -1,3 +1,5 @@
+"""Privacy accounting agrees with exact formulas and with dp-accounting's privacy loss distribution (PLD) accountant."""
+
 import math
 from pathlib import Path
 
@@ -32,6 +34,7 @@ def poisson(probability, multiplier, steps):
 
 
 def exact_delta(mu, epsilon):
+    """Return δ(ε) of μ-Gaussian DP, computed with 60 digits."""
     mp.dps = 60
     mu = mp.mpf(mu)
     epsilon = mp.mpf(epsilon)
@@ -74,8 +77,8 @@ def test_calibration_matches_the_analytic_gaussian(target, delta):
 @pytest.mark.parametrize("mu", [1e-4, 0.01, 0.3, 1.0, 5.0, 40.0, 1e3])
 @pytest.mark.parametrize("share", [0.0, 0.1, 0.5, 1.0])
 def test_the_curve_is_exact_for_tiny_and_huge_mu(mu, share):
-    at = share * (mu * mu / 2 + 6 * mu)
-    assert gaussian_delta(mu, at) == pytest.approx(float(exact_delta(mu, at)), rel=1e-9)
+    tested_epsilon = share * (mu * mu / 2 + 6 * mu)  # up to six standard deviations above the mean privacy loss
+    assert gaussian_delta(mu, tested_epsilon) == pytest.approx(float(exact_delta(mu, tested_epsilon)), rel=1e-9)
 
 
 @pytest.mark.parametrize("mu", [1e-3, 0.03, 0.5, 3.0, 20.0, 1e3, 1e6])
@@ -120,8 +123,9 @@ def test_sampled_steps_match_the_pld_accountant(multiplier, expected):
 @pytest.mark.parametrize("rate", [0.001, 0.1, 0.9])
 @pytest.mark.parametrize("multiplier", [0.5, 3.0, 30.0])
 def test_discretisation_error_is_small_and_conservative(rate, multiplier):
-    finest = pld_epsilon([poisson(rate, multiplier, 50)], 1e-5 - 50e-12)
-    assert finest <= epsilon([SampledSteps(rate, multiplier, 50)], 1e-5) * (1 + 1e-9) <= 1.0002 * finest
+    # As above, each of the 50 steps reserves 1e-12 of δ for an oversized sample.
+    reference = pld_epsilon([poisson(rate, multiplier, 50)], 1e-5 - 50e-12)
+    assert reference <= epsilon([SampledSteps(rate, multiplier, 50)], 1e-5) * (1 + 1e-9) <= 1.0002 * reference
 
 
 @pytest.mark.lengthy
@@ -135,10 +139,10 @@ def test_sampled_steps_and_releases_are_composed_together():
 @pytest.mark.lengthy
 @pytest.mark.parametrize("multiplier", [1 / 9.9, 1 / 10.1, 1e-3, 1e-6])
 def test_composition_with_a_nearly_noiseless_release(multiplier):
-    alone = epsilon([GaussianRelease(multiplier)], 1e-5)
-    steps = epsilon([SampledSteps(0.1, 1.0, 10)], 1e-5)
+    release_only = epsilon([GaussianRelease(multiplier)], 1e-5)
+    steps_only = epsilon([SampledSteps(0.1, 1.0, 10)], 1e-5)
     both = epsilon([GaussianRelease(multiplier), SampledSteps(0.1, 1.0, 10)], 1e-5)
-    assert alone < both < 1.1 * (alone + steps)
+    assert release_only < both < 1.1 * (release_only + steps_only)
     if multiplier < 1 / 10:  # basic composition (Dwork, Roth 2014, theorem 3.16), with half of δ for each kind
         assert both == gaussian_epsilon(1 / multiplier, 5e-6) + epsilon([SampledSteps(0.1, 1.0, 10)], 5e-6)
 
@@ -210,7 +214,7 @@ def test_accountant_results_are_cached_on_disk(tmp_path: Path, monkeypatch: pyte
         sampled_loss.pld_epsilon.cache_clear()
         monkeypatch.setattr(sampled_loss, "_compose_epsilon", lambda *_: pytest.fail("it was found out before"))
         assert epsilon([event], 1e-5) == spent
-        (tmp_path / "accounting.txt").write_text("torn")
+        (tmp_path / "accounting.txt").write_text("torn")  # an incomplete line
         assert sampled_loss._file_cache.find("torn") is None
     finally:
         sampled_loss._file_cache.path = None

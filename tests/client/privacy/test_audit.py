@@ -1,4 +1,7 @@
-"""The audit's lower bound is close to a correct privacy claim, and exceeds a false one."""
+"""The audit's lower bound on ε is close to a correct privacy claim, and exceeds a false claim.
+
+An audit tries to tell releases with a planted record, the canary, from releases without it.
+"""
 
 import math
 from collections import Counter
@@ -22,7 +25,7 @@ def claimed_epsilon(multiplier, releases=1):
 
 
 def released(u, process, normals):
-    """Return the canary's coordinate in many releases of u, without debiasing the contraction."""
+    """Return TRIALS releases of the value `u` by an Ornstein-Uhlenbeck `process`, without undoing its contraction."""
     return process.contraction * release(np.full(TRIALS, u), process.debiased_sd, normals)
 
 
@@ -34,7 +37,7 @@ def test_an_honest_mechanism_is_audited_just_below_its_claim(normals, multiplier
 
 
 def test_half_of_the_sensitivity_is_caught(normals):
-    process = calibrate(2.0, sensitivity=CLIP)  # but a client is replaced: u moves by 2C
+    process = calibrate(2.0, sensitivity=CLIP)  # wrong: replacing a client can move the update by 2 · CLIP
     report = audited_epsilon(released(CLIP, process, normals), released(-CLIP, process, normals), DELTA)
     assert claimed_epsilon(2.0) == pytest.approx(1.99, abs=0.01)
     assert report.epsilon > 2 * claimed_epsilon(2.0)
@@ -64,7 +67,7 @@ def test_the_same_noise_on_two_updates_is_caught(generator):
 def test_correlated_noise_composed_as_independent_is_caught(generator):
     rounds = 100
     multiplier = 10.0
-    rho = 0.9
+    rho = 0.9  # the correlation between the noise of consecutive rounds
     trials = 20_000
     signal = (-1.0) ** np.arange(rounds)  # the worst updates change sign every round
     noise = multiplier * generator.standard_normal((2 * trials, rounds))
@@ -86,24 +89,25 @@ def test_correlated_noise_composed_as_independent_is_caught(generator):
 
 @pytest.mark.lengthy
 def test_false_alarms_stay_within_the_confidence_level():
-    """At 80 %, at most 20 % of audits of an honest mechanism may end above its claim; the bound is not tight."""
+    """At 80 % confidence, at most 20 % of the audits of a correct mechanism may exceed its claim."""
     generator = np.random.default_rng(7)
-    above = 0
+    false_alarms = 0
     for _ in range(200):
         scores_in, scores_out = generator.standard_normal((2, 400))
         if audited_epsilon(scores_in + 1.0, scores_out, DELTA, confidence=0.8).epsilon > claimed_epsilon(1.0):
-            above += 1
-    assert above < 0.2 * 200
+            false_alarms += 1
+    assert false_alarms < 0.2 * 200
 
 
 def test_threshold_is_chosen_on_separate_scores(generator):
     scores_in, scores_out = generator.standard_normal((2, 1000))
     report = audited_epsilon(scores_in, scores_out, DELTA)
-    judged_in = scores_in[500:]
-    judged_out = scores_out[500:]
-    assert report.true_positive_rate < (judged_in > report.threshold).mean()
-    assert report.false_positive_rate > (judged_out > report.threshold).mean()
-    moved = np.concatenate([scores_in[:500], judged_in + 100])
+    # The first half of the scores chooses the threshold, and the second half evaluates it.
+    evaluation_in = scores_in[500:]
+    evaluation_out = scores_out[500:]
+    assert report.true_positive_rate < (evaluation_in > report.threshold).mean()
+    assert report.false_positive_rate > (evaluation_out > report.threshold).mean()
+    moved = np.concatenate([scores_in[:500], evaluation_in + 100])
     assert audited_epsilon(moved, scores_out, DELTA).threshold == report.threshold
 
 
@@ -116,15 +120,15 @@ def test_bounds_match_clopper_pearson():
 
 
 def test_audit_runs_with_and_without_the_canary(generator):
-    worlds = []
+    presence_flags = []
 
     def play(canary_present):
-        worlds.append(canary_present)
+        presence_flags.append(canary_present)
         mean = 3.0 if canary_present else 0.0
         return mean + generator.standard_normal()
 
     report = audit(play, trials=2000, delta=DELTA)
-    assert Counter(worlds) == {True: 2000, False: 2000}
+    assert Counter(presence_flags) == {True: 2000, False: 2000}
     assert 2 < report.mu <= 3
 
 
@@ -150,7 +154,7 @@ def test_error_names_the_invalid_argument():
 
 
 def test_the_threshold_lies_midway_between_separate_scores():
-    absent = np.linspace(0, 1, 40)  # the evaluation half is larger than the half that chooses the threshold
+    absent = np.linspace(0, 1, 40)  # the first 20 scores choose the threshold, and the higher 20 evaluate it
     report = audited_epsilon(absent + 10, absent, DELTA)
     assert report.threshold == pytest.approx((absent[19] + 10) / 2)
     assert report.false_positive_rate == pytest.approx(1 - 0.025 ** (1 / 20))  # the bound for no error in 20

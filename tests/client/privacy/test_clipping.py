@@ -1,3 +1,5 @@
+"""Clipping bounds the joint L2 norm of an update's tensors, even for extreme and non-finite values."""
+
 import math
 from fractions import Fraction
 

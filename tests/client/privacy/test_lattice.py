@@ -1,3 +1,9 @@
+"""Adding noise on a lattice, so that the low bits of a floating-point release reveal nothing.
+
+The value and the noise are both rounded to multiples of a step, a power of two. The slack bounds how much this rounding
+can increase the distance between the values of two neighbouring data sets.
+"""
+
 import math
 from fractions import Fraction
 
@@ -42,7 +48,7 @@ def test_every_release_lies_on_the_lattice(generator, normals):
     for u in (np.zeros(1000), np.ones(1000), generator.standard_normal(1000)):
         steps = release(u, 0.3, normals) / step
         assert (steps == np.rint(steps)).all()
-        assert len(np.unique(steps % 4)) == 4
+        assert len(np.unique(steps % 4)) == 4  # all remainders occur, so the releases lie on no coarser lattice
 
 
 def test_noise_is_independent_of_the_value(generator):
@@ -71,13 +77,13 @@ def test_noise_is_drawn_once_for_every_parameter():
 
     release(np.zeros(100_001), 1.0, source)
     assert sum(drawn) == 100_001
-    assert max(drawn) < 100_001
+    assert max(drawn) < 100_001  # the noise is drawn in blocks
 
 
 @pytest.mark.parametrize("noise_sd", [1e-200, 2.0**-5, 0.3, 1.0, 3.0, 1e200])
 def test_the_step_is_a_power_of_two_just_below_the_noise(noise_sd):
     step = lattice_step(noise_sd)
-    assert math.frexp(step)[0] == 0.5
+    assert math.frexp(step)[0] == 0.5  # the mantissa of a power of two
     assert noise_sd * 2.0**-31 < step <= noise_sd * 2.0**-30
 
 
@@ -88,15 +94,15 @@ def test_slack_covers_the_rounding_of_neighbours(generator):
     slack = rounding_slack(dimension, noise_sd)
     for _ in range(50):
         u = generator.standard_normal(dimension) * 1e-3
-        step = generator.standard_normal(dimension)
-        neighbour = u + sensitivity * step / np.linalg.norm(step)
+        direction = generator.standard_normal(dimension)
+        neighbour = u + sensitivity * direction / np.linalg.norm(direction)
         distance = np.linalg.norm(release(u, noise_sd, zero_noise) - release(neighbour, noise_sd, zero_noise))
         assert distance > sensitivity
         assert distance <= sensitivity + slack
 
 
 def test_the_slack_is_two_steps_in_every_dimension():
-    assert rounding_slack(10**6, 1.0) == 2 * 2.0**-30 * 1000
+    assert rounding_slack(10**6, 1.0) == 2 * 2.0**-30 * 1000  # 2 · step · √dimension
 
 
 @pytest.mark.parametrize("dimension", [1, 650, 10**6, 10**9])

@@ -32,7 +32,7 @@ DP_SGD = {
     "sampling_probability": 0.5,
 }
 NOISED = {"share": "noised", "noise_multiplier": 20.0}
-VALIDATED = [{"id": "birch", "examples": 50, "validation_examples": 40}]
+VALIDATED = [{"id": "birch", "examples": 50, "validation_examples": 40}]  # a roster that allows noised metrics
 
 
 def settings(privacy: dict[str, Any], **sections: Any) -> FederationSettings:
@@ -70,7 +70,7 @@ def test_federation_spends_exactly_the_agreed_epsilon(privacy: dict[str, Any], s
 
 
 def test_calibration_matches_the_worked_example():
-    """ε = 8, δ = 1e-5, 30 rounds, C = 1, Δ = 2C, θ = 1, t = 0.25."""
+    """The example has ε = 8, δ = 1e-5, 30 rounds, clip norm 1 and sensitivity 2, and the default θ = 1 and t = 0.25."""
     _, statement = make_mechanism(PRIVATE, rounds=30).release({"w": np.zeros(4)}, np.zeros)
     assert statement["noise_multiplier"] == pytest.approx(3.2876, abs=1e-4)
     assert statement["sigma"] == pytest.approx(11.545, abs=1e-3)
@@ -179,6 +179,14 @@ def test_unknown_client_is_refused(privacy: dict[str, Any]):
     ids=["client", "client, long training", "example", "replaced", "several steps", "several steps, replaced"],
 )
 def test_sensitivity_matches_its_formula(privacy: dict[str, Any], train: dict[str, Any], sensitivity: float):
+    """With the clip norm C, the learning rate η (by default 0.1) and n = 50 rows, the sensitivity is:
+
+    - 2C for the unit "client";
+    - ηC/n for the unit "example" and one step;
+    - steps · η · 2/n for several steps, where 2 bounds a row's gradient. A relative 2⁻¹⁰ is added for rounding.
+
+    The adjacency "replace-one" doubles the last two values.
+    """
     mechanism = make_mechanism(privacy, train=train)
     assert isinstance(mechanism, OrnsteinUhlenbeckMechanism)
     assert mechanism.sensitivity == pytest.approx(sensitivity, rel=1e-12)
@@ -284,18 +292,21 @@ def test_neighbours_end_no_further_apart_than_the_sensitivity(generator: np.rand
         for adjacency in ("add-or-remove", "replace-one")
     }
     for seed in range(40):
-        model = {"seed": seed, "bias": seed % 4 > 0, "scale": 20.0 if seed % 2 else 1.0}
+        model_options = {"seed": seed, "bias": seed % 4 > 0, "scale": 20.0 if seed % 2 else 1.0}
         rows = some_rows(generator)
         other = some_rows(generator)
-        update = flat_update(rows, linear_model(**model))
-        after_removal = flat_update(without_first_row(rows), linear_model(**model))
+        update = flat_update(rows, linear_model(**model_options))
+        after_removal = flat_update(without_first_row(rows), linear_model(**model_options))
         assert np.linalg.norm(update - after_removal) <= bounds["add-or-remove"]
-        after_replacement = flat_update(replace_first_row(rows, other), linear_model(**model))
+        after_replacement = flat_update(replace_first_row(rows, other), linear_model(**model_options))
         assert np.linalg.norm(update - after_replacement) <= bounds["replace-one"]
 
 
 def test_the_bound_of_one_step_is_reached():
-    """A row of norm 1 with a confident, wrong prediction: ‖p − y‖ = √2 and ‖(x, 1)‖ = √2."""
+    """A row x of norm 1 with a confident, wrong prediction p has the largest gradient.
+
+    With the one-hot label y, the gradient's norm is ‖p − y‖ · ‖(x, 1)‖ = √2 · √2 = 2.
+    """
     model = linear_model(scale=0.0)
     with torch.no_grad():
         model.weight[0, 0] = 100.0
@@ -337,7 +348,11 @@ def test_overflowing_weights_are_refused_for_any_rows(row: list[float]):
 
 @pytest.mark.parametrize(("declared", "width"), [(6, 1), (1000, 1), (1000, 256), (50, 2048)])
 def test_weights_are_refused_before_rounding_breaks_dp(declared: int, width: int, generator: np.random.Generator):
-    """Near 2⁵², float64 holds only integers. With wide rows, cancellation leaves only rounding error in the outputs."""
+    """The weights double repeatedly. Training must refuse them before rounding error exceeds the sensitivity.
+
+    With one input, the risk is that float64 holds only integers near 2⁵². With many inputs, the weights are made
+    orthogonal to the first `width - 1` rows, so that the outputs for those rows are pure rounding error.
+    """
     inputs = torch.ones(declared, 1, dtype=torch.float64)
     classes = torch.ones(declared, dtype=torch.long)
     direction = torch.ones(1, dtype=torch.float64)
@@ -346,9 +361,9 @@ def test_weights_are_refused_before_rounding_breaks_dp(declared: int, width: int
         basis = torch.linalg.qr(inputs[: width - 1].T).Q
         direction = torch.tensor(generator.standard_normal(width))
         direction -= basis @ (basis.T @ direction)
-    bound = 2 * 1.0 * 2.0 / declared * (1 + 2**-10)
+    bound = 2 * 1.0 * 2.0 / declared * (1 + 2**-10)  # the sensitivity of 2 steps at a learning rate of 1
     weights = torch.stack([direction, -direction if width > 1 else direction])
-    moves = []
+    distances = []
     refused = []
     for exponent in range(53):
         model = nn.Linear(width, 2, bias=False, dtype=torch.float64)
@@ -359,12 +374,12 @@ def test_weights_are_refused_before_rounding_breaks_dp(declared: int, width: int
                 full_batch_steps(model, inputs[n:], classes[n:], learning_rate=1.0, steps=2, declared=declared)
                 for n in (0, 1)
             )
-            moves.append(np.linalg.norm(update["weight"] - neighbour["weight"]))
+            distances.append(np.linalg.norm(update["weight"] - neighbour["weight"]))
         except InvalidTensorFile:
             refused.append(exponent)
-    assert max(moves) <= bound
-    assert refused == list(range(len(moves), 53))
-    assert 15 < len(moves) < 45
+    assert max(distances) <= bound
+    assert refused == list(range(len(distances), 53))
+    assert 15 < len(distances) < 45
 
 
 def test_rows_are_clipped_to_unit_norm(generator: np.random.Generator):
@@ -383,24 +398,26 @@ def test_steps_match_plain_gradient_descent(generator: np.random.Generator):
     weights = np.concatenate([parameter.detach().double().numpy().ravel() for parameter in linear_model().parameters()])
     weight = weights[:12].reshape(3, 4)
     bias = weights[12:]
-    first = weights.copy()
+    initial_weights = weights.copy()
     x = inputs.double().numpy()
     y = np.eye(3)[classes.numpy()]
     for _ in range(STEPS):
         scores = x @ weight.T + bias
-        share = np.exp(scores) / np.exp(scores).sum(axis=1, keepdims=True) - y
-        weight = weight - RATE / DECLARED * share.T @ x
-        bias = bias - RATE / DECLARED * share.sum(axis=0)
-    assert flat_update((inputs, classes)) == pytest.approx(np.concatenate([weight.ravel(), bias]) - first, abs=1e-5)
+        residuals = np.exp(scores) / np.exp(scores).sum(axis=1, keepdims=True) - y
+        weight = weight - RATE / DECLARED * residuals.T @ x
+        bias = bias - RATE / DECLARED * residuals.sum(axis=0)
+    assert flat_update((inputs, classes)) == pytest.approx(
+        np.concatenate([weight.ravel(), bias]) - initial_weights, abs=1e-5
+    )
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])
 def test_a_row_that_is_not_finite_counts_as_zeros(generator: np.random.Generator, value: float):
     inputs, classes = some_rows(generator)
     inputs[0] = 0.0
-    without = flat_update((inputs, classes))
+    with_zero_row = flat_update((inputs, classes))
     inputs[0, 2] = value
-    assert (flat_update((inputs, classes)) == without).all()
+    assert (flat_update((inputs, classes)) == with_zero_row).all()
 
 
 def test_ignored_targets_do_not_amplify_one_row():
@@ -420,7 +437,7 @@ def test_ignored_targets_do_not_amplify_one_row():
 @pytest.mark.parametrize(
     ("inputs", "targets"),
     [
-        (torch.ones(5, 4), torch.full((5, 3), 1e4)),  # weights of classes: a gradient as large as they are
+        (torch.ones(5, 4), torch.full((5, 3), 1e4)),  # soft labels: the gradient grows with their size
         (torch.ones(5, 4), torch.ones(5)),
         (torch.ones(5, 7, 4), torch.ones(5, 3).long()),
         (torch.ones(5, 4), torch.ones(5, 3).long()),

@@ -1,3 +1,5 @@
+"""Noise from the operating system has the right distribution, is finite, and cannot be seeded."""
+
 import inspect
 
 import numpy as np
@@ -8,6 +10,7 @@ from scipy.stats import kstest
 from fedbucket.client.privacy import noise
 from fedbucket.client.privacy.noise import system_normals, system_uniforms
 
+# Extreme values of the random 64-bit integers (words) from which noise is made, in little-endian order.
 BYTES = {
     "zeros": b"\x00" * 8,
     "ones": b"\xff" * 8,
@@ -51,7 +54,11 @@ def test_both_tails_are_equally_fine(monkeypatch):
 
 
 def test_every_lattice_point_in_the_tail_is_reachable(monkeypatch):
-    """Draws at one place of the coarse grid, 5.8 sd out, differ by less than the lattice's step of 2⁻³⁰."""
+    """Far in the tail, the gaps between possible draws stay below 2⁻³⁰, the step to which noise is rounded.
+
+    A draw in the tail uses two random words. The first is fixed here at 5.8 standard deviations, and the second varies.
+    """
+    # Only the upper 53 bits of a word are used, hence the shift by 11.
     coarse = np.int64(2**52 - 2**53 * ndtr(-5.8)) << 11
     words = np.random.default_rng(0).integers(-(2**63), 2**63 - 1, 100_000)
     batches = iter([np.full(len(words), coarse), words])  # the coarse draws, and then their refinements

@@ -1,3 +1,9 @@
+"""The Ornstein-Uhlenbeck mechanism: its transition, its calibration, and the scaling of its release.
+
+The process dX = −θX dt + σ dW starts at a client's difference u. After time t, X is normal with mean a·u and standard
+deviation s, where a = e^(−θt) is the contraction and s² = σ²(1 − e^(−2θt)) / (2θ). Debiasing divides X by a.
+"""
+
 import math
 
 import dp_accounting
@@ -13,6 +19,7 @@ from fedbucket.client.privacy.ou import OrnsteinUhlenbeck, calibrate, release_sc
 
 
 def euler_maruyama(process, start, steps, paths, generator):
+    """Simulate `paths` paths of the process in discrete steps, and return their end points."""
     step = process.time / steps
     x = np.full(paths, start)
     for _ in range(steps):
@@ -32,9 +39,9 @@ def test_a_contracted_release_follows_the_exact_transition(normals):
 def test_euler_maruyama_converges_to_the_transition(generator):
     process = OrnsteinUhlenbeck(theta=1.0, time=1.0, sigma=1.0)
     start = 1.0
-    law = norm(process.contraction * start, process.noise_sd).cdf
-    assert kstest(euler_maruyama(process, start, 256, 20_000, generator), law).pvalue > 0.01
-    assert kstest(euler_maruyama(process, start, 4, 20_000, generator), law).pvalue < 1e-6
+    exact_cdf = norm(process.contraction * start, process.noise_sd).cdf
+    assert kstest(euler_maruyama(process, start, 256, 20_000, generator), exact_cdf).pvalue > 0.01
+    assert kstest(euler_maruyama(process, start, 4, 20_000, generator), exact_cdf).pvalue < 1e-6
 
 
 @pytest.mark.parametrize("theta", [0.0, 1e-9, 0.3, 2.0])
@@ -87,6 +94,7 @@ def test_calibration_gives_the_multiplier_that_was_asked_for(theta, multiplier):
 
 
 def test_calibration_matches_the_worked_example():
+    """The example has ε = 8, δ = 1e-5, 30 rounds and sensitivity 2, and the default θ = 1 and t = 0.25."""
     multiplier = calibrate_multiplier(8.0, 1e-5, 30)
     process = calibrate(multiplier, 2.0)
     assert math.sqrt(30) / multiplier == pytest.approx(1.6660, abs=1e-4)
@@ -116,6 +124,7 @@ def test_a_mistaken_multiplier_would_claim_something_else(mistake, claim):
 
 
 def test_renyi_divergence_matches_the_paper():
+    """See Balle et al., "Privacy Amplification by Mixing and Diffusion Mechanisms" (2019), section 5."""
     process = OrnsteinUhlenbeck(0.8, 0.6, 4.0)
     sensitivity = 1.5
     orders = [1.5, 2.0, 8.0, 64.0]
@@ -150,8 +159,9 @@ def test_the_optimal_scale_has_the_least_error(generator):
 
     assert 0 < best < 1
     assert error(best) < min(error(best * 1.1), error(best / 1.1))
-    k = dimension * process.noise_multiplier(0.3) ** 2 * 0.3**2 / (clients * bound**2)
-    assert best == pytest.approx(1 / (1 + k))
+    # The sensitivity of 0.3 is arbitrary, because it cancels out.
+    noise_to_signal = dimension * process.noise_multiplier(0.3) ** 2 * 0.3**2 / (clients * bound**2)
+    assert best == pytest.approx(1 / (1 + noise_to_signal))
 
 
 def bad_values(*names):

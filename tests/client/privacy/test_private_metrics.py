@@ -39,7 +39,7 @@ from tests.support.stores.watched import Crash, CrashingStore, Killed, suppress_
 every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 
 DECLARED = 40  # validation examples
-METRIC_Z = 20.0
+METRIC_Z = 20.0  # the metric's noise multiplier
 ROSTER = [
     {"id": client, "examples": 100, "validation_examples": DECLARED, "inbox": f"gs://{client}"} for client in PAIR
 ]
@@ -52,6 +52,7 @@ def with_metrics(rounds: int = 2) -> FederationSettings:
 
 
 def with_correct_count(federation: PrivateFederation, correct: int) -> PrivateFederation:
+    """Make every client's training report `correct` correctly classified validation examples."""
     federation.stub_training(Learned({"layer.bias": np.zeros(3)}, correct=correct))
     return federation
 
@@ -80,6 +81,7 @@ def test_noised_metric_has_the_charged_noise():
     mechanism = mechanism_of(with_metrics(), "alder")
     normals = np.random.default_rng(3).standard_normal
     noise = np.array([mechanism.release_accuracy(31, normals) for _ in range(4000)]) * DECLARED - 31
+    # The sum of squares (χ² with 4000 degrees of freedom) and the mean are each within five standard deviations.
     assert abs(np.sum(noise**2) / METRIC_Z**2 - 4000) < 5 * math.sqrt(2 * 4000)
     assert abs(noise.mean()) < 5 * METRIC_Z / math.sqrt(4000)
 
@@ -164,13 +166,13 @@ def model():
 """
 
 
-@pytest.mark.filterwarnings("ignore:There is a performance drop:UserWarning")  # it is slow, and right
+@pytest.mark.filterwarnings("ignore:There is a performance drop:UserWarning")  # the warning concerns only speed
 def test_the_right_answers_of_an_lstm_are_counted(tmp_path: Path, generator: np.random.Generator):
     loaded = task(tmp_path, RECURRENT)
     model = loaded.model(0)
     rows = torch.tensor(generator.standard_normal((40, 2)), dtype=torch.float32)
     classes = model(rows).argmax(dim=1)
-    classes[:7] = (classes[:7] + 1) % 3
+    classes[:7] = (classes[:7] + 1) % 3  # make 7 of the 40 predictions wrong
     slots = random_slots(40, 48, generator.random)
     assert count_correct(loaded, model, TensorDataset(rows, classes), "cpu", slots) == 33
 
@@ -226,7 +228,7 @@ def test_unsupported_outputs_are_refused_before_a_charge(tmp_path: Path, more: s
 
 @every_mechanism
 def test_unshared_metrics_are_not_computed(tmp_path: Path, mechanism: str):
-    secret = """
+    fails_on_evaluation = """
     train_data = data
     def data(source, split):
         assert split == "train", "nobody asked for that"
@@ -234,7 +236,7 @@ def test_unshared_metrics_are_not_computed(tmp_path: Path, mechanism: str):
     def metrics(output, target):
         raise AssertionError("nobody asked for that")
     """
-    federation = federation_with_task(tmp_path, agreed_settings(mechanism), secret)
+    federation = federation_with_task(tmp_path, agreed_settings(mechanism), fails_on_evaluation)
     federation.train()
     assert federation.update()[1].keys() == {"federation", "round", "client", "ledger", "privacy"}
 

@@ -107,7 +107,7 @@ def crashes(prepare: Callable[[], Scene]) -> list[tuple[Scene, Crash]]:
 def test_crashed_client_releases_and_pays_once(mechanism: str, prepare: Callable[[str], Scene]):
     cases = crashes(lambda: prepare(mechanism))
     assert len(cases) > 100
-    price = mechanism_of(agreed_settings(mechanism), "alder").event
+    round_event = mechanism_of(agreed_settings(mechanism), "alder").event
     for scene, plan in cases:
         federation = scene.federation
         try:
@@ -118,8 +118,8 @@ def test_crashed_client_releases_and_pays_once(mechanism: str, prepare: Callable
             assert federation.parent_bucket.read(UPDATE) == federation.states["alder"].read(RELEASE)
             assert federation.charges() == [("meadow", 0), ("orchard", 0)]
             _, charges, hashes = Ledger(federation.states["alder"], "data").read()
-            assert federation.update()[1][ENTRY] == hashes[2]
-            assert events_of(charges) == [GaussianRelease(50.0), price]
+            assert federation.update()[1][ENTRY] == hashes[2]  # after the opening entry and meadow's charge
+            assert events_of(charges) == [GaussianRelease(50.0), round_event]
             assert federation.statement()["epsilon_federation"] == federation.statement()["epsilon_round"]
             federation.assert_sound()
         except AssertionError as failure:
@@ -163,7 +163,7 @@ def test_ledger_totals_the_agreed_epsilon():
 
 
 def test_ledger_composes_different_mechanisms():
-    """One round of dp-sgd after another federation's release; the oracle composes both."""
+    """One round of DP-SGD follows another federation's Gaussian release. dp-accounting gives their joint ε."""
     scene = by_ticket("dp-sgd")
     z = mechanism_of(scene.federation.settings, "alder").event.noise_multiplier
     truth = oracle_epsilon([50.0], [(0.5, z, 2)])
@@ -198,12 +198,13 @@ def test_order_of_charging_storing_and_uploading(mechanism: str):
     stored_at = calls.index(f"create {RELEASE}")
     order = [
         calls.index("learn"),
+        # After training, the client checks that the round is still open.
         calls.index("list orchard/public/models/00000", calls.index("learn")),
         calls.index("stat orchard/public/finished.json", calls.index("learn")),
-        calls.index(f"create {LEDGER}000001.json"),
+        calls.index(f"create {LEDGER}000001.json"),  # the charge
         stored_at,
         calls.index(f"read {RELEASE}", stored_at),
-        calls.index(f"create {LEDGER}000002.json"),
+        calls.index(f"create {LEDGER}000002.json"),  # the release's digest
         calls.index(f"create {UPDATE}"),
     ]
     assert order == sorted(order)
@@ -223,7 +224,7 @@ def test_round_reads_each_ledger_entry_once():
     federation.train()
     assert federation.charges()[-1] == ("orchard", 0)
     read = [call for call in log.calls if call.startswith(f"read {LEDGER}")]
-    assert len(read) == len(set(read)) == 1 + 40  # not the two that it writes
+    assert len(read) == len(set(read)) == 1 + 40  # the opening entry and 40 charges, but not the round's own entries
 
 
 @pytest.mark.parametrize("mechanism", ["client", "example"])
@@ -347,7 +348,7 @@ def test_two_federations_cannot_spend_the_same_budget():
         federations = prepare()
         turns = Turns()
         for federation in federations:
-            federation.set_budget(EPSILON)  # each asks for all of it
+            federation.set_budget(EPSILON)  # each federation needs the whole budget
             federation.watch = turns.watch
         turns.run([federation.train for federation in federations], Random(seed).choice)
         assert turns.errors == [None, None]
@@ -398,7 +399,7 @@ def test_raising_the_budget_does_not_undo_a_withdrawal():
     federation.train()
     federation.set_budget(50.0)
     federation.train()
-    federation.parent_bucket = Bucket(federation.clock)  # the parent's copy was lost, and with it the answer
+    federation.parent_bucket = Bucket(federation.clock)  # the parent bucket is lost, including alder's withdrawal
     federation.start()
     federation.train()
     federation.clock.advance(TIME_LIMIT)
@@ -467,7 +468,7 @@ def test_rolled_back_state_releases_nothing(mechanism: str):
     federation = PrivateFederation(agreed_settings(mechanism)).opened()
     earlier = contents(federation.states["alder"])
     federation.train()
-    today = contents(federation.states["alder"])
+    current = contents(federation.states["alder"])
     federation.parent_bucket.create(str(keys.Model("orchard", 1)), model_file(federation.settings, 1, FIRST))
 
     def restore(objects: dict[str, bytes]) -> None:
@@ -479,7 +480,7 @@ def test_rolled_back_state_releases_nothing(mechanism: str):
     with pytest.raises(LedgerError, match=f"{UPDATE} .* missing from the privacy ledger; restore"):
         federation.train(round_=1)
     assert federation.uploads().keys() == {UPDATE}
-    restore(today)
+    restore(current)
     federation.train(round_=1)
     assert federation.uploads().keys() == {UPDATE, str(keys.Answer("orchard", "alder", 1))}
 

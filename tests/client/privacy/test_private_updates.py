@@ -45,20 +45,20 @@ from tests.support.stores.buckets import Bucket
 
 every_mechanism = pytest.mark.parametrize("mechanism", MECHANISMS)
 
-# The noise. 30 rounds at ε = 8 and δ = 1e-5 take z = 3.2876, and θ = 1, t = 0.25 leave a = 0.7788 (the design's own
-# worked example); a client's difference is clipped to 1, so that Δ = 2; an example moves it by ηC/n = 0.1·1/100.
+# The noise. Each client's sensitivity Δ depends on the unit of privacy. For the unit "client", it is twice the clip
+# norm C = 1. For the unit "example", it is ηC/n, with the learning rate η = 0.1 and alder's n = 100 examples.
 
-Z = 3.2876
-A = 0.7788
+Z = 3.2876  # the noise multiplier z for 30 rounds at ε = 8 and δ = 1e-5
+A = 0.7788  # the Ornstein-Uhlenbeck contraction e^(−θt), for the default θ = 1 and t = 0.25
 SIDE = 200
 WIDE: Arrays = {"weight": np.zeros((SIDE, SIDE), np.float32), "steps": np.array(12, np.int64)}
 DIMENSION = SIDE * SIDE
-BOUNDS = {"client": 1.0, "example": 0.1}  # the public bound on a difference: the clip norm, ηC
+BOUNDS = {"client": 1.0, "example": 0.1}  # the public bound R on a difference's norm: C and ηC, respectively
 SENSITIVITIES = {"client": 2.0, "example": 0.1 / 100}
 
 
 def optimal_scale(unit: str) -> float:
-    """Return a* = 1/(1 + d z²Δ²/(K R²)) for two clients."""
+    """Return the scale with the least squared error, 1/(1 + d z²Δ²/(K R²)), for d weights and K = 2 clients."""
     return 1 / (1 + DIMENSION * (Z * SENSITIVITIES[unit]) ** 2 / (2 * BOUNDS[unit] ** 2))
 
 
@@ -70,7 +70,7 @@ SCALES: dict[str, Callable[[str], float]] = {
 
 
 def wide_federation(unit: str, learned: Mapping[str, Any], **privacy: Any) -> PrivateFederation:
-    """Return a federation over 40,000 weights, all 0, of which every client learns `learned`."""
+    """Return a federation whose model has 40,000 zero weights. Each client's training returns `learned`."""
     settings = federation_settings(PAIR, rounds=30, quorum=2, privacy=MECHANISMS[unit] | privacy)
     federation = PrivateFederation(settings)
     parent_rounds.start(federation.parent_bucket, settings, model_file(settings, 0, WIDE))
@@ -91,6 +91,7 @@ def test_noise_is_gaussian_with_the_charged_scale(unit: str, debias: str):
     federation.train()
     noise = (federation.update()[0]["weight"].astype(np.float64) - SCALES[debias](unit) * u).ravel()
     sd = SCALES[debias](unit) * Z * SENSITIVITIES[unit]
+    # Each tolerance is five standard deviations of its statistic. SIDE is √DIMENSION.
     assert abs(np.sum(noise**2) / sd**2 - DIMENSION) < 5 * math.sqrt(2 * DIMENSION)
     assert abs(noise.mean()) < 5 * sd / SIDE
     assert kstest(noise / sd, norm.cdf).pvalue > 1e-3
@@ -105,7 +106,7 @@ def test_noiseless_update_is_clipped_and_scaled(unit: str, debias: str):
     federation = wide_federation(unit, {"weight": u}, debias=debias)
     federation.change = lambda client: replace(client, normals=np.zeros, learn=lambda *_: Learned({"weight": u}))
     federation.train()
-    clipped = u / 40.0 if unit == "client" else u  # an example's gradient was clipped before
+    clipped = u / 40.0 if unit == "client" else u  # the unit "example" clips gradients during training instead
     released = federation.update()[0]["weight"]
     assert released == pytest.approx(SCALES[debias](unit) * clipped, rel=1e-3, abs=1e-6)
     assert np.linalg.norm(released) == pytest.approx(SCALES[debias](unit) * np.linalg.norm(clipped), rel=2e-4)
@@ -148,8 +149,9 @@ def test_impossible_settings_are_refused_before_training(case: str):
 
 
 def test_excessive_dp_sgd_noise_is_refused():
-    plan = mechanism_of(federation_settings(PAIR, privacy=MECHANISMS["dp-sgd"]), "alder")
-    very_noisy = replace(plan, event=replace(plan.event, noise_multiplier=1e6))
+    """The rounding of the noise limits the product of the noise multiplier and √(number of weights)."""
+    mechanism = mechanism_of(federation_settings(PAIR, privacy=MECHANISMS["dp-sgd"]), "alder")
+    very_noisy = replace(mechanism, event=replace(mechanism.event, noise_multiplier=1e6))
     very_noisy.refuse_impossible_release({"weight": np.zeros(280_000, np.float32)})
     with pytest.raises(PrivacyError, match="noise_multiplier and dimension"):
         very_noisy.refuse_impossible_release({"weight": np.zeros(290_000, np.float32)})
@@ -194,7 +196,7 @@ def test_no_two_clients_and_no_two_rounds_share_any_noise():
 def test_noise_is_drawn_once_per_uploaded_weight():
     federation = PrivateFederation(agreed_settings("client")).opened()
     federation.train()
-    assert sum(noise.size for _, noise in federation.drawn) == 9  # of FIRST, without its integer
+    assert sum(noise.size for _, noise in federation.drawn) == 9  # the floating-point weights of FIRST
 
 
 def test_dp_sgd_update_is_not_noised_again():
@@ -262,10 +264,10 @@ def test_tied_weight_is_noised_once(tmp_path: Path, mechanism: str):
 
 
 def test_batch_norm_is_refused_before_a_charge(tmp_path: Path):
-    statistics = "def model(): return torch.nn.Sequential(torch.nn.Linear(2, 3), torch.nn.BatchNorm1d(3))"
+    batch_norm_model = "def model(): return torch.nn.Sequential(torch.nn.Linear(2, 3), torch.nn.BatchNorm1d(3))"
     for mechanism in MECHANISMS:
         (tmp_path / mechanism).mkdir()
-        federation = federation_with_task(tmp_path / mechanism, agreed_settings(mechanism), statistics)
+        federation = federation_with_task(tmp_path / mechanism, agreed_settings(mechanism), batch_norm_model)
         with pytest.raises(TaskError, match=r"layer '1': .* BatchNorm1d is converted to GroupNorm.* --task"):
             federation.train()
         assert federation.charges() == []
@@ -390,7 +392,7 @@ def test_dp_sgd_statement_is_correct():
         assert statement["clip_norm"] == 1.0
         assert statement["delta"] == DELTA
         steps = (statement["sampling_probability"], statement["noise_multiplier"], statement["steps"])
-        assert steps[::2] == (0.5, 2)
+        assert steps[::2] == (0.5, 2)  # the sampling probability and the number of steps
         assert statement["epsilon_round"] == pytest.approx(oracle_epsilon([], [steps]), rel=1e-6)
         assert statement["epsilon_federation"] == pytest.approx(oracle_epsilon([], [steps] * (round_ + 1)), rel=1e-3)
     assert 0.97 * EPSILON < statement["epsilon_federation"] <= EPSILON
