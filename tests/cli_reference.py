@@ -42,16 +42,18 @@ def render_page() -> str:
 def _find_shared_options() -> list[str]:
     """Return the lines of the options that several commands have with the same meaning."""
     commands = [load_command(name) for names in ROLES.values() for name in names]
-    lines = Counter(line for command in commands for line in _format_options(command.params, click.Context(command)))
-    flags = Counter(_flag_of(line) for line in lines if lines[line] > 1)
-    return sorted(line for line in lines if lines[line] > 1 and flags[_flag_of(line)] == 1)
+    line_counts = Counter(
+        line for command in commands for line in _format_options(command.params, click.Context(command))
+    )
+    flag_meanings = Counter(_flag_of(line) for line in line_counts if line_counts[line] > 1)
+    return sorted(line for line in line_counts if line_counts[line] > 1 and flag_meanings[_flag_of(line)] == 1)
 
 
 def _describe_command(name: str, shared: Collection[str]) -> Iterator[str]:
     command = load_command(name)
     context = click.Context(command)
     yield f"### {name}"
-    usage = " ".join(["fedbucket", name, *command.collect_usage_pieces(context)[1:]])
+    usage = " ".join(["fedbucket", name, *command.collect_usage_pieces(context)[1:]])  # without "[OPTIONS]"
     yield f"`{usage}`"
     yield _strip_shared_arguments(inspect.cleandoc(command.help or ""))
     if not isinstance(command, SectionedCommand):
@@ -91,6 +93,7 @@ def _format_options(options: Sequence[click.Parameter], context: click.Context) 
 
 
 def _flag_of(line: str) -> str:
+    """Return the first flag in a line from `_format_options`, such as "--out" in "- `--out PATH`: …"."""
     return line.split("`")[1].split()[0].rstrip(",")
 
 

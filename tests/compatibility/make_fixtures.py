@@ -1,16 +1,16 @@
 """Regenerate `fixtures/` from git: `python -m tests.compatibility.make_fixtures [COMMIT ...]`.
 
-Each commit is installed into a temporary folder and run on this environment's libraries. It writes, per commit:
+Each commit is installed into a temporary folder and run on this environment's libraries. The fixtures of a commit are:
 
 - `finished.zip`: a finished private run;
 - `interrupted.zip`, `interrupted-dp-sgd.zip`: private runs that were killed in round 1, with their ledgers;
 - `masked.zip`, where the commit has tables: a table federation with secure aggregation, killed in round 1;
-- `NAME-finished.zip`, `NAME-unfinished.zip`, for the commits in `TABLE_COMMITS` and instead of the above: each of
-  `table_studies.STUDIES`;
+- `NAME-finished.zip`, `NAME-unfinished.zip`: one pair for each study in `table_studies.STUDIES`. The commits in
+  `TABLE_COMMITS` get these archives instead of the archives above;
 - `masked-dp-sgd.zip`, for a625a72c: DP-SGD with secure aggregation, killed in round 1;
-- `own-loop.zip`, `estimator.zip`, for 26c7432b: what `script_studies` writes;
+- `own-loop.zip`, `estimator.zip`, for 26c7432b: a custom-loop study and a pickled estimator, from `script_studies`;
 - `package.zip`, for the commits in `RELEASES`: the package, with which `test_mixed_versions` runs an old party;
-- `surface.json`: the public surface, and the digests of some settings files.
+- `surface.json`: the names in the public interface (see `surface`), and the digests of some settings files.
 
 Archives are compressed as a whole (`.zip.xz`), since they hold many similar files. Older ones are plain zip files.
 Data and keys are made up. Noise and keys come from the operating system, so the bytes differ each time.
@@ -71,6 +71,7 @@ def open_fixture(name):
 
 @contextmanager
 def create_archive(path):
+    """Yield a zip file to fill, and then write it as `.zip.xz`, replacing any plain zip file at `path`."""
     buffer = io.BytesIO()
     with ZipFile(buffer, "w") as content:
         yield content
@@ -79,7 +80,7 @@ def create_archive(path):
 
 
 class Version:
-    """One commit, installed below `folder`."""
+    """One commit, installed below `folder`. The functions in this module take it as the argument `old`."""
 
     def __init__(self, commit, folder):
         self.folder = folder
@@ -96,6 +97,10 @@ class Version:
         assert Path(imported.strip()).is_relative_to(self.site), imported
 
     def python(self, cwd, *arguments, interrupted=False, killed_in_round=1):
+        """Run Python with this version importable, and return its standard output.
+
+        If `interrupted` is set, the process is killed just before it closes round `killed_in_round`.
+        """
         path = [self.site, self.folder / "kill"] if interrupted else [self.site]
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, path)), "OMP_NUM_THREADS": "1"}
         environment["KILL_AT"] = f"rounds/{killed_in_round:06d}/cohort.json"
@@ -153,12 +158,15 @@ def settings_variants():
 
 
 def write_study(old, folder, settings):
-    """Write the version's own scaffold with these settings, and budgets that leave no room for a second charge."""
+    """Create a study with the old version's `new`, and give it these settings.
+
+    Each budget equals the study's ε, so a round that was charged twice would exceed it.
+    """
     old.fedbucket(folder, "new", "study")
     study = folder / "study"
     (study / "federation.toml").write_text(tomli_w.dumps(settings))
     (study / "local.toml").write_text('test = "data/test.csv"\nbaselines = false\n')
-    for table in study.glob("data/*.csv"):
+    for table in study.glob("data/*.csv"):  # keep the header and the 60 declared examples
         table.write_text("".join(table.read_text().splitlines(keepends=True)[:61]))
     agreement = {"federation": "study", "task": "../task.py", "mechanisms": [settings["privacy"]["mechanism"]]}
     for client in CLIENTS:
@@ -246,6 +254,7 @@ def write_package(old, archive):
                 content.writestr(ZipInfo(path.relative_to(old.site).as_posix()), path.read_bytes())
 
 
+# The commands whose JSON output `record_run` stores with each run.
 READERS = {
     "status": ("status", "run", "--json"),
     "verify": ("verify", "run", "--json"),

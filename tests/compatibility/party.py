@@ -1,6 +1,7 @@
-"""A party that runs the commands of whichever fedbucket is importable, in one process.
+"""A process that acts as a site or coordinator, by running the commands of whichever fedbucket is importable.
 
-It reads one JSON line `[directory, word, ...]` per command, and answers with `[exit status, stdout, all output]`.
+It first prints its version. It then reads one JSON line `[directory, argument, ...]` per command, and answers with
+`[exit status, stdout, all output]`.
 """
 
 import json

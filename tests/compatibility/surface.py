@@ -1,4 +1,4 @@
-"""The public surface of whichever fedbucket is importable, as sets of names.
+"""List the public interface (the surface) of whichever fedbucket is importable: commands, settings, modules and more.
 
 `python surface.py SOURCE` prints it as JSON, given that version's source tree. It imports nothing of the tests, because
 `make_fixtures` runs it under earlier versions.
@@ -41,7 +41,7 @@ def commands(command, path="fedbucket"):
 
 
 def settings(annotation, path):
-    """Yield the dotted name of each setting below a settings class, and each value of a closed list."""
+    """Yield the dotted name of each setting below a settings class, and each allowed value of a `Literal` setting."""
     if get_origin(annotation) is Literal:
         yield from (f"{path} = {value}" for value in get_args(annotation))
     elif inspect.isclass(annotation) and issubclass(annotation, BaseModel):
@@ -89,8 +89,8 @@ def python_api(names):
                 position = "keyword" if parameter.kind == parameter.KEYWORD_ONLY else index
                 yield f"{name} ({position}: {parameter.name})"
         elif inspect.isclass(value):
-            bases = (kind for kind in value.__mro__ if kind.__module__.startswith("fedbucket"))
-            members = {member for kind in bases for member in (*vars(kind), *inspect.get_annotations(kind))}
+            bases = (base for base in value.__mro__ if base.__module__.startswith("fedbucket"))
+            members = {member for base in bases for member in (*vars(base), *inspect.get_annotations(base))}
             yield from (f"{name} .{member}" for member in members if not member.startswith("_"))
 
 
@@ -102,7 +102,7 @@ def modules():
 
 
 def describe(source, settings_module="fedbucket.exchange.settings"):
-    """Return the parts of the surface that need no list of names."""
+    """Return the surface of the source tree `source`, except for its Python API and its modules."""
     kinds = {name: resolve_name(f"{settings_module}:{name}Settings") for name in ("Federation", "Client", "Parent")}
     return {
         "commands": dict(sorted(commands(resolve_name(project(source)["scripts"]["fedbucket"])))),

@@ -40,6 +40,7 @@ MODELS = {
     "pairs": (("--target", "outcome", "--no-secure-aggregation"), 8),
     "glm-per-site-exact": ((*GLM, "--no-privacy", "--per-site", "--main-input", "route"), 2),
 }
+# Per study: the options of `statistics`, and the round in which the unfinished run is killed.
 COUNTING = {
     "statistics": (("--by", "route"), 2),
     "statistics-exact": (("--by", "route"), 2),
@@ -47,11 +48,12 @@ COUNTING = {
     "counts-without-outcome": (("--counts",), 0),
 }
 KILLED_IN_ROUND = {name: killed for name, (_, killed) in (MODELS | COUNTING).items()}
+# The groups of studies that STUDIES assigns to the recorded commits. A name with "-exact" means a study without DP.
 FORMAT_3 = ("additive", "glm", "glm-exact", "survival", "survival-exact", "statistics", "consortium")
 FORMAT_4 = ("trees-exact", "encoder", "validation", "validation-exact", "statistics-exact", "counts")
-# "additive" is repeated for its secret hold-out, whose key differs between a local run and a consortium.
+# "additive" is recorded again for its secret hold-out, whose key differs between a local run and a consortium.
 FORMAT_5 = ("additive", "glm-linear", "counts-without-outcome", "named-table")
-# "glm" is repeated for its site effects, and "consortium" for the declarations that an approval binds.
+# "glm" is recorded again for its site effects, and "consortium" for the declarations that an approval covers.
 FORMAT_6 = ("pairs", "glm", "glm-per-site-exact", "consortium")
 STUDIES = {"d0f592f": FORMAT_3, "92789b4a": FORMAT_3 + FORMAT_4, "a625a72c": FORMAT_5, "26c7432b": FORMAT_6}
 CONSORTIUMS = ("consortium", "named-table")
@@ -59,7 +61,7 @@ SCORE = 'link = "logit"\nintercept = -2.6\n[coefficients]\ndose = 0.11\nroute = 
 NOTES = {"ill": "bleeding collapse acute fever", "well": "calm stable routine fine"}
 RUN = ("run", "study/federation.toml", "--out", "run", "--json")
 STATISTICS = ("statistics", "study/federation.toml", "--out", "run", "--json")
-LONGEST_APPROVAL = "3650d"  # after that, the unfinished consortium study must be written again
+LONGEST_APPROVAL = "3650d"  # once this expires, the unfinished consortium fixtures must be regenerated
 HERE = "file:///STUDY"  # stands for the working directory in a member's client.toml
 
 
@@ -99,9 +101,10 @@ def add_notes():
 
 
 def write_draft(name):
+    """Write the sites' tables, and create the named study's settings with `fedbucket new`."""
     write_tables()
     options, _ = MODELS.get(name, MODELS["additive"])
-    if name == "pairs":  # a third input would triple the size of the screening rounds
+    if name == "pairs":  # drop the column `days`: a third input would triple the number of pairs to screen
         for site in SITES:
             replace_in(Path(f"{site}.csv"), r",\w+(,\w+)$", r"\1")
     elif name == "encoder":
@@ -110,7 +113,7 @@ def write_draft(name):
         options = (*options, "--no-privacy")
     elif name == "counts-without-outcome":
         options = ()
-        replace_in(Path("a.csv"), r"^(1\d,.*,)\w+$", r"\1")
+        replace_in(Path("a.csv"), r"^(1\d,.*,)\w+$", r"\1")  # blank the outcome where the dose is 10 to 19
     elif name.startswith("validation"):
         Path("score.toml").write_text(SCORE)
     fedbucket("new", "study", *options, "--from", *(f"{site}.csv" for site in SITES))
@@ -122,11 +125,11 @@ def adjust_draft(name):
     Path("study/local.toml").write_text("baselines = false\n")
     if name in ("additive", "pairs", "trees-exact", "encoder", *CONSORTIUMS):
         replace_in(Path("study/federation.toml"), r"^rounds = \d+", "rounds = 3")
-    if name == "pairs":  # "auto" fits none on so few rows
+    if name == "pairs":  # with so few rows, "auto" would fit no pairs
         replace_in(Path("study/federation.toml"), r'^pairs = "auto"', "pairs = true")
-    if name == "encoder":  # an absolute path that holds wherever the archive is unpacked
+    if name == "encoder":  # use an absolute path that stays valid wherever the archive is unpacked
         replace_in(Path("study/federation.toml"), re.escape(str(Path.cwd())), "/proc/self/cwd")
-    if name == "trees-exact":  # masked histograms do not compress
+    if name == "trees-exact":  # turn secure aggregation off, because masked histograms do not compress
         for path in Path("study").rglob("*.toml"):
             replace_in(path, r"^(\[secure_aggregation\]|key = ).*$", "")
 
@@ -160,7 +163,8 @@ def start_consortium_study(name):
         return
     for site in SITES:
         offer_extract(site)
-    exact_count = ("--name", "count", "--counts", "--set", "privacy.mechanism=none")  # leaves a note beside the ledger
+    # First run a count without DP, so that the fixture includes the note that such a study leaves beside the ledger.
+    exact_count = ("--name", "count", "--counts", "--set", "privacy.mechanism=none")
     propose_and_approve(fingerprint, "--table", "visits", *exact_count)
     advance_consortium("finished.json", study="count")
     propose_and_approve(fingerprint, "--table", "visits")
@@ -196,7 +200,7 @@ def finish(name):
 
 
 def read_state(name):
-    """Return what `status`, `verify` and `privacy ledger` print."""
+    """Return the JSON output of `status`, `verify` and, for a study with DP, `privacy ledger`."""
     where = ["run"]
     client = ["study/clients/a.toml", "--run", "run"]
     if name in CONSORTIUMS:
@@ -253,6 +257,7 @@ def write(name, finished):
 
 
 def record(name, finished):
+    """Store the commands' output in printed.json, and remove this machine's paths from the study's files."""
     printed = read_state(name)
     if finished:
         printed["results"] = read_results(name)
