@@ -57,7 +57,10 @@ def is_field(owner, name):
 
 
 def find_breaks(path, released, owner):
-    """Yield what a module or class has lost since its release."""
+    """Yield a message for each name or signature in the syntax tree `released` that today's `owner` has lost.
+
+    `owner` is a module or a class, and `path` is its dotted name.
+    """
     for statement in released.body:
         for name in list_defined_names(statement):
             is_private = name.startswith("_") and name != "__init__"

@@ -1,7 +1,7 @@
 """Every command reads a run of version 0.1.0, from before the packages were renamed, and the run can be resumed.
 
-run_of_0.1.0.zip holds a federation's folder (`old`) and its run (`run`): three clients, four rounds, noise at unit
-example, releases weighed by precision.
+run_of_0.1.0.zip holds a federation's folder (`old`) and its run (`run`). The run has three clients, four rounds and
+example-level differential privacy, and its updates are weighted by their precision.
 """
 
 import json
@@ -72,4 +72,5 @@ def test_unfinished_run_resumes(earlier: Path) -> None:
     for client in ("hospital-a", "hospital-b", "hospital-c"):
         chain = Ledger(FileStore(earlier / "run/private" / client), "data").chain()
         assert [charge.round for charge in chain.charges.values()] == [0, 1, 2, 3]
+        # Only the two resumed rounds have a ledger entry for their release.
         assert list(chain.released) == list(chain.charges)[2:]

@@ -1,4 +1,7 @@
-"""A study keeps its secret hold-out across an upgrade, because a second split could cost a row both totals."""
+"""The secret key that chooses a study's held-out rows stays the same across an upgrade.
+
+A second split could put a row into both the training and the evaluation sums, so it would incur both privacy costs.
+"""
 
 import pytest
 

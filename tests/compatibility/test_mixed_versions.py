@@ -1,4 +1,4 @@
-"""Parties of a release and of this checkout share a consortium, with either one as the parent."""
+"""A released version and this checkout work together in one consortium, with either version as the parent."""
 
 import json
 import os
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.lengthy
 
 @contextmanager
 def open_party(package, state):
-    """Yield a function that runs a command with the package in this folder, and the version that it reports."""
+    """Start a process that imports fedbucket from the folder `package`. Yield its command runner and its version."""
     environment = os.environ | {"PYTHONPATH": str(package), "XDG_STATE_HOME": str(state)}
     command = [sys.executable, "-P", Path(__file__).with_name("party.py")]
     with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as party:
@@ -36,7 +36,11 @@ def open_party(package, state):
 
 
 class MixedConsortium:
-    """A parent and three members. Two members have the other version than the parent."""
+    """A parent and three members. One member runs the parent's version, and two run the other version.
+
+    `parent`, `other` and `released` are command runners from `open_party`. `released` is the same object as either
+    `parent` or `other`, and `version` is its version number.
+    """
 
     def __init__(self, root, parent, other, released, version):
         self.version = version
@@ -122,6 +126,7 @@ def test_private_masked_model_is_the_same_at_every_member(consortium):
         member(consortium.root / site, "predict", model, "../new.csv") for site, member in consortium.members.items()
     }
     assert len(predicted) == 1
+    # The first and last rows of new.csv have the lowest and the highest dose.
     assert [line.split(",")[0] for line in predicted.pop().splitlines()[1::3]] == ["well", "ill"]
     for site, member in consortium.members.items():
         ledger = json.loads(member(consortium.root / site, "privacy", "ledger", "client.toml", "--json"))
@@ -133,7 +138,7 @@ def test_an_exact_regression_counts_the_rows_of_all_members(consortium):
     consortium.run_study("odds", "odds/federation.toml")
     consortium.assert_complete("odds")
     estimates = fedbucket.load(consortium.root / "a/models/grove.odds/model.safetensors").estimates
-    assert estimates.rows == 1500
+    assert estimates.rows == 1500  # three sites of 500 rows
 
 
 def test_both_versions_read_the_same_baseline_table(consortium):
@@ -149,22 +154,23 @@ def test_release_tolerates_heartbeats_and_version_files(consortium):
     consortium.run_study("beside", "pilot/federation.toml", "--statistics")
     is_current_parent = consortium.parent is not consortium.released
     bucket = consortium.root / "parent/grove"
+    # A heartbeat is stored under its site's id, or under "public" for the parent.
     senders = {path.parts[-3] for path in bucket.rglob("_heartbeats/*")}
-    current = {site for site, member in consortium.members.items() if member is not consortium.released}
-    stated = [json.loads(path.read_text())["version"] for path in bucket.glob("public/beside/version.json")]
+    current_sites = {site for site, member in consortium.members.items() if member is not consortium.released}
+    required_versions = [json.loads(path.read_text())["version"] for path in bucket.glob("public/beside/version.json")]
     if consortium.version == "0.2.0" and is_current_parent:  # 0.2.0 writes neither heartbeats nor version.json
-        assert senders == current | {"public"}
-        assert stated == ["0.2.0"]
+        assert senders == current_sites | {"public"}
+        assert required_versions == ["0.2.0"]
     elif consortium.version == "0.2.0":
-        assert senders == current
-        assert stated == []
+        assert senders == current_sites
+        assert required_versions == []
     else:
         assert senders == {*SITES, "public"}
-        assert stated in (["0.2.0"], ["0.3.0"], [consortium.version])
+        assert required_versions in (["0.2.0"], ["0.3.0"], [consortium.version])
     where = ("--parent", consortium.url, "--study", "grove.beside")
     consortium.released(consortium.root, "studies", consortium.url)
     consortium.released(consortium.root, "prune", *where, "--keep", 1, "--yes")
-    for site in SITES:  # an approver of the release beside a current client, too
+    for site in SITES:  # the release must also work in the folder of a site that has run the current version
         consortium.released(consortium.root / site, "studies", "client.toml")
         consortium.released(consortium.root / site, "client", "run", "client.toml", "--once")
     assert {path.parts[-3] for path in bucket.rglob("_heartbeats/*")} == senders
@@ -181,7 +187,7 @@ def test_study_of_0_3_0_runs_or_needs_confirmation(consortium):
 def assert_named_table_is_counted(consortium):
     for site, member in consortium.members.items():
         lines = (consortium.root / f"{site}.csv").read_text().splitlines(keepends=True)
-        (consortium.root / site / "visits.csv").write_text("".join(lines[:201]))
+        (consortium.root / site / "visits.csv").write_text("".join(lines[:201]))  # the header and 200 rows
         member(consortium.root / site, "offer", "client.toml", "--table", "visits", "--data", "visits.csv", "--yes")
     exact = ("--set", "privacy.mechanism=none")
     consortium.run_study("visits", "pilot/federation.toml", "--table", "visits", "--counts", *exact)

@@ -1,4 +1,4 @@
-"""Undocumented names of 0.4.0 whose code has moved or changed."""
+"""Undocumented names of 0.4.0 still work, although their code has moved or changed."""
 
 import numpy as np
 

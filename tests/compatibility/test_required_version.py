@@ -1,4 +1,4 @@
-"""The version that a study needs follows from its settings, and each release agrees with it."""
+"""`required_version` finds the oldest release that can read a study's settings. The releases' code confirms it."""
 
 import json
 from collections import ChainMap
@@ -16,7 +16,7 @@ from tests.compatibility.released_code import run_released
 from tests.support.studies.member_folders import PRIVACY
 from tests.support.studies.member_folders import TABLE as TODAYS_TABLE
 
-TABLE = {name: value for name, value in TODAYS_TABLE.items() if name != "holdout"}
+TABLE = {name: value for name, value in TODAYS_TABLE.items() if name != "holdout"}  # a table that 0.2.0 can read
 # Released versions run this program, so it uses their module paths.
 READER = """
 import json, sys
@@ -120,7 +120,10 @@ def test_a_release_has_its_schema_and_this_version_is_later(released, version):
 
 
 def list_features():
-    """Return changes of `BASE`, as (changes of [table] or None to remove it, changes of the other sections)."""
+    """Return the features to combine. Each is a pair of changes to `BASE`: for [table], and for the other sections.
+
+    None as the first item removes [table].
+    """
     choices = FederationSettings.model_json_schema()["$defs"]["Table"]["properties"]
     sections = {"glm": {"family": "binomial"}, "survival": {"time": "days"}, "validation": {"column": "days"}}
     tables = [{name: value} for name, choice in choices.items() for value in choice.get("enum", ())]
@@ -140,8 +143,8 @@ def list_features():
         {"stop": {"tolerance": 0.1}},
         {"rounds": 5},
     ]
-    script = (None, {"trainer": "external"})
-    return [script, *((table, {}) for table in tables), *(({}, other) for other in others)]
+    custom_loop = (None, {"trainer": "external"})
+    return [custom_loop, *((table, {}) for table in tables), *(({}, other) for other in others)]
 
 
 def list_combinations():

@@ -32,6 +32,7 @@ def stored(request, tmp_path, monkeypatch):
 
 
 def printed(*words):
+    """Run a command and return its parsed JSON output."""
     result = CliRunner().invoke(main, words, catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return json.loads(result.stdout)
@@ -45,6 +46,7 @@ def run():
 
 
 def objects():
+    """Return the content of the run's records and weight files, in its buckets and its private state, by path."""
     files = [*Path("run/buckets").rglob("*"), *Path("run/private").rglob("*")]
     return {path: path.read_bytes() for path in files if path.suffix in (".json", ".safetensors")}
 

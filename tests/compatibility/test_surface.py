@@ -11,7 +11,7 @@ from tests.compatibility.make_fixtures import COMMITS, FIXTURES
 from tests.compatibility.surface import describe, python_api
 from tests.support.checkout import ROOT
 
-# Internal modules that were deleted with their function: per-kind wiring, kernels of DP-SGD, and an executor.
+# Internal modules that were deleted, not moved: glue code for each kind of model, DP-SGD kernels, and an executor.
 REMOVED = {
     f"fedbucket.{module}"
     for module in (
@@ -57,6 +57,7 @@ def test_released_interfaces_still_exist(earlier, current, part):
 
 @pytest.mark.parametrize("part", ["commands", "terraform"])
 def test_an_existing_command_or_module_requires_nothing_new(earlier, current, part):
+    # Each key is a path, such as COMMAND/OPTION, and its value tells whether the option or variable is required.
     required = {name for name, needed in current[part].items() if needed and name.rpartition("/")[0] in earlier[part]}
     assert {name for name in required if not earlier[part].get(name)} == set()
 
@@ -66,7 +67,7 @@ def test_python_api_keeps_parameters_and_attributes(earlier):
     assert set(earlier["python"]) - set(python_api(names)) == set()
 
 
-@pytest.mark.parametrize("commit", COMMITS[1:])  # the first had no single package
+@pytest.mark.parametrize("commit", COMMITS[1:])  # the first commit predates the single `fedbucket` package
 def test_every_released_module_path_is_found(commit):
     released = set(json.loads((FIXTURES / commit / "surface.json").read_text())["modules"])
     assert "fedbucket.client.rounds" in released

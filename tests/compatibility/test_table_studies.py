@@ -22,7 +22,7 @@ pytestmark = pytest.mark.parametrize(
 
 @pytest.fixture
 def unpack(commit, name, tmp_path, monkeypatch):
-    """Return a function that unpacks the study into the working directory, and returns what its version printed."""
+    """Return a function that unpacks the study into the working directory and returns the earlier version's output."""
     monkeypatch.chdir(tmp_path)
     if name == "encoder":
         pytest.importorskip("transformers")
@@ -58,7 +58,7 @@ def assert_contains(current, earlier, path=""):
 
 
 def without_corrected_figures(statistics):
-    """Return the counts of a statistics study. Its means, quantiles and errors ignored misplaced bins."""
+    """Keep only a statistics study's counts. The earlier version's means, quantiles and errors have been corrected."""
     columns = {name: {"counts": column["counts"]} for name, column in statistics["columns"].items()}
     lines = []
     for line in statistics["baseline"]["lines"]:
@@ -70,13 +70,16 @@ def without_corrected_figures(statistics):
 
 
 def without_corrected_intervals(results):
-    """Return a validation's rows and estimates. Its intervals, and so its summaries, were wrong with few events."""
+    """Keep only a validation's row counts and point estimates.
+
+    With few events, the earlier version's intervals were wrong, and so were the summaries based on them.
+    """
     if not results.get("validation"):
         return results
 
     def select(part):
         metrics = {name: {"value": entry["value"]} for name, entry in part["metrics"].items()}
-        if part["rows"]["error"]:  # under noise, few events are now counted in other cells
+        if part["rows"]["error"]:  # with DP, a small number of events is now estimated from different noisy counts
             metrics.pop("observed_over_expected", None)
         return {"rows": part["rows"], "metrics": metrics}
 
@@ -86,7 +89,10 @@ def without_corrected_intervals(results):
 
 
 def without_adjusted_counts(earlier, current):
-    """Return results without the counts of a private baseline table, which now add up. Each must have stayed near."""
+    """Return `earlier` without the counts of a private baseline table, after asserting that `current` is close to them.
+
+    The counts cannot match exactly, because the current version adjusts noisy counts so that they add up.
+    """
     if not earlier.get("baseline") or not earlier["error"]:
         return earlier
     earlier = deepcopy(earlier)
