@@ -1,4 +1,4 @@
-"""A task's requirements that pip could not install beside those of the functions."""
+"""Packaging reports a task's requirements if pip could not install them with the cloud functions' pinned libraries."""
 
 import re
 from zipfile import ZipFile

@@ -36,9 +36,10 @@ KINDS |= {"read": ("read", 1), "read_into": ("read", 1), "stat": ("read", 1)}
 
 @pytest.fixture
 def run(tmp_path: Path) -> Path:
-    """A run of one round, with a client in each cloud: a model of a gigabyte, trained for 1,000 s each."""
+    """A run of one round, with a client in each cloud. The model has 1 GB, and each client trains for 1,000 s."""
     clients = [{"id": "alder", "inbox": "gs://alder"}, {"id": "birch", "inbox": "az://birch/inbox"}]
     (tmp_path / "summary.json").write_text(json.dumps({"settings": {"client": clients}}))
+    # Each span is [activity, client, start, end], in seconds.
     spans = [["train", "alder", 0, 1000], ["train", "birch", 0, 1000], ["aggregate", None, 1000, 1100]]
     line = {"cohort": ["alder", "birch"], "left_out": [], "rejected": {}, "withdrawn": [], "spans": spans}
     moved = {"bytes": {"model_down": 2_000_000_000, "updates_up": 2_000_000_000}}
@@ -57,16 +58,17 @@ def test_bill_matches_a_calculation_by_hand(run: Path, prices: Path) -> None:
     bill: Counter[tuple[str, str]] = Counter()
     for item in json.loads(command_output("cost", run, "--prices", prices, "--json"))["items"]:
         bill[item["of"], item["payer"]] += item["dollars"]
-    # 19 writes and 36 reads; a gigabyte to Azure; 100 s of a vCPU and a GiB.
+    # The parent pays for 19 writes (including lists), 36 reads, 1 GB sent to Azure, and 100 s of 1 vCPU and 1 GiB.
     parent = 19 * 0.000005 + 36 * 0.0000004 + 0.12 + 100 * (0.000024 + 0.0000025)
-    # Each 4 writes and 5 reads, and 1,000 s with 4 GiB; from Azure a gigabyte.
+    # Each client pays for 4 writes, 5 reads and 1,000 s with 4 GiB. Birch also pays for sending 1 GB out of Azure.
     alder = 4 * 0.000005 + 5 * 0.0000004 + 1000 * (0.000024 + 4 * 0.0000025)
     birch = 4 * 0.0000065 + 5 * 0.0000005 + 1000 * 4 * 0.000026 + 0.087
     assert bill["a round", "parent"] == pytest.approx(parent)
     assert bill["a round", "clients"] == pytest.approx(alder + birch)
     assert round(parent, 2) == 0.12
     assert round(alder + birch, 2) == 0.23
-    # 4,464 firings, each with 3 lists, 1 read and half a second; plus the fixed monthly cost.
+    # The timer fires every 10 minutes for 31 days, or 4,464 times. Each firing takes 3 lists, 1 read and 0.5 s.
+    # The fixed monthly cost is 0.60.
     month = 4464 * (3 * 0.000005 + 1 * 0.0000004 + 0.5 * (0.000024 + 0.0000025)) + 0.60
     assert bill["an idle month", "parent"] == pytest.approx(month)
     assert round(month, 2) == 0.73
@@ -117,13 +119,15 @@ def test_a_round_takes_the_requests_that_are_billed(count: int) -> None:
 
     parent_in_two, clients_in_two = count_requests(rounds=2)
     parent_in_three, clients_in_three = count_requests(rounds=3)
+    # The difference is one round. ROUND has its fixed requests to the parent's bucket, ANSWER the further requests
+    # per client, and OWN the requests to each client's buckets.
     for kind in ROUND:
         assert parent_in_three[kind] - parent_in_two[kind] == ROUND[kind] + count * ANSWER[kind], kind
         assert clients_in_three[kind] - clients_in_two[kind] == count * OWN[kind], kind
 
 
 def count_protected_round(clients, *, private, masked):
-    """Return a warm round's requests to the parent bucket and to the clients' buckets."""
+    """Return one round's requests to the parent's bucket and to the clients' buckets, with warm function instances."""
     make_settings = masked_settings if masked else federation_settings
     sections = {"privacy": PRIVATE} if private else {}
     names = [f"client-{number}" for number in range(clients)]
@@ -177,6 +181,7 @@ def test_an_idle_job_pays_for_every_scheduled_start(run: Path, options: list[obj
 
 
 def test_training_in_a_job_is_billed_at_the_prices_of_jobs(run: Path) -> None:
+    # Dollars per second, for the job's vCPUs and its GiB of memory.
     in_gcp = 4 * 0.000018 + 16 * 0.000002
     in_azure = 4 * 0.000024 + 8 * 0.000003
     assert dollars(run, "--job", "cpu")["clients", "train"] == pytest.approx(1000 * (in_gcp + in_azure))

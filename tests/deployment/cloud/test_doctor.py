@@ -1,6 +1,7 @@
 """`fedbucket doctor`: its probes do not affect a study, and it explains why a check could not run.
 
-tests/benchmarks/test_doctor.py covers its findings in real functions with enforced permissions.
+A probe is a small test object in a bucket. It asks a deployed function to check its permissions and write an answer.
+tests/benchmarks/test_doctor.py covers the doctor's findings in real functions with enforced permissions.
 """
 
 import json
@@ -33,6 +34,7 @@ from tests.support.settings import CLIENTS, PRIVATE, federation_settings
 from tests.support.stores.watched import Crash, CrashingStore
 
 PROBE = "0123456789ab"
+# A value for every field of a key pattern, so that FOLDERS has one folder for each kind of stored object.
 FIELDS = {"federation": "orchard", "client": "alder", "dataset": "data", "round": 0, "number": 0, "withdrawn": ""}
 FIELDS |= {"consortium": "grove", "study": "first", "name": "orchard", "table": "births", "settings_sha256": "5e" * 32}
 FOLDERS = sorted({kind.pattern.format(**FIELDS).rpartition("/")[0] + "/" for kind in get_args(keys.Key)} | {""})
@@ -40,7 +42,7 @@ FOLDERS = sorted({kind.pattern.format(**FIELDS).rpartition("/")[0] + "/" for kin
 
 @pytest.mark.parametrize("name", [PROBE, f"{PROBE}-event", f"{PROBE}-timer-right"])
 def test_handlers_ignore_probes_in_every_folder(name: str) -> None:
-    calls = Crash()
+    calls = Crash()  # without arguments, this only records the store calls
     federation = Federation(watch=lambda store: CrashingStore(store, calls)).start()
     for folder in FOLDERS:
         event = ObjectCreated("any", keys.probe(folder, name), "event-1", "1")
@@ -78,6 +80,7 @@ def test_timer_ignores_an_old_probe() -> None:
     federation.clock.now += 24 * 3600
     responder.answer_waiting()
     assert len(list(federation.parent_bucket.list(""))) == 1
+    # A fresh probe, under another name, is answered.
     federation.parent_bucket.create(keys.probe("", PROBE[::-1].replace("b", "c")), b"")
     responder.answer_waiting()
     assert len(list(federation.parent_bucket.list(""))) > 2
@@ -108,7 +111,7 @@ def test_probe_that_times_out_is_not_retried() -> None:
     responder = replace(make_responder(federation.parent, lambda: 0.0, {}), checks=time_out)
     with pytest.raises(Killed):
         responder.answer_waiting()
-    responder.answer_waiting()
+    responder.answer_waiting()  # a second attempt would raise again
 
 
 def test_checks_stop_after_a_minute_and_report_the_rest() -> None:

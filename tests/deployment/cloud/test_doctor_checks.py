@@ -35,6 +35,7 @@ def write_client(folder, data="rows.csv", state=None, more=""):
 
 
 def run_check(settings, check):
+    """Return the doctor's result for one check. Its "sound" is True (passed), False (failed) or None (unchecked)."""
     result = fedbucket("doctor", settings, "--here", "--json")
     (verdict,) = [entry for entry in json.loads(result.stdout) if entry["check"].startswith(check)]
     assert result.exit_code == 1 or verdict["sound"] is not False
@@ -50,14 +51,14 @@ def test_store_that_overwrites_is_refused(ignored_on, tmp_path):
 
     (tmp_path / "federation.toml").write_text(FEDERATION)
     (tmp_path / "init.safetensors").write_bytes(layout.dump({"w": np.zeros(2, np.float32)}, {}))
-    with bucket_behind_proxy("s3") as front:
-        front.rule = drop_condition
-        client = write_client(tmp_path, state=f"{front.url}/state", more=BUDGET)
-        start = ("start", tmp_path / "federation.toml", "--parent", front.url, "--init", tmp_path / "init.safetensors")
+    with bucket_behind_proxy("s3") as proxy:
+        proxy.rule = drop_condition
+        client = write_client(tmp_path, state=f"{proxy.url}/state", more=BUDGET)
+        start = ("start", tmp_path / "federation.toml", "--parent", proxy.url, "--init", tmp_path / "init.safetensors")
         for result in (fedbucket(*start), fedbucket("privacy", "open", client)):
             assert result.exit_code == (1 if ignored_on else 0)
             assert ("If-None-Match" in result.stderr) == bool(ignored_on)
-        stored_keys = [info.key for info in open_store(front.url).list("")]
+        stored_keys = [info.key for info in open_store(proxy.url).list("")]
         assert (stored_keys == []) == bool(ignored_on)
         assert not any("probe-" in key for key in stored_keys)
         assert run_check(client, "conditional writes")["sound"] is (not ignored_on)
@@ -66,8 +67,8 @@ def test_store_that_overwrites_is_refused(ignored_on, tmp_path):
 @pytest.mark.lengthy
 @pytest.mark.parametrize("cloud", ["gcs", "azure"])
 def test_the_other_clouds_pass_the_probe(cloud):
-    with bucket_behind_proxy(cloud) as front:
-        assert open_store(front.url).refuses_overwrite(keys.probe("", "test"))
+    with bucket_behind_proxy(cloud) as proxy:
+        assert open_store(proxy.url).refuses_overwrite(keys.probe("", "test"))
 
 
 @pytest.mark.parametrize(
@@ -84,12 +85,12 @@ def test_doctor_reads_data_relative_to_the_settings(data, sound, tmp_path):
 
 
 def test_the_doctor_reads_training_data_in_a_bucket(tmp_path):
-    with bucket_behind_proxy("s3") as front:
-        open_store(front.url).create("2024/rows.csv", b"age\n")
+    with bucket_behind_proxy("s3") as proxy:
+        open_store(proxy.url).create("2024/rows.csv", b"age\n")
         for name, sound in {"2024/rows.csv": True, "2024": True, "2024/": True, "2025/rows.csv": False}.items():
-            assert run_check(write_client(tmp_path, f"{front.url}/{name}"), "training data")["sound"] is sound
-        front.rule = lambda request: (403, "AccessDenied") if "range" in request.headers else None
-        assert run_check(write_client(tmp_path, f"{front.url}/2024/rows.csv"), "training data")["sound"] is False
+            assert run_check(write_client(tmp_path, f"{proxy.url}/{name}"), "training data")["sound"] is sound
+        proxy.rule = lambda request: (403, "AccessDenied") if "range" in request.headers else None
+        assert run_check(write_client(tmp_path, f"{proxy.url}/2024/rows.csv"), "training data")["sound"] is False
 
 
 @pytest.mark.parametrize(

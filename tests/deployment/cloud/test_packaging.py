@@ -1,4 +1,7 @@
-"""The function packages are reproducible and complete, and pin every requirement."""
+"""The cloud functions' zip files are reproducible and complete, and pin every requirement.
+
+Each cloud has one zip per side: "parent" or "client".
+"""
 
 from __future__ import annotations
 
@@ -32,6 +35,7 @@ from tests.support.deployment.packages import ROOT, RUNS, TASK, run_package, wri
 ENTRY = {"gcp": "main", "azure": "function_app"}
 for_each_cloud = pytest.mark.parametrize("cloud", ENTRY)
 
+# Prints the fedbucket modules imported from outside the unpacked zip, then whether torch and the CLI are loaded.
 PRINT_IMPORTS = """
 import sys, {entry}
 {entry}.side  # what an event would open
@@ -54,7 +58,7 @@ def unpacked(cloud: str, side: str, folder: Path, libraries: Path | None = None)
 @for_each_cloud
 def test_the_same_source_gives_the_same_bytes(cloud: str, tmp_path: Path) -> None:
     first = [path.read_bytes() for path in package(cloud, tmp_path / "one", [TASK])]
-    os.utime(TASK)  # a new checkout has other times
+    os.utime(TASK)  # a new checkout has different modification times
     second = [path.read_bytes() for path in package(cloud, tmp_path / "two", [TASK])]
     assert first == second
     assert len(first) == 2
@@ -66,18 +70,18 @@ def test_a_zip_holds_its_side_and_nothing_of_the_other(cloud: str, tmp_path: Pat
     for path in package(cloud, tmp_path, [TASK]):
         with ZipFile(path) as content:
             names[path.stem.rpartition("-")[2]] = set(content.namelist())
-    for side in names.values():
-        assert {f"{ENTRY[cloud]}.py", "requirements.txt"} <= side
+    for files in names.values():
+        assert {f"{ENTRY[cloud]}.py", "requirements.txt"} <= files
         assert {
             "fedbucket/__init__.py",
             "fedbucket/protocol/keys/__init__.py",
             "fedbucket/protocol/stores/gcs.py",
-        } <= side
-        assert not [name for name in side if "__pycache__" in name or name == "__init__.py"]
-        packages = {name.split("/")[1] for name in side if name.count("/") > 1}
+        } <= files
+        assert not [name for name in files if "__pycache__" in name or name == "__init__.py"]
+        packages = {name.split("/")[1] for name in files if name.count("/") > 1}
         assert packages <= {"protocol", "tables", "learners", "aggregator", "client", "deployment"}
-        assert "fedbucket/aliases.toml" in side
-        assert not [name for name in side if name.startswith(("fedbucket/tables/sql/", "fedbucket/deployment/cloud/"))]
+        assert "fedbucket/aliases.toml" in files
+        assert not [name for name in files if name.startswith(("fedbucket/tables/sql/", "fedbucket/deployment/cloud/"))]
     assert "fedbucket/aggregator/rounds.py" in names["parent"]
     assert {"fedbucket/client/rounds.py", "fedbucket/client/ledger/ledger.py", "task.py"} <= names["client"]
     assert not [
@@ -103,7 +107,7 @@ def test_zip_imports_its_own_source_without_torch(cloud: str, side: str, tmp_pat
 @pytest.mark.parametrize("side", ["parent", "client"])
 def test_azure_host_declares_the_extension_bundle(side: str, tmp_path: Path) -> None:
     host = json.loads((unpacked("azure", side, tmp_path) / "host.json").read_text())
-    # Without a bundle of extensions a host that is not .NET's knows HTTP and timers only.
+    # Without an extension bundle, a Python function host supports only HTTP and timer triggers.
     assert host["extensionBundle"]["id"] == "Microsoft.Azure.Functions.ExtensionBundle"
     assert host["extensionBundle"]["version"].startswith("[4.")
 
@@ -134,11 +138,11 @@ def test_a_client_in_google_cloud_gets_what_its_task_imports(tmp_path: Path) -> 
     for folder, options in (("plain", []), ("more", ["--requirements", str(tmp_path / "more.txt")])):
         command = ["package", "gcp", "--task", str(TASK), "--out", str(tmp_path / folder), *options]
         assert CliRunner().invoke(main, command).exit_code == 0
-    for zip_, ends in (("gcp-client.zip", "\ntransformers==5.27.1"), ("gcp-parent.zip", "")):
+    for zip_, appended in (("gcp-client.zip", "\ntransformers==5.27.1"), ("gcp-parent.zip", "")):
         plain, more = (
             ZipFile(tmp_path / folder / zip_).read("requirements.txt").decode() for folder in ("plain", "more")
         )
-        assert more == plain + ends
+        assert more == plain + appended
     refused = CliRunner().invoke(main, ["package", "azure", "--requirements", str(tmp_path / "more.txt")])
     assert refused.exit_code == 2
     assert "hand them to deploy/azure-libraries.sh" in refused.output
@@ -146,6 +150,7 @@ def test_a_client_in_google_cloud_gets_what_its_task_imports(tmp_path: Path) -> 
 
 # The libraries that an Azure client's package bundles
 
+# Library files that packaging must drop. RUNS has the files that are needed at run time. The tests give each file 1 MB.
 NEVER_RUNS = (
     *("torch/include/ATen/ATen.h", "torch/test/Dict_test", "torch/bin/protoc", "torch/lib/libgloo.a"),
     *("scipy/stats/tests/test_stats.py", "torch/__pycache__/version.pyc"),

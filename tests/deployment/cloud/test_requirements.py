@@ -22,6 +22,7 @@ from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parents[3]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+# For each requirements file, the extras of pyproject.toml that it must pin.
 EXTRAS = {
     f"{cloud}_function/{file}": (f"{cloud}-function", *extras)
     for cloud in ("gcp", "azure")
@@ -32,7 +33,8 @@ EXTRAS = {
         "client/requirements-encoders.txt": ("encoders",),
     }.items()
 }
-PYTHONS = ("3.11", "3.12", "3.13")  # the ones on which the functions run
+PYTHONS = ("3.11", "3.12", "3.13")  # the versions that the cloud functions run
+# The GPU packages that the Makefile leaves out of the requirements.
 (CUDA,) = (set(names.split()) for names in re.findall(r"^CUDA := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE))
 for_each_function = pytest.mark.parametrize("function", EXTRAS)
 
@@ -89,6 +91,7 @@ def direct(function: str) -> list[Requirement]:
 
 
 def declared(extra: str) -> Iterator[Requirement]:
+    """Yield an extra's requirements, with nested extras expanded. "" stands for the base dependencies."""
     texts = PROJECT["optional-dependencies"][extra] if extra else PROJECT["dependencies"]
     for requirement in map(Requirement, texts):
         if requirement.name == "fedbucket":

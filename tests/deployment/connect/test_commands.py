@@ -37,12 +37,13 @@ def test_fetch_and_submit_run_a_whole_study(tmp_path):
         with np.load("global.npz") as weights:
             np.savez("trained.npz", **shift_weights(weights, 7))
         run_successfully("client", "submit", federation.file(), "trained.npz")
-        assert run(*fetch).exit_code == 75
+        assert run(*fetch).exit_code == 75  # timed out: the next round is not open yet
         federation.finish_round()
-    assert run(*fetch).exit_code == 3
+    assert run(*fetch).exit_code == 3  # the study has finished
     with np.load("global.npz") as final:
+        # North has half of the examples and adds 7, and the other sites add 1. So each round adds 4 to the initial 1.
         assert final["scale"] == 9
-        assert final["steps"] == 7
+        assert final["steps"] == 7  # an integer counter keeps its initial value
 
 
 @pytest.mark.lengthy

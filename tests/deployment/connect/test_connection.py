@@ -1,4 +1,4 @@
-"""`fedbucket.connect` against a parent in a folder."""
+"""A site's script answers rounds through `fedbucket.connect`. The parent's bucket is a local folder."""
 
 import math
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -45,6 +45,11 @@ def test_without_noise_the_model_is_numpys_weighted_mean(tmp_path, generator, op
 
 @pytest.mark.parametrize(("options", "noises"), [(NOISED, 3), (("--epsilon", 8), 3 / 2)])
 def test_noise_matches_the_analytic_gaussian_mechanism(tmp_path, options, noises):
+    """`noises` is the variance of the three sites' summed noise, in units of the variance that protects one site.
+
+    Without secure aggregation, each site adds one unit. With it, any two sites together add one unit.
+    """
+    # The Gaussian DP parameter that gives ε = 8 at δ = 1e-5.
     mu = brentq(lambda mu: norm.cdf(mu / 2 - 8 / mu) - math.exp(8) * norm.cdf(-mu / 2 - 8 / mu) - 1e-5, 0.1, 10)
     sd = 2 * math.sqrt(2) / mu  # replacing a site moves its update by two clip norms, in each of two rounds
     federation = Federation(tmp_path, *options, initial=WIDE)
@@ -96,7 +101,7 @@ def test_counters_and_extra_state_are_not_uploaded(tmp_path):
     round_.submit(model.bfloat16().state_dict(keep_vars=True) | {"_extra_state": {"rows": 4}})
     uploaded = layout.load(federation.upload())
     assert uploaded.keys() == {"weight", "bias", "running_mean", "running_var"}
-    assert uploaded["running_mean"].tolist() == [0.5, 0.5]
+    assert uploaded["running_mean"].tolist() == [0.5, 0.5]  # the default momentum 0.1, times the batch mean 5
 
 
 def test_a_second_submission_makes_no_second_release_or_charge(tmp_path, caplog):

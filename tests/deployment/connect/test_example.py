@@ -1,4 +1,4 @@
-"""The example script, alone and under torchrun."""
+"""examples/own_loop/train.py trains the same weights in one process and under torchrun."""
 
 import subprocess
 import sys
@@ -38,9 +38,10 @@ def test_two_ranks_submit_what_one_process_would_train(tmp_path, monkeypatch):
         while not ranks.done():
             federation.sweep()
             time.sleep(0.2)
-        if ranks.exception() or ranks.result().returncode:  # or the other scripts would wait forever
+        # After a failure, stop the study. Otherwise the other sites' scripts would wait forever.
+        if ranks.exception() or ranks.result().returncode:
             run_successfully("stop", federation.bucket.url, "--yes")
     assert ranks.result().returncode == 0, ranks.result().stderr
-    assert float(ranks.result().stdout.split()[-1]) > 0.9
+    assert float(ranks.result().stdout.split()[-1]) > 0.9  # the script prints its accuracy last
     for name, array in layout.load(federation.upload()).items():
         np.testing.assert_allclose(array, model.state_dict()[name].numpy(), atol=1e-3)

@@ -1,4 +1,4 @@
-"""Statistics, ties, metrics and warnings of scripts that submit finished weights."""
+"""Scripts that submit weights they have trained themselves: running statistics, tied weights, metrics and warnings."""
 
 import json
 
@@ -12,6 +12,7 @@ from fedbucket.protocol.weights import layout
 from tests.support.federations.connected import INITIAL, Federation, create, poll, run_successfully, shift_weights
 from tests.support.studies.member_folders import run
 
+# The names that various frameworks give to the running statistics of batch normalisation.
 STATISTICS = [
     "bn.running_var",
     "bn/moving_variance",
@@ -33,6 +34,7 @@ def test_server_optimizer_only_averages_statistics_and_named_tensors(tmp_path):
     federation = Federation(tmp_path, "--untrained", "ema.*", initial=initial, edit=edit)
     for _ in range(2):
         federation.finish_round(lambda client, weights: dict.fromkeys(weights, np.full(1, 0.125)))
+    # Every site submits 0.125, so only a tensor with server momentum ends at another value.
     assert [name for name, array in federation.model(2).items() if array != 0.125] == ["w"]
 
 
@@ -49,6 +51,7 @@ def test_negative_variance_is_reported(tmp_path, caplog):
 def test_tied_weight_is_clipped_and_noised_once(tmp_path, names, caplog):
     save_file({"embedding": np.zeros(4)}, tmp_path / "tied.safetensors", {"head": "embedding"})
     federation = Federation(tmp_path, "--epsilon", 8, "--weights", tmp_path / "tied.safetensors")
+    # The update's norm is 0.9. Counted twice it would be 1.27, which exceeds the clip norm of 1.
     federation.finish_round(lambda client, weights: dict.fromkeys(names, np.full(4, 0.45)))
     np.testing.assert_array_equal(federation.model(1)["embedding"], federation.model(1)["head"])
     assert "warning" not in caplog.text
@@ -96,6 +99,7 @@ def test_model_is_downloaded_once(tmp_path, monkeypatch):
 def test_only_the_standing_submission_reports_its_upload(tmp_path):
     federation = Federation(tmp_path, "--epsilon", 8)
 
+    # While `submit` converts this value to an array, a second script of the same site submits first.
     class Overtaken:
         def __array__(self, dtype=None, copy=None):
             assert poll(federation.connect()).submit(shift_weights(INITIAL, 1))
@@ -118,7 +122,7 @@ def test_metrics_stop_the_study_and_name_its_best_model(tmp_path):
     for _ in accuracies:
         federation.answer_round(submit)
     assert federation.connect().final_model().number == 3
-    assert federation.connect().best_model().weights["scale"] == 2
+    assert federation.connect().best_model().weights["scale"] == 2  # model 1, whose accuracy was 0.9
 
 
 @pytest.mark.parametrize(("options", "sent"), [(["--share-metrics"], '{"auc": 0.75}'), ([], None)])

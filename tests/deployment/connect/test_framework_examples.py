@@ -16,8 +16,9 @@ from tests.support.patience import PATIENCE
 
 
 def keep_one_site(text):
+    """Rewrite a settings file for a study of 12 rounds with one site and no secure aggregation."""
     settings = tomllib.loads(text)
-    if "rounds" not in settings:
+    if "rounds" not in settings:  # a site's file, not federation.toml
         return text.replace("\nkey =", "\n# key =")
     del settings["secure_aggregation"]
     north = {"id": "north", "examples": settings["client"][0]["examples"]}

@@ -1,4 +1,4 @@
-"""The models of tasks train from a script, in a study from `fedbucket.new_from_model`."""
+"""A script trains PyTorch and Keras models with `Round.train`, in a study created by `fedbucket.new_from_model`."""
 
 import copy
 
@@ -62,7 +62,7 @@ def test_module_trains_and_loads(tmp_path, kind):
     final.load_into(model)
     assert compute_loss(model) < losses[0] - 0.02
     assert ("0.weight" in final.weights) == (kind != "frozen base")
-    for name, array in final.weights.items():  # a tied weight could hold only one of two values
+    for name, array in final.weights.items():  # this fails if the two names of a tied weight have different values
         np.testing.assert_array_equal(model.state_dict()[name], array)
 
 
@@ -126,6 +126,7 @@ def test_keras_model_loads_through_its_function(tmp_path, monkeypatch):
 
 def test_summary_counts_a_tied_weight_once(tmp_path, capsys):
     fedbucket.new_from_model(tmp_path / "loop", build("tied"), EXAMPLES)
+    # One shared 4 x 4 matrix, and two biases of 4.
     assert "Model 24 weights;" in " ".join(capsys.readouterr().err.split())
 
 

@@ -1,4 +1,8 @@
-"""`Round.train` and `Round.submit_gradients` bound each example's effect, and nothing else answers such a study."""
+"""A study that protects each example accepts only `Round.train` and `Round.submit_gradients`, which clip per example.
+
+The model is a linear regression that starts at zero and has the true weights (1, -1, 0). The default site, north,
+declares 300 examples, and the clip norm is 1.
+"""
 
 import itertools
 import subprocess
@@ -23,7 +27,7 @@ from tests.support.studies.member_folders import MemberFolders, read_json, run, 
 @pytest.mark.parametrize("call", CALLS)
 def test_step_is_the_clipped_sum_over_the_declared_examples(tmp_path, call):
     inputs, targets = draw_rows(280)
-    exact = -2 * targets * inputs.astype(float)
+    exact = -2 * targets * inputs.astype(float)  # each example's gradient of the squared error, at zero weights
     clipped = exact / np.maximum(1, np.linalg.norm(exact, axis=1, keepdims=True))
     step = compute_step(start(tmp_path), call, (inputs, targets))
     np.testing.assert_allclose(step, -clipped.sum(axis=0) / 300, atol=1e-3)
@@ -59,7 +63,7 @@ def use_dp_sgd(text):
     return text.replace("clip_norm =", "sampling_probability = 1.0\nclip_norm =")
 
 
-@pytest.mark.parametrize("edit", [str, use_dp_sgd])
+@pytest.mark.parametrize("edit", [str, use_dp_sgd])  # `str` leaves the settings unchanged
 def test_finished_weights_are_refused_before_any_charge(tmp_path, monkeypatch, edit):
     federation = start(tmp_path, edit=edit)
     run_successfully("client", "fetch", federation.file(), "--out", tmp_path / "global.npz")
@@ -68,7 +72,7 @@ def test_finished_weights_are_refused_before_any_charge(tmp_path, monkeypatch, e
     assert "submit_gradients" in text(refusal)
     with pytest.raises(TaskError, match="submit_gradients"):
         poll(federation.connect()).submit(ZEROS)
-    # A parent could show other settings to the first check than to the consent check.
+    # A dishonest parent could get past the first check by showing it different settings. A later check must refuse too.
     monkeypatch.setattr(connection, "refuse_finished_weights", lambda settings: None)
     with pytest.raises(TaskError, match="submit_gradients"):
         poll(federation.connect()).submit(ZEROS)
@@ -151,6 +155,7 @@ def test_each_example_has_one_secret_slot_in_nested_batches(tmp_path):
 
     federation.answer_round(submit)
     seen = np.stack(batches["north"])
+    # The ids 0 and 1 belong to synthetic examples. Each real example appears once, in a shuffled order.
     assert sorted(seen[seen > 1]) == list(range(2, 100))
     assert list(seen[seen > 1]) != list(range(2, 100))
     weights = poll(federation.connect()).weights_like(template)

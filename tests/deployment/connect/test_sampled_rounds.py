@@ -63,8 +63,10 @@ def test_ledger_records_both_epsilons(tmp_path):
         federation.answer_round(lambda client, round_: answer(round_, "submit_gradients", draw_rows(100)))
     multiplier = federation.settings.privacy.noise_multiplier
     ledger = read_json("privacy", "ledger", federation.file())
+    # The event is (sampling probability, noise multiplier, steps).
     assert ledger["epsilon_spent"] == pytest.approx(oracle_epsilon([], [(0.25, multiplier, 2)]), rel=1e-3)
     assert 3.98 < ledger["epsilon_spent"] <= 4
+    # Any two sites together add all of the noise, so one site alone adds half of its variance.
     unmasked = oracle_epsilon([], [(0.25, multiplier / math.sqrt(2), 2)])
     assert ledger["epsilon_spent_if_masks_fail"] == pytest.approx(unmasked, rel=1e-3)
 
@@ -131,6 +133,7 @@ def test_epsilon_if_masks_fail(tmp_path, sites, share, expected):
 
 @pytest.mark.parametrize(("sites", "examples", "share"), [(3, 3000, 1), (2, 5000, 0.1), (3, 4000, 0.1), (20, 500, 0.3)])
 def test_proposed_share(tmp_path, sites, examples, share):
+    """`share` is the sampling probability that `new` chooses by default."""
     assert propose(tmp_path, sites, examples).privacy.round_share == share
 
 

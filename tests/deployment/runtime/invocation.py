@@ -1,4 +1,7 @@
-"""Invoke a client's function once: `python -m tests.deployment.runtime.invocation client.toml`."""
+"""Invoke a client's function once, for test_time_limit.py.
+
+Usage: `python -m tests.deployment.runtime.invocation client.toml`
+"""
 
 import sys
 import tempfile

@@ -53,6 +53,7 @@ def test_pauses_do_not_count_towards_the_dequeue_limit(folder: Path, tmp_path: P
         router.blob(event)
         attempts = [deliveries.get(timeout=PATIENCE) for _ in range(PAUSES + 1)]
     responses = [(attempt.status, attempt.number, attempt.outcome) for attempt in attempts]
+    # Each pause queues a new message, so every delivery is attempt 1.
     assert responses == [(201, 1, "again")] * PAUSES + [(200, 1, "done")]
     lines = [json.loads(line) for line in log.read_text().splitlines()]
     ends = [(line["severity"], line["outcome"]) for line in lines if "outcome" in line]

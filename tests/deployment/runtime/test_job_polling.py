@@ -1,4 +1,8 @@
-"""When an execution of a job ends, on a simulated clock."""
+"""How long one execution of a client's container job keeps polling for work, on a simulated clock.
+
+It waits 180 s for its first work, and 1,800 s after an answer. A scheduled execution lasts at most 1,800 s.
+Its polls are at most 15 s apart.
+"""
 
 from math import inf
 from types import SimpleNamespace
@@ -16,7 +20,10 @@ SCHEDULED = {"CLOUD_RUN_JOB": "job"}
 
 
 def execute(folder, environment, due, is_finished=False, stopped_at=inf):
-    """Return an execution's duration and its number of unanswered steps. `due` has each step's time in seconds."""
+    """Return an execution's duration and its number of unanswered steps.
+
+    A step is a piece of work, such as a round. `due` has the time at which each step becomes available, in seconds.
+    """
     parent = open_store(folder.as_uri())
     slept = []
     steps = list(due)

@@ -1,4 +1,4 @@
-"""Eight seconds of training in a function limited to five: successive real processes, of which one is killed."""
+"""Eight seconds of training finish in a function with a limit of five, by resuming in new processes. One is killed."""
 
 import os
 import subprocess

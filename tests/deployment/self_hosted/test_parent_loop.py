@@ -13,7 +13,7 @@ from tests.support.federations.federation import Federation
 
 
 class Slept(Exception):
-    """The loop went on to wait for the next poll."""
+    """Raised instead of sleeping, to show that the loop would have polled again."""
 
 
 def interrupt(_):

@@ -25,7 +25,7 @@ from tests.support.stores.buckets import Bucket, contents
 
 
 def run_with_incidents() -> Federation:
-    """Return a finished run of three rounds: in round 0 one update was rejected, in round 1 a client withdrew."""
+    """Return a finished run of three rounds. Alder's update for round 0 was rejected, and birch skipped round 1."""
     federation = Federation()
     federation.instead = {
         ("alder", 0): lambda: federation.upload("alder", 0, b"garbage"),
@@ -51,7 +51,7 @@ def test_updates_of_earlier_rounds_are_removed_and_nothing_else() -> None:
     prune_all(bucket, 2)
     after = contents(bucket)
     removed = {f"orchard/updates/{client}/{round_:06d}.safetensors" for client in CLIENTS for round_ in (0, 1)}
-    removed -= {"orchard/updates/birch/000001.safetensors"}  # it withdrew, and its withdrawal stays
+    removed -= {"orchard/updates/birch/000001.safetensors"}  # birch skipped this round, and the record of that stays
     assert before.keys() - after.keys() == removed
     assert after.keys() - before.keys() == {"orchard/rounds/000000/pruned.json", "orchard/rounds/000001/pruned.json"}
     assert {key: after[key] for key in before.keys() & after.keys()} == {
@@ -114,6 +114,7 @@ def test_open_round_is_never_pruned() -> None:
     federation.deliver_until(keys.Model("orchard", 2))
     federation.upload("alder", 2, update_file(trained(FIRST, "alder", 2), "alder", 2))
     federation.upload("alder", 9, b"of a round that is far away: the other is not its newest")
+    # Round 2 is open. Round 1 is kept because it has the other clients' newest updates.
     assert list(list_removable_updates(federation.parent_bucket, "orchard", 99)) == [0]
     prune_all(federation.parent_bucket, 99)
     assert federation.run().finished
@@ -130,7 +131,7 @@ def test_uncommitted_round_is_never_pruned() -> None:
 
 
 def test_client_detects_a_rollback_after_pruning() -> None:
-    """Its newest upload reveals the rollback, even if that upload is older than the other clients' newest."""
+    """A client detects a rollback by its own newest update, so that is kept even if other clients have newer ones."""
     federation = Federation(federation_settings(rounds=4, privacy=PRIVATE)).start()
     earlier = contents(federation.states["alder"])
     federation.instead = {("alder", r): lambda r=r: federation.upload("alder", r, None) for r in (1, 2)}

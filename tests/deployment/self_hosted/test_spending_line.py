@@ -1,4 +1,4 @@
-"""The ε in an upload's log line is that of the whole ledger, and costs no request for earlier rounds or studies."""
+"""After an upload, a client logs the ε of its whole ledger, without rereading earlier rounds or studies."""
 
 import logging
 from dataclasses import replace
@@ -53,6 +53,7 @@ class Site:
         return line
 
     def release_elsewhere(self, name, round_=0, event=EVENT, held_out=False, **metadata):
+        """Charge and store a release of the study `name`, as another process of the same site would."""
         if isinstance(event, SampledSteps):
             mechanism = "ornstein-uhlenbeck"
         else:
@@ -121,6 +122,7 @@ def test_caveats_that_arise_between_uploads_are_logged(site):
 
 
 def test_true_bound_counts_both_totals_only_without_a_note(site):
+    """Without a `DisjointSets` note, a study may have used a row for both training and evaluation, so both count."""
     site.upload()
     for name in ("noted", "outdated"):
         site.release_elsewhere(name, 0)
