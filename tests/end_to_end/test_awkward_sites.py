@@ -1,4 +1,4 @@
-"""Counts, baseline tables and validations at a site that differs from the others, through the commands."""
+"""The commands for counts, baseline tables and validations handle a site with unusual or faulty data."""
 
 import json
 import re
@@ -55,6 +55,7 @@ def patients(seed=0, rows=400):
 
 
 def insured():
+    """Return 600 rows. A third are minors, half lack an insurer, 7 have a unique ward, and 3 lack a ward."""
     ward = ["a", "b"] * 300
     ward[:7] = [f"rare{row}" for row in range(7)]
     ward[7:10] = [""] * 3
@@ -142,6 +143,7 @@ def test_one_invalid_risk_cannot_decide_the_verdict(tmp_path, outside, is_refuse
 def test_score_warnings_name_the_input_and_file(cli):
     Path("score.TOML").write_text('link = "logit"\nintercept = -4\n[coefficients]\nage = 0.03\n')
     gaps = patients(0).assign(age=lambda frame: frame.age.mask(frame.index < 30))
+    # Site b has an event in every 20th row, and gives the age in months.
     files = write(a=gaps, b=patients(1, 800).assign(died=np.arange(800) % 20 // 19).eval("age = 12 * age"))
     printed = cli(f"new study --validate score.TOML --target died {files}")
     assert "'age' in a.csv is missing, unlisted or not valid in 30 of 400 rows" in printed
@@ -162,7 +164,9 @@ def test_cox_validation_reports_short_follow_up(cli):
     cli(f"new study --validate cox --horizon 24 --no-privacy {files}")
     assert "short left out 100 % of its included rows" in cli(f"run {FEDERATION_FILE}")
     summary = json.loads(Path("runs/study/summary.json").read_text(encoding="utf-8"))
-    counts = {fate: round(count["value"]) for fate, count in summary["row_flow"]["counts"].items() if count["value"]}
+    counts = {
+        category: round(count["value"]) for category, count in summary["row_flow"]["counts"].items() if count["value"]
+    }
     assert counts == {"unpredicted": 400, "used": 400}
     assert summary["validation"]["sites"]["short"]["metrics"]["concordance"]["value"] > 0.6
 
@@ -171,6 +175,7 @@ def test_cox_validation_reports_short_follow_up(cli):
 def test_private_validation_counts_unscorable_rows(cli):
     cli(f"new fit --model glm --target died --input log(age) --no-privacy {write(a=patients())}")
     cli("run fit/federation.toml")
+    # At site c, 200 rows have age 0, for which log(age) is undefined.
     files = write(b=patients(1), c=patients(2).assign(age=lambda frame: frame.age.mask(frame.index < 200, 0)))
     cli(f"new study --validate fit --epsilon 4 {files}")
     flow = json.loads(cli(f"run {FEDERATION_FILE} --json"))["row_flow"]
@@ -184,6 +189,7 @@ def test_validation_marks_narrow_intervals_and_draws_ratio_0(cli):
     files = write(a=visits, b=visits.assign(died=0))
     cli(f"new study --validate-column risk --target died --no-privacy {files}")
     assert "(too narrow 95 % CI" in cli(f"run {FEDERATION_FILE}")
+    # The interval of observed over expected events at site b, which has no events.
     assert "(0.00 to 0.09)" in Path("runs/study/report.html").read_text(encoding="utf-8")
 
 
@@ -221,7 +227,8 @@ def test_withheld_level_causes_only_one_warning(cli):
     cli(f"new study --model glm --target died --input ward --reference ward=a --no-privacy {write(a=frame)}")
     cli(f"run {FEDERATION_FILE} --no-baselines")
     summary = fedbucket.open("runs/study").summary
-    reasons = {"(intercept)": "another term is withheld", "ward: rare": "too few rows"}  # noise would decide by chance
+    # Set the withheld terms by hand. In a private run, they would depend on the random noise.
+    reasons = {"(intercept)": "another term is withheld", "ward: rare": "too few rows"}
     for coefficient in summary["regression"]["coefficients"]:
         coefficient["withheld"] = reasons.get(coefficient["term"])
     withheld = [notice.sentence for notice in read_result(summary).notices if notice.code == "withheld"]

@@ -33,6 +33,7 @@ def view_of(federation, client):
 
 
 def poll_once(federation, name, **changes):
+    """Let one client poll with only its own permissions, and return its exit status."""
     client = replace(federation.client(name), open_parent=lambda _: view_of(federation, name), **changes)
     return Participation(client, alone=False).once()
 
@@ -143,10 +144,11 @@ def test_insufficient_budget_warns_once(caplog, share):
 
     federation.client = client
     federation.run()
-    paid = sum("alder" in federation.summary(round_).averaged for round_ in range(5))
+    paid_rounds = sum("alder" in federation.summary(round_).averaged for round_ in range(5))
     warnings = [message for message in caplog.messages if "covers only" in message]
-    assert len(warnings) == (paid < 5) == (share < 1)
-    assert all(f"covers only {paid} of the 5" in message for message in warnings)
+    # With the reduced budget, alder misses rounds and warns exactly once. With the full budget, it does neither.
+    assert len(warnings) == (paid_rounds < 5) == (share < 1)
+    assert all(f"covers only {paid_rounds} of the 5" in message for message in warnings)
 
 
 def test_the_budget_warning_counts_reservations(caplog):
@@ -156,5 +158,5 @@ def test_the_budget_warning_counts_reservations(caplog):
     other_study = federation_settings(privacy=PRIVATE | {"epsilon": 0.7 * budget.epsilon})
     Ledger(alder.state, alder.settings.dataset).reserve(budget, plan_spending("alder", other_study))
     federation.run()
-    paid = sum("alder" in federation.summary(round_).averaged for round_ in range(5))
-    assert f"alder covers only {paid} of the 5" in caplog.text
+    paid_rounds = sum("alder" in federation.summary(round_).averaged for round_ in range(5))
+    assert f"alder covers only {paid_rounds} of the 5" in caplog.text

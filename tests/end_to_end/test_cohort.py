@@ -1,4 +1,4 @@
-"""From `new --include` to a fitted model and a baseline table."""
+"""The inclusion criteria of `new --include` select the rows of a fitted model and of a baseline table."""
 
 import csv
 import json
@@ -16,7 +16,7 @@ from tests.support.studies.parties import Parties
 
 pytestmark = pytest.mark.lengthy
 ROWS = patients(1200, np.random.default_rng(0))
-INCLUDED = int(((ROWS.values["age"] >= 40) & (ROWS.values["ward"] > 0)).sum())
+INCLUDED = int(((ROWS.values["age"] >= 40) & (ROWS.values["ward"] > 0)).sum())  # ward 0 is "a"
 NEW = ("new", "s", "--from", "a.csv", "--model", "glm", "--include", "age >= 40", "--include", "ward in b, c")
 
 
@@ -55,7 +55,7 @@ def test_baseline_table_counts_included_rows_by_group(invoke):
 
 
 def test_derived_study_can_change_the_criteria(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("signal.signal", lambda *_: None)  # the polling commands would change this process
+    monkeypatch.setattr("signal.signal", lambda *_: None)  # or the polling commands would install signal handlers
     caplog.set_level("WARNING", "fedbucket")
     parties = Parties(tmp_path)
     clients = ("basel", "genoa")
@@ -77,5 +77,6 @@ def test_derived_study_can_change_the_criteria(tmp_path, monkeypatch, caplog):
     parties.run("parent", f"parent run {parties.url} --once")
     baseline = json.loads(parties.parent("statistics --study cardio.next --json"))["baseline"]
     _, not_readmitted, readmitted = next(line["cells"] for line in baseline["lines"] if line["statistic"] == "mean")
+    # Mean days per group. The study includes stays from 10 days, and exactly those over 12 days are readmitted.
     assert 10 <= not_readmitted["value"] <= 12 < readmitted["value"]
     assert (tmp_path / "parent/runs/cardio.next/baseline.csv").exists()

@@ -25,7 +25,7 @@ from tests.support.settings import CLIENTS, DEADLINE, PRIVATE, federation_settin
 from tests.support.stores.buckets import Bucket, contents
 
 SETTINGS = federation_settings(rounds=4)
-UNDISTURBED = reference(SETTINGS, [CLIENTS] * 4)
+UNDISTURBED = reference(SETTINGS, [CLIENTS] * 4)  # the models of a run in which every client answers every round
 
 
 def run_until_round(federation: Federation, round_: int) -> Federation:
@@ -122,6 +122,7 @@ def test_lost_state_pauses_a_client_without_double_charge():
 @pytest.mark.parametrize("lost", [0, 1, 6], ids=lambda lost: f"without its newest {lost}")
 @pytest.mark.parametrize("cut", range(5, 50, 9))
 def test_restored_parent_bucket_gives_the_same_models(cut: int, lost: int):
+    """The bucket is backed up after `cut` events, and restored without its newest `lost` objects."""
     federation = Federation(SETTINGS).start()
     for _ in range(cut):
         federation.deliver(federation.events.pop(0))
@@ -133,7 +134,7 @@ def test_restored_parent_bucket_gives_the_same_models(cut: int, lost: int):
 
 
 def test_lost_cohort_is_redecided_and_conflict_reported():
-    """Round 0 closed without birch, and its cohort and model 1 were lost; then birch answered."""
+    """Round 0 closes without birch. A restore then loses its cohort.json and model 1, and birch answers."""
     federation = Federation(SETTINGS).start()
     federation.offline = {"birch"}
     federation.deliver_all()
@@ -171,7 +172,7 @@ def test_stuck_client_is_left_out_of_the_next_study(
     second = start_follow_up(first, federation_settings(("alder", "cedar"), rounds=3, name="orchard-2"), tmp_path)
     started_at = second.clock.now
     second.run()
-    assert second.clock.now - started_at < DEADLINE  # nobody is waited for
+    assert second.clock.now - started_at < DEADLINE  # no round waited for its deadline
     assert [second.summary(round_).averaged for round_ in range(3)] == [("alder", "cedar")] * 3
     assert_verifies(second)
 
@@ -218,7 +219,7 @@ def test_corrected_study_needs_a_new_name(
     wrong.run()
     assert wrong.ending().reason == "void"
     assert wrong.ending().round == 3
-    assert wrong.clock.now - 1_700_000_000.0 < 6 * DEADLINE + 100
+    assert wrong.clock.now - 1_700_000_000.0 < 6 * DEADLINE + 100  # the time since the simulated clock started
 
 
 # Privacy.
@@ -226,15 +227,16 @@ def test_corrected_study_needs_a_new_name(
 
 def test_exhausted_budget_withdraws_a_client_until_raised():
     settings = federation_settings(rounds=15, privacy=PRIVATE)
-    plan = mechanism_of(settings, "birch")
+    mechanism = mechanism_of(settings, "birch")
     federation = PrivateFederation(settings)
-    federation.set_budget(gaussian_epsilon(12**0.5 / plan.event.noise_multiplier, DELTA) * 1.0001, "birch")
+    # Birch's budget just covers 12 rounds, which compose to μ = √12 / noise multiplier.
+    federation.set_budget(gaussian_epsilon(12**0.5 / mechanism.event.noise_multiplier, DELTA) * 1.0001, "birch")
     federation.start().run_rounds(14)
     withdrawn = [federation.summary(round_).withdrawn for round_ in range(14)]
     assert withdrawn == [()] * 12 + [("birch",)] * 2
     assert spent(federation, "birch") == (
         12,
-        pytest.approx(private.gaussian_epsilon([plan.event.noise_multiplier] * 12)),
+        pytest.approx(private.gaussian_epsilon([mechanism.event.noise_multiplier] * 12)),
     )
     federation.set_budget(EPSILON, "birch")
     federation.run()
@@ -256,7 +258,7 @@ def test_extension_continues_the_model_and_the_ledger(tmp_path: Path):
     multipliers = [noise(first, round_) for round_ in range(3)]
     multipliers += [noise(second, round_) for round_ in range(10)]
     total_epsilon = private.gaussian_epsilon(multipliers)
-    assert EPSILON < total_epsilon < 1.6 * EPSILON  # less than the sum of the two
+    assert EPSILON < total_epsilon < 1.6 * EPSILON  # two studies compose to less than the sum of their ε
     assert [spent(second, client) for client in CLIENTS] == [(13, pytest.approx(total_epsilon))] * 3
     assert_verifies(second)
 

@@ -1,4 +1,9 @@
-"""The secret hold-out is random, stable and costs one total. The earlier rules are shown and charged in full."""
+"""The rules that choose a site's held-out rows, and their privacy cost.
+
+A study has two total costs: one for its training rounds and one for its evaluation. The "secret" rule is random and
+keeps each row in one set, so only one total is charged. Under the earlier rules a row can move between the sets, so
+both totals are shown and charged.
+"""
 
 import numpy as np
 import pytest
@@ -67,6 +72,7 @@ def test_key_without_dp_is_public_and_differs_by_site():
 def test_identical_rows_are_held_out_independently_by_each_key(tmp_path):
     study = study_of()
     counts = [len(split_of(tmp_path, ["p,50,1"] * 100, study, bytes([key])).held_out) for key in range(200)]
+    # The count is binomial, with 100 rows and a probability of 0.2.
     assert np.mean(counts) == pytest.approx(20, abs=1)
     assert np.std(counts) == pytest.approx(4, abs=0.6)
 
@@ -103,6 +109,7 @@ def test_person_column_decides_the_split(tmp_path):
 
 @pytest.mark.parametrize("person", [None, "id"])
 def test_a_late_outcome_costs_no_more_than_one_total(tmp_path, person):
+    """A row lacks its outcome during training, where it is counted as left out. It then joins the evaluation."""
     study = study_of(person=person)
     learner = kind_of(study).learner
     empty = split_of(tmp_path, [], study)
@@ -114,13 +121,15 @@ def test_a_late_outcome_costs_no_more_than_one_total(tmp_path, person):
         split = known if planned.held_out else waiting
         with_ = learner.row_sum(round_, state, split)
         without = learner.row_sum(round_, state, empty)
-        squared = np.sum((with_ - without) ** 2)
-        assert squared <= (0.9 if planned.held_out else 0.1)
-        cost += planned.share * squared
+        squared_change = np.sum((with_ - without) ** 2)
+        # A left-out row has the squared weight 0.1, which leaves 0.9 for a held-out row.
+        assert squared_change <= (0.9 if planned.held_out else 0.1)
+        cost += planned.share * squared_change
     assert 0.3 < cost <= 1
 
 
 def test_the_parent_undoes_the_weights(tmp_path):
+    """Sites scale down left-out and held-out rows in their sums. The reported counts must undo that scaling."""
     study = study_of()
     split = split_of(tmp_path, [f"p,{n % 90},{n // 7 % 2}" for n in range(5000)] + ["p,1,"] * 300, study)
     learner = kind_of(study).learner

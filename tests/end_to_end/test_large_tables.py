@@ -1,4 +1,7 @@
-"""When a large table's blocks are created, reused and deleted, at a member and in a local run."""
+"""When a large table's blocks are created, reused and deleted, at a member and in a local run.
+
+Blocks are files that cache the parsed rows on disk, so that the table need not fit into memory.
+"""
 
 import json
 import shutil
@@ -20,11 +23,12 @@ from tests.support.studies import deployed_member
 from tests.support.studies.deployed_member import has_decided, instance
 
 pytestmark = pytest.mark.lengthy
-network = deployed_member.network
+network = deployed_member.network  # a fixture: the consortium "one", whose member has approved the study "births"
 
 
 @pytest.fixture
 def root(monkeypatch, tmp_path):
+    """Make small tables count as large, and return the folder of their blocks."""
     root = use_tiny_blocks(monkeypatch, tmp_path)
     monkeypatch.setattr(limits, "LARGE_VALUES", 80)
     return root

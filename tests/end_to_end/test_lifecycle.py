@@ -1,4 +1,8 @@
-"""A study from its proposal to its end: the ready step, waiting, withdrawal, expiry and stop."""
+"""A study from its proposal to its end: approval, waiting, withdrawal, expiry and stop.
+
+`settle` runs all parties until nothing more happens. `ending` returns a study's (reason, last model's number).
+`go_offline_at` starts a study with secure aggregation, in which cedar goes offline at the given step of round 1.
+"""
 
 import logging
 
@@ -221,8 +225,10 @@ def test_every_study_has_fresh_masking_keys():
     for settings in studies:
         consortium.approve(settings)
     consortium.settle()
-    public = [key for study in studies for key in read_opening(consortium.bucket, study.name).masking_keys.values()]
-    assert len(set(public)) == 6
+    public_keys = [
+        key for study in studies for key in read_opening(consortium.bucket, study.name).masking_keys.values()
+    ]
+    assert len(set(public_keys)) == 6  # two studies of three clients
 
 
 def test_new_member_joins_only_later_studies():

@@ -1,4 +1,7 @@
-"""A party whose version is too old for a study is asked to upgrade, can decline, and serves its other studies."""
+"""A party whose version is too old for a study is asked to upgrade, can decline, and serves its other studies.
+
+In the consortium "grove", alder reaches the parent's bucket directly, and birch only through its cloud function.
+"""
 
 import pytest
 

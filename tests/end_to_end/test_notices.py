@@ -1,4 +1,4 @@
-"""Every output shows the full text of every kind of notice."""
+"""Every output shows the full text of every kind of notice, which is a warning or note about a study."""
 
 import html
 import io
@@ -32,7 +32,7 @@ from tests.support.ui.visitor import COUNT, Visitor, finish
 
 pytestmark = pytest.mark.lengthy
 
-FILLER = "and so on " * 20
+FILLER = "and so on " * 20  # makes each text long enough to reveal truncation
 NOTICES = [
     Notice(
         code, f"Sentence {code} {FILLER}ends.", f"Detail {code} <b> {FILLER}ends.", f"Remedy {code}.", (f"fix({code})",)
@@ -133,6 +133,7 @@ TASK = {
         "smoker": {"kind": "category", "levels": ["no", "yes"]},
     },
 }
+# For each notice's code, the settings that cause the notice.
 TERMS = {
     "per-site": {"table": COUNT | {"per_site": True}},
     "weak-epsilon": {"privacy": PRIVACY | {"epsilon": 11.0}},
@@ -152,7 +153,8 @@ def test_review_notices_appear_once_in_the_result(grove, code):
     reported = [notice.code for notice in read_result(summary, rounds).notices]
     assert code in reviewed
     assert reviewed - FOLDED_IN_RESULTS.keys() <= set(reported)
-    assert reported.count(code) == (0 if code == "weak-fallback" else 1)  # the privacy line has that ε
+    # A result omits "weak-fallback", because its privacy line already states the ε if secure aggregation fails.
+    assert reported.count(code) == (0 if code == "weak-fallback" else 1)
 
 
 def test_excessive_noise_is_flagged_at_every_stage(tmp_path):

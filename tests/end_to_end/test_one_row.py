@@ -1,4 +1,7 @@
-"""Under differential privacy, one row decides neither whether a member takes part nor more than one set of sums."""
+"""Under differential privacy, one row cannot decide whether a member takes part.
+
+A row also affects only one set of sums: either the training sums or the evaluation sums.
+"""
 
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -65,7 +68,8 @@ def test_one_row_cannot_prevent_an_answer(model, data, extra, seed):
             state = layout.dump(hostile_state(honest, generator), {})
             assignment = Assignment(Agreement(federation="study", task="table"), study, round_, state, mechanism, None)
             without, with_ = (site.update(assignment).difference for site in sites)
-            same_person = study.protects_persons and extra[4] == "p0"  # that person is replaced, not added
+            # Column 4 is the person's id. Person p0 already has rows, so their contribution is replaced, not added.
+            same_person = study.protects_persons and extra[4] == "p0"
             sensitivity = 2 if same_person else 1
             assert np.linalg.norm(with_[SUM] - without[SUM]) <= sensitivity
             assert np.isfinite(mechanism.release(with_, generator.standard_normal)[0][SUM]).all()
@@ -108,6 +112,7 @@ def test_a_card_does_not_show_who_meets_the_criteria(tmp_path):
     study = table_settings(table=schema({"age": NUMERIC}, include={"age": {"at_least": 97.0}}))
     invitation = Invitation(consortium="grove", id="1" * 64, parent="gs://p", table=study.table, privacy=study.privacy)
     declared = set()
+    # None of the 30 ordinary rows meets the criterion. The added row, of age 97, does.
     for rows in (ORDINARY, [*ORDINARY, [97, *ORDINARY[0][1:]]]):
         write_rows(tmp_path / "rows.csv", rows)
         declared.add(check_data(Draft(tmp_path / "client.toml", 'id = "a"\ndata = "rows.csv"'), invitation, None)[1])
@@ -123,7 +128,7 @@ def test_misspelled_class_is_refused(tmp_path):
 def test_row_keeps_its_set_when_other_rows_change(tmp_path, holdout, is_stable):
     table = table_of({"age": NUMERIC}, holdout=holdout)
     generator = np.random.default_rng(0)
-    sets = {age: set() for age in range(12)}
+    sets = {age: set() for age in range(12)}  # where an added row of each age went: (1, 0) training, (0, 1) held-out
 
     def sizes(rows):
         path = write_rows(tmp_path / "rows.csv", rows, ["age", "y"])

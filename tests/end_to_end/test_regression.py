@@ -18,7 +18,7 @@ from fedbucket.protocol.settings import read_federation
 from fedbucket.ui.cli import main
 from tests.support.learners.regression import TERMS, assert_equals_reference, pool, simulate_sites, write_sites
 
-GLM = ["--model", "glm", "--target", "y", "--reference", "stage=1", "--no-site-effects"]
+GLM = ["--model", "glm", "--target", "y", "--reference", "stage=1", "--no-site-effects"]  # GLM[:4]: model and target
 SURVIVAL = ["--time", "years", "--event", "y"]
 RUN = ["run", "study/federation.toml"]
 
@@ -80,6 +80,7 @@ def test_terminal_page_and_export_give_the_same_odds_ratio(cli):
         assert "can disclose individuals" in text
 
     cli("predict", "study", "site0.csv", "--out", "risks.csv")
+    # site0.csv has the first 300 rows.
     np.testing.assert_allclose(pd.read_csv("risks.csv")["probability_1"], reference.predict()[:300], atol=1e-5)
 
 
@@ -105,6 +106,8 @@ def test_early_convergence_reports_test_loss(cli):
 
 @pytest.mark.parametrize("privacy", [["--no-privacy"], pytest.param([], marks=pytest.mark.lengthy)])
 def test_site_effects_remove_the_confounding_by_site(cli, privacy):
+    # The treatment has no effect. Site 0 treats 20 % and has a risk of 10 %. Site 1 treats 80 % and has a risk of 40 %.
+    # So the true odds ratios are 1 for the treatment and 6 for the site.
     treated = np.repeat([1, 0, 1, 0], [600, 2400, 2400, 600])
     site = np.repeat([0, 1], 3000)
     frame = pd.DataFrame({"site": site, "treated": treated, "y": (np.arange(6000) % 10 < 1 + 3 * site) * 1})
@@ -126,8 +129,8 @@ def test_fit_with_inclusion_criterion_and_log_input(cli):
         cli, frame, "--model", "glm", "--target", "y", "--no-site-effects", *options
     )
     results = json.loads(cli(*RUN, "--json"))["regression"]
-    adults = frame.query("age >= 50").assign(logged=lambda rows: np.log(rows["weight"]))
-    reference = smf.glm("y ~ logged + C(sex)", adults, family=sm.families.Binomial()).fit(cov_type="HC0", tol=1e-13)
+    included = frame.query("age >= 50").assign(logged=lambda rows: np.log(rows["weight"]))
+    reference = smf.glm("y ~ logged + C(sex)", included, family=sm.families.Binomial()).fit(cov_type="HC0", tol=1e-13)
     coefficients = [row | {"term": row["term"].replace("log(weight)", "logged")} for row in results["coefficients"]]
     assert_equals_reference(coefficients, reference)
     assert results["aic"] == pytest.approx(reference.aic)

@@ -11,6 +11,7 @@ FIRST = "start federation.toml --purpose Audit"
 PRIVATE = DRAFT.replace('model = "additive"', 'model = "glm"\n[table.glm]\nfamily = "binomial"').replace(
     "rounds = 2", "rounds = 12"
 )
+# The same draft without differential privacy.
 EXACT = PRIVATE[: PRIVATE.index("mechanism")] + 'mechanism = "none"\n' + PRIVATE[PRIVATE.index("[table]") :]
 SITES = "--set table.glm.site_effects=true"
 
@@ -81,7 +82,7 @@ def test_site_effects_follow_the_roster_and_are_disclosed(tmp_path):
     parties = consortium(tmp_path, PRIVATE)
     parties.parent(FIRST)
     derived = f"start --from readmission --name sites {SITES} --set client.lyon.examples=900"
-    assert "site effects reveal" in parties.parent(derived, 1)
+    assert "site effects reveal" in parties.parent(derived, 1)  # 1 is the expected exit status
     parties.parent(f"{derived} --allow-weaker")
     assert study(parties, "sites").table.glm.site_effects == ("lyon", "basel", "genoa", "porto")
     review = parties.run("basel", f"approve client.toml sites --yes --fingerprint {parties.members.fingerprint}")

@@ -1,4 +1,7 @@
-"""The commands around a study, on tables that count as large."""
+"""`new`, `check`, `predict`, `personalize` and `approve` on tables that are streamed instead of loaded into memory.
+
+`use_tiny_limits` lowers the size limits, so that the small tables of these tests are streamed.
+"""
 
 import gc
 import json
@@ -72,7 +75,7 @@ def test_split_keeps_all_rows_and_each_person_together(source, frame, monkeypatc
         frame[["months", "diet"]].values.tolist()
     )
     assert set.intersection(*(set(site.patient_id.dropna().str.lower()) for site in sites)) <= {""}
-    assert not any(file.stat().st_mode & 0o077 for file in files)
+    assert not any(file.stat().st_mode & 0o077 for file in files)  # only the owner has access
     assert read_client(Path("study/clients/site-1.toml")).person == "patient_id"
     gc.collect()
     assert not list(scratch.iterdir())
@@ -125,7 +128,7 @@ def test_review_reports_a_table_that_is_too_large(monkeypatch, tmp_path):
     parties.parent("start cox/federation.toml --purpose Audit --allow-weaker")
 
     def review(study):
-        printed = parties.run("lyon", f"approve client.toml {study} --json", 1)  # nothing is confirmed
+        printed = parties.run("lyon", f"approve client.toml {study} --json", 1)  # exit status 1 without --yes
         return json.JSONDecoder().raw_decode(printed)[0]["checks"]
 
     assert "whole table in memory" in str(review("cox")["concerns"])

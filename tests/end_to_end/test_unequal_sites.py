@@ -18,11 +18,12 @@ pytestmark = pytest.mark.lengthy
 def folder(tmp_path_factory):
     folder = tmp_path_factory.mktemp("unequal")
     generator = np.random.default_rng(6)
-    for site, level in (("hill", -3.5), ("port", -0.5)):
+    for site, intercept in (("hill", -3.5), ("port", -0.5)):
         age = generator.normal(60, 10, 4000).round(1)
-        is_marked = generator.random(4000) < 0.5
-        died = level + np.where(is_marked, 0.1, -0.1) * (age - 60) + generator.logistic(size=4000) > 0
-        columns = {"age": age, "ward": np.where(is_marked, "<b>", "a"), "died": np.where(died, "yes", "no")}
+        is_in_second_ward = generator.random(4000) < 0.5
+        # Age has opposite effects in the two wards. The ward's name "<b>" tests that the report escapes HTML.
+        died = intercept + np.where(is_in_second_ward, 0.1, -0.1) * (age - 60) + generator.logistic(size=4000) > 0
+        columns = {"age": age, "ward": np.where(is_in_second_ward, "<b>", "a"), "died": np.where(died, "yes", "no")}
         pd.DataFrame(columns).to_csv(folder / f"{site}.csv", index=False)
     return folder
 
@@ -51,6 +52,7 @@ def test_predict_and_onnx_apply_the_site_effect(folder, output):
         scored = run("predict", model, folder / "hill.csv", *client)
         exported = run("export", model, "--to", "onnx", "--out", folder / "model.onnx", *client)
         risks = pd.read_csv(io.StringIO(scored.stdout)).probability_yes.to_numpy()
+        # The risks are calibrated only with --client. Without it, both commands say that they assume an average site.
         assert (0.6 < risks.mean() / (rows.died == "yes").mean() < 1.6) == bool(client)
         assert ["average site" in result.stderr for result in (scored, exported)] == [not client] * 2
         inputs = {"age": rows.age.to_numpy(), "ward": rows.ward.to_numpy(object)}
@@ -62,6 +64,7 @@ def test_report_shows_interactions_and_site_effects(folder, output):
     cells = page.xpath("//*[@id='interactions']//rect[title]")
     assert len(cells) >= 8
     assert any("<b>" in cell.text_content() for cell in cells)
+    # Exactly the cells with a positive effect have the colour "series-1".
     assert all(("+" in cell.text_content()) == ("series-1" in cell.classes) for cell in cells)
     assert "hill" in page.get_element_by_id("site-effects").text_content()
     assert "including the effect of the site" in output

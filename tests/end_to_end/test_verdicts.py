@@ -1,4 +1,8 @@
-"""Under differential privacy, no single row decides `join`, `approve` or an answer, even with a targeted schema."""
+"""Under differential privacy, no single row decides whether a member joins, approves or answers.
+
+The parent sees these decisions without noise, and could choose a schema that targets one person. A verdict is the
+result of a member's check of its table against the schema.
+"""
 
 import json
 from pathlib import Path
@@ -33,6 +37,7 @@ from tests.support.studies.member_folders import MemberFolders, text
 OTHERS = ["age,code,ward,name,dose,note,y"] + [
     f"{20 + n},{'rare' if n < 2 else 'ab'[n % 2]},{'ab'[n % 2]},p{n},{n},calm,{n % 2}" for n in range(60)
 ]
+# The targeted person's row. Its age, name, encoding, number format and note are all unique.
 PERSON = '97,rare,a,Иван,"1,234",acute,1'.encode("cp1251")
 WIDE = NUMERIC | {"range": [0, 100]}
 
@@ -41,6 +46,7 @@ def category(*levels):
     return {"kind": "category", "levels": list(levels)}
 
 
+# Changes to the schema by which a parent might make the verdict depend on PERSON.
 ATTACKS = {
     "a range that halves the rows": {"columns": {"age": NUMERIC | {"range": [0, 49.5]}}},
     "a class of one person": {"target": "name", "columns": {"name": category("Иван", "nobody")}},
@@ -103,7 +109,7 @@ def observe(root, rows, table):
 
 
 def declare(folder, study):
-    """Return the [file] section of `join`, and whether it declares most rows; None if it refuses."""
+    """Return the [file] section that `join` writes, and whether it declares at least 40 rows. None means a refusal."""
     invitation = Invitation(consortium="grove", id="1" * 64, parent="gs://p", table=study.table, privacy=study.privacy)
     try:
         draft, examples = check_data(Draft(folder / "new.toml", 'id = "a"\ndata = "rows.csv"'), invitation, None)
@@ -159,6 +165,7 @@ def judge(folder, rows, table):
 
 
 def test_range_cannot_distinguish_neighbouring_tables(tmp_path):
+    """The verdict widens the range to a coarse grid, so it changes at the same point with and without the added row."""
     for end in np.arange(1.5, 100, 2):
         table = schema({"age": NUMERIC | {"range": [0, float(end)]}})
         without, with_ = (judge(tmp_path, rows, table) for rows in (OTHERS, [*OTHERS, "97,a,a,q,1,calm,1"]))
