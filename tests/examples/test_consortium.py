@@ -36,10 +36,10 @@ def test_five_studies_run_with_the_generated_policies(tmp_path):
     assert second.reason == "stopped"
     assert parties.commands["first study"].total() == 14
     assert parties.commands["second study"] == {"start": 1, "approve": 4}
-    assert parties.edited == set()
+    assert parties.edited == set()  # no file had to be edited by hand
     assert parties.commands["a second table"] == {"offer": 3, "new": 1, "start": 1}
     births = (tmp_path / "parties/parent/runs" / consortium.BIRTHS / "eligible.csv").read_text().splitlines()
-    assert float(births[1].split(",")[1]) == pytest.approx(3 * 150, abs=90)
+    assert float(births[1].split(",")[1]) == pytest.approx(3 * 150, abs=90)  # three hospitals' rows, with noise
     with (tmp_path / "parties/parent/validation/validation-by-site.csv").open() as by_site:
         counts = {row["site"]: float(row["value"]) for row in csv.DictReader(by_site) if row["figure"] == "rows"}
     assert counts == pytest.approx(dict.fromkeys((*consortium.HOSPITALS, consortium.NEWCOMER), 600), abs=90)
@@ -47,4 +47,4 @@ def test_five_studies_run_with_the_generated_policies(tmp_path):
         predicted = [row["prediction"] for row in csv.DictReader(risks)]
     with (tmp_path / "parties/lyon/admissions.csv").open() as admissions:
         observed = [row["readmitted"] for row in csv.DictReader(admissions)]
-    assert sum(one == other for one, other in zip(predicted, observed, strict=True)) > 0.65 * len(observed)
+    assert sum(label == outcome for label, outcome in zip(predicted, observed, strict=True)) > 0.65 * len(observed)

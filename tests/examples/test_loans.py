@@ -33,7 +33,7 @@ def test_loans_are_split_by_purpose():
     assert len(all_loans) == 1000
     assert sum(loan["outcome"] == "bad" for loan in all_loans) == 300
     purposes = [{loan["purpose"] for loan in portfolio} for portfolio in by_lender.values()]
-    assert sum(map(len, purposes)) == len(set().union(*purposes))
+    assert sum(map(len, purposes)) == len(set().union(*purposes))  # no two lenders share a purpose
 
 
 def test_protected_attributes_are_ignored():
@@ -47,7 +47,7 @@ def test_protected_attributes_are_ignored():
 @pytest.mark.usefixtures("one_thread")
 def test_small_lender_gains_from_federation():
     scores = list(measure(1))
-    rows = table([*scores, *scores], seeds=2)
+    rows = table([*scores, *scores], seeds=2)  # one seed, repeated because a standard deviation needs two
     assert [(row["lender"], row["on"], row["of"]) for row in rows] == [
         (lender, on, metric)
         for lender in read_federation(EXAMPLE).roster

@@ -1,4 +1,4 @@
-"""`python -m examples.loans`."""
+"""`python -m examples.loans` divides 1,000 loans, of which 300 are bad, among lenders and learns to predict them."""
 
 import json
 import subprocess

@@ -37,7 +37,7 @@ def assert_equals_pooled_extracts(folder):
     pooled["site"] = pd.Categorical(pooled["site"], pooled["site"].value_counts().index)  # the largest is the reference
     model = smf.glm("y ~ age + hba1c + heart_failure + metformin + sex + site", pooled, family=sm.families.Binomial())
     for term in coefficients:
-        term["term"] = term["term"].replace(": ", "[T.")  # as statsmodels names a level, up to its last bracket
+        term["term"] = term["term"].replace(": ", "[T.")  # statsmodels' name for a level, without the closing bracket
     assert_equals_reference(coefficients, model.fit(tol=1e-13))
     metformin = next(term for term in coefficients if term["term"].startswith("metformin"))
     assert metformin["ratio_low"] < databases.METFORMIN_ODDS_RATIO < metformin["ratio_high"]
