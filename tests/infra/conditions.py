@@ -1,4 +1,8 @@
-"""Evaluate Azure ABAC and Google IAM conditions, in the subset of each language that `infra/` uses."""
+"""Evaluate the conditions on cloud permissions, so that test_contract.py can check them without a cloud.
+
+Azure's conditions use attribute-based access control (ABAC), and Google's the Common Expression Language (CEL).
+Only the subset of each language that `infra/` uses is supported.
+"""
 
 import fnmatch
 import operator

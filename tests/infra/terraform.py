@@ -20,12 +20,16 @@ def named(path: Path) -> str:
 
 
 def blocks(folder: Path, kind: str) -> dict[str, dict[str, Any]]:
-    """Return the blocks of a kind (`variable`, `output`, `resource`) in a folder's .tf files, by label or labels."""
+    """Return the blocks of a kind (`variable`, `output`, `resource`) in a folder's .tf files.
+
+    A block's key is its labels joined with dots, such as "azapi_resource.app".
+    """
     bodies: dict[str, dict[str, Any]] = {}
     for path in sorted(folder.glob("*.tf")):
         for block in _parse_hcl(path).get(kind, []):
             labels = []
             body = block
+            # hcl2 wraps a block's body in one dictionary per label.
             while "__is_block__" not in body:
                 ((label, body),) = body.items()
                 labels.append(label.strip('"'))

@@ -1,4 +1,7 @@
-"""A stand-in for `terraform` in a generated root. Its outputs have the modules' form, and name emulated buckets."""
+"""A stand-in for the `terraform` program, which test_generated_roots.py runs in generated root modules.
+
+Its outputs have the same form as those of the real modules, but name emulated buckets.
+"""
 
 import json
 import os

@@ -1,4 +1,7 @@
-"""Terraform's `contract` module agrees with the object keys of the protocol and with the handlers' log lines."""
+"""Terraform's `contract` module agrees with the object keys of the protocol and with the handlers' log lines.
+
+That module computes the folder names, permission conditions, event filters and log patterns for the other modules.
+"""
 
 import re
 import shutil
@@ -222,7 +225,8 @@ def test_approver_may_create_only_ledger_entries(contract):
     conditions = contract["ledger_conditions"]
     for key in KEYS:
         is_entry = isinstance(keys.parse(key), keys.LedgerEntry | keys.SharedNoise)  # a reservation writes both
-        is_note = isinstance(keys.parse(key), keys.WithoutDp | keys.DisjointSets)  # IAM has no finer pattern
+        # Google's conditions match only prefixes and suffixes, so they cannot exclude these notes.
+        is_note = isinstance(keys.parse(key), keys.WithoutDp | keys.DisjointSets)
         assert iam_allows(conditions["gcs"], BUCKET, key) == (is_entry or is_note), key
         assert {abac_allows(conditions["abac"], action, CONTAINER, key) for action in (ADD, WRITE)} == {is_entry}, key
         assert abac_allows(conditions["abac"], READ, CONTAINER, key)
@@ -305,7 +309,8 @@ def test_event_grid_passes_only_triggering_keys(contract, side, kinds):
         assert passes or not isinstance(keys.parse(key), kinds), key
         if passes:
             passed.add(type(keys.parse(key)))
-    assert passed - {type(None), keys.Offer} == set(kinds)  # an offer has the suffix of an answer, and is ignored
+    # An offer passes the filter because it has the same suffix as an answer. The handler ignores it.
+    assert passed - {type(None), keys.Offer} == set(kinds)
     assert not f"/blobServices/default/containers/another/blobs/{KEYS[0]}".startswith(filters["begins_with"])
 
 
@@ -319,7 +324,8 @@ def test_log_patterns_match_only_failures(contract, caplog):
     _cause_rejection()
     _miss_deadline()
     _exceed_budget()
-    lines = [*caplog.messages, f"ConsentRefused: {_refuse_consent()}"]  # as a runtime logs what a handler raises
+    # A cloud runtime logs a handler's exception as "TYPE: MESSAGE".
+    lines = [*caplog.messages, f"ConsentRefused: {_refuse_consent()}"]
     assert set(contract["log_patterns"]) == {"rejected", "late", "left_out", "budget", "refused"}
     for name, pattern in contract["log_patterns"].items():
         assert any(re.search(pattern, line) for line in lines), f"{name}: nothing that was logged has {pattern!r}"

@@ -1,4 +1,4 @@
-"""The commands in docs/how-to/deploy.md need cloud accounts and are not run, but what they name must exist."""
+"""Static checks of the commands in docs/how-to/deploy.md, which cannot be run without cloud accounts."""
 
 import re
 import shlex

@@ -1,4 +1,8 @@
-"""`invite`, `join` and `admit` with --cloud: on emulated buckets, with a stand-in for Terraform's apply."""
+"""`invite`, `join` and `admit` with --cloud: on emulated buckets, with a stand-in for Terraform's apply.
+
+A root is the Terraform root module that these commands generate in a party's folder `cloud`.
+`parties.run(folder, command, status)` runs a command in a party's folder, and asserts its exit status.
+"""
 
 import json
 import os
@@ -102,7 +106,7 @@ def test_members_have_ledgers_and_inboxes(parties):
     assert {member.id: member.inbox for member in members} == {
         client: f"{url}-inbox" for client, url in BUCKETS.items()
     }
-    assert members[1].examples == 140
+    assert members[1].examples == 140  # lyon joined with --examples 140
     for client in BUCKETS:
         settings = read_client(parties.root / client / "client.toml")
         assert settings.membership_of("cardio").relayed
@@ -244,7 +248,8 @@ def test_a_region_can_be_corrected_until_storage_exists(parties):
     parties.run("typo", f"invite --name renal {GCP}")
     parties.run("typo", "invite --name renal --region europe-west4 --project other-project")
     assert [variables(parties, "typo")[name] for name in ("region", "project_id")] == ["europe-west4", "other-project"]
-    for mode, status in (("data", 0), ("managed", 1)):  # an apply that failed halfway has no outputs
+    # An apply that failed halfway has no outputs, but its state shows whether it has created ("managed") a bucket.
+    for mode, status in (("data", 0), ("managed", 1)):
         state = {"resources": [{"mode": mode, "type": "google_storage_bucket"}]}
         (parties.root / "typo/cloud/terraform.tfstate").write_text(json.dumps(state))
         parties.run("typo", f"invite --name renal --region us-east{status + 1}", status)
@@ -274,7 +279,8 @@ def test_the_guides_rehearsal_ends_with_a_report(parties, cloud, tmp_path):
     first, google, azure, *rest = blocks_under("Rehearse")
     lines = [line for block in (first, google if cloud == "gcp" else azure, *rest) for line in block]
     prefix = "gs://" if cloud == "gcp" else f"az://{emulation.ACCOUNT}/"
-    # The stand-in names buckets after the parties' folders, and the module's other tests have a parent and a lyon.
+    # The stand-in names buckets after the parties' folders. Other tests already use "parent" and "lyon", so the guide's
+    # parties are renamed to "office" and "metz".
     rehearsal = Parties(tmp_path)
     party = "office"
     parent = f"{prefix}office"
@@ -302,6 +308,7 @@ def test_the_guides_rehearsal_ends_with_a_report(parties, cloud, tmp_path):
             command += " --set rounds=3"
         rehearsal.run(party, command)
 
+        # No cloud functions run here, so do their work after the commands that need it.
         polls = {"admit": 1, "start": 1, "approve": 12}.get(command.split()[0], 0)
         for _ in range(polls):
             settings = {"FEDBUCKET_CLIENT": (tmp_path / "metz/client.toml").read_text()}

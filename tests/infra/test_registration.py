@@ -1,4 +1,4 @@
-"""The check after publishing in Azure, with a stand-in for `az`."""
+"""register.sh checks that Azure has registered both functions after publishing. A stand-in replaces `az`."""
 
 import os
 import subprocess
@@ -7,6 +7,7 @@ import pytest
 
 from tests.infra.terraform import INFRA
 
+# The stand-in appends one newline to the file `syncs` per sync, and lists $FUNCTIONS only from the third sync on.
 AZ = """#!/bin/sh
 case $* in
   *post*/host/default/sync*) echo >>syncs; [ -z "$REFUSAL" ] || { echo "$REFUSAL" >&2; exit 1; } ;;
@@ -17,7 +18,7 @@ esac
 
 
 def register(folder, functions="on_object on_timer", refusal=""):
-    """Return the finished script, and how often it synchronised."""
+    """Run register.sh. Return the finished process, and the number of syncs that it requested."""
     for name, text in {"az": AZ, "sleep": "#!/bin/sh\n"}.items():
         (folder / name).write_text(text)
         (folder / name).chmod(0o755)

@@ -1,4 +1,7 @@
-"""Stand in for the cloud in a trial on local folders: `play.py WORK/client.toml` fires both timers for all rounds."""
+"""Replace the cloud functions when test_try_it.py runs `deploy/try-it.sh` on local folders.
+
+`play.py WORK/client.toml` runs the parent's and the client's timer sweeps in turn, until all rounds are done.
+"""
 
 import os
 import subprocess
@@ -13,13 +16,13 @@ ROUNDS = 3
 
 
 def main(settings: Path) -> None:
-    function = settings.parent / "made-up" / "client.toml"  # beside the task, as in the package
+    client_file = settings.parent / "made-up" / "client.toml"  # beside the task, as in the package
     state = (settings.parent / "state").as_uri()
-    function.write_text(f'state = "{state}"\n{settings.read_text()}')
+    client_file.write_text(f'state = "{state}"\n{settings.read_text()}')
     parent = deployed(ParentSettings(bucket=os.environ["PARENT"]))
     for _ in range(ROUNDS):
         sweep(parent, "a timer")
-        subprocess.run([os.environ["FEDBUCKET"], "client", "run", "--once", function], check=True)
+        subprocess.run([os.environ["FEDBUCKET"], "client", "run", "--once", client_file], check=True)
     sweep(parent, "a timer")
 
 

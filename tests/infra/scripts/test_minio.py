@@ -1,4 +1,4 @@
-"""fedbucket on a real S3 server, with one prefix-scoped key per party from the policies in deploy/s3/."""
+"""fedbucket on a real S3 server (MinIO), where the policies in deploy/s3/ limit each party to its own prefixes."""
 
 import json
 import os

@@ -1,4 +1,8 @@
-"""The Markdown report that the try-it scripts write, tested with stand-ins for the cloud tools."""
+"""The Markdown report that the try-it scripts write, tested with stand-ins for the cloud tools.
+
+The keywords of `Trial.run` control the stand-ins. A call that contains FAILS succeeds SUCCEEDS times, and then fails
+with the message SAYS. LOGGED is the text of the cloud's logs, and FINDS is added to the doctor's output.
+"""
 
 import re
 
@@ -17,7 +21,8 @@ STUDY = {
     "verify the models": "fedbucket verify",
     "write the study's page": "fedbucket report",
 }
-STEPS = {  # by script and step: a call that makes it fail, unless `fail_at` has another way
+# For each script and step, part of a call whose failure fails that step. "" means that `fail_at` has a special case.
+STEPS = {
     "try-it.sh": {
         "check tools and login": "print-access-token",
         "choose the region": "",

@@ -1,4 +1,8 @@
-"""The calls and messages of `deploy/try-it.sh` and `deploy/try-it-azure.sh`, tested without a cloud account."""
+"""The calls and messages of `deploy/try-it.sh` and `deploy/try-it-azure.sh`, tested without a cloud account.
+
+stand-in.sh replaces the tools. In `Trial.run`, FAILS="TEXT" fails every call that contains TEXT, with the message SAYS.
+FAILS="TEXT:2" fails only the first two such calls.
+"""
 
 import shlex
 import sys
@@ -39,7 +43,7 @@ def test_trial_runs_its_steps_in_order(script: str, tmp_path: Path) -> None:
     assert process.returncode == 0, process.stderr
     assert in_order(trial.calls, STEPS), "\n".join(trial.calls)
     assert f"deploy/{script} my-project destroy" in process.stdout
-    assert 'settings_sha256 = "5e77"' in (trial.work / "client.toml").read_text()
+    assert 'settings_sha256 = "5e77"' in (trial.work / "client.toml").read_text()  # the digest that the stand-in prints
     assert (trial.work / "federation.toml").read_text() == 'rounds = 3\n\n[metrics]\nshare = "open"\n'
 
 
@@ -99,7 +103,7 @@ def test_missing_prerequisite_is_reported_first(
 
 def test_a_tool_that_is_not_installed_is_named(tmp_path: Path) -> None:
     trial = Trial(tmp_path)
-    trial.run(FAILS="gcloud")
+    trial.run(FAILS="gcloud")  # the first run copies the scripts
     script = tmp_path / "deploy" / "try-it.sh"
     script.write_text(script.read_text().replace("need gcloud", "need no-such-tool"))
     assert "no-such-tool is missing." in trial.run().stderr
@@ -107,7 +111,7 @@ def test_a_tool_that_is_not_installed_is_named(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_local_trial_trains_and_verifies_three_rounds(tmp_path: Path) -> None:
-    """`fedbucket` is the real one here, and the timers of both sides stand in for the functions."""
+    """This runs the real `fedbucket`, and play.py does the work of the cloud functions."""
     trial = Trial(tmp_path)
     data = trial.work / "made-up" / "data" / "hospital-a.csv"
     process = trial.run(

@@ -41,7 +41,8 @@ def list_invalid(calls: list[Command], errors: list[str]) -> list[str]:
 @pytest.mark.skipif(shutil.which("gcloud") is None, reason="gcloud is not installed")
 def test_gcloud_commands_are_valid(tmp_path: Path) -> None:
     calls = calls_of("gcloud")
-    distinct = {shlex.join(call.words): number for number, call in enumerate(calls)}  # gcloud answers each text once
+    # gcloud's linter returns only one result for identical commands.
+    distinct = {shlex.join(call.words): number for number, call in enumerate(calls)}
     file = tmp_path / "commands.json"
     file.write_text(json.dumps([{"command_string": text, "id": str(number)} for text, number in distinct.items()]))
     command = ["gcloud", "meta", "lint-gcloud-commands", f"--commands-file={file}"]

@@ -39,8 +39,8 @@ def commands() -> Iterator[Command]:
         for block in re.findall(r"^```(?:text|sh)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
             yield from _find_commands(block, path)
         prose = re.sub(r"^```.*?^```$", "", text, flags=re.MULTILINE | re.DOTALL)
-        for span in re.findall(rf"`((?:{'|'.join(TOOLS)}) [^`…]+)`", prose):
-            yield from _find_commands(" ".join(span.split()), path, is_complete=False)
+        for inline_code in re.findall(rf"`((?:{'|'.join(TOOLS)}) [^`…]+)`", prose):
+            yield from _find_commands(" ".join(inline_code.split()), path, is_complete=False)
     for path in SCRIPTS:
         text = path.read_text(encoding="utf-8")
         yield from _find_commands(text, path)
@@ -52,8 +52,10 @@ def commands() -> Iterator[Command]:
 
 
 def _find_commands(text: str, path: Path, *, is_complete: bool = True) -> Iterator[Command]:
-    text = text.replace("\\\n", " ").replace("terraform {", "")  # a block of a file that the commands write
-    while inner := _INNERMOST_SUBSTITUTION.search(text):  # the innermost first
+    # Join continued lines. "terraform {" is not a command: it opens a block in a file that the commands write.
+    text = text.replace("\\\n", " ").replace("terraform {", "")
+    # Search each $(...) for commands, innermost first, and then replace it with "x".
+    while inner := _INNERMOST_SUBSTITUTION.search(text):
         yield from _find_commands(inner[1], path, is_complete=is_complete)
         text = text[: inner.start()] + "x" + text[inner.end() :]
     text = re.sub(r"\$\{[^}]*\}|\$[\w@?]+", "x", text)
