@@ -28,7 +28,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def install(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Installed]:
     """Return a function that creates a role's environment: the wheel with these comma-separated extras.
 
-    An environment starts with the libraries of the one without its last extra, which it would need anyway.
+    To save time, the environment for "a,b" starts with the libraries of the environment for "a".
     """
 
     @cache

@@ -42,7 +42,7 @@ class Image:
     entry_point: tuple[str, ...] = ()
 
     def build(self, base: Installed) -> None:
-        """Take each step of the Dockerfile, starting with the libraries that every installation needs."""
+        """Run each step of the Dockerfile, in an environment that starts with the libraries of `base`."""
         base.share_libraries(self.root / "python")
         (self.root / "python/bin/useradd").write_text(USERADD.format(root=self.root))
         (self.root / "python/bin/useradd").chmod(0o755)
@@ -69,7 +69,7 @@ class Image:
                 raise AssertionError(f"{instruction} {arguments}: this test does not know what to do")
 
     def run(self, *command: str, **variables: str) -> str:
-        """Run a command as within the image; return what it printed."""
+        """Run a command with the image's PATH and working directory, and return its stdout."""
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
         path = {"PATH": f"{self.root}/python/bin:{os.environ['PATH']}"}
         process = subprocess.run(
@@ -101,7 +101,7 @@ class Image:
                 shutil.copy(self.context / name, destination / name)
 
     def _relocate(self, text: str) -> str:
-        """Return a text whose absolute paths are below the image's root."""
+        """Return `text` with the image's root folder prepended to each absolute path."""
         return re.sub(r"(?<![\w./:])/(?=\w)", f"{self.root}/", text)
 
 

@@ -136,6 +136,7 @@ def test_tables_extra_runs_a_study_without_torch(install: Install) -> None:
     assert "fits" in tables.fedbucket("check", "study/clients/a.toml")
     assert "Median" in tables.fedbucket("statistics", "study/federation.toml")
     tables.fedbucket("run", "study/federation.toml", "--rounds", "4")
+    # Four fitting rounds, and six rounds of preparation and evaluation.
     assert "10 rounds, 0 bad" in tables.fedbucket("verify", "study-rounds=4")
     tables.fedbucket("predict", "study-rounds=4", "a.csv", "--out", "risks.csv")
     assert len((tables.folder / "risks.csv").read_text().splitlines()) == 601
@@ -146,7 +147,7 @@ def test_tables_extra_runs_a_study_without_torch(install: Install) -> None:
 
 @pytest.fixture(scope="module")
 def local(install: Install) -> Installed:
-    """The environment with torch: a run on one machine needs all that a client needs."""
+    """The environment with the extra `local`, which includes torch and everything else that a client needs."""
     return install("local")
 
 
@@ -187,7 +188,7 @@ def test_user_modules_do_not_shadow_the_package(local: Installed) -> None:
 
 @pytest.mark.parametrize("template", ["image", "text", "lora-text"])
 def test_a_template_runs_as_it_is(template: str, install: Install) -> None:
-    """The last one fetches its encoder from Hugging Face."""
+    """The template "lora-text" downloads its encoder from Hugging Face."""
     local = install("local,lora" if template == "lora-text" else "local")
     local.fedbucket("new", template, "--template", template)
     output = local.fedbucket("run", f"{template}/federation.toml", "--rounds", 1, "--no-baselines")

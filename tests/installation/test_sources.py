@@ -24,9 +24,10 @@ def sdist(folder):
 
 
 def git_url(folder, links=True):
-    """Commit a copy of the checkout, so that a source file that .gitignore hides is missed, as in a clone."""
+    """Commit a copy of the checkout, and return its URL for pip. As in a real clone, ignored files are absent."""
     source = copy_checkout(folder / "source")
-    if not links:  # what git checks out where there are no symbolic links, as on Windows: a file that names the target
+    if not links:
+        # Without support for symbolic links, as on Windows, git writes a text file that contains the target's path.
         for link in (source / "fedbucket" / name for name in TOP_LEVEL):
             target = link.readlink()
             link.unlink()
@@ -81,7 +82,7 @@ def test_every_source_installs_the_same_files(source, install, tmp_path):
 @pytest.mark.parametrize("cloud", ["gcp", "azure"])
 @pytest.mark.parametrize("side", ["parent", "client"])
 def test_function_zip_is_self_contained(cloud, side, install, tmp_path):
-    """Libraries come from the tests' environment. With -S its editable fedbucket is out of reach."""
+    """The libraries come from the test environment. `python -S` hides that environment's editable fedbucket."""
     function_zips(install(""))
     with ZipFile(install("").folder / f"zips/{cloud}-{side}.zip") as content:
         content.extractall(tmp_path)

@@ -1,4 +1,4 @@
-"""The first tutorial, from the wheel and in an empty folder, in full in Google Cloud and shortened in Azure."""
+"""Follow the first tutorial with the installed wheel: in full on emulated Google Cloud, and in part on Azure."""
 
 import os
 import re
@@ -24,7 +24,7 @@ def installed(install):
 
 
 def install_azure_tools(installed, cache):
-    """Do what the error message says. Azurite is linked into the folder that it names, instead of downloaded again."""
+    """Install the Azure tools as the error of `emulate` instructs, but link the cached Azurite to save a download."""
     if find_azurite() is None:
         pytest.skip("Azurite is not installed: make azurite")
     installed.fedbucket("new", "lacking")
