@@ -1,4 +1,8 @@
-"""The log link: totals, exposures, absent sites, the released ratio, and its warnings."""
+"""The additive model of amounts: non-negative targets, such as costs, that are predicted with the log link.
+
+The main metric is the ratio of the predicted total to the observed total. Before the fit, the "magnitudes" round
+estimates the size of the amounts. After the fit, the "level" rounds scale the predictions to the observed total.
+"""
 
 from dataclasses import replace
 
@@ -27,6 +31,7 @@ EXPOSED = table_of(INPUTS, 0, **LOG_LINK, exposure_column="years", include={"yea
 
 
 def draw(count, seed=0, unit=100.0, positive=0.3, spread=0.7):
+    """Return rows whose amounts are log-normal with probability `positive`, and otherwise zero."""
     generator = np.random.default_rng(seed)
     risk, size = generator.uniform(-1, 1, (2, count))
     years = generator.uniform(0.2, 3, count)
@@ -35,7 +40,7 @@ def draw(count, seed=0, unit=100.0, positive=0.3, spread=0.7):
 
 
 def fit(sites, table=TABLE, noise_sd=1.2, absent=None, held_out=None):
-    """Return the model. `absent` has the missing sites by the kind of round."""
+    """Fit and return the model. `absent` maps a kind of round to the sites that miss those rounds."""
     size = sum(rows.weights.sum() for rows in sites.values())
     learner = learner_for(StudyParameters(table, 10, round(size), noise_sd, tuple(sites)))
     state = learner.initial_state()
@@ -88,6 +93,7 @@ def test_predictions_and_onnx_are_proportional_to_the_exposure(is_personalized):
         model = model.personalize(pd.DataFrame(rows.values))
     cases = {"risk": np.zeros(5), "size": np.zeros(5), "years": np.array([1, 20, 0, -1, np.nan])}
     predicted = model.predictor.outputs(cases)[:, 0]
+    # The true mean for one year: 80 % of the amounts are log-normal, with median 100 and sigma 0.7.
     assert predicted[0] == pytest.approx(80 * np.exp(0.7**2 / 2), rel=0.25)
     np.testing.assert_allclose(predicted / predicted[0], [1, 20, 0, np.nan, np.nan])
     np.testing.assert_allclose(onnxruntime.InferenceSession(to_onnx(model)).run(None, cases)[0], predicted)
@@ -182,6 +188,7 @@ def test_a_model_with_a_wrong_total_warns(positive, options, warning):
 
 def test_unconfirmed_total_gets_a_warning():
     rows = draw(4000)
+    # Eight large amounts make up most of the total.
     amounts = np.zeros(4000)
     amounts[:300] = 1
     amounts[:8] = 2.0 ** np.arange(3, 11)

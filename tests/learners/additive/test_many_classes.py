@@ -11,7 +11,10 @@ from tests.support.data.tables import NUMERIC, columns_of, fit, table_of
 
 
 def fit_clusters(classes, decay, solver=2):
-    """Return the log loss, that of a multinomial regression without noise, and the warnings."""
+    """Return the private model's log loss, the log loss of a non-private multinomial regression, and the warnings.
+
+    With `decay` = 1 the classes are equally frequent. A smaller value makes each class rarer than the previous class.
+    """
     generator = np.random.default_rng(1)
     shares = decay ** np.arange(classes) + 0.05
     labels = generator.choice(classes, 6000, p=shares / shares.sum())
@@ -42,6 +45,7 @@ def test_old_solver_is_kept_and_suggests_the_new_one():
 
 
 def test_a_fit_that_ends_worse_warns(monkeypatch):
+    # These values make the solver overshoot.
     monkeypatch.setattr(multiclass_newton, "_REMAINING_SLOPE_SHARE", np.inf)
     monkeypatch.setattr(multiclass_newton, "_MOMENTUM", 2.0)
     _, _, warnings = fit_clusters(16, 0.75)

@@ -15,7 +15,7 @@ from tests.support.data.tables import NUMERIC, PATIENTS, columns_of, fit, patien
 
 
 def split_numeric_table(inputs, targets, classes):
-    """Return the schema and the rows of a matrix, split in halves."""
+    """Return the schema, the training rows and the test rows, half each. `classes = 0` means a numeric target."""
     values = {f"x{index:02}": column for index, column in enumerate(inputs.T.astype(float))}
     rows = columns_of(**values, y=targets)
     return table_of(dict.fromkeys(values, NUMERIC), classes), rows.take(slice(0, None, 2)), rows.take(slice(1, None, 2))
@@ -54,7 +54,7 @@ def test_the_range_of_a_column_is_found_wherever_it_lies(centre, spread, generat
         centre + spread * standard, 3 * standard[:, 0] + generator.normal(size=8000), 0
     )
     model, _ = fit(table, train)
-    assert r2_score(test.values["y"], model.outputs(test.values)[:, 0]) > 0.88  # the truth has 0.9
+    assert r2_score(test.values["y"], model.outputs(test.values)[:, 0]) > 0.88  # the true model's R² is 0.9
     low, high = (model.ranges[0] - centre) / spread
     assert -8 < low < -1.5
     assert 1.5 < high < 8
@@ -166,6 +166,6 @@ def test_zero_inflated_range_is_found_under_heavy_noise(generator):
     inputs = generator.normal(size=(800, 8))
     inputs[:, 0] = np.where(generator.random(800) < 0.45, 0.0, generator.gamma(2, 0.7, 800))
     table, train, _ = split_numeric_table(inputs, generator.random(800) < 0.5, 2)
-    highest = [fit(table, train, 1.5, rounds=1, seed=seed)[0].ranges[0, 1] for seed in range(30)]
-    assert min(highest) > 0.005
-    assert 1 < np.median(highest) < 15
+    upper_ends = [fit(table, train, 1.5, rounds=1, seed=seed)[0].ranges[0, 1] for seed in range(30)]
+    assert min(upper_ends) > 0.005
+    assert 1 < np.median(upper_ends) < 15

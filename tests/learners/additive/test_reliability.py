@@ -16,7 +16,7 @@ def list_codes(subject):
 
 
 def fit_target(transform, **options):
-    """Return a model of the transformed target, and its mean prediction over the mean outcome."""
+    """Return a model of the transformed target, and the ratio of its mean prediction to the mean outcome."""
     values = draw(2000, 0, classes=0).values
     rows = columns_of(**{**values, "y": transform(values["y"])})
     model, _ = fit_sites({"a": rows}, classes=0, **options)
@@ -47,7 +47,7 @@ def test_average_is_withheld_if_the_range_misses_a_tail():
     model, _ = fit_sites({"a": draw(2000, 0, classes=0, level=5, interaction=1)}, classes=0, pair_rounds=5)
     assert model.averages == pytest.approx([5], abs=0.3)
     ranges = model.predictor.ranges.copy()
-    ranges[-1, 1] = 5
+    ranges[-1, 1] = 5  # end the target's range at its mean
     assert replace(model, predictor=replace(model.predictor, ranges=ranges)).averages is None
 
 

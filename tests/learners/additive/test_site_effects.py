@@ -1,4 +1,4 @@
-"""The additive model's effect per site."""
+"""The additive model's site effects, which give each site its own intercept. `classes = 0` means a numeric target."""
 
 import numpy as np
 import pytest
@@ -9,7 +9,7 @@ from tests.support.data.tables import table_of
 from tests.support.learners.additive_sites import INPUTS, draw, fit_sites
 
 pytestmark = pytest.mark.lengthy
-LEVELS = {"hill": -2.5, "port": 0.0, "town": -1.0}
+LEVELS = {"hill": -2.5, "port": 0.0, "town": -1.0}  # each site's true intercept, which is also its mean age
 
 
 def unequal_sites(classes=2):
@@ -43,7 +43,8 @@ def test_site_differences_are_not_attributed_to_an_input(classes, noise_sd):
 @pytest.mark.parametrize("pair_rounds", [0, 17])
 @pytest.mark.parametrize("noise_sd", [0.0, 1.3])
 def test_a_site_that_misses_rounds_keeps_its_effect(noise_sd, pair_rounds):
-    def absent(round_, kind):  # the marginals, every release of the curvature, and the last steps
+    def absent(round_, kind):
+        # Port misses the marginal counts, every round that releases the curvature, and the last step of each fit.
         if round_ in (3, 4, 7, 11, 18, 35):
             return ["port"]
         return []
@@ -67,6 +68,7 @@ def test_absent_site_gets_the_average_and_a_warning():
 def test_shrinkage_spares_an_unusual_site():
     sites = {f"s{seed}": draw(200, seed) for seed in range(12)}
     model, state = fit_sites(sites, noise_sd=3.0)
+    # The 12 sites are alike, so their effects shrink well below the raw estimates, which are the last 12 weights.
     assert np.std(list(model.predictor.site_effects.values())) < 0.4 * np.std(state["fit.average"][-12:])
     assert [notice.severity for notice in model.notices] == ["note"]
     assert model.at_site("s0").notices == ()
@@ -106,7 +108,7 @@ def test_a_skewed_amount_is_judged_by_its_ratio(factor, is_found):
 @pytest.mark.parametrize("unlisted_rows", [0, 400])
 def test_unlisted_categories_need_rows_for_an_effect(unlisted_rows):
     rows = draw(1000, 0)
-    rows.values["ward"][:unlisted_rows] = 3
+    rows.values["ward"][:unlisted_rows] = 3  # the code after the three listed wards
     model, _ = fit_sites({"a": rows, "b": draw(1000, 1)})
     (ward,) = (effect for effect in model.results["effects"] if effect["column"] == "ward")
     assert (ward["otherwise"] is not None) == bool(unlisted_rows)

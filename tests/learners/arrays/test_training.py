@@ -33,6 +33,7 @@ def step(weights, rows, config):
     weights["w"] += config["learning_rate"] * rows.mean(axis=0)
     return weights
 """
+# For each faulty body of the task's `step`, a pattern of the preflight's error message.
 FAILURES = {
     "raise ValueError('bad row')": "raised ValueError",
     "raise SystemExit": "raised SystemExit",
@@ -74,6 +75,7 @@ def define_step(line):
 
 
 def test_a_round_returns_the_trained_weights_or_their_difference(tmp_path):
+    # The weights start at 1, and move by the learning rate 0.1 times the column means (2, 3).
     assert Site(tmp_path).learn().weights["w"] == pytest.approx([1.2, 1.3])
     difference = Site(tmp_path, privacy=PRIVATE).learn().difference
     assert set(difference) == {"w", "b"}
@@ -81,6 +83,7 @@ def test_a_round_returns_the_trained_weights_or_their_difference(tmp_path):
 
 
 def test_the_task_gets_the_learning_rate_of_the_round(tmp_path):
+    # In this round, the warm-up halves the learning rate.
     assert Site(tmp_path, rounds=5, train={"warmup_rounds": 3}).learn().weights["w"] == pytest.approx([1.1, 1.15])
 
 

@@ -22,7 +22,7 @@ from tests.support.studies.member_folders import MemberFolders
 
 pytestmark = pytest.mark.lengthy
 
-# `sys.modules["torch"] = None` would not do: SciPy takes any entry there for the module.
+# Hides torch from imports. `sys.modules["torch"] = None` would not work, because SciPy treats any entry as the module.
 NO_TORCH = """
 import sys
 from importlib.machinery import PathFinder
@@ -78,9 +78,9 @@ print(json.dumps(json.loads(cli("client", "evaluate", str(clients[0]), "--json")
 def run_without_torch(folder, script):
     (folder / "sitecustomize.py").write_text(NO_TORCH)
     options = {"cwd": folder, "env": os.environ | {"PYTHONPATH": str(folder)}, "timeout": PATIENCE}
-    done = subprocess.run([sys.executable, "-c", PRELUDE + script], capture_output=True, text=True, **options)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout.splitlines()[-1])
+    process = subprocess.run([sys.executable, "-c", PRELUDE + script], capture_output=True, text=True, **options)
+    assert process.returncode == 0, process.stderr
+    return json.loads(process.stdout.splitlines()[-1])
 
 
 def write_template(folder, rounds, private=False):

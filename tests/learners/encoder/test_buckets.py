@@ -59,7 +59,10 @@ def downloads(monkeypatch):
 
 
 class Function:
-    """A client's function with 60 images in a bucket. Every call starts cold, and a second passes per image."""
+    """A client's cloud function with 60 images in a bucket.
+
+    Every call starts with an empty local cache, and the simulated clock advances by one second per image.
+    """
 
     def __init__(self, folder, encoder, bucket):
         self.folder = folder
@@ -89,9 +92,9 @@ class Function:
 
     def answer(self, seconds=np.inf, is_deployed=True):
         pace = Pace(count(1).__next__, stop_after=seconds)
-        saves = Checkpoints(self.state, "skin", 0, dict, pace, 0, lambda: True)
+        checkpoints = Checkpoints(self.state, "skin", 0, dict, pace, 0, lambda: True)
         model = kind_of(self.settings).initial_model()
-        assignment = Assignment(self.client.agreement[0], self.settings, 0, model, None, saves)
+        assignment = Assignment(self.client.agreement[0], self.settings, 0, model, None, checkpoints)
         return self.open_site(is_deployed).update(assignment).difference[SUM]
 
 
@@ -173,6 +176,7 @@ def test_failed_download_loses_no_work(function, downloads, monkeypatch, error):
         answered = None
         with suppress(StoreUnavailable, AccessDenied):
             answered = function.answer()
+    # An image that was replaced during the download is skipped. The other errors fail the round.
     assert (answered is not None) == (error is VersionMismatch)
     np.testing.assert_array_equal(function.answer(), expected)
     assert len(downloads) == 60

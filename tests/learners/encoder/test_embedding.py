@@ -1,4 +1,4 @@
-"""Pinned encoders, the independence of rows, and the cache in private state."""
+"""Encoders are pinned by their digests, embed each row independently, and cache the embeddings in private state."""
 
 import shutil
 from itertools import count
@@ -33,6 +33,7 @@ def test_embedding_is_independent_of_other_rows(encoders, tmp_path):
     paths = [
         str(path) for path in (*write_images(tmp_path, 2), tmp_path / "absent.png", encoders["text"] / "config.json")
     ]
+    # These get no embedding: "a zebra", on which the tiny encoder fails, the empty text, and the last two paths.
     for reads, cells, missing in (("text", texts, [2, 3]), ("image", paths, [6, 7])):
         together = embed(encoders[reads], reads, cells)
         assert np.flatnonzero(np.isnan(together).any(axis=1)).tolist() == missing
@@ -87,8 +88,10 @@ class Function:
     def answer(self, seconds=np.inf):
         kind = kind_of(self.settings)
         pace = Pace(count(1).__next__, stop_after=seconds)
-        saves = Checkpoints(self.state, "skin", 0, dict, pace, 0, lambda: True)
-        assignment = Assignment(self.access.client.agreement[0], self.settings, 0, kind.initial_model(), None, saves)
+        checkpoints = Checkpoints(self.state, "skin", 0, dict, pace, 0, lambda: True)
+        assignment = Assignment(
+            self.access.client.agreement[0], self.settings, 0, kind.initial_model(), None, checkpoints
+        )
         return kind.open_site(self.access).update(assignment).difference[SUM]
 
 
@@ -123,7 +126,7 @@ def test_embedding_resumes_without_repeating_rows(encoders, tmp_path, embedded):
     function.state.remove(parts[1])
     function.state.create(parts[1], b"damaged")
     np.testing.assert_array_equal(function.answer(), resumed)
-    assert len(embedded) == 110
+    assert len(embedded) == 110  # the two lost parts had 25 images each
 
 
 def test_a_renamed_and_relabelled_image_stays_in_its_set(encoders, tmp_path):
@@ -164,5 +167,5 @@ def test_erased_or_damaged_image_affects_no_other(encoders, tmp_path):
             after = function.answer()
         moves.append(np.linalg.norm(after - before))
         before = after
-    assert set(np.round(moves, 2)) == {0.0, 1.0}  # held out, or trained on
+    assert set(np.round(moves, 2)) == {0.0, 1.0}  # a held-out image moves the sum by 0, and a training image by 1
     assert not before.any()

@@ -1,4 +1,4 @@
-"""The classifier on given embeddings: the bound on a row, and the quality of the fit."""
+"""The head, a classifier on a frozen encoder's embeddings: the bound on one row's influence, and the fit's quality."""
 
 import numpy as np
 import pytest
@@ -78,6 +78,7 @@ def test_the_fit_comes_close_to_a_pooled_logistic_regression():
     tested, trained = np.split(np.random.default_rng(0).permutation(3000), [1000])  # as the benchmark splits them
     reference = LogisticRegression(max_iter=1000).fit(embeddings[trained], labels[trained])
     expected = reference.score(embeddings[tested], labels[tested])
+    # None fits the pooled baseline, and 0.0 runs the federated fit without noise.
     for noise_sd, allowed in ((None, 0.02), (0.0, 0.02), (PRIVATE, 0.04)):
         metrics = fit_and_measure(embeddings, labels, 2000, noise_sd, 0)
         assert metrics["accuracy"] > expected - allowed

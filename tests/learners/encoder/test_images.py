@@ -1,4 +1,4 @@
-"""Image files, and folders of them as tables."""
+"""Decoding image files, and reading a folder of images as a table."""
 
 from io import BytesIO
 
@@ -38,7 +38,7 @@ def test_every_form_of_one_picture_gives_the_same_pixels(data):
 
 def test_exif_rotation_is_applied_and_transparency_is_white():
     exif = Image.Exif()
-    exif[0x0112] = 6
+    exif[0x0112] = 6  # the Orientation tag: rotate by 90° clockwise for display
     rotated = encode(Image.fromarray(np.rot90(GREY)), "JPEG", quality=100, exif=exif)
     np.testing.assert_allclose(np.asarray(decode_image(rotated), float)[..., 0], GREY, atol=2)
     transparent = np.dstack([GREY, np.where(GREY < 100, 0, 255).astype(np.uint8)])

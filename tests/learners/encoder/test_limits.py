@@ -36,6 +36,7 @@ def template(*pieces, ids=1):
 
 TEXT = {"Sequence": {"id": "A", "type_id": 0}}
 SPECIAL = {"SpecialToken": {"id": "x", "type_id": 0}}
+# Changes to tokenizer.json that make it invalid, or that leave its time or memory for one text without a safe bound.
 TOKENIZERS = {
     "chained replacements": normalizer(replace("Erika Muster", "~"), *[replace("~", "~" * 100)] * 6),
     "one long replacement": normalizer(replace("Erika", "~" * 10**6)),
@@ -84,7 +85,7 @@ def test_a_tokenizer_that_lengthens_texts_reads_fewer_characters():
     plain = {"model": {}} | template(SPECIAL, TEXT, SPECIAL)
     longer = plain | normalizer(replace("~", "~" * 1000), replace(" {2,}", " ", "Regex"))
     assert limit_text_length(plain, 256) == 20_000
-    assert limit_text_length(longer, 256) == 750
+    assert limit_text_length(longer, 256) == 750  # at most 750,000 characters after an expansion by 1,000
 
 
 @pytest.mark.parametrize("cells", [[], ["calm"]], ids=["no row", "a cached row"])

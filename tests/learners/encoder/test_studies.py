@@ -71,7 +71,7 @@ def test_the_exact_flow_of_rows_counts_every_empty_text(encoders, tmp_path):
     assert checked["alike"] < 3
     run("run", study / "federation.toml", "--rounds", 1, "--simulate", "--out", out)
     flow = json.loads((out / "summary.json").read_text())["row_flow"]["counts"]
-    counts = {fate: round(count["value"]) for fate, count in flow.items()}
+    counts = {category: round(count["value"]) for category, count in flow.items()}
     assert counts["incomplete"] == 40
     assert sum(counts.values()) == 140
     assert checked["trained"] - checked["usable_rows"] == 40
@@ -124,7 +124,8 @@ def test_consortium_classifies_texts_with_local_encoders(encoders, tmp_path):
     grove.approve("birch")
     grove.step(12)
     embeddings = [path.relative_to(tmp_path).parts[0] for path in tmp_path.glob("*/state/**/embeddings/*")]
-    assert set(embeddings) == {"birch"}  # a function may not delete them
+    # Alder has deleted its embeddings. Birch runs as a cloud function, which lacks the permission to delete them.
+    assert set(embeddings) == {"birch"}
     scores = read_json("client", "evaluate", grove.file("alder"))
     assert min(scores[model]["metrics"]["auc"] for model in ("federated", "alone")) > 0.8
     without_torch = "import sys; sys.modules.update(torch=None, transformers=None, PIL=None); import fedbucket.__main__"

@@ -81,6 +81,7 @@ def test_new_and_check_warn_and_the_study_keeps_the_prompt(tmp_path):
     ],
 )
 def test_new_study_takes_the_encoders_limit_and_prompt(tmp_path, file, content, size, prefix):
+    """The tiny encoder has 34 positions. Two are left unused, unless sentence_bert_config.json states a length."""
     folder = save_encoder(tmp_path / "encoder", "text")
     (folder / file).write_text(json.dumps(content))
     encoder = pin_encoder(str(folder), "text", "note")

@@ -1,4 +1,8 @@
-"""Pairwise interactions: when a study has them, what they learn, and that no parent can break their bound."""
+"""Pairwise interactions of the additive model: when a study fits them, their accuracy, and their sensitivity.
+
+One row or person may change a site's sum by at most 1 in L2 norm, whatever model the parent sends.
+`classes = 0` means a numeric target.
+"""
 
 from functools import cache
 
@@ -59,6 +63,7 @@ def quality(model, classes=2):
 def test_pair_rounds_follow_the_settings_within_the_budget(table, others, rounds):
     settings = table_settings(**{"table": table, "examples": 1000} | others)
     plan = learner_of(settings).plan
+    # `rounds` counts the rounds for pairs. Without them, the study has 9.
     assert len(plan) == settings.total_rounds == 9 + rounds
     assert sum(planned.share for planned in plan if not planned.held_out) == pytest.approx(1, abs=1e-12)
 
@@ -83,6 +88,7 @@ def test_the_true_pairs_are_found_and_improve_the_model(classes, noise_sd):
 @pytest.mark.lengthy
 @pytest.mark.parametrize(("void", "has_pairs"), [((19, 25), True), ((20, 35), True), ((19, 20), False), ((3,), True)])
 def test_fit_survives_void_rounds(void, has_pairs):
+    """Rounds 19 and 20 select the pairs, and one of them is enough. Rounds 21 to 35 fit the pairs."""
     model, _ = fit_sites(
         sites_with_interactions(), pair_rounds=17, absent=lambda round_, _: "ab" if round_ in void else ""
     )
@@ -97,13 +103,13 @@ def test_onnx_and_the_explanation_agree_with_the_prediction(classes, site):
     model = fit_with_pairs(classes)[0].at_site(site)
     rows = draw(50, 3)
     rows.values["age"][1:4] = [np.nan, 1e9, -1e9]
-    rows.values["ward"][3:5] = 3
+    rows.values["ward"][3:5] = 3  # an unlisted category
     inputs = {name: rows.values[name] for name in INPUTS} | {"ward": np.array([*"abcz"], object)[rows.values["ward"]]}
     exported = onnxruntime.InferenceSession(to_onnx(model)).run(None, inputs)[-1]
     assert exported.reshape(50, -1) == pytest.approx(model.predictor.outputs(rows.values), abs=1e-8)
     terms = model.explain_row(rows.take(slice(1)).values).terms
     assert ("age", "dose") in terms
-    assert (() in terms) == (site == "b")
+    assert (() in terms) == (site == "b")  # the term without columns is the site's effect
     explained = model.predictor.intercept + np.sum(list(terms.values()))
     assert explained == pytest.approx(model.predictor.scores(rows.values)[0])
 
@@ -123,13 +129,16 @@ def small_learner(classes, noise_sd=2.0):
 
 
 def largest_move_under_any_pairs(classes):
-    """Pairs may repeat, join a column with itself or name none. The unit is a row, or a person with five."""
+    """Return the largest norm of one unit's sum under random choices of pairs. A unit is a row or a five-row person.
+
+    The pairs may repeat, join a column with itself, or name a column that does not exist.
+    """
     learner = small_learner(classes)
     generator = np.random.default_rng(4)
     moves = []
     table = learner.study.table
     *_, honest = honest_states(learner, generate_rows(table, 300, generator))
-    for round_ in [6, 8] * 100:
+    for round_ in [6, 8] * 100:  # round 6 selects pairs, and round 8 fits them
         state = dict(hostile_state(honest, generator) if generator.random() < 0.5 else honest)
         state["model.pair_columns"] = generator.uniform(-1, generator.choice([1, 8]), (12, 2))
         for name in ("pairs.scales", "pairs.curve_scales", "pairs.candidates", "pairs.ahead"):
