@@ -20,7 +20,8 @@ from tests.support.seeded import NOISE_SEED, seed_noise
 
 pytest.register_assert_rewrite("tests.support.stores.contract")
 
-os.environ.setdefault("OMP_NUM_THREADS", "1")  # read by torch when it is loaded: on small tensors its threads only wait
+# torch reads this on import. The tests' tensors are too small to gain from more threads.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 METADATA_SERVERS = {"169.254.169.254", "metadata.google.internal"}
 resolve = socket.getaddrinfo
@@ -32,8 +33,9 @@ def resolve_all_but_metadata(host, *arguments, **options):
     return resolve(host, *arguments, **options)
 
 
-# No SDK may look for credentials at a real metadata server. Child processes are told not to. This process must still
-# reach the emulated one through its proxy, so it imports google-auth, which reads the switch once, before that is set.
+# No SDK may look for credentials at a real metadata server. Environment variables disable that in child processes.
+# This process must still reach the emulated server through its proxy. google-auth reads NO_GCE_CHECK only on import,
+# so it is imported before the variable is set.
 socket.getaddrinfo = resolve_all_but_metadata
 os.environ.pop("NO_GCE_CHECK", None)
 importlib.import_module("google.auth.compute_engine")
@@ -44,7 +46,8 @@ _STATE_HOME = tempfile.mkdtemp(prefix="fedbucket-state-")
 os.environ["XDG_STATE_HOME"] = _STATE_HOME
 atexit.register(shutil.rmtree, _STATE_HOME, ignore_errors=True)
 
-# The same examples on every run: a red build means a change in the code. `--hypothesis-profile=explore` looks further.
+# Hypothesis draws the same examples on every run, so that a new failure means a change in the code.
+# `--hypothesis-profile=explore` draws more examples, at random.
 settings.register_profile("repeatable", derandomize=True, deadline=None)
 settings.register_profile("explore", max_examples=2000, deadline=None)
 settings.load_profile("repeatable")
@@ -77,7 +80,7 @@ def pytest_report_header() -> str:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark as `slow` the cases of a `sampled` test that its covering sample does not need."""
+    """Mark the cases of each `sampled` test as `slow`, except a few that together use every parameter value."""
     grids = defaultdict(list)
     for item in items:
         if item.get_closest_marker("sampled") and not item.get_closest_marker("slow"):

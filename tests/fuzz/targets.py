@@ -103,6 +103,7 @@ def seeds(target: str) -> list[bytes]:
     files = [update_file(FIRST, "alder", 0), layout.dump({}, {"a": "b"}), layout.dump(FIRST, {})]
     return {
         "file": files,
+        # A weight file starts with its header's length, in 8 bytes.
         "header": [data[8 : 8 + int.from_bytes(data[:8], "little")] for data in files],
         "key": [
             str(example).encode()
