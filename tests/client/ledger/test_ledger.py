@@ -622,11 +622,16 @@ def test_concurrent_processes_never_overdraw(tmp_path: Path):
         for process in processes:
             assert process.stdout is not None
             assert process.stdout.readline() == "ready\n"
-        answers = [process.communicate(timeout=60)[0] for process in processes]
+        for process in processes:
+            process.stdin.close()  # the signal to start charging, which all must get before any is awaited
+        for process in processes:
+            process.wait(timeout=60)
+        answers = [process.stdout.read() for process in processes]
     finally:
         for process in processes:
             process.kill()
             process.wait()
+            process.stdout.close()
     _, charges, _ = Ledger(store, "data").read()
     assert len(charges) == 9
     paid = [charge.round for charge in charges]

@@ -59,7 +59,7 @@ def test_values_whose_square_overflows_are_clipped(size):
 
 def test_values_whose_square_vanishes_are_clipped():
     clipped = clip_l2({"u": np.array([3e-200, 4e-200])}, 5e-201)
-    assert clipped.norm == pytest.approx(5e-200)
+    assert clipped.norm == pytest.approx(5e-200, rel=1e-6, abs=0)
     assert clipped.tensors["u"] == pytest.approx([3e-201, 4e-201], rel=1e-9, abs=0)
 
 
