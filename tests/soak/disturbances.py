@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from random import Random
 from typing import Literal
 
-Kind = Literal["kill -9", "stall", "cut off", "unkind network", "full disk"]
+Kind = Literal["kill -9", "stall", "cut off", "faulty network", "full disk"]
 _DURATIONS: dict[Kind, tuple[float, float]] = {  # the shortest and the longest duration, in seconds
     "kill -9": (0.0, 3.0),  # until the process is restarted
     "stall": (30.0, 30.0),  # three times the functions' time limit
     "cut off": (9.0, 18.0),  # longer than the 6 s for which a request is retried
-    "unkind network": (5.0, 15.0),  # a third of the requests fail or are delayed
+    "faulty network": (5.0, 15.0),  # a third of the requests fail or are delayed
     "full disk": (5.0, 15.0),
 }
 

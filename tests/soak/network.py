@@ -18,7 +18,7 @@ class Line(Faulty):
     """A proxy in front of a cloud's storage.
 
     Attributes:
-        state: "well" forwards all requests, "cut off" drops all, and "unkind network" disturbs a third of them.
+        state: "well" forwards all requests, "cut off" drops all, and "faulty network" disturbs a third of them.
     """
 
     def __init__(self, upstream: str, seed: int) -> None:
@@ -29,7 +29,7 @@ class Line(Faulty):
     def next(self) -> Fault:
         if self.state == "cut off":
             return REFUSED
-        if self.state == "unkind network" and self._random.random() < 1 / 3:
+        if self.state == "faulty network" and self._random.random() < 1 / 3:
             return self._random.choice(_FAULTS)
         return None
 

@@ -122,11 +122,12 @@ def _wait_for_end(store: Store) -> int:
     last_progress = time.monotonic()
     while time.monotonic() - last_progress < _STALL_TIMEOUT:
         with suppress(StoreUnavailable):
+            is_finished = exists(store, str(keys.Finished(NAME)))  # read first, so that the last model is seen
             current = newest_model(store, NAME)
             if current is not None and current > newest:
                 newest = current
                 last_progress = time.monotonic()
-            if exists(store, str(keys.Finished(NAME))):
+            if is_finished:
                 break
         time.sleep(_POLL_INTERVAL)
     return newest
@@ -136,10 +137,10 @@ def find_problems(store: Store, expected: Mapping[int, str], newest: int) -> Seq
     """Describe how a parent bucket, whose last model is `newest`, differs from the expected result."""
     final_round = max(expected)
     if newest != final_round or not exists(store, str(keys.Finished(NAME))):
-        return [f"it stands still: model {newest} of {final_round}, and nothing new for {_STALL_TIMEOUT:.0f} s"]
+        return [f"the run has stalled: model {newest} of {final_round}, and nothing new for {_STALL_TIMEOUT:.0f} s"]
     digests = models_in(store, final_round)
-    wrong_models = [f"model {round_} is another" for round_ in expected if digests[round_] != expected[round_]]
-    foreign_keys = [f"{info.key} is no key of ours" for info in store.list("") if keys.parse(info.key) is None]
+    wrong_models = [f"model {round_} differs" for round_ in expected if digests[round_] != expected[round_]]
+    foreign_keys = [f"{info.key} is not a protocol key" for info in store.list("") if keys.parse(info.key) is None]
     return wrong_models + foreign_keys
 
 

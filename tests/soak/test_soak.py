@@ -34,7 +34,7 @@ def test_seed_determines_the_disturbances() -> None:
 
 def test_every_applicable_disturbance_is_drawn() -> None:
     kinds = {disturbance.kind for disturbance in islice(troubles(7, VICTIMS), 4)}
-    assert kinds == {"stall", "cut off", "unkind network", "full disk"}
+    assert kinds == {"stall", "cut off", "faulty network", "full disk"}
     diskless = Victims(VICTIMS.hosts, VICTIMS.durable_stores, VICTIMS.clouds, [])
     assert "full disk" not in {disturbance.kind for disturbance in islice(troubles(7, diskless), 20)}
 
@@ -47,10 +47,10 @@ def test_wrong_models_foreign_keys_and_stalls_are_reported() -> None:
         bucket.create(str(keys.Model(NAME, 1)), data)
     expected = models_in(store, rounds_=1)
     # Without finished.json, the run counts as stalled even though its last model exists.
-    assert "stands still: model 1 of 1" in find_problems(store, expected, newest=1)[0]
+    assert "has stalled: model 1 of 1" in find_problems(store, expected, newest=1)[0]
     for bucket in (store, other):
         bucket.create(str(keys.Finished(NAME)), b"{}")
     assert find_problems(store, expected, newest=1) == []
-    assert find_problems(other, expected, newest=1) == ["model 1 is another"]
+    assert find_problems(other, expected, newest=1) == ["model 1 differs"]
     store.create(f"{NAME}/stray", b"")
-    assert find_problems(store, expected, newest=1) == [f"{NAME}/stray is no key of ours"]
+    assert find_problems(store, expected, newest=1) == [f"{NAME}/stray is not a protocol key"]

@@ -9,5 +9,5 @@ PATIENCE = 600.0  # seconds; long enough for a busy machine, so that only a brok
 def until(condition: Callable[[], object]) -> None:
     deadline = time.monotonic() + PATIENCE
     while not condition():
-        assert time.monotonic() < deadline, "it did not happen"
+        assert time.monotonic() < deadline, "the condition was not met in time"
         time.sleep(0.01)
