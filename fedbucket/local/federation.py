@@ -316,7 +316,7 @@ class LocalFederation:
         if not futures:
             time.sleep(timeout)
             return
-        job_timeout = timeout if self._queue.next_due else None
+        job_timeout = timeout if self._queue.next_due else None  # None waits until a job ends
         done, _ = wait(futures, job_timeout, FIRST_COMPLETED)
         for future in done:
             if future in self._evaluation_jobs:

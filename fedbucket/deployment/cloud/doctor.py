@@ -204,7 +204,7 @@ def _await_answers(visit: Visit, announce: Callable[[str], None]) -> None:
 
 
 def _list_expected_triggers(visit: Visit) -> list[Trigger]:
-    return ["event", "timer"] if visit.wakes else ["timer"]
+    return ["event", "timer"] if visit.wakes else ["timer"]  # `wakes`: new objects trigger a function
 
 
 def _check_identity(visit: Visit) -> Iterator[Finding]:

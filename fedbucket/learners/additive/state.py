@@ -73,7 +73,7 @@ class AmountState(AdditiveState):
     # The denoised histogram of the amounts' orders of magnitude. It is all zero if noise hides the amounts.
     magnitudes = TensorField("amounts.magnitudes")
     log_exposure = TensorField("amounts.log_exposure")  # (1,): the logarithm of the mean exposure
-    mean_amount = Scalar("level.mean")  # the newest estimate
+    mean_amount = Scalar("level.mean")  # the newest estimate of the mean amount
     level_caps = TensorField("level.caps")  # (2,): the caps on a row's residual and on its prediction
     residual_cap = Scalar("level.caps", 0)
     level_rounds = Scalar("level.completed")

@@ -49,9 +49,8 @@ _EMBEDDING_WEIGHT = math.sqrt(1 - _COUNT_WEIGHT**2)  # so that count and embeddi
 _DECLARED_ERROR = 0.15  # the typical relative difference between the declared and the true row count
 _RESIDUAL_CLIP = 0.15  # a row's residuals are clipped to this L2 norm, and then divided by it
 _MOMENTUM = 0.7
-_SCORE_NOISE = (
-    1.3  # the learning rate is set so that the noise of all steps gives a score about this standard deviation
-)
+# The learning rate is set so that, after all steps, the noise in a class's score has about this standard deviation.
+_SCORE_NOISE = 1.3
 # The learning rate assumes this much noise besides the privacy noise, so that a fit without privacy does not overfit.
 _SAMPLING_NOISE = 0.7
 _LARGEST_STEP = 150.0  # the largest learning rate, as a factor on the mean gradient

@@ -215,6 +215,7 @@ def _describe_count(name: str, level: str, counts: Sequence[Count]) -> dict[str,
     line = _make_line(name, statistic, [count.rows for count in counts], level=level)
     for cell, count in zip(line["cells"], counts, strict=True):
         if count.share is not None:
+            # An exact share, which has no error, is clipped to the range from 0 to 1.
             share = count.share if count.share.error else count.share.within(0, 1)
             cell |= _share_fields("share", share)
     return line

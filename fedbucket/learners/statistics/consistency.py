@@ -37,7 +37,7 @@ def estimate_count(histogram: Floats, bins: Sequence[int], noise_sd: float, size
     independent of `size`, which is estimated from those totals.
     """
     raw_count = float(histogram[list(bins)].sum())
-    bin_share = len(bins) / len(histogram) if noise_sd else 0.0
+    bin_share = len(bins) / len(histogram) if noise_sd else 0.0  # an exact count needs no adjustment
     # The count is deviation + bin_share × size, a weighted sum of two independent terms.
     terms = np.array([raw_count - bin_share * float(histogram.sum()), size.value])
     variances = np.array([noise_sd**2 * len(bins) * (1 - bin_share), size.error**2])

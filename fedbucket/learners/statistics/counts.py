@@ -51,7 +51,7 @@ class CountsLearner(SumLearner):
     def step(self, round_: int, state: State, total: Total | None) -> State:
         if total is None:
             return {}
-        persons = 0.0 if total.noise_sd else total.values[-1]
+        persons = 0.0 if total.noise_sd else total.values[-1]  # only an exact study also counts persons
         return {_COUNTED: np.array([total.values[0], total.noise_sd, persons])}
 
 

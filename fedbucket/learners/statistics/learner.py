@@ -42,6 +42,7 @@ class StatisticsLearner(HistogramLearner):
         super().__init__(study, EQUAL_EDGES if study.table.method == 1 else _MAX_EDGES)
         without_range = {name: column for name, column in self._numeric.items() if column.range is None}
         self._ranges = RangeFinder(study, without_range, _RANGE_SHARE)
+        # Means are measured only if the settings have a [table.baseline] section.
         self._averaged_columns = list(self._numeric) if study.table.baseline else []
         self._group_size = sum(self._histogram_sizes) + len(self._averaged_columns)  # the length of one group's sum
         # A row adds 1 to one bin of each column, and at most ±1 to each sum for a mean.

@@ -90,7 +90,7 @@ class PrivateSums(BoundedResponses):
     def least_bound(self) -> float:
         """The smallest divisor of a row's score. The trace of a row's meat is therefore at most cap / least_bound."""
         low, high = self.response_range
-        return 1.0 if self.pieces else (high - low) / 2
+        return 1.0 if self.pieces else (high - low) / 2  # only a survival model has pieces
 
     def sum_gram(self, state: State, rows: Columns) -> Floats:
         """Return the Gram matrix of the rows, clipped to norm 1, and the totals of rows, responses and exposures."""

@@ -77,6 +77,7 @@ class BinFinder:
     def __init__(self, table: Table, bins: int) -> None:
         columns = {name: table.columns[name] for name in (*table.features, table.target)}
         self._columns = {name: column for name, column in columns.items() if not isinstance(column, Category)}
+        # A regression's target is the last of these columns, and is not an input.
         self._numeric_inputs = len(self._columns) if table.classes else len(self._columns) - 1
         self._cuts_per_column = bins - 2  # k cuts make k + 1 bins, and missing values have one more
         cells_per_column = (LARGEST_UPLOAD - OTHER_NUMBERS) // max(1, len(self._columns))

@@ -79,7 +79,7 @@ class Forest:
 
     @classmethod
     def from_state(cls, schedule: Schedule, state: State, steps: int) -> "Forest":
-        """Return the forest after its first `steps`. The parent's tensors are clipped, so the trees are valid."""
+        """Return the forest after `steps` steps. Values are clipped into range, in case the parent sent bad ones."""
         trees = slice(schedule.started * steps)  # each step starts `schedule.started` trees
 
         def integers(name: str, low: int, high: int | Indices) -> Indices:

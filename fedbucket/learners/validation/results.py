@@ -56,6 +56,7 @@ class ValidationResults:
 
     def list_warnings(self) -> Iterator[Notice]:
         """Warn of each site with many unfamiliar inputs. If no single site has many, check all rows together."""
+        # Each key is the phrase that names the place in the warning, such as " at north". It is empty for all rows.
         doubtful = _find_often_unfamiliar({f" at {site}": findings for site, findings in self.sites.items()})
         if not doubtful:
             doubtful = _find_often_unfamiliar({"": self.overall})
@@ -105,7 +106,7 @@ class ValidationResults:
         """Return a row per figure. A site or group whose figures are all withheld gets only its size."""
         if findings is None:
             return [(self.unit, None, None, None)]
-        size = findings.rows.within(0)
+        size = findings.rows.within(least=0)
         low, high = size.ends
         rows: list[tuple[str, Cell, Cell, Cell]] = [(self.unit, round(size.value), round(low), round(high))]
         if is_part and all(isinstance(figure, str) for figure in findings.figures.values()):
@@ -288,7 +289,7 @@ def _to_json(findings: Findings | None) -> dict[str, Any] | None:
         return None
     figures = findings.figures.items()
     return {
-        "rows": findings.rows.within(0).model_dump(),
+        "rows": findings.rows.within(least=0).model_dump(),
         "metrics": {name: figure.model_dump() for name, figure in figures if isinstance(figure, Estimate)},
         "withheld": {name: figure for name, figure in figures if isinstance(figure, str)},
         "unfamiliar_inputs": findings.unfamiliar.model_dump() if findings.unfamiliar else None,

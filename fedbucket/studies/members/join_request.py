@@ -1,4 +1,4 @@
-"""Apply the options of `fedbucket join` to a member's table, check that it fits, and choose the size on its card."""
+"""Apply the options of `fedbucket join` to a member's table, check its schema, and count the examples to declare."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass

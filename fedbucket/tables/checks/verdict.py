@@ -54,6 +54,7 @@ def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -
     problems += [loss for name, loss in losses.items() if name not in detection.ambiguous]
 
     strict = _assess_strictly(source, table, checked)
+    # If the table is accepted, the problems that the strict check finds become warnings.
     warnings = [] if problems else strict.problems
     if checked.skipped_lines and not declared.skip_malformed:
         skipped = f"{count(len(checked.skipped_lines), 'malformed line')} would be left out of the study"

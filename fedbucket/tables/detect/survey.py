@@ -34,7 +34,7 @@ class Survey:
         sampled: the columns with so many distinct values that only some rows were counted.
         durations, categories: the columns that have these types in a typed file, such as Parquet. Durations are
             counted in days.
-        orders: by column, each order of a category's values that a typed file states. Its parts may state several.
+        orders: by column, the orderings of its levels that a typed file declares. Parts of the file may disagree.
         is_large: whether the table is too large for memory. Each row is then equally likely to be in a column's sample.
         files: the number of files that are surveyed together. The limit on distinct values is divided among them.
     """
@@ -75,7 +75,8 @@ class Survey:
             if max(len(counts), len(distinct_texts)) > _MAX_DISTINCT:
                 self.sampled.add(name)
         if name in self.sampled:
-            size = _SAMPLE_ROWS if counts else _MAX_DISTINCT
+            is_first_block = not counts
+            size = _MAX_DISTINCT if is_first_block else _SAMPLE_ROWS  # take more rows from the first block
             evenly_spaced = np.linspace(0, len(cells) - 1, size).astype(np.intp)
             cells = cells.take(np.unique(evenly_spaced))
         self._count(name, cells)

@@ -74,7 +74,7 @@ def _take_option(words: list[str], option: str, unless: tuple[str, ...] = ()) ->
                 raise click.BadOptionUsage(option, f"Option '{option}' requires an argument.")
             value = words[index + 1]
         if value not in unless:
-            word_count = 1 if equals else 2
+            word_count = 1 if equals else 2  # "--option=value" or "--option value"
             del words[index : index + word_count]
             return value
     return None
