@@ -67,6 +67,12 @@ class TestOffers:
         assert network.count("births") == near(130)
         assert "(tables default, births)" in network.run("studies client.toml")
 
+    def test_a_forecast_never_uses_another_tables_ledger(self, network):
+        network.offer()
+        network.start_births()
+        network.edit("[tables.births]", '[tables.births]\ndataset = "newborns"')
+        assert "which has no budget" in network.run("privacy ledger client.toml --study births", status=1)
+
     def test_only_a_study_that_names_a_table_needs_this_version(self, network):
         network.offer()
         network.start("patients")

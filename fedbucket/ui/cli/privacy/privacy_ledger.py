@@ -117,6 +117,9 @@ def _summarize_member_ledgers(member: Member, planned: FederationSettings | None
     paying_ledger = None
     if planned:
         paying_ledger = ledger_for(select_table(client, planned), planned)
+        if planned.guarantee and paying_ledger not in budget_by_ledger:
+            problem = f"budget: {planned.name} would be charged to the ledger {paying_ledger!r}, which has no budget"
+            raise SettingsError(client.id, [f"{problem}. `fedbucket approve --show` reviews the study"])
     summaries: list[dict[str, Any]] = []
     for dataset in sorted(budget_by_ledger, key=lambda name: name != paying_ledger):  # the paying ledger comes first
         ledger_settings = client.model_copy(update={"dataset": dataset, "budget": budget_by_ledger[dataset]})
