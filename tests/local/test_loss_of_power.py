@@ -20,13 +20,13 @@ TRUNCATIONS: dict[str, Callable[[Path], object]] = {
 
 def simulate_power_loss(run: Path, cut: Path, how: str) -> None:
     """Truncate the file `cut`, and backdate all files to before the machine's last boot."""
-    before = cut.stat()
+    original_status = cut.stat()
     TRUNCATIONS[how](cut)
-    os.utime(cut, (before.st_atime, before.st_mtime))
-    since = time.monotonic() + 3600
+    os.utime(cut, (original_status.st_atime, original_status.st_mtime))
+    backdate_seconds = time.monotonic() + 3600  # the machine's uptime, and one more hour
     for file in (path for path in run.rglob("*") if path.is_file()):
         status = file.stat()
-        os.utime(file, (status.st_atime - since, status.st_mtime - since))
+        os.utime(file, (status.st_atime - backdate_seconds, status.st_mtime - backdate_seconds))
 
 
 @pytest.mark.lengthy
@@ -68,6 +68,7 @@ def test_foreign_file_in_a_bucket_costs_no_round(tmp_path: Path, monkeypatch: py
     foreign_file.touch()
     os.utime(foreign_file, (0, 0))
     simulate_power_loss(Path("runs"), foreign_file, "empty")
+    # A file that was removed and recomputed would normally get another inode number.
     before = {file: file.stat().st_ino for file in BUCKET.rglob("*")}
     fedbucket.run("clinic", functions, changes=CHANGES, out="runs/clinic", baselines=False, quiet=True)
     assert {file: file.stat().st_ino for file in BUCKET.rglob("*")} == before, "nothing was made anew"

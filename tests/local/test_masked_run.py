@@ -29,7 +29,7 @@ def run_to_end(folder: Path, out: str, *options: str) -> bytes:
 
 @pytest.fixture(scope="module")
 def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, bytes]:
-    """A folder with a masked federation without noise, and its model."""
+    """Return the folder of a study with secure aggregation and no DP, and the final model of an undisturbed run."""
     folder = tmp_path_factory.mktemp("masked")
     new_federation(folder / "clinic")
     settings = folder / "clinic" / "federation.toml"
@@ -50,11 +50,12 @@ def test_kills_at_every_step_do_not_change_the_model(
 ) -> None:
     folder, expected = undisturbed
     parent = folder / "killed" / "buckets" / "parent" / "clinic"
-    kinds = ("updates/*/000000.safetensors", "rounds/000001/cohort.json", "public/requests/*/000001.json")
-    for kind in (*kinds, "updates/*/000002.unmask.json", "rounds/000003/outcome.json"):
+    # Kill the run as soon as a file that matches the next pattern appears. Each new process resumes the run.
+    patterns = ("updates/*/000000.safetensors", "rounds/000001/cohort.json", "public/requests/*/000001.json")
+    for pattern in (*patterns, "updates/*/000002.unmask.json", "rounds/000003/outcome.json"):
         with subprocess.Popen(command("killed"), cwd=folder, stderr=subprocess.DEVNULL) as process:
             deadline = time.monotonic() + PATIENCE
-            while not any(parent.glob(kind)) and process.poll() is None and time.monotonic() < deadline:
+            while not any(parent.glob(pattern)) and process.poll() is None and time.monotonic() < deadline:
                 time.sleep(0.002)
             os.kill(process.pid, signal.SIGKILL)
     assert run_to_end(folder, "killed") == expected

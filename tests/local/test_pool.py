@@ -18,6 +18,7 @@ from fedbucket.reports.runs.folder import RunFolder, read_folder
 from tests.support.patience import PATIENCE
 from tests.support.ui.command_line import new_federation
 
+# Appended to a task, so that each worker records its environment variable and a random number when it loads the task.
 NOTES = """
 import os, numpy
 Path("notes", str(os.getpid())).write_text(os.environ["HERE"] + " " + str(numpy.random.random()))
@@ -63,25 +64,26 @@ def test_long_temporary_path_falls_back_to_spawn(tmp_path: Path, monkeypatch: py
 @pytest.mark.parametrize("reason", [KeyboardInterrupt, RunStopped])
 def test_stopping_a_run_ends_only_its_workers(tmp_path: Path, reason: type[BaseException]) -> None:
     settings = new_federation(tmp_path)
-    trains = tmp_path / "trains"
+    started_marker = tmp_path / "trains"
     with (settings.parent / "task.py").open("a") as task:
-        task.write(f"\nPath({str(trains)!r}).touch()\n__import__('time').sleep({PATIENCE})\n")
-    other = multiprocessing.get_context("spawn").Process(target=time.sleep, args=(PATIENCE,))
-    other.start()
-    handler = signal.getsignal(signal.SIGINT)  # in the background of a script it is ignored
+        task.write(f"\nPath({str(started_marker)!r}).touch()\n__import__('time').sleep({PATIENCE})\n")
+    unrelated_process = multiprocessing.get_context("spawn").Process(target=time.sleep, args=(PATIENCE,))
+    unrelated_process.start()
+    handler = signal.getsignal(signal.SIGINT)  # SIG_IGN if a shell script runs the tests in the background
     try:
         with suppress(reason), pool.Pool(read_folder(settings), RunFolder(tmp_path / "run")) as workers:
             training = workers.submit("check", "hospital-a")
-            while not trains.exists() and not training.done():
+            while not started_marker.exists() and not training.done():
                 time.sleep(0.01)
             raise reason
         assert isinstance(training.exception(timeout=PATIENCE / 2), pool.BrokenProcessPool)
-        assert other.is_alive()
+        assert unrelated_process.is_alive()
         assert signal.getsignal(signal.SIGINT) is handler
     finally:
-        other.kill()
+        unrelated_process.kill()
 
 
+# Appended to a task, so that each worker that trains creates a file named after its process id.
 TRAINS = """
 def train(model, source, round_):
     import os, time
@@ -108,6 +110,7 @@ def test_no_more_workers_train_than_fit_into_memory(
 
 def test_a_large_model_or_base_leaves_room_for_fewer_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor, "memory_bytes", lambda: 16 * 10**9)
+    # In bytes: the global model, and the task's frozen weights (its "base").
     sizes = ((10**6, 0), (4 * 10**8, 0), (10**6, 3 * 10**9), (10**11, 0))
     assert [executor.count_fitting_workers(16, model, base) for model, base in sizes] == [16, 3, 2, 1]
 
@@ -127,6 +130,7 @@ def test_after_a_worker_was_killed_fewer_are_started(tmp_path: Path, monkeypatch
         assert workers.size == 1
 
 
+# The first call hangs, the second kills its worker, and later calls succeed. A call claims its role by making a folder.
 ONE_WAITS_AND_ONE_DIES = f"""
 def train(model, source, round_):
     import os, time
@@ -149,7 +153,12 @@ fedbucket.run("clinic", changes={{"rounds": 1}}, baselines=False, quiet=True, ou
 
 
 def run_unguarded_script(folder: Path, task: str = "", more: str = "") -> str:
-    """Run a script without a main guard to a successful end, and return its standard error."""
+    """Run a script without a main guard to a successful end, and return its standard error.
+
+    Args:
+        task: code to append to the task.
+        more: code that the script executes before it starts the run.
+    """
     with (new_federation(folder).parent / "task.py").open("a") as file:
         file.write(task)
     (folder / "script.py").write_text(UNGUARDED.format(more=more))

@@ -26,6 +26,7 @@ def draw_progress(columns: int) -> str:
 
 @pytest.mark.parametrize("columns", [12, 20, 40, 60, 80, 200])
 def test_live_line_never_wraps(columns: int) -> None:
+    # Each redraw starts with a carriage return and the control code that erases the line.
     for line in re.split(r"\r\x1b\[K", draw_progress(columns)):
         assert len(line) < columns
 

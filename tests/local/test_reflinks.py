@@ -1,4 +1,7 @@
-"""On one machine an update shares its blocks with the client's release, and nothing else."""
+"""In a local run, an upload is a reflink (a copy-on-write clone) of the client's stored release, where possible.
+
+The two files then share their disk blocks, but a change to one file never affects the other.
+"""
 
 import os
 import shutil

@@ -1,4 +1,4 @@
-"""A local run compares a table model with boosting, and marks its exact figures."""
+"""A local run compares a table model with gradient boosting, and marks the figures that have no privacy noise."""
 
 import io
 import json
@@ -20,7 +20,10 @@ pytestmark = pytest.mark.lengthy
 
 
 def run_crossed(folder, sizes, *options):
-    """Run a study of y = x₁·x₂, which trees learn and a sum of curves cannot."""
+    """Run a study whose target depends on x₁·x₂, which trees can learn and an additive model cannot.
+
+    `sizes` has the number of rows of each site. Returns the run's folder and the content of its summary.json.
+    """
     random = np.random.default_rng(0)
     files = [folder / f"{name}.csv" for name in ("test", *"abc"[: len(sizes)])]
     for file, size in zip(files, (50, *sizes), strict=True):

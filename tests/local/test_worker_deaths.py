@@ -19,6 +19,7 @@ class Resubmitted(BaseException):
 
 
 def run_losing_jobs(folder, monkeypatch, lost_jobs):
+    """Run a study in which the sites' first `lost_jobs` jobs fail as if their worker had died."""
     lines = [f"s{site},{row % 7},{row % 2}" for site in range(SITES) for row in range(40)]
     (folder / "rows.csv").write_text("\n".join(["site,x,y", *lines]))
     created = run(
