@@ -50,7 +50,8 @@ def test_any_document_round_trips_or_is_refused(example: Document):
             return
         reparsed = type(example).from_bytes(parsed.to_bytes(), "again")
         assert reparsed.to_bytes() == parsed.to_bytes()
-        if not isinstance(parsed, FederationSettings):  # which remember the bytes that they were published with
+        # Settings remember the bytes that they were parsed from, so the two objects may differ.
+        if not isinstance(parsed, FederationSettings):
             assert reparsed == parsed
 
     read()

@@ -105,7 +105,7 @@ def test_the_encoding_is_sorted_indented_and_ends_with_a_newline() -> None:
     )
 
 
-text = st.text(st.characters(exclude_categories=["Cs"]))
+text = st.text(st.characters(exclude_categories=["Cs"]))  # no surrogates, which UTF-8 cannot encode
 notes = st.builds(
     Note,
     name=text,
@@ -124,8 +124,8 @@ def test_document_round_trips(document: Note) -> None:
 
 @given(notes)
 def test_serialization_is_canonical(document: Note) -> None:
-    spelled = json.dumps(dict(reversed(json.loads(document.to_bytes()).items())), ensure_ascii=True, indent=None)
-    assert note(spelled).to_bytes() == document.to_bytes()
+    reordered_json = json.dumps(dict(reversed(json.loads(document.to_bytes()).items())), ensure_ascii=True, indent=None)
+    assert note(reordered_json).to_bytes() == document.to_bytes()
 
 
 def test_sha256_matches_the_test_vector() -> None:
@@ -157,6 +157,7 @@ def changed(record: Document, **fields: Any) -> bytes:
 @pytest.mark.parametrize(
     ("record", "fields", "message"),
     [
+        # In RECORDS, 0 is a Ticket, 1 and 2 are Receipts, 4 is a Cohort and 6 is Finished.
         (RECORDS[0], {"round": -1}, "round"),
         (RECORDS[0], {"round": 10**6}, "round"),
         (RECORDS[0], {"federation": "../f"}, "federation"),
@@ -234,7 +235,7 @@ def test_a_document_of_many_small_values_is_refused_unread():
     """The validation error for a value takes a thousand times as much memory as the value."""
     settings = federation_settings(tuple(f"client-{number}" for number in range(2000)))
     assert FederationSettings.from_bytes(settings.to_bytes(), "federation.json") == settings
-    crowded = b"[" + b",".join([b"{}"] * 200_000) + b"]"
+    crowded = b"[" + b",".join([b"{}"] * 200_000) + b"]"  # the estimate counts each comma and each opening bracket
     for kind in (FederationSettings, Ticket, UnmaskTicket, UnmaskRequest, UnmaskAnswer, Finished):
         with pytest.raises(InvalidDocument, match="note: expected at most 300,000 values, got about 400,000"):
             kind.from_bytes(crowded, "note")
@@ -243,4 +244,5 @@ def test_a_document_of_many_small_values_is_refused_unread():
 def test_a_thousand_mistakes_are_counted_and_not_listed():
     with pytest.raises(InvalidDocument) as caught:
         Withdrawal.from_bytes(b"{" + b",".join(b'"%d":0' % number for number in range(2000)) + b"}", "note")
+    # 2,000 unknown fields and 3 missing ones.
     assert str(caught.value) == "note: 2003 mistakes: this is not the expected kind of document"

@@ -1,4 +1,4 @@
-"""Keys: every one is formatted and parsed back exactly, and nothing else is a key."""
+"""Every key (the name of an object in a bucket) is formatted and parsed back exactly, and no other text parses."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from fedbucket.protocol.stores.protocol import is_key
 
 identifiers = st.from_regex(rf"\A{keys.IDENTIFIER}\Z").filter(str.isascii)
 folders = identifiers.filter(lambda name: name != "ledger")
+# Valid names that a parser could mistake for another part of a key.
 awkward = st.sampled_from(["models", "requests", "rejections", "receipts", "public", "000007", "study", "masks"])
 federations = folders | st.builds(keys.study_name, folders, identifiers | awkward)
 rounds = st.integers(0, keys.MAX_ROUND)

@@ -14,11 +14,12 @@ DELTAS = [0.1, 1e-3, 1e-5, 1e-10, 1e-15]
 
 
 def exact_delta(mu: float, epsilon: float) -> mp.mpf:
+    """Return δ(ε) of μ-Gaussian differential privacy, Φ(μ/2 − ε/μ) − exp(ε)·Φ(−μ/2 − ε/μ), computed with 60 digits."""
     mp.dps = 60
     exact_mu = mp.mpf(mu)
     exact_epsilon = mp.mpf(epsilon)
-    above = mp.ncdf(exact_mu / 2 - exact_epsilon / exact_mu)
-    return above - mp.exp(exact_epsilon) * mp.ncdf(-exact_mu / 2 - exact_epsilon / exact_mu)
+    first_term = mp.ncdf(exact_mu / 2 - exact_epsilon / exact_mu)
+    return first_term - mp.exp(exact_epsilon) * mp.ncdf(-exact_mu / 2 - exact_epsilon / exact_mu)
 
 
 @pytest.mark.parametrize("epsilon", EPSILONS)
@@ -44,6 +45,7 @@ def test_multipliers_match_reference_values(rounds: int, multiplier: float, epsi
 
 def test_a_metric_takes_its_part_of_mu_and_no_more() -> None:
     z = release_multiplier(1.0, 25, metric_multiplier=10.0)
+    # Each of the 25 rounds releases an update and a metric. A release with noise multiplier z adds 1/z² to μ².
     assert math.sqrt(25 * (1 / z**2 + 1 / 10.0**2)) == pytest.approx(1.0, rel=1e-12)
     with pytest.raises(ValueError, match=r"metrics.noise_multiplier: 25 metrics at 5 cost more than the whole"):
         release_multiplier(1.0, 25, metric_multiplier=5.0)

@@ -22,9 +22,9 @@ def test_if_masks_fail_one_share_of_the_noise_is_left() -> None:
     assert format_promised_epsilon(settings) == f"ε = 1 {unit}; if secure aggregation fails, ε = 3.186 {unit}"
     mechanism = mechanism_of(settings, TEN[0])
     assert mechanism is not None
-    rounds = mechanism.events * settings.rounds
-    assert epsilon(rounds, 1e-5) == pytest.approx(1.0)
-    assert epsilon_without_masks(rounds, 1e-5) == pytest.approx(epsilon_if_masks_fail(settings))
+    all_events = mechanism.events * settings.rounds
+    assert epsilon(all_events, 1e-5) == pytest.approx(1.0)
+    assert epsilon_without_masks(all_events, 1e-5) == pytest.approx(epsilon_if_masks_fail(settings))
 
 
 def test_without_masks_there_is_one_epsilon() -> None:

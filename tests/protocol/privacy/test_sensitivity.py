@@ -1,3 +1,8 @@
+"""The sensitivity formulas bound how far an update moves between two neighbouring data sets.
+
+In the comments, η is the learning rate, C the clipping norm and n the declared number of examples.
+"""
+
 import math
 
 import numpy as np
@@ -34,11 +39,13 @@ def cross_entropy(output, target):
 
 
 def rows(generator, count):
+    """Return `count` random inputs of norm 1, and their random classes."""
     x = torch.tensor(generator.standard_normal((count, 5)), dtype=torch.float32)
     return x / x.norm(dim=1, keepdim=True), torch.tensor(generator.integers(3, size=count))
 
 
 def neighbour(x, y, adjacency):
+    """Return the data set with its first row removed, or with that row's input negated."""
     if adjacency == "add-or-remove":
         return x[1:], y[1:]
     return torch.cat([-x[:1], x[1:]]), y
@@ -52,8 +59,10 @@ def test_a_replaced_unit_counts_twice():
     assert client_sensitivity(0.5) == 1.0
     assert example_sensitivity(0.5, "add-or-remove") == 0.5
     assert example_sensitivity(0.5, "replace-one") == 1.0
+    # One step: ηC/n, with η = 4, C = 1 and n = 200.
     assert one_step_sensitivity(4.0, 1.0, 200, "add-or-remove") == 0.02
     assert one_step_sensitivity(4.0, 1.0, 200, "replace-one") == 0.04
+    # E steps on a loss with Lipschitz constant L: EηL/n, with η = 0.1, L = 2, E = 5 and n = 100.
     assert output_perturbation_sensitivity(0.1, 2.0, 1.0, 5, 100, "replace-one") == pytest.approx(2 * 5 * 0.1 * 2 / 100)
     assert output_perturbation_sensitivity(0.1, 2.0, 1.0, 5, 100, "add-or-remove") == pytest.approx(0.01)
 
@@ -67,19 +76,20 @@ def test_one_step_sensitivity_is_tight(generator, adjacency):
         x, y = rows(generator, 10)
         slots = in_order(10)
         slots_of_neighbour = slots_without_row(slots, 0) if adjacency == "add-or-remove" else slots
-        u = one_step(softmax_regression(), cross_entropy, x, y, slots=slots, **settings)
-        other = one_step(
+        update = one_step(softmax_regression(), cross_entropy, x, y, slots=slots, **settings)
+        neighbour_update = one_step(
             softmax_regression(), cross_entropy, *neighbour(x, y, adjacency), slots=slots_of_neighbour, **settings
         )
-        farthest = max(farthest, distance(u, other))
+        farthest = max(farthest, distance(update, neighbour_update))
     assert 0.99 * bound < farthest <= bound
 
 
 @pytest.mark.parametrize("adjacency", ADJACENCIES)
 def test_convex_steps_stay_within_their_sensitivity(generator, adjacency):
-    rate = 3.9
+    rate = 3.9  # just below the limit of 2/smoothness = 4
     steps = 20
     declared = 6
+    # On inputs of norm 1, softmax regression without a bias has the Lipschitz constant √2 and the smoothness ½.
     bound = output_perturbation_sensitivity(rate, math.sqrt(2), 0.5, steps, declared, adjacency)
 
     def descend(x, y):

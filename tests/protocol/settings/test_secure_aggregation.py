@@ -1,4 +1,8 @@
-"""The guarantees that follow from the settings of secure aggregation, and the settings that are refused."""
+"""The guarantees that follow from the settings of secure aggregation, and the settings that are refused.
+
+The threshold `t` is the number of clients whose answers are needed to remove a mask. The lattice is the grid of
+fixed-point numbers to which updates are rounded. Its step is a power of two, and the setting `lattice` is the exponent.
+"""
 
 from itertools import combinations, combinations_with_replacement, product
 
@@ -77,6 +81,7 @@ def test_noise_share_and_lattice_step() -> None:
     assert count_honest_clients(settings) == 8
     assert threshold(settings) == 8
     assert share_sd(settings) == pytest.approx(noise_sd(settings, 1) / 8**0.5)
+    # The default step is the power of two in (σ/128, σ/64], where σ is the standard deviation of one client's noise.
     assert 64 <= share_sd(settings) / fixed_point_of(settings).step < 128
     assert fixed_point_of(settings).dtype == "U32"
 

@@ -64,7 +64,7 @@ settings_sha256 = "0000000000000000000000000000000000000000000000000000000000000
 max_rounds = 30
 """
 
-MISSING = object()
+MISSING = object()  # a value that makes `changed` delete the setting
 
 
 def changed(text: str, changes: dict[str, Any]) -> dict[str, Any]:
@@ -439,6 +439,7 @@ def test_published_bytes_are_stable() -> None:
     assert federation().to_bytes() == (Path(__file__).parent / "federation.json").read_bytes()
 
 
+# For each setting, a value other than its value in FEDERATION.
 VARIATIONS = {
     "trainer": "external",
     "name": "other",
@@ -478,6 +479,7 @@ NOISED: dict[str, Any] = {
     "client.0.validation_examples": 100,
     "client.1.validation_examples": 100,
 }
+# Changes to NOISED. The first changes nothing, and so gives the digest of NOISED itself.
 DP_VARIATIONS = [("rounds", 30), ("metrics.noise_multiplier", 6.0), ("client.1.validation_examples", 101)]
 
 
@@ -496,11 +498,11 @@ def test_sample_lies_between_quorum_and_roster_size(sample: int) -> None:
 
 def test_a_changed_copy_has_a_roster_and_a_digest_of_its_own() -> None:
     settings = federation()
-    known = settings.sha256, settings.roster
+    before = settings.sha256, settings.roster
     other = settings.model_copy(update={"client": settings.client[:1]})
     assert other.roster == [settings.client[0].id]
     assert other.sha256 != settings.sha256
-    assert (settings.sha256, settings.roster) == known == (settings.model_copy().sha256, settings.model_copy().roster)
+    assert (settings.sha256, settings.roster) == before == (settings.model_copy().sha256, settings.model_copy().roster)
 
 
 def test_any_other_setting_gives_another_digest() -> None:
@@ -514,7 +516,7 @@ def test_any_other_setting_gives_another_digest() -> None:
 def test_every_setting_is_tried() -> None:
     paths = [*VARIATIONS, *(path for path, _ in DP_VARIATIONS), "stop.patience", "train.tied"]
     tried = {path.replace(".0.", ".").replace(".1.", ".") for path in paths}
-    # test_secure_aggregation.py, tests/tables/rows/test_encoding.py and the studies' tests have them.
+    # These settings are covered by test_secure_aggregation.py, tests/tables/rows/test_encoding.py and tests of studies.
     elsewhere = {"secure_aggregation", "client.key", "table", "study"}
     assert setting_paths(FederationSettings) - {"privacy", "strategy"} - elsewhere == tried
 
@@ -528,7 +530,7 @@ def setting_paths(kind: Any) -> set[str]:
             if name != "client":
                 section = field.annotation
             else:
-                section = field.annotation.__args__[0]
+                section = field.annotation.__args__[0]  # the type of one entry of the roster
             paths |= {f"{name}.{inner}" for inner in section.model_fields}
         else:
             paths.add(name)
@@ -575,6 +577,7 @@ def test_a_mistake_in_a_mechanism_is_named(privacy: dict[str, Any], name: str, v
 
 
 def test_any_other_mechanism_gives_another_digest() -> None:
+    # MECHANISMS[3] is left out: it only spells out the adjacency of MECHANISMS[2].
     digests = {federation(privacy=privacy).sha256 for privacy in [*MECHANISMS[:3], MECHANISMS[4]]}
     digests |= {federation(privacy={**MECHANISMS[1], name: 0.5}).sha256 for name in ("epsilon", "delta", "clip_norm")}
     assert len(digests) == 7

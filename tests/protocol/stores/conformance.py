@@ -1,7 +1,7 @@
 """Test a real bucket against the store contract: `make conformance STORE=gs://bucket/prefix`.
 
 The tests use a new prefix below the given one, and remove it afterwards. The store's SDK finds the credentials and the
-endpoint. They need permission to create, read, list, overwrite and delete objects there.
+endpoint. The credentials must allow creating, reading, listing, overwriting and deleting objects there.
 """
 
 from __future__ import annotations
@@ -27,10 +27,12 @@ class Findings:
         self.passed: dict[str, bool] = {}
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if "NOTSET" in report.nodeid:  # for stores whose clock a test can move
+        # Tests that move the store's clock have no parameter for a real bucket, and pytest names that case NOTSET.
+        if "NOTSET" in report.nodeid:
             return
         sentence = report.nodeid.rpartition("::")[2].removeprefix("test_").replace("_", " ")
-        sentence = sentence.replace("[real]", "").replace("[real-", " [")
+        sentence = sentence.replace("[real]", "").replace("[real-", " [")  # drop the backend's name
+        # Setup, call and teardown are reported separately, and all must pass.
         self.passed[sentence] = self.passed.get(sentence, True) and report.passed
 
 
@@ -54,7 +56,10 @@ def main(url: str, options: Sequence[str] = ()) -> int:
 
 
 def describe_read_cost(url: str) -> str:
-    """Describe how often a parent must read each update in this bucket."""
+    """Describe how often a parent must read each update in this bucket.
+
+    That depends on whether versions are forgeable: whether an object's content can change while its version does not.
+    """
     store = open_store(url)
     store.create("version", b"")
     if not store.stat("version").forgeable:

@@ -16,11 +16,13 @@ def bucket(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bucket]:
 
 @pytest.fixture(params=[name for name, backend in BACKENDS.items() if backend.shared])
 def shared_bucket(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bucket]:
+    """A bucket that other processes can open too."""
     with BACKENDS[request.param].open(tmp_path) as opened:
         yield opened
 
 
 @pytest.fixture(params=[name for name, backend in BACKENDS.items() if backend.ticks])
 def ticking_bucket(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bucket]:
+    """A bucket whose clock a test can advance."""
     with BACKENDS[request.param].open(tmp_path) as opened:
         yield opened

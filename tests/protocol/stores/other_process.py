@@ -1,6 +1,7 @@
 """Write to a bucket from another process: `python -m tests.protocol.stores.other_process race|die URL …`.
 
-The process prints "ready", and continues when its standard input closes.
+test_contract.py starts this program. `race` competes with other processes to create the same keys. `die` writes half of
+an object, and waits to be killed. The process prints "ready", and continues when its standard input closes.
 """
 
 import json
@@ -9,7 +10,7 @@ import sys
 from fedbucket.protocol.errors import AlreadyExists
 from fedbucket.protocol.stores import Store, open_store
 
-STREAMED = 2**20  # bytes of every second object of a race
+STREAMED = 2**20  # the size in bytes of a streamed object in a race, and of each write of `die`
 
 
 def content(racer: str, index: int) -> bytes:
@@ -21,7 +22,7 @@ def content(racer: str, index: int) -> bytes:
 
 
 def race(store: Store, prefix: str, racer: str, count: int) -> list[int]:
-    """Try to create every key; return the indices of those won."""
+    """Try to create `count` keys, and return the indices of the keys that this process created."""
     won = []
     for index in range(count):
         key = f"{prefix}/{index:03d}"

@@ -17,6 +17,7 @@ from tests.support.stores.backends import BACKENDS, Bucket
 
 @pytest.fixture
 def bucket(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bucket]:
+    """An emulated bucket to which every stream is uploaded in blocks of 256 KiB."""
     monkeypatch.setattr(AzureStore, "single", 0)
     monkeypatch.setattr("fedbucket.protocol.stores.azure.PUT_BLOB_LIMIT", 0)
     monkeypatch.setattr(parts, "PART", 2**18)
@@ -28,7 +29,7 @@ def abandon_upload(bucket: Bucket, name: str) -> None:
     """Leave uncommitted blocks behind, as a crashed writer would."""
     store = bucket.store
     assert isinstance(store, AzureStore)
-    store._upload(bucket.key(name), 2, "mark").send(b"x")
+    store._upload(bucket.key(name), 2, "mark").send(b"x")  # announces 2 bytes, and sends 1
 
 
 def test_racing_block_uploads_do_not_mix(bucket: Bucket) -> None:
@@ -70,6 +71,7 @@ def test_overtaken_block_upload_raises_already_exists(bucket: Bucket) -> None:
 
 
 def write_and_lose(bucket: Bucket, out: parts.Parts, data: bytes) -> None:
+    """Write `data`, and let another writer create the same key before the upload is committed."""
     out.write(data)
     bucket.store.create(bucket.key("a"), b"theirs")
 

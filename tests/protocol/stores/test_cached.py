@@ -1,4 +1,8 @@
-"""What a step's view of a store may cache, and what it must ask again."""
+"""Which results `StepView` may cache, and which it must request from the store again.
+
+A step is one unit of a party's work, such as handling one event. Each step has its own view, and the views share a
+`ContentCache`. A version is forgeable if the object's content can change while the version stays the same.
+"""
 
 from dataclasses import replace
 from itertools import count
@@ -27,7 +31,7 @@ def read_range(view, key, offset=0, length=5):
 
 
 def test_a_later_step_confirms_the_version_and_downloads_nothing(store):
-    log = Crash()
+    log = Crash()  # without arguments, it only records the store's calls
     cache = ContentCache()
     for _ in range(2):
         view = StepView(CrashingStore(store, log), cache)
@@ -114,4 +118,5 @@ def test_an_evicted_object_is_read_by_ranges(store):
         store.create(key, key.encode() * 10_000)
     for key in ("b", "c", "b", "c"):
         assert read_range(view, key) == key.encode() * 5
+    # Both objects are downloaded whole, and "c" evicts "b". The second read of "b" then requests only its 5 bytes.
     assert counting.asked == 20_005

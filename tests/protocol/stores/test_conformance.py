@@ -26,6 +26,7 @@ def test_conforming_bucket_passes_and_is_cleaned_up() -> None:
         open_with_sdk(url).make()
         store = open_store(url)
         store.create("mine/a", b"data")
+        # Leave out the races of fifty threads and of eight processes.
         process = run_conformance(f"{url}/mine", "-k", "not fifty and not eight")
         assert process.returncode == 0, process.stdout
         assert "BROKEN" not in process.stdout
@@ -55,6 +56,7 @@ def test_server_that_omits_zero_sizes_conforms() -> None:
 
 def test_failed_check_is_named() -> None:
     with running("gcs") as url:
+        # The bucket was never created, so the selected check fails.
         process = run_conformance(f"{url}/mine", "-k", "read_back")
         assert process.returncode == 1
         assert "BROKEN what was created is read back" in process.stdout

@@ -164,6 +164,7 @@ def test_a_process_killed_half_way_through_a_stream_leaves_nothing(shared_bucket
 
 
 def kill_half_way(bucket: Bucket, half: int) -> None:
+    """Kill a process that has streamed `half` of 2 × `half` bytes, and assert that it leaves no object."""
     read_end, write_end = os.pipe()
     with start_process("die", bucket.store.url, bucket.key("a"), str(half), stdin=read_end) as process:
         os.close(read_end)
@@ -345,6 +346,7 @@ def test_what_begins_no_key_is_refused(bucket: Bucket) -> None:
 
 
 def test_a_key_may_be_long(bucket: Bucket) -> None:
+    # A key may have 512 characters, and each name between its slashes 255.
     longest = f"{bucket.prefix}/{'n' * 255}/".ljust(512, "x")
     bucket.store.create(longest, b"data")
     assert bucket.store.read(longest) == b"data"
@@ -370,10 +372,10 @@ def test_ages_are_by_the_stores_own_clock(ticking_bucket: Bucket) -> None:
 
 def test_a_new_object_is_as_good_as_ageless(bucket: Bucket) -> None:
     bucket.store.create(bucket.key("a"), b"")
-    stated = bucket.store.stat(bucket.key("a"))
-    assert abs(stated.now - stated.created) < 60
-    assert 0 <= stated.age < 60
-    assert [info.created for info in bucket.store.list(bucket.key("a"))] == [stated.created]
+    status = bucket.store.stat(bucket.key("a"))
+    assert abs(status.now - status.created) < 60
+    assert 0 <= status.age < 60
+    assert [info.created for info in bucket.store.list(bucket.key("a"))] == [status.created]
 
 
 # Helpers

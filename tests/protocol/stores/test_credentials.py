@@ -1,7 +1,8 @@
 """Keyless access from a function in one cloud to a bucket in another, by workload identity federation.
 
 `emulation.internet` serves fake token services under their real host names. A gateway ("door") checks each request's
-token and forwards it to a storage emulator.
+token and forwards it to a storage emulator. A `Site` is the handler of one such host name, and not a study's site.
+A "proof" is the identity token that a function exchanges for an access token.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ OVERRIDES = (
 
 AZURE = "https://storage.azure.com"
 GOOGLE = "https://storage.googleapis.com"
-NOW = time.time
+NOW = time.time  # the real clock, which `shift_clock` replaces
 
 
 @dataclass
@@ -95,7 +96,8 @@ class Route:
 
 @pytest.fixture(params=["gcp-to-azure", "azure-to-gcp", "azure-to-azure"])
 def way(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Route]:
-    cloud, make = {
+    """Start the fake services of one pair of clouds, and direct the SDKs to them."""
+    cloud, make_route = {
         "gcp-to-azure": ("azure", google_to_azure),
         "azure-to-gcp": ("gcs", azure_to_google),
         "azure-to-azure": ("azure", azure_to_azure),
@@ -104,7 +106,7 @@ def way(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Monk
         module.credential.cache_clear()
     with running(cloud) as url:
         open_with_sdk(url).make()
-        route, sites, platform_variables = make(url)
+        route, sites, platform_variables = make_route(url)
         with internet(sites, tmp_path) as proxy_variables:
             for name in OVERRIDES:
                 monkeypatch.delenv(name, raising=False)
@@ -114,32 +116,33 @@ def way(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def google_to_azure(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, str]]:
+    """Return the route, its fake services by host name, and the environment variables of the function's platform."""
     google = Issuer("https://accounts.google.com")
     metadata = Metadata(google)
     entra = EntraId(google, metadata.account)
-    host, entrance = azure_door(entra.azure)
+    host, gateway = azure_door(entra.azure)
     sites = {
         "metadata.google.internal": metadata,
         "169.254.169.254": metadata,
         "login.microsoftonline.com": entra,
-        host: entrance,
+        host: gateway,
     }
     identity = GoogleInAzure(
         trust="gcp-to-azure", bucket=url.rpartition("/")[0], tenant=entra.tenant, client=entra.client
     )
-    return Route(url, identity, google, entra.azure, entra, metadata, AZURE, entrance), sites, {}
+    return Route(url, identity, google, entra.azure, entra, metadata, AZURE, gateway), sites, {}
 
 
 def azure_to_azure(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, str]]:
     own_tenant = Issuer("https://login.microsoftonline.com/66666666/v2.0")
     platform = AppService(own_tenant)
     entra = EntraId(own_tenant, "user-assigned")
-    host, entrance = azure_door(entra.azure)
-    sites = {"identity.invalid": platform, "login.microsoftonline.com": entra, host: entrance}
+    host, gateway = azure_door(entra.azure)
+    sites = {"identity.invalid": platform, "login.microsoftonline.com": entra, host: gateway}
     variables = {"IDENTITY_ENDPOINT": "http://identity.invalid/msi/token", "AZURE_CLIENT_ID": "chosen-client"}
     identity = AzureInAzure(trust="azure-to-azure", bucket=url, tenant=entra.tenant, client=entra.client)
-    way = Route(url, identity, own_tenant, entra.azure, entra, platform, AZURE, entrance)
-    return way, sites, platform.environment | variables
+    route = Route(url, identity, own_tenant, entra.azure, entra, platform, AZURE, gateway)
+    return route, sites, platform.environment | variables
 
 
 def azure_door(trusted: Issuer) -> tuple[str, Site]:
@@ -161,15 +164,15 @@ def azure_to_google(url: str) -> tuple[Route, Mapping[str, Site], Mapping[str, s
     azure = Issuer("https://sts.windows.net/11111111/")
     platform = AppService(azure)
     sts = GoogleSts(azure)
-    entrance = door(environment("gcs")["STORAGE_EMULATOR_HOST"], "", sts.google, GOOGLE)
+    gateway = door(environment("gcs")["STORAGE_EMULATOR_HOST"], "", sts.google, GOOGLE)
     sites = {
         "169.254.129.5": platform,
         "sts.googleapis.com": sts,
         "iamcredentials.googleapis.com": boundary,
-        "storage.googleapis.com": entrance,
+        "storage.googleapis.com": gateway,
     }
     identity = AzureInGoogle(trust="azure-to-gcp", bucket=url, provider=sts.provider, resource=sts.audience)
-    return Route(url, identity, azure, sts.google, sts, platform, GOOGLE, entrance), sites, platform.environment
+    return Route(url, identity, azure, sts.google, sts, platform, GOOGLE, gateway), sites, platform.environment
 
 
 def test_function_can_use_a_bucket_in_another_cloud(way: Route) -> None:
@@ -237,6 +240,8 @@ class Home:
     stall: float = 0.0
 
     def site(self, real: Site) -> Site:
+        """Wrap a service, so that its requests are recorded in `asked` and delayed by `stall`."""
+
         def site(asked: Asked) -> Answer:
             self.asked.append(asked.target)
             pause = self.stall
@@ -273,8 +278,8 @@ def cleared(*caches: Any) -> Iterator[None]:
 
 def azure_home(home: Home) -> tuple[Mapping[str, Site], Mapping[str, str]]:
     platform = AppService(home.tokens)
-    host, entrance = azure_door(home.tokens)
-    return {"169.254.129.5": home.site(platform), host: entrance}, platform.environment
+    host, gateway = azure_door(home.tokens)
+    return {"169.254.129.5": home.site(platform), host: gateway}, platform.environment
 
 
 def google_home(home: Home) -> tuple[Mapping[str, Site], Mapping[str, str]]:
@@ -298,7 +303,7 @@ def test_all_stores_of_a_function_share_its_own_identity(home: Home) -> None:
 
 @pytest.mark.parametrize("home", ["azure"], indirect=True)
 def test_stalled_token_request_is_retried(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Azure's library would wait five minutes for it: half of what a call of the parent may last."""
+    """By default, Azure's library waits five minutes for a token, which is half of the parent function's time limit."""
     monkeypatch.setitem(azure._TIMEOUTS, "read_timeout", 0.2)
     home.stall = 2.0
     began = time.monotonic()
@@ -337,6 +342,7 @@ def no_proof(way: Route) -> None:
     way.platform.up = False
 
 
+# A way to break the trust, and the expected error code for a bucket in Azure and for a bucket in Google Cloud.
 REFUSALS = [
     (other_audience, "AADSTS700212", "invalid_grant"),
     (other_subject, "AADSTS700213", "unauthorized_client"),
@@ -421,14 +427,14 @@ def captured_log() -> Iterator[CapturedLog]:
 
     handler = Collector()
     root = logging.getLogger()
-    before = root.level
+    original_level = root.level
     root.addHandler(handler)
     root.setLevel(logging.DEBUG)
     try:
         yield log
     finally:
         root.removeHandler(handler)
-        root.setLevel(before)
+        root.setLevel(original_level)
 
 
 def test_no_token_appears_in_logs_or_reprs(
@@ -448,7 +454,7 @@ def test_no_token_appears_in_logs_or_reprs(
     assert not [line for line in captured_log.lines if "sig=" in line or "upload_id=" in line]
 
 
-# Which identity
+# Choosing the identity for a bucket
 
 
 def identity(bucket: str) -> GoogleInAzure:

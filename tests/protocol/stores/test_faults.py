@@ -47,11 +47,14 @@ class ProxiedStore:
     data: bytes
 
     def succeed_with(self, fault: Fault, act: Callable[[int], object], expected: object) -> int:
-        """Inject the fault at each request of `act` in turn, check the result, and return the number of requests."""
+        """Inject the fault at each request of `act` in turn, check the result, and return the number of requests.
+
+        `act` is called once per position of the fault, with that position as its argument.
+        """
         for position in range(100):
             self.proxy.plan.extend([None] * position + [fault])
             assert act(position) == expected, f"with {fault} at request {position}"
-            if self.proxy.plan:
+            if self.proxy.plan:  # the fault is unused, so it lay beyond the last request
                 self.proxy.plan.clear()
                 return position
         raise AssertionError("no end of requests")
@@ -59,12 +62,14 @@ class ProxiedStore:
 
 @pytest.fixture(params=CLOUDS)
 def line(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[ProxiedStore]:
+    """Yield each cloud's store behind the proxy, with small upload parts and short pauses between retries."""
     monkeypatch.setattr(retries, "PAUSES", (0.01, 0.02))
     part = SMALLEST_PART[request.param]
     monkeypatch.setattr(parts, "PART", part)
     monkeypatch.setattr(CloudStore, "single", part)
     monkeypatch.setattr(AzureStore, "single", part)
-    monkeypatch.setattr("fedbucket.protocol.stores.azure.PUT_BLOB_LIMIT", 0)  # test_large_uploads.py has the Put Blob
+    # Upload to Azure in blocks. test_large_uploads.py tests the upload in a single Put Blob request.
+    monkeypatch.setattr("fedbucket.protocol.stores.azure.PUT_BLOB_LIMIT", 0)
     with emulators.running(request.param) as url:
         open_with_sdk(url).make()
         environment = emulators.environment(request.param)
@@ -111,7 +116,7 @@ def test_writes_survive_a_fault_at_any_request(line: ProxiedStore, fault: Fault)
 
 @pytest.mark.parametrize("line", [name for name in CLOUDS if name == "gcs"], indirect=True)
 def test_partly_stored_upload_is_resumed(line: ProxiedStore) -> None:
-    for position in range(1, 4):  # the first request begins the upload, each part is one more
+    for position in range(1, 4):  # request 0 only starts the upload, and the parts follow
         line.proxy.plan.extend([None] * position + [SHORT])
         stream(line.store, str(position), line.data)
         assert line.store.read(str(position)) == line.data
@@ -146,7 +151,8 @@ def test_store_starts_no_background_threads(line: ProxiedStore, monkeypatch: pyt
     with pytest.raises(NotFound):
         line.store.read("c")
     line.store.remove("b")
-    assert [name for name in started if "process_request_thread" not in name] == []  # those serve the proxy
+    # The proxy's own threads do not count.
+    assert [name for name in started if "process_request_thread" not in name] == []
 
 
 @pytest.mark.parametrize("fault", [*STATUSES, *DROPS])
@@ -249,6 +255,7 @@ def test_refusal_maps_to_its_error_type(line: ProxiedStore, status: int) -> None
         assert ("permissions" in str(caught.value)) == (status != 400)
 
 
+# Every credential is "hush". The endpoints name a closed port, so that every request fails.
 SECRETS = {
     "AZURE_STORAGE_CONNECTION_STRING": (
         "AccountName=emulator;BlobEndpoint=http://127.0.0.1:9/emulator;SharedAccessSignature=sv=2024&sig=hush"

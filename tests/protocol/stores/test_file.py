@@ -32,7 +32,7 @@ def test_unreadable_file_raises_access_denied(store: FileStore, monkeypatch: pyt
     def denied(*_: object, **__: object) -> None:
         raise PermissionError(13, "Permission denied")
 
-    monkeypatch.setattr(Path, "open", denied)  # the tests may run as root, to whom every file is open
+    monkeypatch.setattr(Path, "open", denied)  # chmod would not do, because the tests may run as root
     with pytest.raises(AccessDenied, match="Permission denied; ask its owner for read permission"):
         store.read("a")
 
@@ -47,14 +47,14 @@ def tree(folder: Path) -> dict[str, bytes | None]:
 def test_an_object_is_a_plain_file_that_others_may_read(store: FileStore) -> None:
     store.create("a/b.json", b"{}\n")
     stream(store, "a/c.bin", b"data")
-    allowed = ~current_umask()
+    allowed_bits = ~current_umask()
     assert (store.root / "a/b.json").read_bytes() == b"{}\n"
     assert (store.root / "a/c.bin").read_bytes() == b"data"
     for name in ("a/b.json", "a/c.bin"):
         status = (store.root / name).stat()
-        assert stat.S_IMODE(status.st_mode) == 0o666 & allowed
+        assert stat.S_IMODE(status.st_mode) == 0o666 & allowed_bits
         assert status.st_nlink == 1
-    assert stat.S_IMODE((store.root / "a").stat().st_mode) == 0o777 & allowed
+    assert stat.S_IMODE((store.root / "a").stat().st_mode) == 0o777 & allowed_bits
 
 
 def current_umask() -> int:
@@ -142,7 +142,7 @@ def test_version_changes_despite_restored_size_and_times(store: FileStore, renam
     path = store.root / "a"
     before = path.stat()
     target = path.with_name("other") if renamed else path
-    time.sleep(0.02)  # a tick of the clock by which older kernels stamp files
+    time.sleep(0.02)  # older kernels take file times from a coarse clock, so wait for its next tick
     target.write_bytes(b"other")
     os.utime(target, ns=(before.st_atime_ns, before.st_mtime_ns))
     target.replace(path)

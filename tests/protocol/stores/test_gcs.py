@@ -12,7 +12,7 @@ from tests.support.stores.contract import LARGE
 
 
 def test_an_empty_object_may_have_no_size() -> None:
-    with running("sizeless") as url:
+    with running("sizeless") as url:  # an emulator that omits the size of an empty object
         open_with_sdk(url).make()
         store = open_store(url)
         version = store.create("empty", b"")

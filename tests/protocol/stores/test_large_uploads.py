@@ -27,6 +27,7 @@ def quick_retries(monkeypatch):
 
 @pytest.fixture
 def streams_at_any_size(monkeypatch):
+    """Make the Azure store spool even small streams to a temporary file, as it does with large ones."""
     monkeypatch.setattr(azure.AzureStore, "single", 0)
 
 
@@ -48,28 +49,29 @@ def set_timeouts(monkeypatch, connect, read):
 def test_a_transfer_may_take_longer_than_every_timeout(cloud, monkeypatch):
     """Each direction takes over 4 s. The socket's send buffer (4 MiB on Linux) drains within the 3 s read timeout."""
     data = DATA * 3
-    with bucket_behind_proxy(cloud) as front:
+    with bucket_behind_proxy(cloud) as proxy:
         set_timeouts(monkeypatch, connect=0.1, read=3.0)
-        front.pause = 0.012
-        store = open_store(front.url)
+        proxy.pause = 0.012  # seconds per 64 KiB
+        store = open_store(proxy.url)
         store.create("created", data)
         contract.stream(store, "streamed", DATA)
         assert store.read("created") == data
-        front.pause = 0
+        proxy.pause = 0
         assert store.read("streamed") == DATA
 
 
 @pytest.mark.lengthy
 @pytest.mark.parametrize("cloud", ["gcs", "azure", "s3"])
 def test_an_upload_that_stalls_times_out(cloud, monkeypatch):
-    with bucket_behind_proxy(cloud) as front:
+    with bucket_behind_proxy(cloud) as proxy:
         set_timeouts(monkeypatch, connect=0.3, read=0.5)
-        front.pause = 5
+        proxy.pause = 5
         with pytest.raises(StoreUnavailable):
-            open_store(front.url).create("a", DATA[: 8 * 2**20])
+            open_store(proxy.url).create("a", DATA[: 8 * 2**20])
 
 
 def add_only(request):
+    """Refuse uploads in blocks, as Azure does for a role that may only add blobs."""
     if "comp=block" in request.path:
         return (403, "AuthorizationPermissionMismatch")
     return None
@@ -77,11 +79,12 @@ def add_only(request):
 
 @pytest.mark.lengthy
 def test_add_only_role_streams_70_mb_in_one_request():
-    with bucket_behind_proxy("azure") as front:
-        front.rule = add_only
-        contract.stream(open_store(front.url), "model", DATA * 8)
-        assert [method for method, _ in front.requests] == ["PUT"]
-    with BACKENDS["azure"].open(None) as bucket:  # without the front, whose copy would count
+    with bucket_behind_proxy("azure") as proxy:
+        proxy.rule = add_only
+        contract.stream(open_store(proxy.url), "model", DATA * 8)
+        assert [method for method, _ in proxy.requests] == ["PUT"]
+    # Measure memory without the proxy, which would hold a copy of the upload in this process.
+    with BACKENDS["azure"].open(None) as bucket:
         tracemalloc.start()
         with bucket.store.writer("model", 12 * len(DATA)) as out:
             for _ in range(12):
@@ -95,18 +98,18 @@ def test_add_only_role_streams_70_mb_in_one_request():
 @pytest.mark.usefixtures("streams_at_any_size")
 def test_denied_block_upload_names_the_setting(monkeypatch):
     monkeypatch.setattr(azure, "PUT_BLOB_LIMIT", 10)
-    with bucket_behind_proxy("azure") as front:
-        front.rule = add_only
+    with bucket_behind_proxy("azure") as proxy:
+        proxy.rule = add_only
         with pytest.raises(StoreError, match="staged_blocks"):
-            contract.stream(open_store(front.url), "model", bytes(11))
+            contract.stream(open_store(proxy.url), "model", bytes(11))
 
 
 @pytest.mark.usefixtures("streams_at_any_size")
 def test_a_streamed_put_blob_is_sent_again_from_its_first_byte():
-    with bucket_behind_proxy("azure") as front:
+    with bucket_behind_proxy("azure") as proxy:
         faults = [(503, "ServerBusy")]
-        front.rule = lambda request: faults.pop() if faults else None
-        store = open_store(front.url)
+        proxy.rule = lambda request: faults.pop() if faults else None
+        store = open_store(proxy.url)
         contract.stream(store, "a", DATA)
         assert store.read("a") == DATA
         assert faults == []
@@ -115,10 +118,10 @@ def test_a_streamed_put_blob_is_sent_again_from_its_first_byte():
 @pytest.mark.usefixtures("streams_at_any_size")
 @pytest.mark.parametrize("denied", [False, True])
 def test_a_streamed_put_blob_never_replaces_a_blob(denied):
-    with bucket_behind_proxy("azure") as front:
-        store = open_store(front.url)
+    with bucket_behind_proxy("azure") as proxy:
+        store = open_store(proxy.url)
         store.create("a", b"theirs")
-        front.rule = lambda request: (403, "Denied") if denied and request.method == "PUT" else None
+        proxy.rule = lambda request: (403, "Denied") if denied and request.method == "PUT" else None
         with pytest.raises(AlreadyExists):
             contract.stream(store, "a", b"ours")
         assert store.read("a") == b"theirs"
@@ -143,6 +146,7 @@ def test_put_blob_survives_a_lost_response(monkeypatch):
 @pytest.mark.usefixtures("streams_at_any_size")
 def test_uncommitted_blocks_do_not_prevent_a_put_blob():
     with BACKENDS["azure"].open(None) as bucket:
+        # Announce a size that needs an upload in blocks, and abandon that upload after one block.
         bucket.store._upload("a", azure.PUT_BLOB_LIMIT + 1, "mark").send(b"x")
         contract.stream(bucket.store, "a", DATA)
         assert bucket.store.read("a") == DATA
@@ -170,9 +174,9 @@ def test_s3_uploads_carry_the_md5_for_object_lock():
         is_refused = request.method == "PUT" and request.headers.get("content-md5") != digest
         return (400, "InvalidRequest") if is_refused else None
 
-    with bucket_behind_proxy("s3") as front:
-        front.rule = object_lock
-        store = open_store(front.url)
+    with bucket_behind_proxy("s3") as proxy:
+        proxy.rule = object_lock
+        store = open_store(proxy.url)
         store.create("small", b"x")
         contract.stream(store, "large", DATA)
         assert store.read("small") == b"x"
@@ -181,11 +185,12 @@ def test_s3_uploads_carry_the_md5_for_object_lock():
 
 @pytest.mark.parametrize("rival_wins", [False, True])
 def test_multipart_upload_restarts_after_a_conflict(rival_wins):
-    with bucket_behind_proxy("s3") as front:
-        store = open_store(front.url)
+    with bucket_behind_proxy("s3") as proxy:
+        store = open_store(proxy.url)
         conflicted = []
 
         def conflict_once(request):
+            # Refuse every attempt to complete the first multipart upload, so that the store must start a second one.
             _, _, upload = request.path.partition("uploadId=")
             if request.method != "POST" or not upload:
                 return None
@@ -197,7 +202,7 @@ def test_multipart_upload_restarts_after_a_conflict(rival_wins):
                 return (409, "ConditionalRequestConflict")
             return None
 
-        front.rule = conflict_once
+        proxy.rule = conflict_once
         if rival_wins:
             with pytest.raises(AlreadyExists):
                 contract.stream(store, "a", DATA)
@@ -205,15 +210,15 @@ def test_multipart_upload_restarts_after_a_conflict(rival_wins):
             contract.stream(store, "a", DATA)
         assert store.read("a") == (b"theirs" if rival_wins else DATA)
         part_count = math.ceil(len(DATA) / parts.PART)
-        assert sum("partNumber" in path for _, path in front.requests) == 2 * part_count
-        assert "Uploads" not in store._client.list_multipart_uploads(Bucket=front.url.removeprefix("s3://"))
+        assert sum("partNumber" in path for _, path in proxy.requests) == 2 * part_count
+        assert "Uploads" not in store._client.list_multipart_uploads(Bucket=proxy.url.removeprefix("s3://"))
 
 
 def test_listing_tells_a_missing_s3_key_from_a_denial():
-    with bucket_behind_proxy("s3") as front:
-        store = open_store(front.url)
+    with bucket_behind_proxy("s3") as proxy:
+        store = open_store(proxy.url)
         store.create("ab", b"")
-        front.rule = lambda request: (403, "AccessDenied") if request.method == "HEAD" else None
+        proxy.rule = lambda request: (403, "AccessDenied") if request.method == "HEAD" else None
         assert not exists(store, "a")
         with pytest.raises(StoreError, match="403"):
             exists(store, "ab")

@@ -23,6 +23,8 @@ HTML = {"Content-Type": "text/html"}
 
 @contextmanager
 def answering(status, headers=HTML, body=b"<html>Blocked</html>"):
+    """Yield the URL of a local server that gives this response to every request."""
+
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
             self.send_response(status)
@@ -112,6 +114,7 @@ def test_tls_inspection_names_the_variable_that_fixes_it(connect, url, tmp_path,
 def test_a_filters_page_is_not_taken_for_the_stores_own_denial(connect, url):
     with answering(403) as endpoint:
         assert "web filter" in read_error(connect(url, endpoint))
+    # This header shows that the response comes from a store, and not from a web filter.
     with answering(403, HTML | {"X-GUploader-UploadID": "1"}) as endpoint, pytest.raises(AccessDenied):
         list(connect(url, endpoint).list(""))
 

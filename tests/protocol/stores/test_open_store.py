@@ -24,8 +24,8 @@ def test_missing_credentials_error_gives_the_login_command(url: str, login: str,
     # SDKs cache credentials, so this needs a new process. Lookups of the machine's identity are disabled.
     no_credentials = {"HOME": str(tmp_path), "PATH": str(tmp_path), "AZURE_TOKEN_CREDENTIALS": "dev"}
     no_metadata = {"NO_GCE_CHECK": "true", "AWS_EC2_METADATA_DISABLED": "true"}
-    status = [sys.executable, "-m", "fedbucket", "status", url, "--federation", "readmission"]
-    process = subprocess.run(status, env=no_credentials | no_metadata, capture_output=True, text=True)
+    command = [sys.executable, "-m", "fedbucket", "status", url, "--federation", "readmission"]
+    process = subprocess.run(command, env=no_credentials | no_metadata, capture_output=True, text=True)
     assert process.returncode == 1
     assert f"{url}: found no credentials: run `{login}" in process.stderr
     assert len(process.stderr.splitlines()) == 1
@@ -83,6 +83,7 @@ def test_url_may_include_a_prefix(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_missing_sdk_is_named_with_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     for module, url, extra in (("gcs", "gs://b", "gcp"), ("azure", "az://a/c", "azure"), ("s3", "s3://b", "s3")):
         monkeypatch.delitem(sys.modules, f"fedbucket.protocol.stores.{module}", raising=False)
+        # None in sys.modules makes the import of that module fail.
         monkeypatch.setitem(sys.modules, {"gcs": "google.cloud", "azure": "azure.core", "s3": "boto3"}[module], None)
         with pytest.raises(SettingsError, match=rf"fedbucket\[{extra}\]"):
             open_store(url)

@@ -17,6 +17,7 @@ class Slow(BytesIO):
 
 
 def filled(content_range: str, body: bytes, size: int = 10) -> bytes:
+    """Return the bytes that `fill` reads from this response to a request for `size` bytes at offset 100."""
     buffer = bytearray(size)
     count = fill(memoryview(buffer), 100, Ranged(content_range, Slow(body)), "bytes 100-109 of a")
     return bytes(buffer[:count])

@@ -1,4 +1,8 @@
-"""`s3://`: an ETag is an MD5, which two contents can share; in a bucket that keeps versions each object has an id."""
+"""How `s3://` identifies the version of an object.
+
+An ETag is an MD5 hash, which two contents can share, so a version that is only an ETag is forgeable. In a bucket with
+versioning, the version is "ETAG:VERSION_ID", which cannot be forged.
+"""
 
 from collections.abc import Callable, Iterator
 

@@ -33,6 +33,7 @@ def sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str,
 
 
 def refused(reason: str) -> Site:
+    """Return a fake service that answers every request with Google's error 403 for this reason."""
     body = {"error": {"code": 403, "message": "no", "errors": [{"domain": "global", "reason": reason}]}}
     return lambda _: Answer(403, json.dumps(body).encode(), JSON)
 

@@ -39,20 +39,21 @@ def lines() -> Iterator[Callable[[], list[dict[str, Any]]]]:
     handler = logging.StreamHandler(out)
     handler.setFormatter(JsonLines())
     root = logging.getLogger()
-    before = root.level
+    original_level = root.level
     root.addHandler(handler)
     root.setLevel(logging.INFO)
     yield lambda: [json.loads(line) for line in out.getvalue().splitlines()]
     root.removeHandler(handler)
-    root.setLevel(before)
+    root.setLevel(original_level)
 
 
 def steps() -> dict[Any, Any]:
-    """Return the parent's and the client's steps."""
+    """Return the parent's and the client's steps, by the type of key that triggers each step."""
     return {**parent_rounds.STEPS, **client_rounds.STEPS}
 
 
 def side(handle: Callable[[ObjectCreated], None] = lambda _: None, client: str | None = None) -> Callable[[], Side]:
+    """Return a function that opens one party's handlers: a client's, or the parent's if `client` is None."""
     return lambda: Side(client, "gs://parent", handle, lambda _: None)
 
 
@@ -227,6 +228,7 @@ def test_the_log_of_a_process_is_json_on_standard_output(monkeypatch: pytest.Mon
     out = io.StringIO()
     monkeypatch.setattr(sys, "stdout", out)
     root = logging.getLogger()
+    # These patches restore the loggers after the test, because `log_as_json` changes them.
     monkeypatch.setattr(root, "handlers", [])
     monkeypatch.setattr(root, "level", root.level)
     sdk_logger = logging.getLogger("azure")

@@ -53,7 +53,7 @@ PARSE: dict[str, Parse] = {
 
 
 def changed(payload: str, path: str, value: Any) -> Any:
-    """Return a copy of a payload with `value` at a path such as `0.data.eTag`."""
+    """Return a copy of the named payload with `value` at a path such as `0.data.eTag`. MISSING deletes the field."""
     content = node = copy.deepcopy(PAYLOADS[payload])
     *parents, name = [int(part) if part.isdigit() else part for part in path.split(".")]
     for parent in parents:
@@ -208,7 +208,7 @@ def test_the_test_message_of_s3_creates_nothing() -> None:
     assert from_s3(message) == []
 
 
-PLAIN_JSON = [name for name in PARSE if not name.startswith("queue_message")]  # those wrap an event in base64
+PLAIN_JSON = [name for name in PARSE if not name.startswith("queue_message")]  # queue messages are base64-encoded
 
 
 @pytest.mark.parametrize("cloud", PLAIN_JSON)
@@ -364,6 +364,7 @@ json_values = st.recursive(
 @given(st.sampled_from(sorted(PLAIN_JSON)), st.data())
 def test_changed_payload_parses_or_is_malformed(cloud: str, data: st.DataObject) -> None:
     content = copy.deepcopy(PAYLOADS[cloud])
+    # Descend to a random field, and replace its value. GCS's headers stay a mapping, as in any HTTP request.
     node: Any = content
     while True:
         name = data.draw(st.sampled_from(sorted(node) if isinstance(node, dict) else range(len(node))))

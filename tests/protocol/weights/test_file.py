@@ -42,7 +42,7 @@ VALUES = {
 
 
 def weights(dtypes: Mapping[str, str], order: list[str] | None = None) -> bytes:
-    """A file that holds VALUES, each tensor in its own dtype, in the given order of bytes, which need not be ours."""
+    """Return a safetensors file of VALUES with these dtypes, and with the tensors' data stored in any given `order`."""
     entries = {}
     parts = []
     offset = 0
@@ -117,13 +117,14 @@ def test_adjacent_tensors_share_one_request() -> None:
     store, file = open_bytes(weights(dict.fromkeys(VALUES, "F32")))
     (stripe,) = stripes(file.layout.floating, 1000)
     read_all(file, stripe)
-    assert store.ranges == [(file.layout.data_begin, 4 * 53)]
+    assert store.ranges == [(file.layout.data_begin, 4 * 53)]  # VALUES has 53 elements
 
 
 def test_change_of_dtype_starts_a_new_request() -> None:
     store, file = open_bytes(weights({**dict.fromkeys(VALUES, "F32"), "scale": "F16"}))
     (stripe,) = stripes(file.layout.floating, 1000)
     read_all(file, stripe)
+    # The 40 float32 values of layer 1, the float16 scale, and the 12 float32 values of layer 2.
     assert [size for _, size in store.ranges] == [4 * 40, 2, 4 * 12]
 
 
@@ -131,7 +132,7 @@ def test_no_request_is_larger_than_its_stripe() -> None:
     store, file = open_bytes(weights(MIXED))
     for stripe in stripes(file.layout.floating, 6):
         read_all(file, stripe)
-    assert max(size for _, size in store.ranges) <= 6 * 8
+    assert max(size for _, size in store.ranges) <= 6 * 8  # six elements of the widest dtype
     assert sum(size for _, size in store.ranges) == file.layout.size - file.layout.data_begin
 
 
@@ -226,12 +227,12 @@ def test_a_file_replaced_while_it_is_opened_is_never_a_mixture() -> None:
 
 def test_files_with_the_same_tensors_share_a_layout() -> None:
     store = MemoryStore(clock=lambda: 0.0)
-    singles = {name: value.astype(np.float32) for name, value in VALUES.items()}
-    store.create("first", layout.dump(singles, {"client": "a"}))
-    store.create("second", layout.dump({name: -value for name, value in singles.items()}, {"client": "hospital-b"}))
+    as_float32 = {name: value.astype(np.float32) for name, value in VALUES.items()}
+    store.create("first", layout.dump(as_float32, {"client": "a"}))
+    store.create("second", layout.dump({name: -value for name, value in as_float32.items()}, {"client": "hospital-b"}))
     store.create("other", weights(dict.fromkeys(VALUES, "F32"), list(reversed(VALUES))))
-    alike: layout.TensorCache = {}
-    first, second, other = (open_weights(store, key, alike=alike) for key in ("first", "second", "other"))
+    cache: layout.TensorCache = {}
+    first, second, other = (open_weights(store, key, alike=cache) for key in ("first", "second", "other"))
     assert first.layout.data_begin != second.layout.data_begin
     assert second.layout.tensors is first.layout.tensors
     assert second.layout.metadata == {"client": "hospital-b"}
@@ -246,7 +247,7 @@ def test_cached_layout_does_not_skip_the_size_check() -> None:
     whole = layout.dump({name: value.astype(np.float32) for name, value in VALUES.items()}, {"client": "a"})
     store.create("whole", whole)
     store.create("short", whole[:-4])
-    alike: layout.TensorCache = {}
-    open_weights(store, "whole", alike=alike)
+    cache: layout.TensorCache = {}
+    open_weights(store, "whole", alike=cache)
     with pytest.raises(InvalidTensorFile, match="truncated"):
-        open_weights(store, "short", alike=alike)
+        open_weights(store, "short", alike=cache)

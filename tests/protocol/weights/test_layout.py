@@ -1,4 +1,7 @@
-"""The reader and writer of weight files, compared with the `safetensors` package and tested on malformed input."""
+"""The reader and writer of weight files, compared with the `safetensors` package and tested on malformed input.
+
+A file has three parts: the header's length in 8 little-endian bytes, the JSON header, and the tensors' data.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ TORCH_DTYPES = {
     "U8": torch.uint8,
     "BOOL": torch.bool,
 }
-DTYPES = sorted(set(TORCH_DTYPES) - {"BF16"})  # that NumPy knows
+DTYPES = sorted(set(TORCH_DTYPES) - {"BF16"})  # NumPy has no bfloat16
 SHAPES: list[tuple[int, ...]] = [(), (0,), (1,), (3,), (2, 3), (4, 0, 2), (1, 1, 1, 1, 1, 2)]
 NAMES = ["w", "", "layer.0.weight", "größe", "重み", "🦴", 'a"b\\c', "a\nb", "\x7f"]
 
@@ -90,8 +93,8 @@ def test_every_dtype_is_read_where_they_are_mixed() -> None:
     data = safetensors.torch.save(written)
     parsed = layout.layout_of(data)
     for name, tensor in parsed.tensors.items():
-        inside = data[parsed.data_begin :]
-        assert inside[tensor.begin : tensor.end] == written[name].flatten().view(torch.uint8).numpy().tobytes()
+        tensor_data = data[parsed.data_begin :]
+        assert tensor_data[tensor.begin : tensor.end] == written[name].flatten().view(torch.uint8).numpy().tobytes()
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -177,7 +180,8 @@ def test_written_bytes_match_the_specification() -> None:
         '{"__metadata__":{"round":"7"},"a":{"dtype":"F32","shape":[1,1],"data_offsets":[0,4]},'
         '"b":{"dtype":"F32","shape":[1],"data_offsets":[4,8]},"é":{"dtype":"I16","shape":[1],"data_offsets":[8,10]}}'
     ).encode()
-    header += b" " * (-len(header) % 8)
+    header += b" " * (-len(header) % 8)  # padding to a multiple of 8 bytes
+    # The data are the float32 1.0 twice and the int16 2, in little-endian order.
     assert data == len(header).to_bytes(8, "little") + header + b"\0\0\x80\x3f" * 2 + b"\x02\0"
 
 
@@ -198,8 +202,8 @@ def test_package_reads_our_bfloat16() -> None:
 
 def test_arrays_of_any_memory_order_are_written_row_by_row() -> None:
     plain = np.arange(12, dtype="<f4").reshape(3, 4)
-    spread = np.repeat(plain, 2, axis=1)[:, ::2]
-    for array in (plain, np.asfortranarray(plain), plain.astype(">f4"), spread):
+    strided = np.repeat(plain, 2, axis=1)[:, ::2]
+    for array in (plain, np.asfortranarray(plain), plain.astype(">f4"), strided):
         assert is_identical(layout.load(layout.dump({"w": array}, {}))["w"], plain)
 
 
@@ -212,7 +216,7 @@ def test_unsupported_dtype_is_refused(array: np.ndarray[Any, Any]) -> None:
 # Malformed files
 
 
-A_PICKLE = b"\x80\x04}\x94\x8c\x01w\x94G?\xf0\x00\x00\x00\x00\x00\x00s."  # of {"w": 1.0}
+A_PICKLE = b"\x80\x04}\x94\x8c\x01w\x94G?\xf0\x00\x00\x00\x00\x00\x00s."  # the pickle of {"w": 1.0}
 
 
 def a_zip() -> bytes:
@@ -244,6 +248,7 @@ MALFORMED: dict[str, bytes] = {
     "a header of 0 bytes": bytes(8) + VALID[8:],
     "a header of 1 byte": (1).to_bytes(8, "little") + VALID[8:],
     "a header longer than the file": len(VALID).to_bytes(8, "little") + VALID[8:],
+    # Up to 7 bytes are padding, so removing 9 bytes always cuts into the JSON.
     "a header one byte short": (HEADER_LENGTH - 9).to_bytes(8, "little") + VALID[8:],
     "a header one byte long": (HEADER_LENGTH + 1).to_bytes(8, "little") + VALID[8:],
     "a header of 2^63 bytes": (2**63).to_bytes(8, "little") + VALID[8:],
@@ -348,7 +353,7 @@ def test_a_malformed_file_is_refused(read: Callable[[bytes], object], name: str)
     with pytest.raises(InvalidTensorFile) as caught:
         read(MALFORMED[name])
     assert time.process_time() - began < 2.0
-    assert str(caught.value).encode()  # can be written into a receipt
+    assert str(caught.value).encode()  # the message is valid UTF-8, so it can be written into a receipt
 
 
 def test_a_file_cut_off_anywhere_is_refused() -> None:
@@ -448,6 +453,7 @@ TOKENS = [
     '"a"', '"b"', '""', '"\\ud800"', '"\\ud83e\\uddb4"', '"\\u0061"', '"\\/"', '"\\x"', '"\t"', '"__metadata__"',
     '"dtype"', '"shape"', '"data_offsets"', ",", ":", "[", "]", "{", "}", " ", "\n", "\f", "\ufeff", "\0",
 ]  # fmt: skip
+# The JSON tokens of the valid header.
 PARTS = [part for part in re.split(r'("[^"]*"|[^\w"])', VALID[8 : 8 + HEADER_LENGTH].decode()) if part]
 
 
@@ -498,7 +504,7 @@ def test_float16_rounding_matches_torch(values: list[float]) -> None:
 
 
 @given(finite)
-@example(1 + 2.0**-11 + 2.0**-40)
+@example(1 + 2.0**-11 + 2.0**-40)  # just above a tie: rounding to float32 first would make it round down
 def test_float16_rounds_to_nearest(value: float) -> None:
     assume(abs(value) < 65504)
     rounded = layout.encode("F16", np.array([value]))
@@ -525,8 +531,9 @@ def test_every_float16_round_trips() -> None:
 @pytest.mark.parametrize("dtype", sorted(layout.FLOATING))
 def test_overflow_becomes_infinity_and_nan_stays_nan(dtype: str) -> None:
     values = np.array([layout.LARGEST[dtype], -layout.LARGEST[dtype], inf, -inf, nan, 0.0])
-    payload = np.array([0x7FFFFFFFFFFFFFFF, 0xFFFFFFFFFFFFFFFF], "<u8").view("<f8")
-    decoded = layout.decode(dtype, layout.encode(dtype, np.concatenate([values, payload])).tobytes()).astype("f8")
+    # Two NaNs with all payload bits set, which rounding must not turn into numbers.
+    nans = np.array([0x7FFFFFFFFFFFFFFF, 0xFFFFFFFFFFFFFFFF], "<u8").view("<f8")
+    decoded = layout.decode(dtype, layout.encode(dtype, np.concatenate([values, nans])).tobytes()).astype("f8")
     assert np.array_equal(decoded[:6], values, equal_nan=True)
     assert np.isnan(decoded[6:]).all()
     if dtype != "F64":
