@@ -1,4 +1,8 @@
-"""The report that is built from a parent bucket."""
+"""The report that is built from a parent bucket.
+
+`read_bucket` returns a summary and one "line" per round, like a local run's summary.json and rounds.jsonl. A line's
+"spans" are the timings of the round's steps, as (step, client, start, end).
+"""
 
 from typing import Any
 
@@ -44,6 +48,7 @@ def test_rounds_record_cohorts_and_incidents() -> None:
     assert [line["rejected"] for line in lines] == [{"alder": "not-safetensors"}, {}, {}]
     assert [line["withdrawn"] for line in lines] == [[], ["birch"], []]
     assert [line["absent"] for line in lines] == [[], [], ["cedar"]]
+    # Birch and cedar are weighted by their 50 and 7 declared examples.
     assert lines[0]["shared_mean"]["accuracy"] == pytest.approx((0.75 * 50 + 1.0 * 7) / 57)
     assert all(line["norms"].keys() == set(line["cohort"]) and line["relative_change"] > 0 for line in lines)
 
@@ -98,10 +103,11 @@ def test_client_left_out_by_the_strategy_counts_as_answered() -> None:
 
 def test_copied_bucket_with_meaningless_times_has_a_page() -> None:
     federation = Federation().run()
+    # Rewrite the objects in reverse order of their keys, so that their times no longer follow the rounds.
     for key in sorted((info.key for info in federation.parent_bucket.list("")), reverse=True):
         federation.clock.advance(1)
         federation.parent_bucket.replace(key, federation.parent_bucket.read(key))
-    assert page_of(federation).open == []
+    assert page_of(federation).open == []  # no HTML element is left unclosed
     summary, lines = read_bucket(federation.parent_bucket, "orchard")
     assert summary["seconds"] is None
     assert all(end >= start for line in lines for _, _, start, end in line["spans"])
@@ -150,6 +156,6 @@ def test_unstarted_federation_is_an_error() -> None:
 
 def test_reporting_changes_nothing() -> None:
     bucket = run_with_incidents().parent_bucket
-    attempts_before: list[Any] = list(bucket.attempts)
+    attempts_before: list[Any] = list(bucket.attempts)  # every attempt to create an object
     read_bucket(bucket, "orchard")
     assert bucket.attempts == attempts_before

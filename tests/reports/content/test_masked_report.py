@@ -12,7 +12,7 @@ from tests.support.federations.masked import FIVE, MaskedFederation, masked_sett
 from tests.support.reports.report_runs import Page, masked, page
 from tests.support.settings import PRIVATE
 
-SHARED = {"privacy": PRIVATE, "strategy": {"name": "fedavg", "weights": "uniform"}}
+SHARED = {"privacy": PRIVATE, "strategy": {"name": "fedavg", "weights": "uniform"}}  # clients share the noise
 
 
 def test_the_page_names_both_epsilons_wherever_it_names_one() -> None:
@@ -29,6 +29,7 @@ def test_the_page_names_both_epsilons_wherever_it_names_one() -> None:
 
 
 def test_faults_are_listed_by_round_and_client() -> None:
+    # One row per round, without its number: who was masked, who unmasked the sum, the time taken, and the faults.
     rows = [row[1:] for row in page(masked()).rows if len(row) > 1 and row[1].startswith(("all five", "nobody"))]
     assert rows[0] == ["all five sites", "all but client-05", "0.50 s", "none"]
     assert rows[2][3] == f"void: {VOID_REASONS['shares']}; client-02 and client-04 dispute a share"
@@ -46,7 +47,7 @@ def test_bucket_report_shows_unmasking_and_wrong_shares() -> None:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     answer_key = str(keys.UnmaskAnswer("orchard", "alder", 0))
     answer = json.loads(federation.parent_bucket.read(answer_key))
-    answer["shares"]["birch"]["own"] = "1" * 64
+    answer["shares"]["birch"]["own"] = "1" * 64  # alder reveals a wrong share of birch's secret
     federation.parent_bucket.replace(answer_key, json.dumps(answer).encode())
     parent_rounds.aggregate(federation.parent, "orchard", 0, "event")
     summary, (line,) = read_bucket(federation.parent_bucket, "orchard")

@@ -25,6 +25,7 @@ from tests.support.reports.report_runs import (
 
 
 def first_screen(text: str) -> str:
+    """Return the page's text before its methods section."""
     return text.split("Methods We used")[0]
 
 
@@ -44,6 +45,7 @@ def test_first_screen_says_baselines_have_no_noise() -> None:
 
 def test_largest_losses_are_named_first() -> None:
     alone = {client: 0.94 + 0.002 * index for index, client in enumerate(names(10))}
+    # The federated model, the local-only models, the pooled model and the majority class.
     scores = compared({"accuracy": 0.931}, {"accuracy": alone}, {"accuracy": 0.95}, {"accuracy": 0.1})
     text = page_with_changes(plain(), **scores).text
     assert "Ten sites do better with a local-only model (four of them significantly): client-10 (−2.7)," in text

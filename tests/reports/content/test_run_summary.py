@@ -1,4 +1,4 @@
-"""The model of summary.json loses nothing, adds nothing, and names a damaged field."""
+"""Parsing and writing summary.json loses no field and adds none, and an error names the damaged field."""
 
 import json
 
@@ -11,6 +11,7 @@ from tests.compatibility.make_fixtures import COMMITS, FIXTURES, open_fixture
 
 
 def list_stored_summaries(commit):
+    """Yield the summary of each finished run in the compatibility fixtures that the release `commit` wrote."""
     for path in sorted((FIXTURES / commit).glob("*finished.zip*")):
         with open_fixture(f"{commit}/{path.name.partition('.')[0]}") as archive:
             for name in archive.namelist():

@@ -42,6 +42,7 @@ def series(draw, values=FINITE, size=6):
 
 @st.composite
 def scores(draw):
+    """Draw one to six pairs of (round, score), in which a score may be missing or not finite."""
     values = draw(series())[: draw(st.integers(1, 6))]
     points = []
     for round_, value in enumerate(values):
@@ -52,6 +53,7 @@ def scores(draw):
 
 
 def assert_drawn(svg):
+    """Assert that an SVG is well-formed, is neither empty nor huge, and has coordinates of a plausible size."""
     elements = list(ElementTree.fromstring(str(svg)).iter())
     assert 1 < len(elements) < 400
     for element in elements:

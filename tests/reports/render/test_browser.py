@@ -19,9 +19,10 @@ from tests.support.reports.report_runs import masked, private, regression
 from tests.support.ui import chromium
 from tests.support.ui.chromium import LAPTOP, PHONE, Open, open_all
 
-pytestmark = pytest.mark.lengthy  # the first of them starts the browser
+pytestmark = pytest.mark.lengthy  # whichever test runs first starts the browser
 
 
+# Fixtures. `show` opens an address in the browser.
 browser = chromium.browser
 show = chromium.show
 
@@ -58,6 +59,7 @@ def test_page_never_overflows_horizontally(run: Callable[[], Any], show: Open, t
 
 def test_keyboard_reaches_all_controls_with_visible_focus(show: Open, tmp_path: Path) -> None:
     page = show(write_page(private(), tmp_path), PHONE)
+    # Tab through the whole page. Mark each element that gets the focus, and open each closed section.
     page.keyboard.press("Tab")
     while page.evaluate("document.activeElement !== document.body"):
         assert page.evaluate("getComputedStyle(document.activeElement).outline").endswith("solid 2px")
@@ -65,6 +67,7 @@ def test_keyboard_reaches_all_controls_with_visible_focus(show: Open, tmp_path: 
         if page.evaluate("document.activeElement.matches('details:not([open]) > summary')"):
             page.keyboard.press("Enter")
         page.keyboard.press("Tab")
+    # The controls are the headings of collapsible sections, and the regions that scroll horizontally.
     controls = """[...document.querySelectorAll("*")].filter(each => each.matches("summary")
         || getComputedStyle(each).overflowX === "auto" && each.scrollWidth > each.clientWidth)"""
     reached = page.evaluate(f"{controls}.map(each => each.reached)")

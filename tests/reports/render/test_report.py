@@ -1,4 +1,8 @@
-"""The content of the report page, for usual and unusual runs."""
+"""The content of the report page, for usual and unusual runs.
+
+The runs and their numbers are made up in tests/support/reports/report_runs.py. A page's "answer" is the sentence with
+its main result. The tests read it from the description, which is the page's last `content` attribute.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +60,7 @@ def test_every_element_of_the_page_is_closed_in_order(run: Any) -> None:
 @every_run
 def test_page_has_no_external_resources(run: Any) -> None:
     report = page_of(run)
+    # Outside CSS comments and base64 data, "//" would be part of a URL.
     assert "//" not in re.sub(r"/\*.*?\*/|;base64,[^\"]*", "", report.source)
     assert not report.attributes("src")
     assert all(address.startswith(("#", "data:")) for address in report.attributes("href"))
@@ -148,7 +153,7 @@ def test_accuracy_is_shown_with_the_majority_class() -> None:
 def test_an_untrained_model_has_no_figures() -> None:
     report = page(untrained())
     assert "No round averaged an update: the final model is the untrained initial model." in report.text
-    assert "56" not in report.text.split("Every round")[0]
+    assert "56" not in report.text.split("Every round")[0]  # the initial model's accuracy is 56 %
     assert not report.figures[1:]  # only the timeline remains
 
 
@@ -160,6 +165,7 @@ def test_page_has_date_version_and_loading_code() -> None:
 
 
 def test_axis_zooms_to_the_relevant_values() -> None:
+    # The axis must cover the first list. It covers a value of the second list only if that value lies near.
     assert choose_axis([0.91, 0.94], [0.1, 0.9]) == Scale(0.9, 0.94)
     assert choose_axis([0.5, 0.9], [0.1]) == Scale(0.0, 1.0)
     assert choose_axis([3.0], []).low < 3 < choose_axis([3.0], []).high
@@ -281,6 +287,7 @@ def test_the_lines_of_the_curve_are_labelled_where_they_end() -> None:
 
 
 def test_close_labels_do_not_overlap() -> None:
+    # The federated, local-only and pooled models have almost the same accuracy.
     scores = compared({"accuracy": 0.931}, {"accuracy": {"client-01": 0.9305}}, {"accuracy": 0.9312}, {"accuracy": 0.1})
     report = page_with_changes(plain(), **scores)
     heights = [float(y) for y in re.findall(r'x="100%" dx="20" y="([\d.]+)" class="label', report.source)]
@@ -298,9 +305,10 @@ def test_void_rounds_are_marked_in_the_curve_and_in_the_table() -> None:
 
 def test_a_round_without_a_score_leaves_a_gap_in_the_curve() -> None:
     summary, rounds = plain()
-    whole = render(summary, rounds).count('class="curve"')
+    segment_count = render(summary, rounds).count('class="curve"')
     rounds[20] |= {"metrics": {}}
-    assert render(summary, rounds).count('class="curve"') == whole - 2
+    # The segments before and after round 20 are missing.
+    assert render(summary, rounds).count('class="curve"') == segment_count - 2
 
 
 def test_clients_that_lose_are_named_first() -> None:
@@ -329,23 +337,23 @@ def test_page_shows_time_and_traffic() -> None:
 
 def test_bytes_per_client_count_only_those_that_answered() -> None:
     summary, rounds = plain()
-    few = {"cohort": names(3), "withdrawn": names(10)[3:], "bytes": {"updates_up": 2000}}
-    text = page((summary, [line | few for line in rounds])).text
-    assert "per site and round 667 B" in text
+    three_answers = {"cohort": names(3), "withdrawn": names(10)[3:], "bytes": {"updates_up": 2000}}
+    text = page((summary, [line | three_answers for line in rounds])).text
+    assert "per site and round 667 B" in text  # 2,000 bytes from three sites
 
 
 def test_page_of_a_hundred_clients_stays_small() -> None:
     report = page(many_clients())
-    drawn = [tag for tag, _, depth in report.elements if depth and tag not in {"title", "desc", "tspan"}]
+    drawn = [tag for tag, _, svg_depth in report.elements if svg_depth and tag not in {"title", "desc", "tspan"}]
     assert len(drawn) < 3000
     assert len(report.source) < 600_000
 
 
 def test_crowded_timeline_names_steps_and_slowest_clients() -> None:
     report = page(many_clients())
-    places = [float(y) for y in re.findall(r'y="([\d.]+)" class="name end">', report.source)]
-    assert len(places) == 4
-    assert min(low - high for high, low in pairwise(places)) > 12  # px, the height of a letter
+    label_ys = [float(y) for y in re.findall(r'y="([\d.]+)" class="name end">', report.source)]
+    assert len(label_ys) == 4
+    assert min(below - above for above, below in pairwise(label_ys)) > 12  # px, the height of a letter
     assert re.search(r"A round of median length; slowest: (client-\d+ 0.22 s, ){2}client-\d+ 0.22 s", report.text)
 
 
@@ -353,7 +361,7 @@ def test_tooltips_match_the_table() -> None:
     report = page(private())
     rows = {row[0]: row for row in report.rows}
     tooltips = re.findall(r"<title>round (\d+): (.*?)</title>", report.source)
-    assert len(tooltips) == 43
+    assert len(tooltips) == 43  # 40 scores and 3 marks of void rounds
     assert all(" ".join(value.split()) in rows[round_] for round_, value in tooltips)
 
 
@@ -386,6 +394,7 @@ def test_unscored_run_has_a_note_and_no_empty_chart() -> None:
 
 def test_held_out_scores_are_shown_without_a_test_set() -> None:
     summary, _ = plain()
+    # "own" means that a site's scores come from its own held-out rows.
     by_client = {client: scores | {"own": True} for client, scores in summary["by_client"].items()}
     report = page_with_changes(plain(), metrics={}, gains={}, test_examples=None, by_client=by_client)
     assert ["Site", "Rows", "Majority class", "Local-only", "Federated", "Pooled"] in [row[:6] for row in report.rows]
@@ -394,6 +403,7 @@ def test_held_out_scores_are_shown_without_a_test_set() -> None:
 
 @pytest.mark.parametrize(("rows", "is_first"), [(45, True), (44, False)])
 def test_site_rows_lead_if_as_many_as_the_test_set(rows, is_first) -> None:
+    """Ten sites with 45 rows each have more rows than the test set's 449. With 44 rows each, they have fewer."""
     summary, _ = plain()
     by_client = {}
     for number, client in enumerate(summary["by_client"]):

@@ -49,7 +49,7 @@ def test_functions_and_task_file_give_the_same_model() -> None:
 
 @pytest.mark.lengthy
 def test_script_needs_no_main_guard_and_no_torch() -> None:
-    """Worker processes would run the script again, each with workers of its own."""
+    """A worker process must not import the script, because that would start the run again with more workers."""
     new_federation()
     Path("script.py").write_text(
         f"import sys, fedbucket\nprint(fedbucket.run('clinic', changes={ROUNDS}, baselines=False, quiet=True).ending)\n"
@@ -109,9 +109,9 @@ def test_void_run_raises_and_a_rejected_client_warns() -> None:
         inputs, targets = rows.tensors
         return TensorDataset(inputs * float("nan" if "hospital-a" in source else 1), targets)
 
-    others = functions | {"data": spoilt}
+    one_site_broken = functions | {"data": spoilt}
     with pytest.warns(UserWarning, match="hospital-a: rejected: non-finite"):
-        run = fedbucket.run("clinic", others, changes={"rounds": 1}, out="one", baselines=False, quiet=True)
+        run = fedbucket.run("clinic", one_site_broken, changes={"rounds": 1}, out="one", baselines=False, quiet=True)
     assert run.rounds[0].cohort == ("hospital-b", "hospital-c")
 
 
@@ -124,7 +124,7 @@ def add_one(model: torch.nn.Module, source: str, round_: int) -> None:
 
 def test_custom_train_determines_the_update() -> None:
     functions = new_federation() | {"train": add_one, "data": lambda source, split: None}
-    Path("clinic/local.toml").unlink()  # it names a test set, and this task has no rows to give
+    Path("clinic/local.toml").unlink()  # the file names a test set, but this task reads no data
     run = fedbucket.run("clinic", functions, changes=ROUNDS, quiet=True)
     for name, weights in run.weights().items():
         np.testing.assert_allclose(weights, run.weights(0)[name] + 2, rtol=1e-5)
@@ -141,6 +141,7 @@ def test_custom_train_is_seeded_per_client_and_round() -> None:
     Path("clinic/local.toml").unlink()
     for out in ("one", "two"):
         fedbucket.run("clinic", functions, changes=ROUNDS, out=out, quiet=True)
+    # Each run makes six draws: three clients in two rounds.
     assert sorted(draws[:6]) == sorted(draws[6:])
     assert len({number for *_, number in draws}) == 6
 
@@ -165,5 +166,8 @@ def test_custom_train_works_under_client_level_dp() -> None:
         settings.write_text(text.replace("add-or-remove", "replace-one"))
     run = fedbucket.run("private", functions, changes=ROUNDS, quiet=True)
     assert {account.unit for account in run.ledger} == {"client"}
-    moved = np.concatenate([(run.weights(1)[name] - weights).ravel() for name, weights in run.weights(0).items()])
-    assert moved.std() > 0.1, "noise, where every weight was moved by one"
+    weight_changes = np.concatenate(
+        [(run.weights(1)[name] - weights).ravel() for name, weights in run.weights(0).items()]
+    )
+    # Training changes every weight by the same amount, so any spread comes from the privacy noise.
+    assert weight_changes.std() > 0.1, "noise, where every weight was moved by one"

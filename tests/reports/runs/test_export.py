@@ -14,7 +14,7 @@ from tests.support.reports.recorded_runs import CLIENTS, command_output, write_r
 from tests.support.settings import PRIVATE
 from tests.support.stores.buckets import contents
 
-EPSILON = "epsilon/one-example-add-or-remove/delta-1e-06/client-01"
+EPSILON = "epsilon/one-example-add-or-remove/delta-1e-06/client-01"  # the name of the metric for a client's spent ε
 
 
 @pytest.fixture(autouse=True)
@@ -91,7 +91,7 @@ def test_tensorboard_export_is_readable_and_idempotent(run: Path) -> None:
 
 
 @pytest.mark.lengthy
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of SQLAlchemy, to MLflow
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # MLflow uses deprecated features of SQLAlchemy
 def test_mlflow_defaults_to_a_local_database(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("mlflow", reason="mlflow is not installed")
     monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
@@ -112,7 +112,7 @@ def test_mlflow_defaults_to_a_local_database(run: Path, monkeypatch: pytest.Monk
 
 
 @pytest.mark.lengthy
-@pytest.mark.filterwarnings("ignore:The filesystem .* backend:FutureWarning")  # of MLflow 3.7
+@pytest.mark.filterwarnings("ignore:The filesystem .* backend:FutureWarning")  # issued by MLflow 3.7
 @pytest.mark.parametrize(("reason", "status"), [("rounds", "FINISHED"), ("abandoned", "FAILED"), ("stopped", "KILLED")])
 def test_repeated_mlflow_export_adds_only_new_rounds(run, monkeypatch, reason, status):
     pytest.importorskip("mlflow", reason="mlflow is not installed")
@@ -124,6 +124,7 @@ def test_repeated_mlflow_export_adds_only_new_rounds(run, monkeypatch, reason, s
     tracking_uri = Path("tracked").resolve().as_uri()
     summary = json.loads((run / "summary.json").read_text())
     summary["finished"]["reason"] = reason
+    # Export the run after two rounds, and then twice after it has ended.
     for rounds, finished in ((2, None), (5, summary["finished"]), (5, summary["finished"])):
         (run / "rounds.jsonl").write_text("".join(journal.splitlines(keepends=True)[:rounds]))
         (run / "summary.json").write_text(json.dumps(summary | {"finished": finished}))

@@ -33,7 +33,7 @@ from tests.support.ui.terminal import terminal
 
 
 def after_one_round(**sections: object) -> Federation:
-    """A federation of three rounds whose first took a minute, ten seconds into the second."""
+    """Return a federation that is 10 s into the second of three rounds. The first round took 60 s."""
     settings = federation_settings(metrics={"share": "open"}, **sections)
     federation = Federation(settings, metrics=lambda client, round_: {"accuracy": 0.5 + 0.1 * round_}).start()
     federation.clock.advance(60)
@@ -46,7 +46,7 @@ def test_poll_reports_waiting_clients_metrics_and_time_left() -> None:
     view = Watch(after_one_round().parent_bucket, "orchard", None).poll()
     assert {answer.client: answer.state for answer in view.status.answers} == dict.fromkeys(CLIENTS, "waiting")
     assert view.metrics == {0: {"accuracy": 0.5}}
-    assert view.left == 110
+    assert view.left == 110  # two rounds of 60 s, minus the 10 s that have passed
     text = format_view(view).replace("\N{NO-BREAK SPACE}", " ")
     assert "orchard: round 2/3, open for 10.0 s" in text
     assert "accuracy 50.0 %" in text
@@ -56,7 +56,7 @@ def test_poll_reports_waiting_clients_metrics_and_time_left() -> None:
 def test_poll_reports_the_age_of_each_state() -> None:
     federation = Federation().start()
     federation.upload("alder", 0, None)
-    federation.clock.advance(107)
+    federation.clock.advance(107)  # 7 s past the deadline
     view = Watch(federation.parent_bucket, "orchard", None).poll()
     answers = {answer.client: answer for answer in view.status.answers}
     assert answers["alder"].state == "uploaded"
@@ -69,6 +69,7 @@ def test_reported_epsilon_matches_the_ledger() -> None:
     federation = after_one_round(privacy=PRIVATE)
     ledger = federation._account("alder", federation.states["alder"])
     spent = epsilon(events_of(ledger.read()[1]), PRIVATE["delta"])
+    # One of three rounds spends a third of μ².
     assert spent == pytest.approx(gaussian_epsilon(3**-0.5 * gaussian_mu(8.0, 1e-5), 1e-5), rel=1e-3)
     statement = Watch(federation.parent_bucket, "orchard", None).poll().privacy
     assert statement == f"ε = {spent:.3g} of the agreed ε = 8 (unit: one client, replace-one; δ = 1e-05)"
@@ -96,7 +97,7 @@ def test_many_clients_are_grouped_by_state_late_ones_first(
     clients = [f"client-{number:02d}" for number in range(40)]
     federation = Federation(federation_settings(clients)).start()
     federation.upload(clients[5], 0, None)
-    federation.clock.advance(107)
+    federation.clock.advance(107)  # 7 s past the deadline
     view = Watch(federation.parent_bucket, "orchard", None).poll()
     monkeypatch.setattr(watch, "get_terminal_size", lambda: os.terminal_size((120, 24)))
     assert watch._fit_to_terminal(view).splitlines()[1:] == [
@@ -119,12 +120,13 @@ def test_terminal_is_redrawn_until_the_federation_ends(tmp_path: Path) -> None:
     with terminal(60) as (out, reader):
         process = subprocess.Popen(command, stdout=out, cwd=tmp_path, env=os.environ | {"COLUMNS": "", "LINES": ""})
         drawn = read_until(" left", reader)
-        assert drawn.startswith("\x1b[H\x1b[J")
+        assert drawn.startswith("\x1b[H\x1b[J")  # the control codes that clear the screen
         assert "δ = 1e-05" in re.sub(r"\s+", " ", drawn)
         assert max(len(line) for line in re.split(r"\r\n|\x1b\[H\x1b\[J", drawn)) < 60
-        rest = contents(Federation(federation.settings).run().parent_bucket)
-        for key in sorted(rest.keys() - contents(bucket).keys(), key=lambda key: "/models/" in key):  # the commit last
-            bucket.create(key, rest[key])
+        finished_run = contents(Federation(federation.settings).run().parent_bucket)
+        # Add the models last, because a new model marks its round as complete.
+        for key in sorted(finished_run.keys() - contents(bucket).keys(), key=lambda key: "/models/" in key):
+            bucket.create(key, finished_run[key])
         read_until("finished after 3 rounds", reader)
         assert process.wait(PATIENCE) == 0
 
@@ -154,6 +156,7 @@ def test_live_page_is_local_and_polls_until_finished() -> None:
         Thread(target=server.serve_forever, daemon=True).start()
         try:
             under_way, finished = (get_page(server.server_port) for _ in range(2))
+            # A foreign host name is refused, which prevents DNS rebinding.
             assert get_page(server.server_port, Host="rebound.example").status == 403
         finally:
             server.shutdown()
