@@ -14,8 +14,9 @@ LINKED = ("aggregator", "gcp_function", "azure_function")
 PACKAGES = (*LINKED, "fedbucket")
 NOT_SOURCE = {"build", "dist", "runs"}
 
-INSTALLED = {module.name for module in iter_modules([str(ROOT / "fedbucket")])}
-UNINSTALLED = ("emulation", "examples", "benchmarks", "tests")  # each may import those before it
+INSTALLED = {module.name for module in iter_modules([str(ROOT / "fedbucket")])}  # the modules directly below fedbucket
+# Top-level folders that pip does not install. Each may import the folders that are listed before it.
+UNINSTALLED = ("emulation", "examples", "benchmarks", "tests")
 FIRST_PARTY = {"fedbucket", *INSTALLED, *UNINSTALLED}
 _IMPORT_FUNCTIONS = ("__import__", "importlib.import_module", "import_module")
 
@@ -86,6 +87,7 @@ def imports() -> list[Import]:
 def _imports_of(path: Path) -> Iterator[Import]:
     name = path.relative_to(ROOT).as_posix()
     tree = ast.parse(path.read_bytes())
+    # A breadth-first walk: the loop also visits the (node, lazy, typing) entries that it appends.
     pending = [(tree, False, False)]
     for node, lazy, typing in pending:
         for module in _imported_modules(node):
@@ -152,5 +154,5 @@ def find_cycles(modules: dict[str, set[str]] | None = None) -> list[list[str]]:
     try:
         TopologicalSorter(modules or graph()).prepare()
     except CycleError as error:
-        return [error.args[1]]
+        return [error.args[1]]  # the modules of the cycle
     return []

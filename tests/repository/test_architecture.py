@@ -1,4 +1,4 @@
-"""The architecture, from the code's own imports: they point down, and few packages import cloud SDKs or torch."""
+"""Rules of the architecture: imports point to lower layers, and few packages import cloud SDKs or torch."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ MAY_IMPORT_TORCH = (
 )
 PICKLES = {"pickle", "_pickle", "cPickle", "cloudpickle", "dill", "joblib", "marshal", "shelve"}
 
-# Modules whose distribution has a different name.
+# Modules that are installed by a distribution of another name, or as its dependency.
 DISTRIBUTIONS = {
     "mlflow": "mlflow-skinny",
     "PIL": "pillow",
@@ -75,6 +75,7 @@ DISTRIBUTIONS = {
 
 
 def find_misplaced_imports(allowed_paths: tuple[str, ...], modules: set[str], typing: bool = True) -> list[str]:
+    """Return the imports of `modules` outside `allowed_paths`. `typing` includes the imports for type checkers."""
     return [
         str(entry)
         for entry in imports()
@@ -108,6 +109,7 @@ def test_uninstalled_folders_are_imported_only_from_later_ones():
     ranks = {folder: rank for rank, folder in enumerate(UNINSTALLED)}
     candidates = [entry for entry in imports() if entry.top in ranks]
     assert candidates
+    # Any other importer has rank -1, so it may import none of these folders.
     upward = [str(entry) for entry in candidates if ranks[entry.top] > ranks.get(package_of(entry.path), -1)]
     assert upward == []
 
@@ -130,7 +132,7 @@ def test_only_its_own_folder_imports_a_kind_of_model() -> None:
         folder = entry.module.partition("fedbucket.learners.")[2].partition(".")[0]
         is_outside = not entry.path.startswith((f"fedbucket/learners/{folder}/", "fedbucket/learners/superseded/"))
         if entry.path.startswith("fedbucket/learners/stacking/") and folder in ("additive", "trees"):
-            continue  # it combines these two
+            continue  # stacking combines these two kinds
         if folder in KIND_FOLDERS and is_outside and package_of(entry.path) not in UNINSTALLED:
             strays.add((entry.path, folder))
     assert strays == set(FOR_ONE_KIND.items())
@@ -160,11 +162,12 @@ def test_only_method_selectors_import_superseded_code() -> None:
     assert current == {f"fedbucket/learners/{kind}/methods.py" for kind in ("additive", "regression", "statistics")}
 
 
+# Code that also runs against older releases, and may therefore import their module paths.
 ALSO_FOR_OLDER_VERSIONS = ("tests/compatibility/", "tests/reference/", "benchmarks/tables/kernels.py")
 
 
 def test_every_internal_import_names_a_path_in_the_checkout() -> None:
-    """Editors and type checkers resolve an import by its path. This also rules out the released aliases."""
+    """Editors and type checkers resolve an import by its path, so the aliases of old module paths must not be used."""
     paths = {
         str(entry): ROOT / entry.module.replace(".", "/")
         for entry in imports()
@@ -178,6 +181,7 @@ def is_module(path) -> bool:
 
 
 def is_defined_in_package(path) -> bool:
+    """Return whether the path's last name occurs in its package's `__init__`, or in a module imported there by `*`."""
     init = path.parent / "__init__.py"
     if not init.exists():
         return False
@@ -186,8 +190,10 @@ def is_defined_in_package(path) -> bool:
 
 
 def test_import_cycle_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    back = import_graph.Import("fedbucket/protocol/keys.py", 1, "fedbucket.aggregator.rounds", lazy=False, typing=False)
-    with_cycle = [*imports(), back]
+    upward_import = import_graph.Import(
+        "fedbucket/protocol/keys.py", 1, "fedbucket.aggregator.rounds", lazy=False, typing=False
+    )
+    with_cycle = [*imports(), upward_import]
     monkeypatch.setattr(import_graph, "imports", lambda: with_cycle)
     assert import_graph.find_cycles()
 
@@ -218,13 +224,12 @@ def test_the_client_imports_torch_only_to_check_a_device() -> None:
 
 
 def test_nothing_is_ever_pickled() -> None:
-    assert (
-        find_misplaced_imports(("tests/compatibility/", "tests/ui/notebook/"), PICKLES) == []
-    )  # users pickle estimators
+    # These tests may pickle, because users pickle estimators.
+    assert find_misplaced_imports(("tests/compatibility/", "tests/ui/notebook/"), PICKLES) == []
 
 
 def test_only_listed_modules_remove_objects() -> None:
-    """Besides retention, stores implement removal, and a local run removes files that a power loss truncated."""
+    """Retention removes objects, stores implement removal, and a local run removes files truncated by a power loss."""
     allowed_paths = (
         "fedbucket/protocol/stores/",
         "fedbucket/deployment/self_hosted/retention.py",
@@ -322,7 +327,8 @@ def test_every_dependency_has_a_pin_that_it_allows() -> None:
                 assert requirement.specifier.contains(pins[name]), f"{requirement} does not allow {pins[name]}"
 
 
-# The modules that each extra must make importable. A module belongs to the role with the longest matching prefix.
+# The modules that each extra of pyproject.toml (a "role") must make importable. The role "" is a plain installation.
+# A module belongs to the role with the longest matching prefix.
 ROLES: dict[str, tuple[str, ...]] = {
     "": (
         "fedbucket",
@@ -474,7 +480,8 @@ def test_every_lazy_import_has_an_extra() -> None:
     installable = {name for role in ROLES for name in installed_with(role)}
     lazy = {distribution(entry) for entry in imports() if entry.lazy} - {None}
     assert {"torch", "scipy", "dp-accounting"} <= lazy
-    assert lazy - {"psycopg", "psycopg2"} <= installable  # a driver is imported only after it has connected
+    # A database driver needs no extra, because it is imported only for a connection that already uses it.
+    assert lazy - {"psycopg", "psycopg2"} <= installable
 
 
 # The exceptions
@@ -482,15 +489,15 @@ def test_every_lazy_import_has_an_extra() -> None:
 
 def drawn_tree() -> dict[str, str]:
     """Return each exception's base class, as drawn in the docstring of protocol/errors.py."""
-    path: list[str] = []
+    path: list[str] = []  # the classes from the root to the current line
     parents = {}
     for line in (errors.__doc__ or "").splitlines():
         match = re.match(r"    ((?:│   |    )*)(?:[├└]── )(\w+)", line)
         if match:
-            depth = len(match[1]) // 4 + 1
+            depth = len(match[1]) // 4 + 1  # each level is indented by four characters
             path = [*path[:depth], match[2]]
             parents[match[2]] = path[depth - 1]
-        elif match := re.fullmatch(r"    (\w+)", line):
+        elif match := re.fullmatch(r"    (\w+)", line):  # the root
             path = [match[1]]
     return parents
 
@@ -520,6 +527,7 @@ def test_every_exception_is_defined_in_the_tree() -> None:
 
 
 def test_no_lazy_tempfile_import_or_stray_signal_handler():
+    """No function imports `tempfile`, and only the command line installs signal handlers: see docs/development.md."""
     sources = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
     handler = re.compile(r"signal\.signal\((?!.*SIG_IGN)")
     assert [path for path in sources if re.search(r"(?m)^ +(import|from) tempfile", path.read_text())] == []

@@ -85,7 +85,7 @@ def headings(text: str) -> list[str]:
 
 def section(text: str, title: str) -> str:
     """Return the text up to the next heading, under the only heading that is `title` or starts with `title:`."""
-    parts = re.split(r"^#+ (.*)$", text, flags=re.MULTILINE)
+    parts = re.split(r"^#+ (.*)$", text, flags=re.MULTILINE)  # the preamble, then headings and bodies in turn
     bodies = [body for head, body in zip(parts[1::2], parts[2::2], strict=True) if title in (head, head.split(":")[0])]
     assert len(bodies) == 1, f"{len(bodies)} sections are called {title!r}"
     return bodies[0]
@@ -99,7 +99,7 @@ def table(text: str) -> dict[str, list[str]]:
 
 
 def listed(text: str) -> list[str]:
-    """Return the names in code with which the items of a section's lists start."""
+    """Return the names in backticks at the start of each list item."""
     starts = re.findall(r"^- (`[^`]+`(?:, `[^`]+`)*)", text, re.MULTILINE)
     return re.findall(r"`([^`]+)`", " ".join(starts))
 
@@ -140,8 +140,9 @@ def run_step(step: tuple[str, str], folder: Path) -> str | None:
     if language == "python":
         command = [".venv/bin/python", "-c", content]
     else:
-        installed = "".join(f" --old-file=.venv/{stamp}" for stamp in ("python", "examples", "dev"))
-        command = ["bash", "-ec", re.sub(r"^make\b", f"make{installed}", content)]
+        # `--old-file` makes `make` treat the environment as up to date, so that it installs nothing.
+        skip_installation = "".join(f" --old-file=.venv/{stamp}" for stamp in ("python", "examples", "dev"))
+        command = ["bash", "-ec", re.sub(r"^make\b", f"make{skip_installation}", content)]
     inherited = ("MAKE", "MFLAGS", "PYTEST")  # variables of the make and pytest processes that run this test
     environment = {name: value for name, value in os.environ.items() if not name.startswith(inherited)}
     process = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=PATIENCE)
@@ -165,9 +166,9 @@ def shorten_examples(copy: Path) -> None:
         settings.write_text(re.sub(r"^rounds = \d+", "rounds = 2", settings.read_text(), flags=re.MULTILINE))
     prepare = copy / "examples" / "prepare.py"
     source = prepare.read_text(encoding="utf-8")
-    local = 'test = "data/test.npz"'
-    assert local in source
-    prepare.write_text(source.replace(local, f"baselines = false\\n{local}"), encoding="utf-8")
+    test_setting = 'test = "data/test.npz"'
+    assert test_setting in source
+    prepare.write_text(source.replace(test_setting, f"baselines = false\\n{test_setting}"), encoding="utf-8")
 
 
 @pytest.mark.slow
@@ -332,9 +333,9 @@ def test_format_lists_the_privacy_metadata() -> None:
         {"mechanism": "ornstein-uhlenbeck", "unit": "client"} | noise,
         {"mechanism": "dp-sgd", "sampling_probability": 0.1} | noise,
     ):
-        plan = mechanism_of(federation_settings(privacy=privacy), CLIENTS[0])
-        assert plan is not None
-        _, statement = plan.release({"weight": np.ones(3)}, lambda count: np.zeros(count))
+        mechanism = mechanism_of(federation_settings(privacy=privacy), CLIENTS[0])
+        assert mechanism is not None
+        _, statement = mechanism.release({"weight": np.ones(3)}, lambda count: np.zeros(count))
         assert all(f"`{name}`" in text for name in statement), statement
 
 
@@ -423,7 +424,7 @@ def _receipt(bucket: FileStore, settings: FederationSettings, client: str, round
 
 def test_docs_list_exactly_the_log_fields(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     caplog.set_level(logging.INFO)
-    monkeypatch.setattr(caplog.handler, "formatter", logs.JsonLines())  # the handler serves later tests, too
+    monkeypatch.setattr(caplog.handler, "formatter", logs.JsonLines())  # patched, because later tests reuse the handler
     withdrawal = ObjectCreated("parent", "readmission/updates/hospital-a/000007.withdrawn.json", "an event")
     dispatch.on_object(
         "gs",
@@ -434,7 +435,8 @@ def test_docs_list_exactly_the_log_fields(caplog: pytest.LogCaptureFixture, monk
     written = {name for line in caplog.text.splitlines() for name in json.loads(line)}
     pages = "\n".join(path.read_text(encoding="utf-8") for path in DOCUMENTS)
     tables = map(table, re.findall(r"(?:^\|.*\n)+", pages, re.MULTILINE))
-    rows = max(tables, key=lambda rows: len(written & set(rows)))  # on whichever page it is
+    # The table of log fields may be on any page. Take the table that lists the most written fields.
+    rows = max(tables, key=lambda rows: len(written & set(rows)))
     assert {name for row in rows for name in re.findall(r"\w+", row)} == written
     names = [step.name for step in (*parent_rounds.STEPS.values(), *client_rounds.STEPS.values())]
     assert all(f"`{step}`" in rows["step"][0] for step in [*names, "sweep"])
@@ -454,19 +456,20 @@ def sections(kind: type[Document], heading: str, inside: str = "") -> Iterator[t
     """Yield (heading, settings class) for each TOML table of a settings file. A nested table has a dotted name."""
     yield heading, kind
     if inside == "tables.":
-        return  # a named table has the sections of the default one
+        return  # an entry of `[tables]` has the same subsections as the client's default data table
     for name, field in kind.model_fields.items():
         variants = documents(field.annotation)
         repeated = get_origin(field.annotation) is tuple
         for part in variants:
             title = f"`[[{inside}{name}]]`" if repeated else f"`[{inside}{name}]`"
             if len(variants) > 1:
-                form, tag = next(iter(part.model_fields.items()))  # the first field distinguishes the variants
-                title += f" with {form} = " + " or ".join(f'"{word}"' for word in get_args(tag.annotation))
+                tag_name, tag = next(iter(part.model_fields.items()))  # the first field distinguishes the variants
+                title += f" with {tag_name} = " + " or ".join(f'"{word}"' for word in get_args(tag.annotation))
             yield from sections(part, title, f"{inside}{name}.")
 
 
 def documents(annotation: Any) -> list[type[Document]]:
+    """Return every settings class in a type annotation."""
     if isinstance(annotation, type) and issubclass(annotation, Document):
         return [annotation]
     return [kind for part in get_args(annotation) for kind in documents(part)]
@@ -475,19 +478,23 @@ def documents(annotation: Any) -> list[type[Document]]:
 ALL_SETTINGS = [
     *sections(FederationSettings, "`federation.toml`"),
     *sections(ClientSettings, "`client.toml`"),
-    ("`parent.toml`", ParentSettings),  # its [[identity]] is the client's
+    ("`parent.toml`", ParentSettings),  # without subsections: [[identity]] is documented under client.toml
     *sections(LocalSettings, "`local.toml`"),
 ]
 
 
 def documented_settings(heading: str) -> dict[str, list[str]]:
-    """Return [default, meaning] for each setting of a section, including its heading's and the inherited ones."""
+    """Return [default, meaning] for each setting that a section documents.
+
+    A setting is documented in a list item, in the heading ("… with name = value"), or by a link to another section
+    ("takes `name` as in …").
+    """
     text = section(SETTINGS, heading)
     items = re.findall(r"^- `(\w+)`(?: \((required|`.*?`)\))?: (.*)$", text, re.MULTILINE)
-    rows = {name: [shown or "none", meaning] for name, shown, meaning in items}
-    form = re.search(r" with (\w+) = (.*)", heading)
-    if form:
-        rows.setdefault(form[1], ["required", form[2]])
+    rows = {name: [shown_default or "none", meaning] for name, shown_default, meaning in items}
+    variant = re.search(r" with (\w+) = (.*)", heading)
+    if variant:
+        rows.setdefault(variant[1], ["required", variant[2]])
     for names, target in re.findall(r"takes (`[^.]*`)\s+as in \[.*?\]\(#([\w-]+)\)", text):
         (source,) = (title for title in headings(SETTINGS) if anchor(title) == target)
         inherited = documented_settings(source)
@@ -510,6 +517,7 @@ def test_reference_lists_each_allowed_value(heading: str, kind: type[Document]) 
 
 
 def default(field: Any) -> str:
+    """Return a field's default as the reference writes it."""
     if field.default is PydanticUndefined:
         return "required"
     if field.default is None:

@@ -1,4 +1,4 @@
-"""CI's sample of a grid leaves out no value of a parameter."""
+"""When CI runs only a sample of a parametrized test's cases, the sample includes every value of every parameter."""
 
 from itertools import product
 
@@ -9,6 +9,7 @@ from tests.support.sampling import choose_covering
 
 @pytest.mark.parametrize("sizes", [(5,), (2, 4), (6, 3, 2)])
 def test_every_value_occurs_in_as_few_cases_as_possible(sizes):
+    # `sizes` has each parameter's number of values. A case is a set of (parameter, value) pairs.
     cases = [set(enumerate(values)) for values in product(*map(range, sizes))]
     chosen = [cases[index] for index in choose_covering(cases)]
     assert set().union(*chosen) == set().union(*cases)

@@ -29,6 +29,7 @@ def test_a_child_process_continues_the_stream():
 
 @pytest.mark.lengthy
 def test_seed_has_no_effect_outside_the_suite():
+    """A child process is seeded by a sitecustomize.py on the suite's PYTHONPATH, and never by fedbucket itself."""
     with seed_noise("stream"):
         first = draw_in_child(PYTHONPATH="")
     with seed_noise("stream"):

@@ -1,4 +1,4 @@
-"""A temporary copy of the package, which a recipe edits and then runs."""
+"""A temporary copy of the package, which a test edits as a recipe in the developer's guide describes, and then runs."""
 
 import os
 import shutil
@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-_IGNORED = shutil.ignore_patterns("*.pyc.*")  # bytecode is copied, except what another test is just writing
+_IGNORED = shutil.ignore_patterns("*.pyc.*")  # temporary bytecode files, which another process may be writing
 
 
 class Copy:
@@ -53,6 +53,7 @@ class Copy:
         return process.stdout
 
     def _file(self, path: str) -> Path:
+        """Record a repository path as touched, and return its file below the fedbucket folder of the copy."""
         self.touched.add(path)
         top = path.partition("/")[0]
         return self._folder / (path if top == "fedbucket" else f"fedbucket/{path}")

@@ -1,4 +1,4 @@
-"""The recipe for a command: its module, and its row in the table."""
+"""The developer guide's recipe for a new command: its module, and its entry in the table of commands."""
 
 import re
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The recipe for a store: its module, its row in the table of URLs, and the extra that brings its SDK."""
+"""The recipe for a store: its module, its row in the table of URL schemes, and the extra that installs its SDK."""
 
 from pathlib import Path
 
