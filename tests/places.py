@@ -1,7 +1,8 @@
 """Search for a row whose gradient depends on more than the row, its slot and the shapes.
 
-Example-level privacy assumes that there is none. The search tries random models, shapes, thread counts and weights that
-magnify rounding errors.
+A slot is the position in a batch that a row keeps when another row is removed. Example-level privacy assumes that the
+search finds nothing. It tries random models, shapes, thread counts and weights that magnify rounding errors. As a
+positive control, it repeats each comparison without slots, where one row should exceed its bound.
 
     python -m tests.places --minutes 10 --json places.json
     python -m tests.places --minutes 10 --device cuda

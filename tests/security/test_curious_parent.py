@@ -2,6 +2,9 @@
 
 The parent controls its own bucket, and can create and read objects under a client's `inbox/`. Each test is one attempt
 and its result. `docs/specification/threat-model.md` lists them.
+
+The federation is "orchard". Its methods, such as `train` and `charges`, act on the client alder by default. The
+mechanisms "client" and "example" are named after the unit that they protect.
 """
 
 import logging
@@ -60,6 +63,7 @@ def publish(federation: PrivateFederation, round_: int, arrays: Arrays = FIRST) 
 
 
 def inbox(federation: PrivateFederation, client: str = "alder") -> Store:
+    """Return a client's inbox with the parent's permissions."""
     return inbox_of_parent(federation.inboxes[client])
 
 
@@ -174,11 +178,11 @@ def test_deleted_withdrawal_is_sent_again():
     federation = PrivateFederation(agreed_settings("client")).opened()
     federation.set_budget(0.01)
     federation.train()
-    (withdrawn,) = federation.uploads()
-    federation.parent_bucket.remove(withdrawn)
+    (withdrawal_key,) = federation.uploads()
+    federation.parent_bucket.remove(withdrawal_key)
     federation.set_budget(GENEROUS_BUDGET)
     federation.train()
-    assert federation.uploads().keys() == {withdrawn}
+    assert federation.uploads().keys() == {withdrawal_key}
 
 
 def test_client_skips_a_round_answered_in_its_name():
@@ -191,7 +195,10 @@ def test_client_skips_a_round_answered_in_its_name():
 
 
 def test_forged_ledger_reference_stops_only_its_client():
-    """Two parents can use this to learn whether two clients share a ledger, which is not prevented."""
+    """A client stops if an update in its name refers to an entry that its ledger lacks.
+
+    Two parents can use this to learn whether two clients share a ledger, which is not prevented.
+    """
     federation = PrivateFederation(agreed_settings("client")).opened()
     federation.upload("alder", 1, update_file(FIRST, "alder", 1, ledger="f" * 64))
     with pytest.raises(LedgerError, match="is missing from the privacy ledger"):
@@ -310,7 +317,7 @@ def test_swapped_model_costs_at_most_one_release():
 
 
 def test_clients_shown_different_models_answer_once():
-    """Clients cannot detect this, because they read the bucket at different times."""
+    """Clients cannot detect that they got different models, because they read the bucket at different times."""
     federation = PrivateFederation(agreed_settings("client", inboxes=False)).opened()
     federation.train("alder")
     publish(federation, 0, OTHER_MODEL)
@@ -438,6 +445,7 @@ def release_without_noise(
     def learn_and_record(*arguments: Any) -> Learned:
         (assignment,) = arguments
         learned = learn(assignment)
+        # `np.zeros` stands in for the source of normal random numbers.
         difference, statement = assignment.mechanism.release(learned.difference, np.zeros)
         releases.append(NoiselessRelease(difference, statement["sensitivity"]))
         return learned

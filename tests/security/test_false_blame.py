@@ -1,6 +1,10 @@
 """A client's false complaints can void some rounds, but cannot end the run.
 
-The quorum is four of five clients, so a false complaint and an honest client's absence together void a round.
+With secure aggregation, each client sends the others secret shares of its masks. A complaint claims that such a share
+was invalid. Nobody can tell which of the two clients is at fault, so an honest client may be excluded.
+
+Alder is the attacker. The quorum is four of five clients, so a false complaint and an honest client's absence together
+void a round.
 """
 
 import json
@@ -58,6 +62,7 @@ def test_false_complaint_and_absence_void_two_rounds(then: str) -> None:
     federation = MaskedFederation(masked_settings(rounds=4, secure_aggregation={"unmask_deadline": 100})).start()
 
     def alder(round_: int) -> None:
+        # This runs for each of alder's events: it uploads first, and complains once there is nothing to upload.
         if round_ == 0 and not try_upload(federation, 0):
             complain(federation, "birch", 0)
         elif then == "silent":
@@ -111,4 +116,5 @@ def test_excluded_client_neither_trains_nor_pays(
         "birch is excluded after a secure aggregation dispute; it does not train and spends no privacy budget"
         in caplog.text
     )
+    # The run waited for cedar's shares in round 0, but not for the excluded birch in round 1.
     assert federation.clock.now - began < settings.secure_aggregation.unmask_deadline + settings.round.deadline

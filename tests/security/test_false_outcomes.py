@@ -1,4 +1,8 @@
-"""`verify` detects a parent that forges the outcome of unmasking."""
+"""`verify` detects a parent that forges the outcome of unmasking.
+
+With secure aggregation, the clients' answers reveal secret shares of the masks. The outcome is the parent's record of
+the secrets that it has reconstructed from these shares, or of why the round is void and who is to blame.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -15,7 +19,7 @@ from fedbucket.protocol.records import Outcome, Shares
 from tests.support.federations.masked import FIVE, MaskedFederation
 from tests.support.federations.unmasking import garble_shares, outcome, replace_object, start_unmasking
 
-VOID: dict[str, Any] = {"void_because": "answers", "secrets": {}}
+VOID: dict[str, Any] = {"void_because": "answers", "secrets": {}}  # claims that too few clients answered
 
 
 def answered(*cheated_clients: str) -> MaskedFederation:
@@ -34,6 +38,7 @@ def answered(*cheated_clients: str) -> MaskedFederation:
 
 def verify_forgery(federation: MaskedFederation, change: Callable[[Outcome], dict[str, Any]]) -> Verdict:
     """Finish the round with an outcome whose fields `change` overrides, and return the verdict of `verify`."""
+    # Finish the round in a copy first, to obtain the honest outcome.
     copy = MaskedFederation(federation.settings)
     for info in federation.parent_bucket.list(""):
         copy.parent_bucket.create(info.key, federation.parent_bucket.read(info.key))

@@ -1,6 +1,9 @@
 """A malicious client, which can read `public/`, and create and read objects under its prefix.
 
 Each test is one attempt and its result. `docs/specification/threat-model.md` lists them.
+
+Birch is the attacker. `federation.instead[client, round]` replaces a client's handlers in one round. `reference`
+computes the expected global models from the clients that each round averages.
 """
 
 import json
@@ -153,6 +156,7 @@ def test_overwritten_update_stalls_the_run_until_restored(frozen: bool, gone: bo
     event = federation.deliver_until(keys.Receipt("orchard", 0, "alder"))
     recorded = federation.parent_bucket.read(update_key())
     if frozen:
+        # Crash the parent after it has stored the cohort, and before it writes the next model.
         plan = Crash("begin orchard/public/models/000001.safetensors")
         federation.watch = lambda store: CrashingStore(store, plan)
         with pytest.raises(plan.error):
@@ -218,7 +222,7 @@ def test_inspection_and_pruning_ignore_a_flood():
 
 def test_flooded_object_costs_few_requests():
     federation = flooded()
-    plan = Crash()
+    plan = Crash()  # without arguments, it only records the store's calls
     federation.watch = lambda store: CrashingStore(store, plan)
     for key in INVALID_KEYS:
         federation.deliver(ObjectCreated("parent", key, "an event"))
@@ -230,7 +234,7 @@ def test_flooded_object_costs_few_requests():
 
 def test_a_huge_update_is_rejected_unread():
     federation = Federation().start()
-    plan = Crash()
+    plan = Crash()  # without arguments, it only records the store's calls
     as_birch(federation).create(update_key(), bytes(10**7))
     federation.watch = lambda store: CrashingStore(store, plan)
     parent_rounds.record(federation.parent, keys.Answer("orchard", "birch", 0))
@@ -270,7 +274,7 @@ def test_false_metric_can_end_a_run_early():
 
 @pytest.mark.parametrize("value", [9.9e99, -9.9e99])
 def test_extreme_metric_does_not_overflow(value: float):
-    """Metrics must be bounded well below the largest float64, or a weight of 10⁹ overflows the weighted sum."""
+    """Metrics must be bounded well below the largest float64, or large weights would overflow the weighted sum."""
     roster = [{"id": client, "examples": 10**18, "inbox": f"gs://{client}"} for client in CLIENTS]
     federation = Federation(
         federation_settings(metrics={"share": "open"}, client=roster), metrics=lambda *_: {"accuracy": value}
@@ -290,7 +294,7 @@ def test_client_needed_for_the_quorum_can_end_the_run():
     for round_ in range(9):
         federation.instead[("birch", round_)] = lambda round_=round_: federation.upload("birch", round_, None)
     assert federation.run().ending().reason == "void"
-    assert federation.ending().round == 3
+    assert federation.ending().round == 3  # three void rounds in a row end a run
 
 
 def test_a_free_rider_is_averaged_like_everybody():

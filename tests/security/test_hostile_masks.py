@@ -1,4 +1,4 @@
-"""With secure aggregation, one client's malicious uploads do not stop the other clients."""
+"""With secure aggregation, the malicious uploads of one client, alder, do not stop the other clients."""
 
 import json
 import os
@@ -46,6 +46,7 @@ def replaced(federation: MaskedFederation, key: keys.Key, data: bytes) -> None:
 
 @pytest.mark.parametrize("body", [None, "", "a" * 63, "A" * 64, "a" * 64 + "\n"])
 def test_update_without_a_valid_body_digest_is_rejected(body: str | None) -> None:
+    """The metadata field "body" is the SHA-256 of the masked update and its commitments, in lower-case hexadecimal."""
     federation = after_uploads()
     key = keys.Answer("orchard", "alder", 0)
     upload = federation.parent_bucket.read(str(key))
@@ -95,7 +96,7 @@ def test_a_spoiled_sum_leaves_a_model_that_can_be_trained() -> None:
     key = keys.Answer("orchard", "alder", 0)
     upload = federation.parent_bucket.read(str(key))
     tensors = dict(layout.load(upload))
-    tensors["masked"] = tensors["masked"] + np.uint64(2**62)
+    tensors["masked"] = tensors["masked"] + np.uint64(2**62)  # moves the mean far beyond the range of float16
     replaced(federation, key, layout.dump(tensors, layout.layout_of(upload).metadata))
     federation.offline.add("alder")
     federation.run()
@@ -105,6 +106,7 @@ def test_a_spoiled_sum_leaves_a_model_that_can_be_trained() -> None:
 
 
 def with_field(field: str, value: object) -> Any:
+    """Return a function that sets one field in a JSON answer."""
     return lambda answer: json.dumps(json.loads(answer) | {field: value}).encode()
 
 
@@ -139,7 +141,7 @@ def test_harmless_complaint_excludes_nobody() -> None:
     for client in FIVE:
         client_rounds.unmask(federation.client(client), "orchard", 0)
     complaint = json.loads(federation.parent_bucket.read(str(ANSWER)))
-    complaint["shares"]["birch"] = None
+    complaint["shares"]["birch"] = None  # alder claims that birch sent it an invalid share
     replaced(federation, ANSWER, json.dumps(complaint).encode())
     federation.offline.add("alder")
     federation.run()

@@ -44,12 +44,15 @@ def lose(state: Store) -> None:
 def ask_again(
     mechanism: str, accident: Callable[[Store], None], new_models: bool = True
 ) -> tuple[int, int, str | None]:
-    """Return the number of charges for round 0, the number of distinct uploads, and the name of the refusing error.
+    """Request round 0 several times from a client whose private state suffers an accident after each request.
 
     Args:
         mechanism: one of `tests.support.federations.private.MECHANISMS`.
         accident: what happens to private state before the parent asks again.
         new_models: whether the parent asks with another model each time.
+
+    Returns:
+        The number of charges for round 0, the number of distinct uploads, and the name of the client's error, if any.
     """
     federation = PrivateFederation(agreed_settings(mechanism, inboxes=False))
     federation.start()

@@ -49,6 +49,7 @@ def compare_neighbours(name: str, released: Released) -> dict[str, Any]:
             return float(np.linalg.norm(released(model, x, y, slots) - released(model, x[1:], y[1:], neighbour_slots)))
 
         with uneven_rounding(trial >= NATIVE_TRIALS):
+            # `in_order` fills the positions without gaps, so removing row 0 moves every other row.
             control = max(control, movement(in_order(rows), in_order(rows - 1, rows)))
             for _ in range(ASSIGNMENTS_PER_TRIAL):
                 slots = random_slots(rows, count_slots(rows), np.random.default_rng(random.getrandbits(32)).random)

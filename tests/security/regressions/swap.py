@@ -134,6 +134,7 @@ def attack(bucket: FileStore, way: Callable[[Path], "contextmanager[Replace]"]) 
             rounds.aggregate(parent, SETTINGS.name, 0, "a sweep")
         except CohortUnreadable as error:
             refused_by = type(error).__name__
+            # Restore the update so that the round can finish. Then replace it again, for `verify` to detect.
             write(admitted)
             rounds.aggregate(parent, SETTINGS.name, 0, "the next sweep")
             write(replaced)

@@ -54,6 +54,7 @@ def of_the_round_before(state: Bucket) -> bytes:
 
 
 def without_its_entry(state: Bucket) -> bytes:
+    """Return the release without its reference to the ledger entry that charged it."""
     metadata = dict(layout.layout_of(state.read(LAST_RELEASE)).metadata)
     del metadata[ENTRY]
     return layout.dump(layout.load(state.read(LAST_RELEASE)), metadata)
@@ -92,6 +93,7 @@ def test_second_draw_under_one_charge_is_not_uploaded() -> None:
     federation.train()
     uploads = federation.uploads()
     state = federation.states["alder"]
+    # Other weights with the same metadata stand for a second draw of the noise.
     state.replace(RELEASE, layout.dump(FIRST, layout.layout_of(state.read(RELEASE)).metadata))
     federation.parent_bucket.remove(UPDATE)
     with pytest.raises(LedgerError, match=r"has SHA-256 .*, got"):
@@ -117,7 +119,7 @@ def test_release_without_its_charge_is_not_uploaded(answered: PrivateFederation)
 
 def test_a_lost_withdrawal_is_made_again_and_costs_nothing() -> None:
     federation = PrivateFederation(agreed_settings("example")).opened()
-    federation.set_budget(0.5)
+    federation.set_budget(0.5)  # too little for a round, so alder skips it
     for _ in range(2):
         federation.train()
         federation.states["alder"].remove(WITHDRAWN)

@@ -63,8 +63,8 @@ def test_case_runs_as_a_script() -> None:
 def file_of(client: str, order: list[str] | None = None) -> bytes:
     """Return a client's valid update.
 
-    With an `order`, the header lists the tensors in that order while their bytes stay in place. Each tensor then has
-    the other's values, and the update exceeds the norm bound.
+    With an `order`, the header lists the tensors in that order while their bytes stay in place. If the order is
+    reversed, each tensor has the other's values, and the update exceeds the norm bound.
     """
     shapes = {name: ("F32", array.shape) for name, array in MODEL.items()}
     header = layout.encode_header(shapes, {"federation": "orchard", "round": "0", "client": client}, order)
@@ -142,6 +142,7 @@ def test_replaced_update_is_refused_or_has_no_effect(
     settings = federation_settings(
         CLIENTS, rounds=1, quorum=5, inboxes=False, round={"max_update_norm": 1.0}, **STRATEGIES[strategy]
     )
+    # An honest round counts the parent's reads of the update. The loop then replaces it before each read in turn.
     start_with_uploads(FileStore(tmp_path / "honest"), settings)
     store, requests = intercept_reads(FileStore(tmp_path / "honest"), lambda: None, 0)
     honest_model = close_round(store)
@@ -156,7 +157,7 @@ def test_replaced_update_is_refused_or_has_no_effect(
         if model is None:
             refusal_count += 1
         assert model in (None, honest_model)
-    assert refusal_count > read_index / 2
+    assert refusal_count > read_index / 2  # at least half of the replacements were refused
 
 
 def closed(folder: Path) -> FileStore:
@@ -184,6 +185,7 @@ def test_verify_finds_what_was_replaced_after_the_round(
 
 
 def test_verify_detects_a_cohort_with_an_unvalidated_update(tmp_path: Path) -> None:
+    """A forged cohort lists the digest of a corrupted update, while the receipt has the digest of the valid one."""
     bucket = closed(tmp_path / "first")
     key = str(keys.Cohort("orchard", 0))
     cohort = Cohort.from_bytes(bucket.read(key), key)
