@@ -23,7 +23,7 @@ class Crash:
     """A plan to crash before or after one store call. In the second case, the call still takes effect.
 
     Attributes:
-        at: the call's index or name. With None, the plan only records the calls.
+        at: the call's index in `calls`, or its name as "METHOD KEY". With None, the plan only records the calls.
         calls: the calls so far, as "METHOD KEY". A writer's methods are "begin", "write" and "commit".
         crashed: whether the crash has happened.
     """
@@ -69,7 +69,7 @@ class Flaky(Crash):
 
 
 class WatchedStore:
-    """A store that calls `before` with each call's name, and afterwards passes that hook's result to `after`.
+    """A store that runs two hooks around each call: `number = before("METHOD KEY")`, and then `after(number)`.
 
     Closing a writer is the call "commit". If `before` raises, the object is not created. If `after` raises, the object
     already exists.
@@ -129,7 +129,7 @@ class WatchedStore:
         number = self._before(call)
         try:
             yield
-        finally:  # an error response, such as NotFound, can be lost too
+        finally:  # also after an error such as NotFound, because a crash can lose that response too
             self._after(number)
 
 

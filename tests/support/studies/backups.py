@@ -4,7 +4,10 @@ from tests.support.stores.buckets import contents
 
 
 def back_up(consortium, prefix=""):
-    """Return a function that rolls back alder's private buckets, by removing all newer objects under `prefix`."""
+    """Back up the private buckets of the member "alder", and return a function that restores the backup.
+
+    Restoring removes the objects under `prefix` that were created after the backup.
+    """
     saved = [(bucket, contents(bucket)) for bucket in (consortium.states["alder"], consortium.approvals["alder"])]
 
     def restore():

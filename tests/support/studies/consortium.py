@@ -44,6 +44,8 @@ class Consortium:
 
     Attributes:
         bucket: the parent bucket.
+        watch: wraps each store that a handler gets, for example to inject failures.
+        events: the storage events that have not been delivered yet.
         entries: the members that have joined. `admit` publishes them as a new member list.
         offline: clients whose functions do not run.
         tasks: for each client, the file names of its installed tasks, by digest.
@@ -132,6 +134,7 @@ class Consortium:
         return settings
 
     def approval(self, client: str, settings: FederationSettings, **fields: Any) -> Approval:
+        """Return a client's approval of a study, valid for 60 days, without storing it."""
         defaults = {
             "federation": settings.name,
             "client": client,
@@ -195,6 +198,7 @@ class Consortium:
         }
 
     def ending(self, settings: FederationSettings) -> tuple[str, int] | None:
+        """Return why and at which round a study ended, or None if it has not ended."""
         finished = find(self.bucket, str(keys.Finished(settings.name)), Finished)
         if finished is None:
             return None

@@ -14,7 +14,7 @@ from tests.support.studies.named_tables import Network
 
 @pytest.fixture
 def network(tmp_path, monkeypatch):
-    """A network whose member runs cloud functions, and has approved a study of the table gs://data/births.csv."""
+    """A consortium whose member runs cloud functions, and has approved a study of the table gs://data/births.csv."""
     monkeypatch.chdir(tmp_path)
     with emulation.gcs() as variables:
         for name, value in {**variables, "XDG_STATE_HOME": str(tmp_path)}.items():
@@ -36,4 +36,5 @@ def instance(name="copies"):
 
 
 def has_decided(network):
+    """Return whether the member's decision on the study has reached the parent bucket."""
     return exists(network.bucket, str(keys.Decision("one.births", "hill")))

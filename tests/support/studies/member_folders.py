@@ -58,6 +58,7 @@ def run(*arguments, **options):
 
 
 def text(result):
+    """Return a command's output on one line."""
     return " ".join(result.output.split())
 
 

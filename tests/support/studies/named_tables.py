@@ -32,7 +32,7 @@ columns.{target} = {{ kind = "category", levels = ["no", "yes"] }}
 columns.smoker = {{ kind = "category", levels = ["no", "yes"] }}
 """
 PRIVATE = '{{ mechanism = "ornstein-uhlenbeck", unit = "{}", epsilon = 4.0, delta = 1e-5, clip_norm = 1.0 }}'
-COUNT = "--statistics --counts"
+COUNT = "--statistics --counts"  # the options of `start` for a study that only counts the eligible rows
 
 
 def write_table(path, rows, target="sick", person="patient_id", per_person=1):
@@ -109,7 +109,7 @@ class Network:
             CliRunner().invoke(main, ["client", "run", "client.toml", "--once"], catch_exceptions=False)
 
     def count(self, name, consortium="one"):
-        """Finish a study of counts, and return its noised result."""
+        """Finish a study of counts, and return the noised number of eligible rows or persons."""
         self.step(3)
         self.run(f"statistics --parent {self.url} --study {consortium}.{name} --out {name}")
         return float(Path(name, "eligible.csv").read_text().splitlines()[1].split(",")[1])

@@ -5,7 +5,10 @@ from tests.support.studies.consortium import MASKED, Consortium
 
 
 def go_offline_at(key, **sections):
-    """Run a study until `key` is created, and take cedar offline. Return the consortium and the study's settings."""
+    """Run a study with secure aggregation until `key` is created, and then take the member "cedar" offline.
+
+    Return the consortium and the study's settings.
+    """
     consortium = Consortium()
     settings = consortium.start(**MASKED, **sections)
     consortium.approve(settings)

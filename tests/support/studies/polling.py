@@ -13,7 +13,12 @@ class StopPolling(Exception):
 
 
 def run_client(grove, monkeypatch, between_polls):
-    """Run alder's `client run`; `between_polls` gets each pause's number and length, and may raise `StopPolling`."""
+    """Run `client run` for the member "alder", until `between_polls` raises `StopPolling`.
+
+    Args:
+        grove: the consortium's `MemberFolders`.
+        between_polls: called in place of each sleep, with the sleep's index and its length in seconds.
+    """
     numbers = count()
     monkeypatch.setattr(time, "sleep", lambda seconds: between_polls(next(numbers), seconds))
     with pytest.raises(StopPolling):

@@ -48,6 +48,7 @@ _MAX_SWEEPS = 200
 
 
 def write_admissions(path, seed, rows):
+    """Write a table in which age and kidney disease raise the risk of readmission, and kidney disease shortens life."""
     random = np.random.default_rng(seed)
     age = random.normal(70, 12, rows).clip(18, 100)
     kidney = random.random(rows) < 0.3

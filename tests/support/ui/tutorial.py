@@ -41,7 +41,11 @@ def list_missing(shown, output):
 
 
 class Reader(ExitStack):
-    """Follows the tutorial. A `text` block continues the running emulator's output, and `^C` stops the emulator."""
+    """A reader who follows the tutorial's code blocks in order.
+
+    A `python` block is saved as a script, and a `console` block is typed into a shell. A `text` block shows further
+    output of the running emulator, and a line `^C` in it stops the emulator.
+    """
 
     def __init__(self, folder, environment, cloud):
         super().__init__()
@@ -69,6 +73,7 @@ class Reader(ExitStack):
                     self.type(*step.splitlines())
 
     def watch(self, shown):
+        """Wait until the emulator has printed the lines in `shown`, and stop it if they include `^C`."""
         lines = [line for line in shown if line != "^C"]
         self.emulator.wait_until(lambda output: not list_missing(lines, output))
         if "^C" in shown:

@@ -9,7 +9,7 @@ from fedbucket.ui.console.guard import Guard
 from tests.support.studies.member_folders import TABLE
 
 STUDY = "grove.first"
-# The [table] section of a study of counts. Method 2 counts all rows, so the section has no rule for holding rows out.
+# The [table] section of a study of counts. With `method = 2`, all rows are counted, so the section has no `holdout`.
 COUNT = {name: value for name, value in TABLE.items() if name != "holdout"} | {"model": "counts", "method": 2}
 ORIGIN = {"Origin": "http://localhost"}
 
@@ -25,6 +25,8 @@ def list_files(root):
 
 
 class Visitor:
+    """A signed-in user of the console for `source`, which is a member's client.toml or the parent bucket's URL."""
+
     def __init__(self, source, origin=None):
         self.guard = Guard(secrets.token_urlsafe, origin)
         self.app = create_app(str(source), self.guard)
@@ -56,6 +58,7 @@ def finish(folders, **sections):
     for entry in folders.entries:
         assert folders.approve(entry.id).exit_code == 0
     folders.sweep("birch")  # birch's function must relay its approval to the parent
-    # In each step, the parent opens a round and the members answer. One more closes the last round, and one is spare.
+    # In each step, the parent opens a round and the members answer. One extra step closes the last round, and the
+    # other extra step is a spare.
     folders.step(settings.total_rounds + 2)
     return settings
