@@ -1,4 +1,7 @@
-"""Blocks hold the rows that `read_split` gives, in bounded parts, and are deleted when nobody uses them."""
+"""A large table is kept on disk in *blocks*, which are files with a bounded number of rows.
+
+The blocks must hold the same rows that `read_split` reads into memory, and must be deleted once nobody uses them.
+"""
 
 import errno
 import gzip
@@ -31,6 +34,7 @@ OLDER = {"include": {"age": {"at_least": 55}}}
 
 @pytest.fixture(autouse=True)
 def root(monkeypatch, tmp_path):
+    """The scratch folder for blocks, with limits so low that a table of more than 500 rows counts as large."""
     return use_tiny_blocks(monkeypatch, tmp_path)
 
 
@@ -40,6 +44,7 @@ def source(tmp_path):
 
 
 def sort_rows(parts):
+    """Return the rows of several splits as one sorted frame. "set" is 0 for training rows and 1 for held-out rows."""
     frames = [
         pd.DataFrame({**rows.values, "weight": rows.weights, "set": index, "own": rows.own_persons})
         for part in parts
@@ -49,6 +54,7 @@ def sort_rows(parts):
 
 
 def assert_same_rows(source, table, **options):
+    """Assert that a table has the same rows in blocks as in memory, and return each block's split."""
     expected = read_split(source, table, holdout_key=KEY, **options)
     with open_rows(source, table, holdout_key=KEY, **options) as rows:
         assert isinstance(rows, BlockRows)
@@ -71,6 +77,7 @@ def test_blocks_have_the_rows_sets_weights_and_counts_of_the_table(source, holdo
 
 def test_compressed_file_follows_its_declaration(tmp_path):
     text = visits().eval("age = age + 0.5").rename(columns={"age": "Alter"}).to_csv(sep=";", decimal=",", index=False)
+    # The appended row "1;2" has too few cells.
     (tmp_path / "site.csv.gz").write_bytes(gzip.compress(f"{text}1;2\n".encode()))
     declared = FileFormat.model_validate(
         {"decimal": ",", "skip_malformed": True, "columns": {"age": {"name": "Alter"}}}
@@ -95,6 +102,7 @@ def test_a_sample_has_whole_persons(source):
         sample = rows.sample().training
     assert len(sample) / rows.counts.training == pytest.approx(rows.sampled_share, abs=0.08)
     assert rows.sampled_share < 0.6
+    # A person's weights add up to 1 only if the sample has all of that person's rows.
     np.testing.assert_allclose(np.bincount(sample.persons, sample.weights)[sample.persons], 1)
 
 
@@ -104,7 +112,7 @@ def test_blocks_are_private_shared_and_deleted_by_their_last_user(source, root):
         with open_rows(source, TABLE):
             assert set(root.rglob("*")) == files
         assert first.is_intact()
-        assert {path.stat().st_mode & 0o077 for path in (root, *files)} == {0}
+        assert {path.stat().st_mode & 0o077 for path in (root, *files)} == {0}  # no access for group or others
     assert list(root.iterdir()) == []
 
 
@@ -157,7 +165,7 @@ def test_row_and_space_limits_ignore_the_criteria(source, monkeypatch, youngest)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=100_000))
     with pytest.raises(ScratchError, match="disk space"):
         open_rows(source, table)
-    monkeypatch.setattr(limits, "MAX_ROWS", 1199)
+    monkeypatch.setattr(limits, "MAX_ROWS", 1199)  # the table has 1,200 rows
     with pytest.raises(LimitExceeded, match="at most 1,199 rows"):
         open_rows(source, table)
 

@@ -1,4 +1,4 @@
-"""Counts of a table beyond memory equal those of the same table in memory."""
+"""A table that is too large for memory is counted on disk, with the same results as in memory."""
 
 import errno
 from collections import Counter
@@ -80,18 +80,19 @@ def test_check_counts_every_row(monkeypatch, tmp_path, changes):
 def test_persons_are_counted_across_blocks(scratch, tmp_path):
     frame = visits()
     source = write_parts(tmp_path / "parts", frame)
-    rows = frame.id[frame.id != ""].str.lower().value_counts()
+    rows_per_person = frame.id[frame.id != ""].str.lower().value_counts()
     persons = count_persons([source], "id")
-    assert persons.count == len(rows)
-    assert persons.rows == rows.sum()
-    assert persons.most_rows == rows.max()
-    assert count_sites_per_person(sorted(source.iterdir()), "id") == 3
+    assert persons.count == len(rows_per_person)
+    assert persons.rows == rows_per_person.sum()
+    assert persons.most_rows == rows_per_person.max()
+    assert count_sites_per_person(sorted(source.iterdir()), "id") == 3  # each of the three files stands for a site
 
 
 def test_an_identifier_that_repeats_only_at_the_end_is_found(scratch, tmp_path):
     frame = pd.DataFrame({"household_id": [*range(4000), 7, 7], "patient": [*range(4000), 7, 4001]})
     frame.to_csv(tmp_path / "a.csv", index=False)
     assert find_repeats(tmp_path / "a.csv", None) == [Repeat("household_id", 3), Repeat("patient", 2)]
+    # With patients as the unit, the three rows of household 7 belong to only two units: patients 7 and 4001.
     assert find_repeats(tmp_path / "a.csv", "patient") == [Repeat("household_id", 2)]
 
 
@@ -101,7 +102,7 @@ def test_survey_samples_evenly_and_keeps_rare_values(scratch, tmp_path):
     frame.to_csv(tmp_path / "a.csv", index=False)
     survey = take_survey(Source(tmp_path / "a.csv"), ["day", "ward"])
     days = [float(text) for text in survey.present("day").elements()]
-    assert len(survey.values["day"]) <= 1001
+    assert len(survey.values["day"]) <= 1001  # the lowered limit of 1,000 distinct values, and the empty cell
     assert np.quantile(days, [0.1, 0.5, 0.9]) == pytest.approx([667, 3333, 6000], abs=400)
     assert survey.values["day"][""] == 1
     assert survey.values["ward"] == {"a": 19_999, "z": 1}
@@ -116,6 +117,7 @@ def test_integer_amounts_are_not_taken_for_row_numbers(scratch, tmp_path):
 
 
 def test_files_that_are_large_only_together_share_one_sample(scratch, monkeypatch, tmp_path):
+    # A narrow table counts as eight columns wide, so the limit is 3,000 rows. Each of the three files has 2,000.
     monkeypatch.setattr(limits, "LARGE_VALUES", 8 * 3000)
     files = [tmp_path / f"{site}.csv" for site in range(3)]
     for file in files:

@@ -1,4 +1,4 @@
-"""Warnings of exclusions that depend on a numeric outcome."""
+"""A warning appears when the rows left out for a missing input have mostly low, or mostly high, outcomes."""
 
 import numpy as np
 import pytest
@@ -13,7 +13,10 @@ ROWS = 1000
 
 
 def list_warnings(rows_at_maximum, lost_rows):
-    """Return the warnings for ascending scores that end in a tie, if the slice `lost_rows` has no age."""
+    """Return the warnings for a table that is sorted by score, and in which the slice `lost_rows` has no age.
+
+    The last `rows_at_maximum` rows all have the highest score.
+    """
     scores = np.concatenate([np.linspace(0, 99, ROWS - rows_at_maximum), np.full(rows_at_maximum, 100.0)])
     ages = np.full(ROWS, 50.0)
     ages[lost_rows] = np.nan

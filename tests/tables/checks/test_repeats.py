@@ -9,8 +9,8 @@ from fedbucket.tables.checks.repeats import find_repeats
 
 RANDOM = np.random.default_rng(0)
 ROWS = 1200
-GROUPED = np.arange(ROWS) // 4
-OWNERS = RANDOM.permutation(GROUPED)
+GROUPED = np.arange(ROWS) // 4  # each row's person, with four adjacent rows per person
+OWNERS = RANDOM.permutation(GROUPED)  # the same persons, with their rows shuffled
 IDENTIFIERS = {
     "id": OWNERS,
     "mother_id": OWNERS,
@@ -52,11 +52,13 @@ def test_repeats_within_a_protected_person_do_not_count(tmp_path, person, expect
 
 @pytest.mark.parametrize("form", ["{number}", "{letter}{number}"])
 def test_irregular_identifiers_are_found_in_any_order(tmp_path, form):
+    # The name "walnut" gives no hint. Without the first 50 rows, some persons have fewer than four rows.
     cells = [form.format(letter="XYZ"[owner % 3], number=3 * owner) for owner in OWNERS[50:]]
     assert dict(find_repeats(write(tmp_path, {"walnut": cells, "weight": OTHERS["bmi"][50:]}), None)) == {"walnut": 4}
 
 
 def test_fixed_attribute_marks_an_identifier(tmp_path):
+    """Rows with the same "walnut" agree in sex, as a person's rows do. Age fixes the decade, but is no identifier."""
     random = np.random.default_rng(1)
     owners = random.integers(1, 400, ROWS)
     ages = random.integers(18, 95, ROWS)

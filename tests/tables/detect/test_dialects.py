@@ -1,4 +1,7 @@
-"""Seeded properties of `[table] version = 2`: every dialect gives the same rows, and no row changes another."""
+"""Seeded properties of `[table] version = 2`: every dialect gives the same rows, and no row changes another.
+
+A *dialect* is a way to write a table: its encoding, its delimiter, and its spelling of numbers, dates and categories.
+"""
 
 import csv
 import gzip
@@ -57,11 +60,12 @@ def as_csv(rows, names=NAMES, **options):
 
 
 def declared(path, **settings):
+    """Return a source that reads `path` with these `FileFormat` settings."""
     return Source.of(path, validate(FileFormat, settings, "test"))
 
 
 def assert_rows(source, rows, tmp_path):
-    """Assert that a source has these rows, split as in a plain CSV file of them, in any order."""
+    """Assert that a source has `rows` in any order, and holds out the same rows as a plain CSV file of `rows` does."""
     plain = tmp_path / "plain.csv"
     plain.write_text(as_csv(rows), encoding="utf-8")
     split = read_split(source, TABLE)
@@ -76,7 +80,8 @@ def assert_rows(source, rows, tmp_path):
 
 
 def write_dialect(path, rows, draw):
-    marks = draw.choice([",.", ".,", " ,", "'."])
+    """Write `rows` in a dialect that the random generator `draw` chooses."""
+    marks = draw.choice([",.", ".,", " ,", "'."])  # the thousands separator, then the decimal mark
     minus = draw.choice("-−")
     currency = draw.choice(["", " €", " USD"])
     form = draw.choice(["%Y-%m-%d 23:30:00+05:00", "%d.%m.%Y", "%m/%d/%Y %I:%M %p", "%d/%m/%y", "%d%b%Y", "%B %d, %Y"])
@@ -130,6 +135,7 @@ def draw_cell(draw):
 
 
 def parse_cells(cells, settings):
+    """Parse `cells` as each column of TABLE. Return a row per cell, with each column's value and missing flag."""
     block = parse_raw(TABLE.columns, RawBlock(dict.fromkeys(NAMES, cells), ","), FileFormat(**settings))
     return np.column_stack([array for name in NAMES for array in (block[name].values, block[name].missing)])
 
@@ -149,18 +155,19 @@ def test_one_more_row_changes_no_other_row_and_is_never_refused(tmp_path, seed):
     draw = random.Random(seed)
     rows = draw_rows(seed, 30)
     extra = [draw.choice([draw_cell(draw), "x" * 200_000, "1,5", "13/01/2024"]) for _ in range(4)] + ["yes"]
-    place = draw.randrange(len(rows))
+    position = draw.randrange(len(rows))
     before = tmp_path / "before.csv"
     before.write_text(as_csv(rows), encoding="utf-8")
     after = tmp_path / "after.csv"
-    after.write_text(as_csv([*rows[:place], extra, *rows[place:]]), encoding="utf-8")
-    (one,), (other,) = (list(read_blocks(path, TABLE, NAMES)) for path in (before, after))
+    after.write_text(as_csv([*rows[:position], extra, *rows[position:]]), encoding="utf-8")
+    (block_before,), (block_after,) = (list(read_blocks(path, TABLE, NAMES)) for path in (before, after))
     for name in NAMES:
-        np.testing.assert_array_equal(np.delete(other[name].values, place), one[name].values)
-    grown = [
-        len(more) - len(less) for less, more in zip(read_split(before, TABLE), read_split(after, TABLE), strict=True)
+        np.testing.assert_array_equal(np.delete(block_after[name].values, position), block_before[name].values)
+    growth = [
+        len(set_after) - len(set_before)
+        for set_before, set_after in zip(read_split(before, TABLE), read_split(after, TABLE), strict=True)
     ]
-    assert sorted(grown) == [0, 1]
+    assert sorted(growth) == [0, 1]  # the extra row joins either the training set or the held-out set
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -266,6 +273,7 @@ def test_version_1_keeps_its_reading(tmp_path):
     for version in (1, 2):
         split = read_split(path, TABLE.model_copy(update={"version": version}))
         costs[version] = np.concatenate([part.values["cost"] for part in split])
+    # Version 1 drops the first row, because "Yes" is not "yes", and cannot read the second row's cost "<2".
     np.testing.assert_array_equal(costs[1], [np.nan])
     assert sorted(costs[2]) == [1, 2]
 

@@ -164,6 +164,7 @@ def test_dates_are_read_in_their_agreed_form() -> None:
         == cell_to_day("2020-02-01T10:30:00", None)
         == cell_to_day("01.02.2020", "%d.%m.%Y")
     )
+    # A date in another form becomes NaN, which differs from itself.
     assert cell_to_day("1/2/2020", None) != cell_to_day("1/2/2020", None), "no date in this form"
 
 

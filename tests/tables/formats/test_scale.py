@@ -46,6 +46,7 @@ def write_rows(path, cells):
 
 @contextmanager
 def traced_memory():
+    """Yield a function that returns the peak of allocated memory so far, in bytes."""
     tracemalloc.start()
     try:
         yield lambda: tracemalloc.get_traced_memory()[1]
@@ -55,7 +56,10 @@ def traced_memory():
 
 @pytest.fixture
 def shares(monkeypatch):
-    """The progress that is reported, with every file counting as large and read in small blocks."""
+    """A list that collects the reported progress, as fractions. Each pass over a file starts by reporting 0.
+
+    Every file counts as large enough for progress reports, and is read in small blocks.
+    """
     monkeypatch.setattr("fedbucket.tables.formats.progress._MIN_REPORTED_BYTES", 1)
     monkeypatch.setattr("fedbucket.tables.formats.delimited._CHUNK_CHARACTERS", 8192)
     monkeypatch.setattr("fedbucket.tables.formats.arrow.BLOCK_ROWS", 1000)
@@ -89,10 +93,10 @@ def test_progress_line_needs_a_terminal_and_is_erased_on_error(tmp_path, monkeyp
             read_split(path, make_table())
         return out.getvalue()
 
-    assert read_to(Terminal()) == ""
+    assert read_to(Terminal()) == ""  # a small file gets no progress line
     monkeypatch.setattr("fedbucket.tables.formats.progress._MIN_REPORTED_BYTES", 1)
     assert read_to(io.StringIO()) == ""
-    _, line, after = read_to(Terminal()).split("\r\x1b[K")
+    _, line, after = read_to(Terminal()).split("\r\x1b[K")  # this sequence erases the current line
     assert line.startswith("reading a")
     assert line.endswith("0 %")
     assert "\x1b" not in line
@@ -123,7 +127,7 @@ def test_no_other_declaration_is_tried_beyond_a_limit(tmp_path, shares, monkeypa
         assess(path, make_table())
     with pytest.raises(TaskError, match="at most 100 characters"):
         Sites([path])
-    assert shares.count(0) == 2
+    assert shares.count(0) == 2  # each of the two calls read the file only once
 
 
 def test_a_header_beyond_the_limit_of_a_row_is_refused(tmp_path, monkeypatch):
@@ -190,4 +194,5 @@ def test_version_1_holds_out_by_the_shortest_form_of_each_number(tmp_path, monke
         cells.append(f"{value:.{decimals}f}")
     forms = [repr(float(cell)).removesuffix(".0") if cell else "" for cell in cells]
     rows = read_rows(write_rows(tmp_path / "a.csv", cells), make_table(version=1))
+    # Version 1 holds out a row if the CRC-32 of its cells, joined by NUL, is divisible by 5.
     assert rows.held_out.tolist() == [crc32(f"{form}\0no".encode()) % 5 == 0 for form in forms]

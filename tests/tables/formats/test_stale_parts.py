@@ -1,4 +1,4 @@
-"""Folders and prefixes that hold more or less than the table."""
+"""A table exported as several files is refused if its folder or bucket prefix may have stale or missing parts."""
 
 import json
 import time
@@ -19,7 +19,10 @@ from fedbucket.tables.formats.sources import list_shards
 ROWS = "a,b\n1,2\n"
 OLD = "part-0-tid-1-x.csv"
 NEW = "part-0-tid-2-x.csv"
+# A finished Databricks export. Job N writes the marker _started_N, then parts with "tid-N" in their names, and finally
+# _committed_N, which lists the parts that the job added and removed.
 CLEAN = {f"t/{NEW}": ROWS, "t/_started_2": "", "t/_committed_2": json.dumps({"added": [NEW], "removed": [OLD]})}
+# For each case, the folder to read, and the contents of all files by path.
 STALE = {
     "failed job": ("t", CLEAN | {"t/_started_3": "", "t/part-0-tid-3-x.csv": ROWS}),
     "failed attempt": ("t", CLEAN | {"t/part-0-tid-2-y.csv": ROWS}),
@@ -44,6 +47,8 @@ def bucket():
 
 @pytest.fixture(params=["folder", pytest.param("bucket", marks=pytest.mark.lengthy)])
 def place(request, tmp_path):
+    """A function that writes `files` to a folder or a bucket, and returns the local path of the table `name`."""
+
     def in_folder(name, files):
         for path, content in files.items():
             (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
@@ -73,13 +78,13 @@ def test_stray_marker_does_not_block_a_clean_export(place):
 
 def test_the_footer_of_an_unchanged_object_is_read_once(monkeypatch, tmp_path):
     store = MemoryStore(time.time, f"memory://{tmp_path.name}")
-    reads = []
+    versions_read = []
     store.create("a.parquet", bytes(20))
-    monkeypatch.setattr(store, "read_into", lambda *arguments: reads.append(arguments[-1]))
+    monkeypatch.setattr(store, "read_into", lambda *arguments: versions_read.append(arguments[-1]))
     info = store.stat("a.parquet")
     for object_info in (info, info, replace(info, version="other")):
         read_object_digest(store, object_info)
-    assert reads == [info.version, "other"]
+    assert versions_read == [info.version, "other"]
 
 
 def test_running_out_of_memory_is_a_plain_error():

@@ -45,6 +45,7 @@ def test_each_kind_of_column_becomes_its_inputs() -> None:
 def test_outliers_are_clipped_and_missing_values_imputed() -> None:
     agreed = table(columns=COLUMNS | {"a": {"kind": "numeric", "range": [0, 10], "missing": 10}})
     cells = block("-99,car,1,2020-01-02,no", "1e9,car,1,2020-01-02,no", ",car,1,2020-01-02,no", "x,car,1,2020-01-02,no")
+    # The range [0, 10] maps to [-1, 1]. The factor 2 undoes the division by √4 for the four input columns.
     assert (2 * encode_block(agreed, cells).inputs[:, 0]).tolist() == [-1, 1, 1, 1]
     assert (2 * encode_block(table(), cells).inputs[:, 0]).tolist() == [-1, 1, 0, 0], "the middle of the range"
 
@@ -60,6 +61,7 @@ def test_rows_without_a_known_target_are_left_out() -> None:
 
 def test_level_may_be_spelled_like_a_missing_value() -> None:
     levels = Category(kind="category", levels=("none", "mild", "NA"))
+    # A cell that matches no level gets the index after the last level: 3 here, and 2 below.
     assert list(parse_level_indices(levels, ["none", "mild", "", "None", "?", "NA", " none "])) == [0, 1, 3, 3, 3, 2, 0]
     with_empty_level = Category(kind="category", levels=("no", ""))
     assert list(parse_level_indices(with_empty_level, ["", "n/a", "None", "none"])) == [1, 1, 2, 2]

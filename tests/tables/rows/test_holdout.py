@@ -1,4 +1,4 @@
-"""The split of `[table] version = 2`."""
+"""How `[table] version = 2` splits a table into training rows and held-out rows."""
 
 from collections import Counter
 
@@ -14,7 +14,7 @@ from tests.support.data.tables import PATIENTS, patients, table_of, write_csv
 
 
 def count_rows_by_set(cells):
-    """Count the pairs of a row's values and whether the row is held out."""
+    """Return how often each pair (row, is held out) occurs. NaN becomes -1, so that equal rows compare equal."""
     rows = map(tuple, np.nan_to_num(cells, nan=-1).tolist())
     return Counter(zip(rows, held_out_rows(list(cells.T)), strict=True))
 
@@ -28,15 +28,15 @@ def test_a_fifth_of_every_group_of_identical_rows_is_held_out(generator):
 
 @pytest.mark.parametrize("colliding", [False, True])
 def test_one_more_row_in_any_place_adds_one_row_to_one_set(generator, monkeypatch, colliding):
-    if colliding:
+    if colliding:  # allow only seven hash values, so that different rows share a hash
         mix = holdout._mix
         monkeypatch.setattr(holdout, "_mix", lambda words: mix(words) % np.uint64(7))
     for _ in range(100):
         cells = generator.choice([0.0, -0.0, 1.0, np.nan], size=(60, 2))
-        without = count_rows_by_set(np.delete(cells, generator.integers(60), axis=0))
-        with_ = count_rows_by_set(cells)
-        assert (with_ - without).total() == 1
-        assert (without - with_).total() == 0
+        without_row = count_rows_by_set(np.delete(cells, generator.integers(60), axis=0))
+        with_row = count_rows_by_set(cells)
+        assert (with_row - without_row).total() == 1
+        assert (without_row - with_row).total() == 0
 
 
 def test_all_readers_agree_on_the_split(tmp_path, generator):

@@ -1,4 +1,4 @@
-"""Inclusion criteria, and the minimum number of rows in an exact sum."""
+"""Inclusion criteria, and the minimum number of rows in an *exact* sum, which a site sends without noise."""
 
 from datetime import date
 
@@ -120,14 +120,17 @@ def test_scoring_warns_of_rows_outside_the_criteria():
 def test_scoring_warns_of_the_month_after_a_long_range():
     table = table_of(INPUTS)
     block = {"age": ["30"] * 2, "day": ["2019-12-31", "2020-01-15"], "ward": ["a"] * 2}
-    end = date(2019, 12, 31).toordinal() - 0.2
+    end = date(2019, 12, 31).toordinal() - 0.2  # 31 December is only just outside the range, and must not count
     check = InputCheck(table, {"age": (0, 99), "day": (end - 3650, end)})
     check.add(block, parse_block(table.features, block))
     assert "1 of 2 values later" in " ".join(check.list_notes())
 
 
 def site(folder, min_rows, privacy, **table):
-    """Return a function that sums a round, the findings of `check`, and the plan. Of 60 adults, 20 have no ward."""
+    """Set up a site with 78 rows, of which 60 are adults and so meet the criteria. Twenty adults have no ward.
+
+    Return a function that computes the site's sum for a round, the findings of `check`, and the study's plan of rounds.
+    """
     path = write(folder, [f"{index},2020-01-01,{['a', 'b', ''][index % 3]},{index % 2}" for index in range(78)])
     settings = table_settings(table=schema(INPUTS, include=ADULTS, **table), privacy=privacy)
     content = {"id": "a", "data": str(path), "min_rows": min_rows}
@@ -164,7 +167,7 @@ def test_an_exact_sum_needs_the_minimum_of_complete_included_rows(tmp_path):
 def test_too_few_held_out_rows_are_left_out_of_the_evaluation(tmp_path, min_rows, is_sent):
     send, _, plan = site(tmp_path, min_rows, NO_PRIVACY)
     assert send(0).any()
-    assert send(len(plan) - 1).any() == is_sent
+    assert send(len(plan) - 1).any() == is_sent  # the last round evaluates the model
 
 
 def test_minimum_does_not_apply_under_dp(tmp_path):

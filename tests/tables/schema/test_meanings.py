@@ -1,4 +1,8 @@
-"""A proposal keeps what typed files declare, and reads events and reference levels as their users mean them."""
+"""The settings that `new` proposes keep the meaning of a file's columns.
+
+Durations and the order of categories follow the file's own types. The outcome's event and each category's reference
+level are the ones that a statistician would expect.
+"""
 
 from collections import Counter
 from datetime import timedelta
@@ -32,6 +36,8 @@ GLM = RegressionRequest()
 
 @pytest.fixture
 def draft(tmp_path):
+    """A function that writes a.parquet with the columns x, y and `columns`, and drafts a study of that file."""
+
     def draft(request=GLM, scope=None, **columns):
         frame = pd.DataFrame({"x": np.arange(ROWS) % 17 / 2, "y": np.arange(ROWS) % 3 == 0} | columns)
         frame.to_parquet(tmp_path / "a.parquet", row_group_size=250)
@@ -44,6 +50,7 @@ def draft(tmp_path):
 def test_a_duration_is_read_in_days_whatever_its_ticks(draft, tmp_path, unit):
     stay = pd.to_timedelta(DAYS, unit="D").astype(f"timedelta64[{unit}]")
     settings = draft(RegressionRequest(time="stay", event="y"), stay=stay).settings
+    # A tick is the unit in which the file stores a duration. A site's own conversion factor must not apply to the days.
     converted = Source.of(tmp_path / "a.parquet", FileFormat(columns={"stay": {"factor": 1e-9}}))
     assert read_split(converted, settings.table).training.values["stay"].tolist() == DAYS.tolist()
     assert 400 < settings.table.survival.grid[-1] < 800
@@ -53,7 +60,7 @@ def test_a_duration_is_read_in_days_whatever_its_ticks(draft, tmp_path, unit):
 def test_older_study_reads_ticks_and_check_reports_it(draft, tmp_path):
     table = draft(stay=pd.to_timedelta(DAYS, unit="D").astype("timedelta64[s]")).settings.table
     earlier = table.model_copy(update={"columns": table.columns | {"stay": Numeric(kind="numeric")}})
-    assert read_split(tmp_path / "a.parquet", earlier).training.values["stay"][0] == 86_400
+    assert read_split(tmp_path / "a.parquet", earlier).training.values["stay"][0] == 86_400  # one day in seconds
     assert check(tmp_path / "a.parquet", earlier).raw_durations == ("stay",)
     assert check(tmp_path / "a.parquet", table).raw_durations == ()
 
@@ -147,6 +154,7 @@ def test_the_reference_is_natural_or_common(draft, sizes, reference):
 
 
 def test_numbers_that_look_like_dates_get_a_hint(draft):
+    # Excel's day number 44,000 is in 2020, and the Unix time 1.7e9 is in 2023.
     doubts = draft(seen=44_000 + DAYS % 90, sent=1.7e9 + 86_399 * DAYS).proposal.doubtful
     assert "serial dates" in doubts["seen"]
     assert "seconds since 1970" in doubts["sent"]

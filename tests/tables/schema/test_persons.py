@@ -1,4 +1,4 @@
-"""A person as the unit: finding the column, the split, the bound on all of a person's rows, and the ledger."""
+"""Privacy per person: finding the person column, holding out whole persons, bounding their effect, and the ledger."""
 
 import csv
 from dataclasses import replace
@@ -40,6 +40,7 @@ def by_person(**more):
 
 @pytest.mark.parametrize("count", [1, 7, 1000])
 def test_removing_a_person_moves_every_sum_by_at_most_the_bound(tmp_path, generator, count):
+    """The bound is 1 in every round, both for the model state of a real fit and for one that an attacker chooses."""
     settings = by_person()
     header = ["id", *PATIENTS, "y"]
     learner = learner_of(settings)
@@ -48,6 +49,7 @@ def test_removing_a_person_moves_every_sum_by_at_most_the_bound(tmp_path, genera
     states = list(honest_states(learner, without.training))
     largest_moves = np.zeros(settings.total_rounds)
     for person in ("x1", "x2", "x3", "x4", "x5", "x6", "x7", "x8"):
+        # The added person has `count` rows. About three quarters are identical, so that their effects add up.
         rows = [*others, *visits(person, 1, generator) * (count - count // 4), *visits(person, count // 4, generator)]
         file = write(tmp_path / "with.csv", header, [rows[index] for index in generator.permutation(len(rows))])
         with_person = read_split(file, settings.table, per_person=True)
@@ -82,9 +84,9 @@ def test_more_rows_per_person_do_not_hurt(generator):
     losses = []
     for seed in range(8):
         rows = patients(2500, generator)
-        five = Columns(rows.values, person_weights(np.arange(2500) // 5))
-        one = rows.take(slice(0, None, 5))
-        models = (fit(table, training, seed=seed)[0] for training in (five, one))
+        five_per_person = Columns(rows.values, person_weights(np.arange(2500) // 5))
+        one_per_person = rows.take(slice(0, None, 5))
+        models = (fit(table, training, seed=seed)[0] for training in (five_per_person, one_per_person))
         losses.append([measure(model.outputs(test.values), test.values["y"])["log_loss"] for model in models])
     with_five, with_one = np.mean(losses, axis=0)
     assert with_five <= with_one
@@ -124,6 +126,7 @@ def test_the_person_column_can_be_named_or_declined(tmp_path, generator):
 
 
 def test_level_needs_twenty_persons_to_be_proposed(tmp_path):
+    # "isolation" has 190 rows, but only 19 persons.
     rows = [[7001 + n, "isolation" if n < 19 else "ab"[n % 2], n % 3 % 2] for n in range(80) for _ in range(10)]
     proposal = propose([write(tmp_path / "a.csv", ["MRN", "ward", "y"], rows)])
     assert proposal.table.columns["ward"].levels == ("a", "b")
@@ -171,6 +174,7 @@ def test_measurements_are_not_taken_for_persons_or_identifiers(tmp_path):
 
 
 def test_unknown_patient_code_keeps_the_person_column(tmp_path):
+    # The IDs run from -1 to 48, where -1 stands for an unknown patient.
     rows = [[row % 50 - 1, row % 7, row % 2] for row in range(400)]
     assert propose([write(tmp_path / "a.csv", ["pt_id", "x", "y"], rows)]).table.person == "pt_id"
 

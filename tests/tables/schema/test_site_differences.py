@@ -7,6 +7,7 @@ from fedbucket.tables.schema.proposal import propose
 
 
 def write_site(folder, smoker=("no", "yes"), scale=1):
+    """Write a site's table. `smoker` is the site's spelling of no and yes, and `scale` multiplies its doses."""
     folder.mkdir()
     rows = "".join(f"{(50 + row % 31) * scale},{smoker[row % 3 == 0]},{smoker[row % 2]}\n" for row in range(120))
     (folder / "data.csv").write_text(f"dose,smoker,target\n{rows}")

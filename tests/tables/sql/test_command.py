@@ -1,4 +1,4 @@
-"""`fedbucket extract`: what it publishes, what it refuses, and what it never shows."""
+"""`fedbucket extract` writes only complete results, refuses bad queries and paths, and never shows a password."""
 
 import logging
 import os
@@ -24,6 +24,7 @@ LATE_FAILURE = NUMBERS.format(50_000) + "SELECT abs(-9223372036854725808 - n) AS
 
 
 def list_files():
+    """Return the names of the files that the command has left in the current folder."""
     return {path.name for path in Path().rglob("*")} - {"site.db", "cohort.sql"}
 
 
@@ -50,10 +51,11 @@ def test_rows_stream_without_early_publication(database, tmp_path):
 
 
 def test_long_texts_get_small_batches_and_several_row_groups(sqlite, tmp_path):
-    totals = []
+    rows_after_batch = []
+    # 400 rows of 100,000 characters each.
     query = Query(NUMBERS.format(400) + "SELECT printf('%100000d', n) AS x FROM numbers")
-    extract_table(Database.from_url(sqlite.url), query, str(tmp_path / "wide.parquet"), totals.append)
-    assert len(totals) > 50
+    extract_table(Database.from_url(sqlite.url), query, str(tmp_path / "wide.parquet"), rows_after_batch.append)
+    assert len(rows_after_batch) > 50
     assert parquet.read_metadata(tmp_path / "wide.parquet").num_row_groups == 3
 
 
@@ -195,7 +197,8 @@ def test_an_extract_in_a_bucket_is_replaced_only_by_a_complete_one(extract, sqli
         open_with_sdk(bucket).make()
         url = f"{bucket}/tables/cohort.parquet"
         extract(sqlite.url, ONE, "--out", url)
-        large = NUMBERS.format(20) + "SELECT hex(randomblob(500000)) AS x FROM numbers"  # several parts
+        # Twenty rows of 1 MB each, so that the upload has several parts.
+        large = NUMBERS.format(20) + "SELECT hex(randomblob(500000)) AS x FROM numbers"
         assert "query has changed" in extract(sqlite.url, large, "--out", f"{bucket}/tables/").stderr
         extract(sqlite.url, LATE_FAILURE, "--out", url, status=1)
         assert list_files() == set()

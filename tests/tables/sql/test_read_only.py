@@ -14,6 +14,7 @@ from tests.support.data.extracts import cells
 
 TABLE = "CREATE TABLE t (x TEXT); INSERT INTO t VALUES ('kept')"
 WRITES = ["DELETE FROM t", "TRUNCATE TABLE t", "DROP TABLE t", "CREATE OR REPLACE TABLE t (x TEXT)"]
+# Texts that must be refused: several statements, hidden writes, calls with side effects, and an unclosed string.
 SCRIPTS = [
     "SELECT * FROM t;\nCOMMIT;\nDELETE FROM t",
     "SELECT 1; SELECT 2",
@@ -32,6 +33,7 @@ SCRIPTS = [
     'SELECT * FROM "enable_logging"()',
     "SELECT 'open",
 ]
+# Harmless queries that only resemble writes or scripts. Each must be accepted.
 QUERIES = [
     "WITH copy AS (SELECT x FROM t) SELECT x, count(*) OVER w AS set_config FROM copy WINDOW w AS (PARTITION BY x)",
     "WITH RECURSIVE a(n) AS (SELECT 1), query(x) AS (SELECT x FROM t) SELECT x, 'set_config()' AS y FROM query",
@@ -192,8 +194,8 @@ def list_account_warnings(extract, database, **account):
 def test_an_account_that_may_do_more_than_read_gets_a_warning(extract, request, server, grant, expected):
     database = request.getfixturevalue(server)
     user = f"{database.name}_user"
-    password = "PASSWORD" if server == "postgresql" else "IDENTIFIED BY"
-    database.execute(f"{TABLE}; CREATE USER {user} {password} 'made-up'")
+    password_keyword = "PASSWORD" if server == "postgresql" else "IDENTIFIED BY"
+    database.execute(f"{TABLE}; CREATE USER {user} {password_keyword} 'made-up'")
     database.execute(f"GRANT SELECT ON t TO {user}; GRANT {grant} TO {user}")
     assert list_account_warnings(extract, database, username=user, password="made-up") == expected
     assert list_account_warnings(extract, database) == ["change the database", "create files"]

@@ -16,6 +16,7 @@ both_drivers = pytest.mark.parametrize("any_database", ["postgresql", "psycopg2"
 
 
 def list_value_warnings(done):
+    """Return a command's warnings, except those about the account's permissions."""
     return [line for line in done.stderr.splitlines() if "this account may" not in line]
 
 
@@ -39,6 +40,7 @@ def test_an_interval_that_may_have_years_gets_a_warning(extract, any_database):
     columns = f"age({now}, {born}) AS lived, INTERVAL '29 days' AS stay, {now}::date - {born}::date AS days"
     done = extract(any_database.url, f"SELECT {columns}")
     assert [line.split(":")[1] for line in list_value_warnings(done)] == [" column 'lived'"]
+    # The interval is 65 years, counted as 360 days each with DuckDB and 365 with PostgreSQL. In fact, 23,742 days pass.
     assert int(cells("lived")[0]) == (23400 if "duckdb" in any_database.url else 23725)
     assert int(cells("days")[0]) == 23742
 
@@ -110,6 +112,7 @@ def test_a_result_that_the_server_cut_short_is_not_published(extract, mariadb):
 
 @pytest.mark.parametrize(("rows", "lines"), [(100, 1), (70_000, 2)])
 def test_server_warnings_are_shown_once_and_overflow_is_noted(extract, mariadb, rows, lines):
+    """Each row causes a warning, and the server keeps at most 65,535. A second line reports that this limit was hit."""
     done = extract(mariadb.url, f"SELECT CAST(CONCAT('<', seq) AS DOUBLE) AS x FROM seq_1_to_{rows}")
     assert "'<1'" in done.stderr
     assert len(list_value_warnings(done)) == lines

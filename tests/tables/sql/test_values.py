@@ -22,6 +22,7 @@ from tests.support.data.extracts import NUMBERS, cells
 
 
 def parsed(columns, declared=None):
+    """Return the extract's column x, parsed with the study's `columns` and the site's `declared` file format."""
     (block,) = read_raw("cohort.parquet", ["x"])
     return parse_raw(columns, block, declared or FileFormat())["x"]
 
@@ -109,6 +110,7 @@ def test_postgresql_types_ignore_server_and_host_settings(extract, postgresql, z
 
 
 def draw_patients(rows):
+    """Yield two rows per patient. The IDs are so large that converting them to floats would merge patients."""
     random = np.random.default_rng(1)
     for number in range(rows):
         dose = round(random.uniform(1, 9), 3)
