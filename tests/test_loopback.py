@@ -14,7 +14,8 @@ from tests.support.patience import PATIENCE
 
 
 def reset(connection):
-    """Close a socket as the end of a process with unread data does: the peer gets ECONNRESET."""
+    """Close a socket so that the peer gets ECONNRESET, as when a process exits with unread data."""
+    # Lingering with a timeout of 0 makes `close` send a reset.
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     connection.close()
 
@@ -37,6 +38,7 @@ def test_emulator_is_silent_on_a_connection_reset(capfd):
         connection = HTTPConnection(emulator.environment["STORAGE_EMULATOR_HOST"].removeprefix("http://"))
         connection.request("GET", "/emulator/served")
         connection.getresponse().read()
+        # The emulator's newest thread handles this connection. Once it has ended, any traceback has been printed.
         threads = Path(f"/proc/{emulator.pid}/task")
         handler = max(threads.iterdir(), key=lambda thread: int(thread.name))
         reset(connection.sock)

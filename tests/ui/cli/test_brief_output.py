@@ -1,4 +1,4 @@
-"""`new` and `start` end briefly, but always print warnings and what a person must confirm."""
+"""`new` and `start` end with a short summary, but always print warnings and the facts that a person must confirm."""
 
 import re
 import shlex
@@ -39,6 +39,7 @@ def start(*options, **more):
 
 
 def ending_of(output):
+    """Return the lines of the output's last paragraph."""
     return output.rpartition("\n\n")[2].splitlines()
 
 
@@ -47,6 +48,7 @@ def without_notices(output):
 
 
 def next_command(output):
+    """Return the arguments of the command that the output suggests after "next:"."""
     return shlex.split(output.rpartition("next: ")[2].replace("\\\n", ""))[1:]
 
 
@@ -55,7 +57,7 @@ def test_many_sites_and_columns_lengthen_neither_output():
     created = run("new", "study", "--from", *write_sites(SITES, columns=40)).stdout
     assert len(without_notices(created).splitlines()) <= 14
     assert max(map(len, created.splitlines())) <= 100
-    for key in Path("study/clients").glob("*.key"):  # only the sites keep them, or `start` warns
+    for key in Path("study/clients").glob("*.key"):  # `start` warns if the coordinator still has the sites' keys
         key.unlink()
     started = start("--task", "table")
     assert len(ending_of(without_notices(started))) <= 13
@@ -115,7 +117,7 @@ def test_omitted_setting_warns_of_a_superseded_method(line):
     run("new", "study", "--from", *write_sites("ab"))
     file = Path("study/federation.toml")
     file.write_text(file.read_text().replace(f"\n{line}\n", "\n"))
-    if line == "method = 2":  # the secret hold-out needs it
+    if line == "method = 2":
         file.write_text(file.read_text().replace('holdout = "secret"', ""))
     warnings = " ".join(start("--task", "table").split()).partition("superseded method")[2]
     if line:

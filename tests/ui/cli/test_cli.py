@@ -57,6 +57,7 @@ def test_run_writes_summary_model_and_report(finished: Path) -> None:
     assert [line["round"] for line in rounds_of(run)] == list(range(ROUNDS))
     assert all(line["accuracy"] is not None and line["spans"] for line in rounds_of(run))
     assert "clinic" in (run / "report.html").read_text()
+    # Each span is [step, client, start time, end time].
     times = [time for line in rounds_of(run) for _, _, *span in cast(list[list[float]], line["spans"]) for time in span]
     assert summary["seconds"] == round(max(times) - min(times), 1)
     stored = run / "buckets" / "parent" / "clinic" / "public" / "models" / f"{ROUNDS:06d}.safetensors"
@@ -92,6 +93,7 @@ def test_status_verify_and_report_of_a_finished_run(finished: Path) -> None:
 def test_bucket_report_matches_the_run_folder(finished: Path) -> None:
     bucket = (finished / "runs" / "clinic" / "buckets" / "parent").as_uri()
     report = json.loads(fedbucket("report", bucket, "--json", cwd=finished).stdout)
+    # Only a local run records these fields, so they are set to None on both sides.
     local_fields = dict.fromkeys(("accuracy", "metrics", "seconds", "spans"))
     assert [line | local_fields for line in report["rounds"]] == [
         line | local_fields for line in rounds_of(finished / "runs" / "clinic")
@@ -126,7 +128,8 @@ def test_status_and_verify_take_the_url_of_a_parent_bucket(finished: Path, tmp_p
 
 def test_verify_finds_a_changed_model(finished: Path, tmp_path: Path) -> None:
     subprocess.run(["cp", "-r", str(finished / "runs" / "clinic"), str(tmp_path / "copy")], check=True)
-    assert "0 bad" in fedbucket("verify", tmp_path / "copy", cwd=tmp_path).stdout  # a copy has other versions
+    # The copied files have new object versions, which `verify` must tolerate.
+    assert "0 bad" in fedbucket("verify", tmp_path / "copy", cwd=tmp_path).stdout
     model = tmp_path / "copy" / "buckets" / "parent" / "clinic" / "public" / "models" / "000002.safetensors"
     data = bytearray(model.read_bytes())
     data[-1] ^= 1
@@ -140,6 +143,7 @@ def test_verify_finds_a_changed_model(finished: Path, tmp_path: Path) -> None:
 
 @pytest.mark.lengthy
 def test_chaos_changes_no_byte_of_the_model(finished: Path) -> None:
+    """`--chaos SEED` delays, repeats and reorders the events."""
     fedbucket("run", "clinic/federation.toml", "--out", "runs/chaos", "--chaos", 7, cwd=finished)
     assert model_of(finished / "runs" / "chaos") == model_of(finished / "runs" / "clinic")
 
@@ -188,18 +192,20 @@ def interrupted(
 def test_ctrl_c_stops_training_and_the_run_resumes(finished: Path) -> None:
     task = finished / "clinic" / "task.py"
     original = task.read_text()
-    trains = finished / "trains"
-    slow = f"\n\ndef loss(output, target):\n    open({str(trains)!r}, 'w')\n    __import__('time').sleep(600)\n"
+    training_marker = finished / "trains"
+    sleeping_loss = (
+        f"\n\ndef loss(output, target):\n    open({str(training_marker)!r}, 'w')\n    __import__('time').sleep(600)\n"
+    )
     command = [sys.executable, "-m", "fedbucket", "run", "clinic/federation.toml", "--out", "runs/interrupted"]
     run = finished / "runs" / "interrupted"
-    task.write_text(original + slow)
+    task.write_text(original + sleeping_loss)
     try:
         for marker, signal_number in (
             (run / ".running", signal.SIGINT),
-            (trains, signal.SIGINT),
-            (trains, signal.SIGTERM),
+            (training_marker, signal.SIGINT),
+            (training_marker, signal.SIGTERM),
         ):
-            trains.unlink(missing_ok=True)
+            training_marker.unlink(missing_ok=True)
             message = interrupted(command, finished, marker.exists, signal_number)
             assert "rerun the command to resume" in message
             assert not {"Traceback", "Aborted", "leaked"} & set(message.replace("!", " ").split())
@@ -345,7 +351,7 @@ def test_bad_paths_and_names_give_plain_errors(tmp_path: Path) -> None:
 
 
 def test_template_split_is_stable_when_a_row_is_removed(tmp_path: Path) -> None:
-    """Otherwise the row counts twice, and the unit that is protected is half of what was agreed."""
+    """If removing one row moved another row into or out of training, ε for a single example would not hold."""
     task = load_task(new_federation(tmp_path).parent / "task.py")
     header, *rows = (tmp_path / "clinic" / "data" / "hospital-c.csv").read_text().splitlines()
 

@@ -15,7 +15,8 @@ from fedbucket.tables.blocks import scratch
 from tests.support.patience import PATIENCE
 from tests.support.studies.member_folders import run
 
-# A command that copies rows into each kind of folder, and waits for a line of input.
+# A command that copies a row into three folders (default scratch, a chosen scratch folder, and an output's staging
+# folder), and waits for a line of input. Its argument, SIG_DFL or SIG_IGN, says how signals are handled at the start.
 HOLDING = """
 import signal, sys
 from pathlib import Path
@@ -78,7 +79,7 @@ def test_a_signal_deletes_every_copy(number, status):
 @pytest.mark.lengthy
 def test_next_command_deletes_only_abandoned_copies():
     with holding() as process:
-        run("keygen", "--help")
+        run("keygen", "--help")  # any command cleans up, but these copies are still in use
         assert len(list_copies()) == 3
         process.kill()
     assert len(list_copies()) == 3

@@ -20,7 +20,8 @@ from tests.support.studies.member_folders import run
 
 pytestmark = [pytest.mark.lengthy, pytest.mark.skipif(sys.platform != "linux", reason="the cap reads /proc")]
 
-LARGE = 2**26  # numbers of four bytes, which take twice the memory that the cap leaves
+LARGE = 2**26  # this many four-byte numbers take 256 MiB, twice what CAPPED allows
+# Runs a command with at most 128 MiB of memory beyond that of its imports.
 CAPPED = """
 import re, resource, sys
 from fedbucket.ui.cli import load_command, main
@@ -98,7 +99,7 @@ def test_a_wide_file_is_refused_from_its_header():
 
 @pytest.mark.parametrize(("columns", "limit"), [(2500, "2,000"), (20_001, "20,000")])
 def test_a_wide_frame_is_refused_before_its_rows_are_surveyed(monkeypatch, columns, limit):
-    monkeypatch.delattr(trial_sites, "Sites")
+    monkeypatch.delattr(trial_sites, "Sites")  # so that any attempt to survey the rows fails
     with pytest.raises(FedbucketError, match=f"at most {limit} columns"):
         fedbucket.new(pd.DataFrame(np.zeros((9, columns))).add_prefix("gene"), sites=3)
 
@@ -114,6 +115,6 @@ def test_chosen_inputs_may_come_from_a_wide_frame(monkeypatch):
 
 
 def test_estimator_refuses_too_many_inputs_early(monkeypatch):
-    monkeypatch.delattr(trial_sites, "Sites")
+    monkeypatch.delattr(trial_sites, "Sites")  # so that any attempt to survey the rows fails
     with pytest.raises(FedbucketError, match="at most 2,000 columns"):
         fedbucket.FederatedRegressor(n_sites=3).fit(np.zeros((9, 2500)), np.arange(9))

@@ -1,4 +1,7 @@
-"""Error messages for a new user's mistakes state the place, the expected and actual value, and the fix."""
+"""Error messages for a new user's mistakes state the place, the expected and actual value, and the fix.
+
+`run_cli` expects exit status 1 unless a test passes another `status`.
+"""
 
 import json
 import re
@@ -26,6 +29,7 @@ ROOT = Path(__file__).parents[3]
 FINISHED_TWO_ROUNDS = re.compile(r"Finished clinic[^:]*: \w+ sites, (2|two) rounds")
 
 
+# Appended to a task, this sets all of the model's initial weights to zero.
 ZEROS = """
 
 drawn = model
@@ -293,7 +297,7 @@ def test_nan_input_names_the_client_and_column(clinic: Path, run_cli: RunCli) ->
     change(clinic / "task.py", "skiprows=1, dtype=np.float32, ndmin=2", "skip_header=1, dtype=np.float32")
     header, first, *rows = (clinic / "data/hospital-b.csv").read_text().splitlines()
     cells = [row.split(",") for row in rows]
-    for row in cells[:10]:  # one of them is in the training split at least
+    for row in cells[:10]:  # ten rows, so that at least one is a training row
         row[3] = ""
     (clinic / "data/hospital-b.csv").write_text("\n".join([header, first, *map(",".join, cells)]))
     output = run_cli("run", "clinic/federation.toml", status=4)
@@ -353,9 +357,9 @@ def test_typo_gets_a_line_number_and_suggestion(clinic: Path, run_cli: RunCli) -
     change(clinic / "federation.toml", "examples = 150", "exmples = 150")
     change(clinic / "federation.toml", "rounds = 2\n", "rounds = 2\nlocal_epochs = 3\n")
     output = run_cli("run", "clinic/federation.toml")
-    lines = [line.partition(" ")[0] for line in (clinic / "federation.toml").read_text().splitlines()]
+    first_words = [line.partition(" ")[0] for line in (clinic / "federation.toml").read_text().splitlines()]
     for path, meant in (("train.learning_rte", "learning_rate"), ("client[1].exmples", "examples")):
-        line = lines.index(path.partition(".")[2]) + 1
+        line = first_words.index(path.partition(".")[2]) + 1
         assert re.search(rf'{re.escape(path)}: no such field, got .*; did you mean "{meant}"\? \(line {line}\)', output)
     assert 'local_epochs: no such field, got 3; did you mean "local_epochs" in [train]? (line 4)' in output
 
@@ -398,6 +402,7 @@ def test_a_mistake_in_local_toml_has_its_line(clinic: Path, run_cli: RunCli) -> 
 
 
 def weights(path: Path, metadata: dict[str, str] | None = None, **arrays: NDArray[Any]) -> Path:
+    """Write a safetensors file. Underscores in a keyword become dots, so `e_weight` is the tensor "e.weight"."""
     path.write_bytes(layout.dump({name.replace("_", "."): array for name, array in arrays.items()}, metadata or {}))
     return path
 
@@ -493,7 +498,7 @@ def test_unsupported_weight_files_are_refused(clinic: Path, run_cli: RunCli) -> 
     intact = Path("damaged.npz").read_bytes()
     Path("damaged.npz").write_bytes(intact[:600] + b"\xff" * 20 + intact[620:])
     np.savez("long.npz", w=np.ones(3, np.longdouble))
-    Path("old.pt").write_bytes(b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19.")
+    Path("old.pt").write_bytes(b"\x80\x02\x8a\nl\xfc\x9cF\xf9 j\xa8P\x19.")  # the signature of PyTorch's old format
     command = ("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init")
     for file, expected in {
         "text.npz": "expected numbers of at most 64 bits, got something else in classes",
@@ -508,6 +513,7 @@ def test_unsupported_weight_files_are_refused(clinic: Path, run_cli: RunCli) -> 
 
 
 def test_tied_weights_are_read_from_metadata(clinic: Path, run_cli: RunCli) -> None:
+    # The metadata entry "h.weight": "e.weight" says that h.weight is a second name for e.weight.
     file = weights(Path("given"), {"h.weight": "e.weight", "format": "pt"}, e_weight=np.ones((4, 3), np.float32))
     run_cli("start", "clinic/federation.toml", "--parent", Path("bucket").resolve().as_uri(), "--init", file, status=0)
     assert read_initial_model("bucket").keys() == {"e.weight", "h.weight"}
@@ -666,6 +672,7 @@ def test_reserved_tensor_name_is_refused(clinic: Path, run_cli: RunCli) -> None:
 
 
 def test_example_without_dependencies_names_the_fix() -> None:
+    # With -S, Python does not see any installed package.
     result = subprocess.run(
         [sys.executable, "-S", "-m", "examples.digits"], cwd=ROOT, capture_output=True, text=True, check=False
     )

@@ -1,4 +1,8 @@
-"""The commands that read a study, in each of its states: for the parent, a direct member and a relayed one."""
+"""The commands that read a study, in each of its states, for the parent and for two members.
+
+The member "alder" reads the parent bucket itself. The member "birch" is *relayed*: its commands see only the copies
+that its cloud function makes. The default study has five rounds, of which two fit the model.
+"""
 
 import pytest
 import tomlkit
@@ -56,6 +60,7 @@ def grove(tmp_path_factory):
 
 @pytest.fixture(params=["parent", "alder", "birch"])
 def place(request, grove):
+    """Where one party reads studies from: the parent bucket's URL, or a member's client.toml."""
     if request.param == "parent":
         return grove.bucket.url
     return grove.file(request.param)
@@ -81,11 +86,11 @@ def test_every_reading_command_answers_in_every_state(grove, place, study, tmp_p
     assert fedbucket.open(place, study).finished == (state not in {"waiting", "running"})
     scored = run("predict", place, grove.root / "alder/rows.csv", *arguments[1:])
     assert scored.exit_code == model_status, scored.output
-    is_copy = place == grove.file("birch")
+    is_relayed = place == grove.file("birch")
     exported = run("export", *arguments, "--to", "json", "--out", tmp_path / "export")
-    nothing_to_export = state == "waiting" or (is_copy and state == "running")
+    nothing_to_export = state == "waiting" or (is_relayed and state == "running")
     assert exported.exit_code == (1 if nothing_to_export else 0), exported.output
-    assert run("verify", *arguments).exit_code == (1 if is_copy else 0)
+    assert run("verify", *arguments).exit_code == (1 if is_relayed else 0)
     if place != grove.bucket.url:
         assert run("check", *arguments).exit_code == run("approve", place, study, "--show").exit_code == 0
         assert run("client", "evaluate", *arguments).exit_code == model_status

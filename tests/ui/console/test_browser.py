@@ -33,7 +33,7 @@ _WORDS_IN_VIEW = """() => {
 
 
 class Person:
-    """Operates one tab. `check` asserts that axe finds no accessibility violation and that nothing overflows."""
+    """The user of one browser tab, with a mouse or with only a keyboard."""
 
     def __init__(self, context, link, has_mouse):
         self.page = context.new_page()
@@ -45,6 +45,7 @@ class Person:
         self.page.goto(link)
 
     def reach(self, control):
+        """Focus a control, by clicking it or by pressing Tab until it has the focus."""
         if self.has_mouse:
             return control.click()
         for _ in range(_MAX_TAB_PRESSES):
@@ -59,6 +60,7 @@ class Person:
             self.page.keyboard.press(key)
 
     def follow(self, role, name, is_checked=True):
+        """Activate a link or button, wait for the next page, and run `check` on it if `is_checked`."""
         with self.page.expect_navigation():
             self.press(self.page.get_by_role(role, name=name, exact=isinstance(name, str)))
         if is_checked:
@@ -69,6 +71,7 @@ class Person:
         self.page.keyboard.type(text)
 
     def check(self):
+        """Assert that the page has no logged error, no accessibility violation, and no horizontal overflow."""
         from axe_playwright_python.sync_playwright import Axe
 
         assert self.errors == []
@@ -107,6 +110,7 @@ def test_member_approves_and_scores_by_keyboard(browser, folders):  # noqa: F811
         assert "against an average of" in page.inner_text(".answer")
         person.follow("link", "Study grove.first", is_checked=False)
         person.follow("link", "Score a case or a file", is_checked=False)
+        # Lower the page's upload limit to 0, so that a file of one byte is too large.
         page.get_by_label("Table").set_input_files({"name": "a.csv", "mimeType": "", "buffer": b"x"})
         page.get_by_label("Table").evaluate(
             "input => { input.dataset.limit = 0; input.dispatchEvent(new Event('change')) }"
@@ -203,12 +207,12 @@ def fill_in(page, kind, purpose, choices, unticked):
 def test_six_studies_run_without_the_command_line(browser, tmp_path):  # noqa: F811
     hospitals = Hospitals(tmp_path, ["lyon"], rows=5000)
     with (
-        serve_console(hospitals.url) as office,
-        serve_console(str(hospitals.file("lyon"))) as ward,
+        serve_console(hospitals.url) as coordinator_console,
+        serve_console(str(hospitals.file("lyon"))) as member_console,
         browser.new_context(viewport=SCREEN) as context,
     ):
-        coordinator = Person(context, office.link, has_mouse=True)
-        member = Person(context, ward.link, has_mouse=True)
+        coordinator = Person(context, coordinator_console.link, has_mouse=True)
+        member = Person(context, member_console.link, has_mouse=True)
         for number, (kind, purpose, choices, unticked, answer) in enumerate(STUDIES):
             is_first = number == 0
             coordinator.follow("link", "New study", is_checked=is_first)

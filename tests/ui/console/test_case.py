@@ -1,4 +1,4 @@
-"""One case is shown as a risk beside the average, with the contributions that produce it."""
+"""The console scores a *case*, which is one row typed into a form, and shows its risk and each input's contribution."""
 
 import re
 from types import SimpleNamespace
@@ -20,7 +20,10 @@ GLM = {"version": 2, "method": 2, "task": "classification", "target": "sick", "m
 
 @pytest.fixture(scope="module")
 def folders(tmp_path_factory):
-    """A tenth are smokers, of whom 40 % are sick, against 5 % of the others: 8.5 % in all. Those fall sick on day 1."""
+    """A member with 2,000 rows, of which a tenth are smokers.
+
+    40 % of the smokers and 5 % of the others are sick, which is 8.5 % of all rows. Every sickness starts on day 1.
+    """
     folders = MemberFolders(tmp_path_factory.mktemp("cases"), clients=("birch",))
     rows = ["yes,yes,1,c,9"] * 80 + ["yes,no,9,b,9"] * 120 + ["no,yes,1,c,4"] * 90 + ["no,no,9,a,4"] * 1710
     (folders.root / "birch/rows.csv").write_text("\n".join(["smoker,sick,days,grade,cost", *rows]))
@@ -28,7 +31,7 @@ def folders(tmp_path_factory):
 
 
 def score(folders, study, table, **fields):
-    """Return the pages of a smoker and of another case."""
+    """Run a study, and return the pages of two cases, whose first input is 1 and 0. For "smoker", 1 means yes."""
     finish(folders, study=study, table=table, client=[{"id": "birch", "examples": 2000}], **EXACT)
     visitor = Visitor(folders.file("birch"))
     return [text(visitor.post("score/case", f"grove.{study}", input0=level, **fields)) for level in "10"]
@@ -40,6 +43,7 @@ def read_risk(page):
 
 
 def read_factor(page):
+    """Return the factor by which the input "smoker" multiplies the case's odds."""
     return float(re.search(r"smoker: \w+ × ([\d.]+)", page)[1])
 
 
@@ -70,6 +74,7 @@ def test_logistic_risk_is_that_of_the_modelled_class(folders, reference, risk, a
     smoker, other = score(folders, f"odds-{reference}", table)
     assert f"Risk of sick = {'yes' if reference == 'no' else 'no'}" in smoker
     assert read_risk(smoker) == pytest.approx((risk, average), abs=0.5)
+    # The odds ratio is (40 / 60) / (5 / 95) = 38 / 3. It is inverted if the model predicts "no".
     assert (read_factor(smoker), read_factor(other)) == pytest.approx(((38 / 3) ** power, 1), rel=0.01)
 
 
@@ -86,6 +91,7 @@ def test_a_survival_model_gives_the_risk_at_its_horizon(folders):
 def test_several_classes_each_get_their_probability(folders):
     grade = {"grade": {"kind": "category", "levels": ["a", "b", "c"]}}
     smoker, _ = score(folders, "grades", TABLE | {"target": "grade", "columns": SMOKER | grade})
+    # One row for each of the grades a, b and c. The columns are the case's percentage and the average percentage.
     percentages = np.array(re.findall(r"grade = \w <?(\d+) % (\d+) %", smoker), int)
     assert percentages[:, 1] == pytest.approx([85.5, 6, 8.5], abs=2)
     assert percentages[1, 0] > percentages[2, 0] > percentages[0, 0]

@@ -1,4 +1,4 @@
-"""A member's console shows its own client's failure, and the client retries as soon as that may help."""
+"""A member's console shows when its own client process fails, and the process retries once the cause may be fixed."""
 
 import os
 import re
@@ -18,11 +18,11 @@ pytestmark = pytest.mark.lengthy
 
 @pytest.fixture
 def rows(folders):
-    """The path of alder's table, which is moved away after a count has started."""
+    """The original path of alder's table, which is renamed to moved.csv after a study of counts has started."""
     folders.start(table=COUNT, rounds=1)
     folders.approve("alder")
     folders.approve("birch")
-    folders.entries.pop(0)  # `step` then leaves alder alone
+    folders.entries.pop(0)  # so that `step` does not poll for alder
     folders.step(2)
     path = folders.root / "alder/rows.csv"
     path.rename(path.with_name("moved.csv"))
@@ -61,7 +61,7 @@ def test_missing_table_is_shown_locally_and_soon_retried(folders, alder, coordin
     assert "rows.csv" not in pages["coordinator"]
     assert not any(b"rows.csv" in content for content in list_files(folders.root / "parent").values())
     assert has_answered(folders)
-    assert sum(pauses[3:-1]) <= 3
+    assert sum(pauses[3:-1]) <= 3  # once the table is back, the client answers within 3 seconds
     assert "fedbucket is running at our site. Last poll" in pages["afterwards"]
     assert "retrying" not in caplog.text  # such a line at every poll would bury the error
     assert "fedbucket is not running at our site" in text(alder.overview())

@@ -1,4 +1,4 @@
-"""A member decides in the console, under the rules of the commands."""
+"""A member approves, declines or withdraws in the console, under the same rules as on the command line."""
 
 import re
 from concurrent.futures import ThreadPoolExecutor

@@ -18,6 +18,7 @@ from tests.support.ui.visitor import ORIGIN, Visitor, text
 pytestmark = pytest.mark.lengthy
 
 MEMBERS = ["basel", "genoa", "lyon"]
+# Form fields. A column is given by its index, and an event as COLUMN:LEVEL, where level 0 is "no" and 1 is "yes".
 ODDS = {"kind": "odds", "event": f"{READMITTED}:1", "inputs": [AGE, KIDNEY]}
 SURVIVAL = {"kind": "survival", "event": f"{DIED}:1", "time": MONTHS, "grid": "12, 24", "inputs": [KIDNEY, MONTHS]}
 SCORE = {"kind": "validation", "validated": "a score", "event": f"{READMITTED}:1"}
@@ -45,18 +46,20 @@ def post(visitor, page, fields):
 
 
 def read_hidden(page):
+    """Return the hidden fields of a page's last form or, on a preview page, of the form that proposes the study."""
     form = page.text.split("<form")[-2 if "Propose it?" in page.text else -1]
     pairs = re.findall(r'<input type="hidden" name="([^"]+)" value="([^"]*)"', form)
     return MultiDict([(name, html.unescape(value)) for name, value in pairs])
 
 
 def check(visitor, **fields):
+    """Submit the form as the button "Check the study" does. Return the preview, or the form with an error."""
     defaults = {"source": "pilot", "purpose": "Why?", "included": MEMBERS, "privacy": "suggested", "kind": "count"}
     return post(visitor, "new", defaults | fields)
 
 
 def propose(hospitals, visitor, **fields):
-    """Publish what the preview shows, and return its settings."""
+    """Preview a study, propose it, and return its published settings."""
     preview = check(visitor, **fields)
     assert preview.status_code == 200, text(preview)[:600]
     hidden = read_hidden(preview)
@@ -94,17 +97,17 @@ def test_error_names_an_invalid_upload(coordinator, content):
 
 
 def test_each_kind_gets_its_fields_and_its_epsilon(hospitals, coordinator):
-    adults = {"column": [AGE, ""], "condition": [">=", "="], "value": ["65", ""]}
-    count = propose(hospitals, coordinator, per_site="yes", **adults)
+    at_least_65 = {"column": [AGE, ""], "condition": [">=", "="], "value": ["65", ""]}
+    count = propose(hospitals, coordinator, per_site="yes", **at_least_65)
     assert count.table.model == "counts"
     assert count.guarantee.epsilon == 0.5
     assert count.secure_aggregation is None
     assert count.table.include["age"].at_least == 65
-    table = propose(hospitals, coordinator, kind="baseline", described=[AGE, KIDNEY])
-    assert list(table.table.columns) == ["age", "kidney_disease"]
-    assert table.guarantee.epsilon == 1
+    baseline = propose(hospitals, coordinator, kind="baseline", described=[AGE, KIDNEY])
+    assert list(baseline.table.columns) == ["age", "kidney_disease"]
+    assert baseline.guarantee.epsilon == 1
     assert count.table.outcome is None
-    assert table.table.outcome is None
+    assert baseline.table.outcome is None
     odds = propose(hospitals, coordinator, **ODDS | {"event": f"{DIED}:0", "main": KIDNEY, "site_effects": "yes"}).table
     assert odds.target == "died"
     assert odds.positive_class == "no"
@@ -191,7 +194,7 @@ def test_error_names_the_field_instead_of_a_flag(coordinator, fields, problem):
 
 
 def read_form(page):
-    """Return what a browser would post from the form of a new study."""
+    """Return the fields that a browser would post from the form of a new study."""
     form = next(form for form in lxml.html.fromstring(page.text).forms if "purpose" in form.inputs)
     return MultiDict(form.form_values()).to_dict(flat=False)
 

@@ -22,7 +22,10 @@ MAX_REQUESTS = 100
 
 
 def approve_all(folders, names):
-    """Store approvals without reviews, each of which would read all earlier ones."""
+    """Approve studies at alder, and let the parent start them.
+
+    The approvals are stored directly, because each run of `approve` would read all earlier approvals.
+    """
     member = folders.member("alder")
     members = read_members(folders.bucket, "grove")
     for name in names:
@@ -30,10 +33,12 @@ def approve_all(folders, names):
         approval = Approval(federation=name, client="alder", approver="Ash", decided_at=0, expires_at=2**40, **terms)
         member.approvals.create(str(keys.Approval(name)), approval.to_bytes())
     relay.sweep(member)
+    # 540 is the parent's time limit in seconds. The first study's number gives this sweep a unique id.
     parent_rounds.sweep(parent_rounds.Parent(folders.bucket, open_store, 540), names[0][-2:])
 
 
 def count_requests(monkeypatch):
+    """Return a list that records each reading request from now on, as (method, store name, key or prefix)."""
     requests = []
 
     def counted(method):
@@ -56,6 +61,7 @@ def test_a_second_overview_of_50_studies_makes_at_most_100_requests(tmp_path, mo
     for number in range(49):
         privacy = {"mechanism": "none"} if number % 10 == 0 else PRIVACY | {"epsilon": 0.5}
         names.append(folders.start(f"study-{number:02}", table=COUNT, rounds=1, privacy=privacy).name)
+    # Finish 47 studies, leave two running, and add one that waits for approval.
     approve_all(folders, names[:47])
     relay.sweep(folders.member("alder"))
     parent_rounds.sweep(parent_rounds.Parent(folders.bucket, open_store, 540), "last")

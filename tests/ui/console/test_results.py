@@ -39,6 +39,7 @@ def upload(visitor, content, name="new.csv", **fields):
 
 
 def predictions(page):
+    """Return the CSV text that a page embeds in its download link."""
     return b64decode(re.search(r"base64,([^\"]+)", page.text)[1]).decode()
 
 
@@ -92,7 +93,8 @@ def test_an_upload_over_the_limit_is_refused(alder):
 def test_both_parties_get_the_report_and_tables(folders, alder, coordinator, tmp_path):
     run("report", "--parent", folders.bucket.url, "--out", tmp_path / "report.html")
     reports = (coordinator.get("report.html").text, (tmp_path / "report.html").read_text())
-    assert len({re.sub(r"document;base64,[^\"]+", "", html) for html in reports}) == 1  # a Word file holds the time
+    # The reports must be equal apart from the embedded Word file, which contains its creation time.
+    assert len({re.sub(r"document;base64,[^\"]+", "", html) for html in reports}) == 1
     for visitor in (alder, coordinator):
         assert "The model predicts sick = yes" in text(visitor.get())
         assert "Model (safetensors)" in text(visitor.get("details"))

@@ -7,6 +7,7 @@ import pytest
 
 @pytest.fixture
 def frame():
+    """900 patients of three hospitals. The risk of death rises with age, falls with treatment, and differs by site."""
     rng = np.random.default_rng(3)
     rows = 900
     site = rng.integers(3, size=rows)

@@ -1,4 +1,8 @@
-"""A rare class becomes the event without moving the columns of probabilities."""
+"""The *event* is the class whose risk a model reports.
+
+If `new` chooses the rarer class as the event, the columns of `predict_proba` stay in alphabetical order. Only an event
+that the user names, as in "loan=bad", moves to the last column.
+"""
 
 import json
 from types import SimpleNamespace

@@ -18,7 +18,7 @@ def test_untidy_names_are_found_in_columns_and_in_the_index(frame):
     frame = frame.set_index(NAMES[0])
     study = fedbucket.new(frame, site="hospital", target="died", model="glm", privacy=False)
     model = study.run(quiet=True).model()
-    assert len(model.table.inputs) == len(NAMES) + 2
+    assert len(model.table.inputs) == len(NAMES) + 2  # with "age" and "treated"
     predicted = model.predict(frame)
     assert len(predicted) == len(frame)
     np.testing.assert_array_equal(model.predict(pa.table(frame.reset_index().rename(columns=str))), predicted)

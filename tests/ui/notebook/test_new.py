@@ -75,6 +75,7 @@ def test_column_types_are_kept_and_rare_levels_dropped(frame, library):
     assert columns["visits"].kind == "numeric"
     assert columns["seen"].kind == "date"
     assert columns["stay"].duration == "days"
+    # The pattern matches "secret" only in a list of levels, and not in the setting holdout = "secret".
     assert not re.search('"secret"[],]|unused', study.save("draft").read_text())
     model = study.run().model()
     as_pandas = frame if library == "pandas" else frame.to_pandas()
@@ -186,6 +187,7 @@ def test_notebook_html_is_complete_and_escaped(frame):
 
 def test_only_a_long_run_shows_progress():
     out = io.StringIO()
+    # The clock reads 0 s at the start, 1 s at the first write, and 9 s at the second.
     stream = DelayedStream(out, iter([0, 1, 9]).__next__)
     stream.writelines(["early", "late"])
     assert out.getvalue() == "late"

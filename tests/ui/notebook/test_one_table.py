@@ -64,7 +64,7 @@ def test_random_sites_keep_persons_together(frame):
 
 def test_persons_at_several_sites_get_their_combined_epsilon(frame):
     frame["patient_id"] = frame.groupby("hospital").cumcount()
-    expected = f"ε = {combine_epsilon(4, 1e-5, 3, is_masked=True):.3g}"[:-1]
+    expected = f"ε = {combine_epsilon(4, 1e-5, 3, is_masked=True):.3g}"[:-1]  # ignore how the last digit is rounded
     assert expected in new(frame, "--site-column", "hospital", "--target", "died")
     with pytest.warns(fedbucket.StudyWarning, match=f"up to 3 sites.*{expected}"):
         fedbucket.new(dict(list(frame.groupby("hospital"))), target="died")
@@ -72,6 +72,7 @@ def test_persons_at_several_sites_get_their_combined_epsilon(frame):
 
 @pytest.mark.parametrize(("is_masked", "sensitivity"), [(False, 2), (True, 4)])
 def test_the_combined_epsilon_is_that_of_the_gaussian_mechanism(is_masked, sensitivity):
+    """A person at four sites has √4 times the sensitivity in four separate sums, and 4 times in one masked total."""
     expected = dp_accounting.get_epsilon_gaussian(dp_accounting.get_sigma_gaussian(2, 1e-5) / sensitivity, 1e-5)
     assert combine_epsilon(2, 1e-5, 4, is_masked) == pytest.approx(expected, rel=1e-6)
 

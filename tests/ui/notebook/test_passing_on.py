@@ -33,6 +33,7 @@ def test_private_pickle_holds_no_exact_figure(rows):
     stored = {value for _, value, _ in pickletools.genops(pickle.dumps(fitted)) if isinstance(value, int | float | str)}
     loaded = reload(reload(fitted))
 
+    # Keep only figures with many decimals, because a round figure such as 0.5 may be in the pickle by coincidence.
     exact = {value for value in fitted.result_.tables["comparison"].frame().value if value != round(value, 3)}
     assert len(exact) > 5
     assert stored & exact == set()

@@ -1,4 +1,4 @@
-"""What `new` proposes for amounts, counts, events, codes and dates."""
+"""The settings that `new` proposes for skewed amounts such as costs, and for counts, events, codes and dates."""
 
 import numpy as np
 import pandas as pd
@@ -15,11 +15,12 @@ pytestmark = pytest.mark.filterwarnings("ignore::fedbucket.StudyWarning")
 RANDOM = np.random.default_rng(0)
 COSTS = RANDOM.lognormal(3, 1, 600)
 HEIGHTS = RANDOM.normal(170, 10, 600)
+# 250 diagnosis codes, in alphabetical order. A code needs at least 20 rows or persons to become a published level.
 CODES = [f"{letter}{number}.{number % 3}" for letter in "EIJKN" for number in range(10, 60)]
 
 
 def propose(y, columns=None, **options):
-    """Return the table and the text of the notices."""
+    """Propose a study of the target `y`, and return its `[table]` settings and the text of its notices."""
     index = np.arange(len(y))
     frame = pd.DataFrame({"site": np.where(index % 2, "a", "b"), "age": index % 61 + 20, "y": y, **(columns or {})})
     study = fedbucket.new(frame, site="site", **{"target": "y"} | options)
@@ -74,6 +75,7 @@ def test_an_exposure_stays_a_number_and_must_be_positive():
     ],
 )
 def test_only_a_count_with_a_tail_is_a_number(frequencies, first, task):
+    """The target takes consecutive values from `first`, and `frequencies` gives the number of rows with each value."""
     table, notices = propose(np.repeat(first + np.arange(len(frequencies)), frequencies))
     assert table.task == task
     assert "pass task=" in notices
@@ -114,6 +116,7 @@ def test_many_codes_are_used_only_on_request():
 
 
 def test_frequent_codes_beyond_the_limit_are_not_called_rare():
+    # 130 codes are frequent, of which 100 are kept by default. Three codes are rare.
     codes = np.repeat(CODES[:133], [30] * 130 + [5] * 3)
     frame = pd.DataFrame({"diagnosis": codes, "y": np.arange(len(codes)) % 3 == 0})
     summary = " ".join(str(fedbucket.new(frame, sites=2, target="y")).split())
@@ -123,7 +126,7 @@ def test_frequent_codes_beyond_the_limit_are_not_called_rare():
 
 
 def test_most_frequent_codes_are_kept_in_name_order(monkeypatch):
-    monkeypatch.setattr(defaults, "MAX_FEATURES", 124)
+    monkeypatch.setattr(defaults, "MAX_FEATURES", 124)  # leaves room for 120 codes
     codes = pd.Categorical(np.repeat(CODES, [20] * 130 + [21] * 60 + [22] * 60), CODES[::-1], ordered=True)
     table, _ = propose(np.arange(len(codes)) % 3 == 0, {"diagnosis": codes}, categories=["diagnosis"])
     assert table.columns["diagnosis"].levels == tuple(CODES[130:])

@@ -1,4 +1,4 @@
-"""The work that `study.run()` avoids, and what it leaves in the notebook's process."""
+"""`study.run()` avoids needless forks, waits and exports, and leaves no rows or threads in the notebook's process."""
 
 import gc
 import os
@@ -23,12 +23,15 @@ def study(frame):
 
 
 def list_forked_clients(study, monkeypatch, training_seconds):
-    """Run on two cores with a clock by which only training takes time, and return the clients of each fork."""
+    """Run a study on two cores, with a clock that advances only during training.
+
+    Return the clients that each forked process would train, and the number of rounds.
+    """
     forked = []
 
     def fork(worker, run, jobs):
         forked.append([client for _, (client, _) in jobs])
-        for future, arguments in jobs:  # in this process, whose other threads make a real fork unsafe
+        for future, arguments in jobs:  # run the jobs here, because this process's other threads make forking unsafe
             future.set_result(worker.attempt("answer", *arguments))
         return Mock()
 

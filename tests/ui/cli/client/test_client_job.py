@@ -93,6 +93,7 @@ def test_duplicate_messages_cause_one_training(machine: ClientMachine) -> None:
             assert wait_for_exit(first)[:2] == (0, "done")
         assert exists(machine.parent, str(keys.Answer("orchard", "alder", 0)))
         assert executions_due(running=0) == 1
+        # Leave a probe as `fedbucket doctor` does. The next execution must answer it.
         open_store(machine.state).create(keys.probe("", "0123456789ab"), b"")
         assert run(machine, **queue_variables)[:2] == (0, "done")
         assert exists(open_store(machine.state), answer_key("0123456789ab", "event")), "the doctor is answered"
@@ -106,7 +107,7 @@ def test_sigterm_saves_a_checkpoint_and_the_retry_resumes(machine: ClientMachine
         wait_until(lambda: is_training(machine))
         process.send_signal(signal.SIGTERM)
         status, outcome, log = wait_for_exit(process)
-    assert (status, outcome) == (75, "paused"), log
+    assert (status, outcome) == (75, "paused"), log  # 75 is EX_TEMPFAIL, which asks for a retry
     status, outcome, log = run(machine)
     assert (status, outcome) == (0, "done"), log
     assert "resumes from checkpoint 0" in log
@@ -123,7 +124,7 @@ def test_doctor_expects_no_event_for_a_scheduled_job(tmp_path: Path) -> None:
         status, outcome, log = run(machine, CLOUD_RUN_JOB="alder-job")
         assert (status, outcome) == (0, "done"), log
         verdicts = {finding["check"]: finding["sound"] for finding in json.loads(doctor.result().stdout)}
-    assert (verdicts["timer trigger"], verdicts["event trigger"]) == (True, None)
+    assert (verdicts["timer trigger"], verdicts["event trigger"]) == (True, None)  # None means not checked
 
 
 def test_refused_consent_fails_the_job(machine: ClientMachine, capfd) -> None:

@@ -55,7 +55,7 @@ def test_prune_removes_and_records_only_closed_releases(federation: PrivateFeder
     assert pruned(federation) == [0, 1]
     after = contents(state)
     assert before.keys() - after.keys() == {release(0), release(1)}
-    assert after.keys() - before.keys() == {f"{LEDGER}000007.json"}
+    assert after.keys() - before.keys() == {f"{LEDGER}000007.json"}  # the ledger entry that records the pruning
     chain = Ledger(state, "data").chain()
     assert chain.pruned == set(list(chain.charges)[:2])
     assert pruned(federation) == []
@@ -73,6 +73,7 @@ def test_the_newest_release_stays_though_its_round_has_closed(federation: Privat
 def test_reopened_pruned_round_is_refused(federation: PrivateFederation) -> None:
     uploads = federation.uploads()
     pruned(federation)
+    # Roll the parent bucket back to the start of the study, so that round 0 is open again.
     for key in [info.key for info in federation.parent_bucket.list("orchard/")]:
         if not key.endswith(("federation.json", "models/000000.safetensors")):
             federation.parent_bucket.remove(key)
@@ -84,6 +85,7 @@ def test_reopened_pruned_round_is_refused(federation: PrivateFederation) -> None
 
 def test_interrupted_prune_is_completed_by_the_next(federation: PrivateFederation) -> None:
     state = federation.states["alder"]
+    # Crash after the ledger has recorded the pruning, and before any release is removed.
     plan = Crash(f"create {LEDGER}000007.json", "after", Killed)
     removable = list_removable_releases(state, federation.parent_bucket, "orchard")
     with suppress_injected_failures():

@@ -157,9 +157,8 @@ def test_evaluate_scores_the_model_and_sends_nothing(tmp_path: Path):
     machine.start()
     assert "nothing was learned" in CliRunner().invoke(main, command).output
     first = layout.load(machine.models()[0])
-    machine.parent.create(
-        str(keys.Model("orchard", 1)), file_of(first, {}, sorted(first, reverse=True))
-    )  # of a void round
+    # As after a void round, model 1 has the weights of model 0, although its file has different bytes.
+    machine.parent.create(str(keys.Model("orchard", 1)), file_of(first, {}, sorted(first, reverse=True)))
     assert "nothing was learned" in CliRunner().invoke(main, command).output
     machine.parent.create(str(keys.Model("orchard", 2)), barely_changed(machine.models()[0]))
     before = contents(machine.parent)
@@ -168,9 +167,8 @@ def test_evaluate_scores_the_model_and_sends_nothing(tmp_path: Path):
     assert evaluation["round"] == 2
     assert evaluation["federated"]["rows"] == 5
     assert evaluation["constant"]["answer"] == "majority class"
-    assert (
-        evaluation["alone"]["metrics"]["accuracy"] >= evaluation["federated"]["metrics"]["accuracy"]
-    )  # an untrained model's
+    # The federated model is untrained, so the local-only model must be at least as good.
+    assert evaluation["alone"]["metrics"]["accuracy"] >= evaluation["federated"]["metrics"]["accuracy"]
     assert contents(machine.parent) == before
     assert not (tmp_path / "state").exists()
 
@@ -209,6 +207,7 @@ def test_once_skips_a_round_in_progress(tmp_path: Path):
 
 
 def test_once_exit_status_reflects_the_last_answer():
+    """The status is 0 for success, 4 for a rejected update, 75 for paused training, and 1 for a failure."""
     federation = Federation(federation_settings()).start()
     assert Participation(federation.client("birch"), alone=True).once() == 0
     federation.instead[("birch", 1)] = lambda: federation.upload("birch", 1, b"garbage")
@@ -245,6 +244,7 @@ def test_duplicate_client_processes_are_logged(caplog: pytest.LogCaptureFixture)
     client = federation.client("birch")
 
     def meanwhile(assignment: Assignment, /) -> Learned:
+        # While this process trains, a second process with the same private state answers the round.
         assert Participation(client, alone=True).poll()
         return federation.learners["birch"](assignment)
 
@@ -275,6 +275,7 @@ def test_only_task_errors_delay_the_retry():
     for _ in range(4):
         successes.append(participation.poll())
         federation.clock.advance(TIME_LIMIT * 0.4)
+    # After a failure, polls skip the round without an error until TIME_LIMIT has passed, so the fourth poll retries.
     assert successes == [False, True, True, False]
     assert len(attempts) == 2
     failure[0] = StoreUnavailable("no answer")
@@ -327,7 +328,7 @@ def test_a_sigterm_is_not_lost_in_a_write_to_the_log(tmp_path: Path, monkeypatch
             with redirect_stderr(stream), suppress(Exception):  # as a logger does
                 print("a line", file=stream, flush=True)
         finally:
-            raw.write = len
+            raw.write = len  # closing the stream must not raise the signal again
         return 0
 
     monkeypatch.setattr(client_run, "_participate", log_a_line)
@@ -350,7 +351,7 @@ def test_interrupted_executions_give_the_same_model(tmp_path: Path):
             wait_for_log(process, "resumes from checkpoint" if execution else "training")
             process.send_signal(signal.SIGTERM)
             log = process.communicate(timeout=PATIENCE)[1]
-        assert process.returncode == 75, log
+        assert process.returncode == 75, log  # training is paused
         assert "a task's own train() will restart" in log
         assert len(list(open_store(machine.state).list(keys.checkpoints("orchard", 0)))) == execution + 1
     status, log = machine.run("--once")

@@ -1,4 +1,8 @@
-"""`fedbucket approve` and `fedbucket withdraw`, for a member that reads the parent bucket and for a relayed one."""
+"""`fedbucket approve` and `fedbucket withdraw`.
+
+The member "alder" reads the parent bucket itself. The member "birch" is *relayed*: only its cloud function can reach
+the parent bucket, so its decisions arrive at the next sweep. Each member has a budget of ε = 6.
+"""
 
 import pytest
 
@@ -44,7 +48,7 @@ def test_approval_reserves_the_cost_and_reaches_the_parent(grove, client):
     grove.sweep(client)
     assert client in read_decisions(grove.bucket, settings).ready
     assert "Approved by Data office" in grove.file(client).with_name("approval-grove.first.html").read_text()
-    assert grove.approve(client, "first").exit_code == 1
+    assert grove.approve(client, "first").exit_code == 1  # already decided
 
 
 @for_both_members
@@ -54,12 +58,12 @@ def test_only_the_right_fingerprint_confirms_a_new_member_list(grove, client):
     command = ("approve", grove.file(client), "--yes")
     assert "--fingerprint" in run(*command).stderr
     assert run(*command, "--fingerprint", grove.fingerprint[:-5]).exit_code == 1
-    assert run(*command[:2], "--fingerprint", grove.fingerprint).exit_code == 1
+    assert run(*command[:2], "--fingerprint", grove.fingerprint).exit_code == 1  # without --yes
     assert stored_approval(grove, client) is None
     assert grove.reservations(client) == []
     assert run(*command, "--fingerprint", grove.fingerprint.upper().replace("-", " ")).exit_code == 0
     grove.start("second", privacy=small)
-    assert run(*command).exit_code == 0
+    assert run(*command).exit_code == 0  # this member list is already confirmed
     grove.join("cedar")
     grove.start("third", privacy=small)
     refused = run(*command)
@@ -147,6 +151,7 @@ def test_every_flag_has_a_prompt(grove, monkeypatch):
     monkeypatch.setattr(approve, "is_interactive", lambda: True)
     grove.start(privacy=PRIVACY | {"adjacency": "replace-one"})
     (grove.root / "alder/rows.csv").unlink()
+    # The answers replace --other-budget 3, --unchecked-data, --partial and --fingerprint. A last prompt replaces --yes.
     answers = f"3\ny\ny\n{grove.fingerprint}\n"
     assert run("approve", grove.file("alder"), input=answers + "n\n").exit_code == 1
     assert stored_approval(grove, "alder") is None
@@ -157,7 +162,7 @@ def test_every_flag_has_a_prompt(grove, monkeypatch):
 @for_both_members
 def test_a_withdrawal_frees_the_reservation_and_reaches_the_parent(grove, client):
     settings = grove.start()
-    assert run("withdraw", grove.file(client), "--yes").exit_code == 1
+    assert run("withdraw", grove.file(client), "--yes").exit_code == 1  # nothing is approved yet
     grove.approve(client)
     grove.sweep(client)
     assert run("withdraw", grove.file(client)).exit_code == 1

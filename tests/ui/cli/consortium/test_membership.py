@@ -22,6 +22,7 @@ def parties(tmp_path):
 
 
 def genesis(parties, folder):
+    """Return the first entry of the privacy ledger that the client.toml in `folder` uses."""
     settings = read_client(parties.root / folder / "client.toml")
     return Ledger(open_store(settings.state), settings.dataset).chain().genesis
 
@@ -50,6 +51,7 @@ def test_invite_refuses_a_used_name_and_learned_ranges(parties):
 def test_join_creates_settings_ledger_and_card(parties):
     table = parties.root / "lyon/rows.csv"
     write_table(table, 0)
+    # Rewrite the table with semicolons and decimal commas: the row "3,no" becomes "3,5;no".
     table.write_text(table.read_text().replace(",no", ",5;no").replace(",yes", ",5;yes").replace("days,", "days;"))
     parties.join("lyon")
     settings = read_client(parties.root / "lyon/client.toml")
@@ -59,7 +61,7 @@ def test_join_creates_settings_ledger_and_card(parties):
     assert settings.membership_of("cardio").id == parties.members.id
     assert [path.stat().st_mode & 0o777 for path in (parties.root / "lyon/private/lyon").iterdir()] == [0o700] * 3
     assert genesis(parties, "lyon").unit == "example"
-    assert read_card(parties.card("lyon")).member.examples in (110, 120, 130)
+    assert read_card(parties.card("lyon")).member.examples in (110, 120, 130)  # 150 rows, less a held-out fifth
 
 
 def test_joining_again_changes_nothing_and_never_the_budget(parties):
@@ -170,7 +172,7 @@ def test_admit_publishes_one_list_and_prints_its_fingerprint(parties):
     assert parties.members.fingerprint in output
     assert "Every member can read every study" in output
     parties.admit("lyon")
-    assert len(list_member_lists(parties.store, "cardio")) == 2
+    assert len(list_member_lists(parties.store, "cardio")) == 2  # one from `invite`, and one from the first `admit`
 
 
 def test_a_grown_table_updates_the_count_and_keeps_the_fingerprint(parties):

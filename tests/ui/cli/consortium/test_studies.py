@@ -37,6 +37,8 @@ max_epsilon = 4.0
 
 
 class Site:
+    """A study of ε = 4 that has not started, and its only client, whose budget is ε = 3."""
+
     def __init__(self, folder):
         self.file = folder / "federation.toml"
         self.client = folder / "client.toml"
@@ -71,8 +73,8 @@ def test_stop_ends_only_the_confirmed_study(site):
     site.start()
     site.start("other")
     stop = ("stop", site.store.url, "--federation", "study")
-    assert run(*stop).exit_code == 2
-    assert run("stop", site.store.url, "--yes").exit_code == 1
+    assert run(*stop).exit_code == 2  # not confirmed
+    assert run("stop", site.store.url, "--yes").exit_code == 1  # does not say which study
     assert states(site.store.url) == {"other": "running", "study": "running"}
     assert run(*stop, "--yes").exit_code == 0
     assert exists(site.store, str(keys.Finished("study")))

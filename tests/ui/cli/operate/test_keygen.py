@@ -63,12 +63,12 @@ def federation(folder: Path, keys: dict[str, str]) -> Path:
 
 def test_changed_key_changes_the_fingerprints(tmp_path: Path) -> None:
     keys = {client: public_line(key_of(client)) for client in FIVE}
-    digits = invoke("settings", "--fingerprints", federation(tmp_path, keys)).output.splitlines()
-    assert [line.split()[0] for line in digits] == ["settings", *FIVE]
-    assert all(re.fullmatch(r"\S+ +(\d{5} ){5}\d{5}", line) for line in digits)
+    before = invoke("settings", "--fingerprints", federation(tmp_path, keys)).output.splitlines()
+    assert [line.split()[0] for line in before] == ["settings", *FIVE]
+    assert all(re.fullmatch(r"\S+ +(\d{5} ){5}\d{5}", line) for line in before)
     keys["birch"] = public_line(key_of("somebody else"))
-    others = invoke("settings", "--fingerprints", federation(tmp_path, keys)).output.splitlines()
-    changed = [line.split()[0] for line, other in zip(digits, others, strict=True) if line != other]
+    after = invoke("settings", "--fingerprints", federation(tmp_path, keys)).output.splitlines()
+    changed = [line.split()[0] for line, other in zip(before, after, strict=True) if line != other]
     assert changed == ["settings", "birch"]
 
 
@@ -77,7 +77,7 @@ def test_calibrate_reports_quorum_and_fallback_epsilon() -> None:
     budget = ("--epsilon", 1, "--delta", 1e-5, "--rounds", 40)
     output = invoke("privacy", "calibrate", *budget, *gradients, "--clients", 10, "--quorum", 9).output
     assert "9 of 10 sites, 1 colluding: at least 8 honest sites" in output
-    assert "each with 0.354 times the required standard deviation; threshold 8" in output
+    assert "each with 0.354 times the required standard deviation; threshold 8" in output  # 0.354 is 1/√8
     assert "if secure aggregation fails, ε = 3.186 (unit: one example, add-or-remove; δ = 1e-05)" in output
     refused = invoke("privacy", "calibrate", *budget, *gradients, "--clients", 10, "--quorum", 3)
     assert refused.exit_code == 1

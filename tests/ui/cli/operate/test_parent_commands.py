@@ -152,7 +152,7 @@ def test_pruning_shows_what_it_would_remove_and_asks(finished: FileStore, tmp_pa
     before = contents(finished)
     command = ("prune", finished.url, "--federation", "orchard", "--before", 2)
     sizes = [len(data) for key, data in before.items() if "/updates/" in key and "/000002." not in key]
-    result = fedbucket(*command, cwd=tmp_path, status=1)  # nobody is there to answer
+    result = fedbucket(*command, cwd=tmp_path, status=1)  # the prompt gets no answer
     assert f"6 updates ({sum(sizes) / 1000:.2f}\N{NO-BREAK SPACE}kB) of rounds 0–1 of orchard" in result.stdout
     assert contents(finished) == before
     fedbucket(*command, "--yes", cwd=tmp_path)

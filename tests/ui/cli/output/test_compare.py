@@ -69,7 +69,7 @@ def test_the_page_has_a_curve_for_each_run_and_escapes_their_names() -> None:
     write_run("<b>two")
     command_output("compare", "one", "<b>two", "--page", "both.html")
     page = Page(Path("both.html").read_text())
-    assert not page.open
+    assert not page.open  # no HTML tag is left unclosed
     assert "accuracy by round. one 93.1 %, <b>two 93.1 %." in (page.figures[0]["aria-label"] or "").replace("\xa0", " ")
 
 

@@ -25,6 +25,8 @@ def site(rows, ages, seed):
     return frame
 
 
+# Of the 590 rows, 90 are under 18 and 63 have no outcome, which leaves 437. Ten of those have no dose, so a regression
+# uses 427.
 SITES = {"north": site(300, (18, 90), 0), "south": site(200, (18, 90), 1), "young": site(90, (1, 18), 2)}
 SITES["north"].loc[:62, "ill"] = None
 SITES["south"].loc[:9, "dose"] = None
@@ -108,7 +110,7 @@ def test_private_statistics_count_used_and_excluded_rows(invoke):
 
 
 def test_member_without_usable_rows_can_approve(tmp_path, monkeypatch):
-    monkeypatch.setattr("signal.signal", lambda *_: None)  # the polling commands would change this process
+    monkeypatch.setattr("signal.signal", lambda *_: None)  # keep commands from replacing this process's signal handlers
     parties = Parties(tmp_path)
     parties.invite()
     parties.admit("basel", "genoa")
@@ -120,6 +122,7 @@ def test_member_without_usable_rows_can_approve(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("privacy", [(), ("--no-privacy",)])
 def test_survival_fit_tolerates_an_empty_site(invoke, privacy):
+    # The command NEW, with a time and an event in place of its --target.
     invoke(*NEW[:6], *NEW[-2:], "--time", "dose", "--event", "ill=yes", *privacy)
     counts = json.loads(invoke("run", "s/federation.toml", "--json"))["row_flow"]["counts"]
     assert counts["incomplete"]["value"] == pytest.approx(10, abs=6 * counts["incomplete"]["error"])

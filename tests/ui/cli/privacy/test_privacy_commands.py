@@ -134,6 +134,6 @@ def test_accounting_cache_is_in_the_private_folder(tmp_path: Path):
 @pytest.mark.parametrize("options", ["--sampling-probability 1", "--unit example --learning-rate 1"])
 def test_json_warns_of_a_weak_guarantee(options):
     command = f"calibrate --epsilon 12 --delta 0.01 --rounds 1 --clip-norm 1 --examples 1000 --json {options}"
-    of_epsilon, of_delta = json.loads(run_privacy(*command.split()))["warnings"]
-    assert "ε above 10" in of_epsilon
-    assert "1/1000" in of_delta
+    epsilon_warning, delta_warning = json.loads(run_privacy(*command.split()))["warnings"]
+    assert "ε above 10" in epsilon_warning
+    assert "1/1000" in delta_warning

@@ -1,4 +1,4 @@
-"""What the commands publish, what they charge, and what they say that ε does not cover."""
+"""The commands disclose which facts become public, charge the right ledgers, and state the limits of ε."""
 
 import json
 import re
@@ -31,6 +31,7 @@ SETTINGS = Path("loans/federation.toml")
 
 @pytest.fixture
 def run_fedbucket(run_cli):  # noqa: F811
+    """The function `run_cli`, in a folder with the short study "loans" of the clients a, b and c."""
     run_cli("new", "loans", "--from", *(write(name, 400, seed) for seed, name in enumerate("abc")))
     edit(SETTINGS, r"rounds = 15", "rounds = 1")
     Path("loans/local.toml").write_text("baselines = false")
@@ -42,7 +43,7 @@ def edit(path, pattern, text):
 
 
 def name_states(run_fedbucket=None):
-    """Give each client a `state` folder. With the `fb` fixture, also open its ledger."""
+    """Give each client a `state` folder. If `run_fedbucket` is passed, also open each client's ledger."""
     for name in "abc":
         state = Path(f"state-{name}").resolve().as_uri()
         edit(f"loans/clients/{name}.toml", r"\A", f'state = "{state}"\n')
@@ -84,7 +85,7 @@ def test_statistics_charge_the_ledger_and_runs_on_request(run_fedbucket):
     assert "real budgets were not charged" in " ".join(run_fedbucket("run", SETTINGS, "--out", "trial").split())
     assert spent(run_fedbucket) == pytest.approx(1, abs=1e-6), "the same releases again, and a run on scratch ledgers"
     assert "scratch" not in run_fedbucket("run", SETTINGS, "--charge-ledgers")
-    assert spent(run_fedbucket) == pytest.approx(4.19, abs=0.01)
+    assert spent(run_fedbucket) == pytest.approx(4.19, abs=0.01)  # the composition of ε = 1 and ε = 4
 
 
 def test_missing_ledger_is_not_opened_silently(run_fedbucket):
@@ -97,6 +98,7 @@ def test_missing_ledger_is_not_opened_silently(run_fedbucket):
 @pytest.mark.lengthy
 def test_seeds_give_the_composed_epsilon(run_fedbucket):
     composed = json.loads(run_fedbucket("run", SETTINGS, "--seeds", 2, "--simulate", "--json"))["composed"]
+    # In Gaussian differential privacy, two runs with the same μ compose to √2 · μ.
     assert composed["epsilon"] == pytest.approx(gaussian_epsilon(2**0.5 * gaussian_mu(4, 1e-5), 1e-5))
 
 
@@ -113,8 +115,10 @@ def test_every_output_of_a_masked_study_has_both_epsilons(run_fedbucket):
         outputs[kind] = Path(kind, file).read_text()
     outputs["page"] = Path("one/report.html").read_text()
     fallback_epsilon = epsilon_if_masks_fail(read_federation(SETTINGS))
+    # The outputs round differently, and some round up to one decimal.
     for name, text in outputs.items():
         assert any(-0.006 < float(number) - fallback_epsilon < 0.1 for number in re.findall(r"\d+\.\d+", text)), name
+    # "he schema" matches both "The schema" and "the schema".
     assert all("he schema" in outputs[name] for name in ("run", "status", "predict", "json", "page"))
     assert "if secure aggregation fails" in run_fedbucket("statistics", SETTINGS)
 
@@ -130,6 +134,7 @@ def test_every_output_discloses_learned_ranges(run_cli):  # noqa: F811
 @pytest.mark.parametrize("epsilon", [0.5, 1.0, 4.0])
 def test_rare_level_passes_with_probability_below_delta(run_fedbucket, epsilon):
     study = plan_statistics_study(read_federation(SETTINGS), epsilon)
+    # The chance that noise lifts a count of 20 above the threshold, added up over the columns, is at most δ = 1e-5.
     assert len(study.table.columns) * norm.sf((study.threshold - 20) / study.error) <= 1.0001e-5
 
 
@@ -153,6 +158,7 @@ def test_a_person_ledger_beside_an_example_ledger_needs_confirmation(run_fedbuck
 
 
 def masked_client(settings, *others, **agreed):
+    """Return the settings of client "a", which uses one masking key for this study and the studies named `others`."""
     client = client_settings("a", settings)
     agreement = client.agreement[0].model_copy(update={"key": "a.key", **agreed})
     more = (agreement.model_copy(update={"federation": name}) for name in others)

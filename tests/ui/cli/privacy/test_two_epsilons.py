@@ -1,4 +1,4 @@
-"""If clients share their noise, every command that prints an ε also prints the one if secure aggregation fails."""
+"""If sites share their noise, each command that prints an ε also prints the larger ε if secure aggregation fails."""
 
 from pathlib import Path
 
@@ -103,6 +103,7 @@ def test_ledger_prints_both_epsilons(federation: Path) -> None:
     lines = invoke("privacy", "ledger", client, "--federation", federation).splitlines()
     assert UNIT in lines[0]
     epsilons = [line for line in lines if "ε = " in line and UNIT not in line]
+    # A pair of lines for each of three costs: spent so far, with one more round, and with all rounds.
     assert [line.endswith("if secure aggregation fails") for line in epsilons] == [False, True] * 3
     assert lines[-2] == "  all 39   ε = 2.0000: within the budget"
 

@@ -1,4 +1,4 @@
-"""`fedbucket bridge flower`: the task that it writes. tests/benchmarks/test_bridge.py runs one."""
+"""The task file that `fedbucket bridge flower` writes. tests/benchmarks/test_bridge.py runs such a task."""
 
 import ast
 import tomllib
@@ -60,7 +60,7 @@ def test_invalid_app_name_is_refused(app: str) -> None:
 
 
 def bridge(client, server=""):
-    """Return the source of the task for an app, and its TRAIN_CONFIG."""
+    """Bridge a Flower app with this client and server source code. Return the task's source and its TRAIN_CONFIG."""
     Path("pyproject.toml").write_text(PROJECT + '[tool.flwr.app.components]\nserverapp = "my_server:app"\n')
     Path("my_client.py").write_text(client)
     Path("my_server.py").write_text(server)

@@ -1,4 +1,7 @@
-"""Labels, units, a noun and a main input: `new` writes them, every derived study keeps them, and no fit reads them."""
+"""Display settings: column labels, units, a noun such as "patient", and a regression's input of main interest.
+
+`new` writes these settings, every derived study keeps them, and they do not change a fit.
+"""
 
 import json
 from pathlib import Path
@@ -11,7 +14,7 @@ from fedbucket.protocol.settings import read_federation
 from fedbucket.protocol.weights import layout
 from tests.support.studies.member_folders import ROWS, TABLE, MemberFolders, run, text
 
-AGE = 'Age "at" entry = years\\'
+AGE = 'Age "at" entry = years\\'  # a label with characters that are special in TOML or in COLUMN=TEXT
 LABELS = ("--label", f"AGE={AGE}", "--label", "died=Death", "--unit", "age=years", "--noun", "child/children")
 SURVIVAL = ("--time", "follow.up", "--event", "died")
 
@@ -101,7 +104,7 @@ def test_the_label_of_a_column_that_is_left_out_is_skipped():
 @pytest.mark.parametrize("model", [(), ("--model", "glm", "--main-input", "sex"), (*SURVIVAL, "--main-input", "age")])
 def test_labels_do_not_change_an_exact_fit(model):
     new("labelled", "--no-privacy", *model, *LABELS)
-    new("plain", "--no-privacy", *model[:-2])
+    new("plain", "--no-privacy", *model[:-2])  # without --main-input
     tensors = []
     for name in ("labelled", "plain"):
         succeed("run", f"{name}/federation.toml", "--simulate", "--rounds", 4, "--out", f"runs/{name}")

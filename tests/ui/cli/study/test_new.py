@@ -1,4 +1,4 @@
-"""`fedbucket new --deployed`: settings for clients who sent their cards."""
+"""`fedbucket new --deployed` writes a study's settings from a folder of the sites' Terraform cards."""
 
 import json
 from pathlib import Path

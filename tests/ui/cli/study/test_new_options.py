@@ -1,4 +1,4 @@
-"""The options of `new` that all table models share: ε, no privacy, and columns in any case."""
+"""The options of `new` that all table models share: ε, no privacy, and column names in upper or lower case."""
 
 import numpy as np
 import pytest
@@ -34,7 +34,7 @@ MODELS.append(("--time", "Follow Up", "--event", "Died"))
 def test_epsilon_sets_the_guarantee_and_a_budget_that_covers_it(propose, model):
     folder = propose(*model, "--epsilon", 8)
     assert folder.settings.guarantee.epsilon == 8
-    assert {client.budget.epsilon for client in folder.clients.values()} == {9}
+    assert {client.budget.epsilon for client in folder.clients.values()} == {9}  # with ε = 1 extra for statistics
 
 
 @pytest.mark.parametrize("model", MODELS)

@@ -32,6 +32,7 @@ def invoke(*words, status=0):
 
 @pytest.fixture
 def private(tmp_path):
+    """The federation.toml of the default template, with DP-SGD at ε = 4."""
     invoke("new", tmp_path / "clinic", "--epsilon", 4, "--mechanism", "dp-sgd")
     return tmp_path / "clinic/federation.toml"
 
@@ -87,6 +88,7 @@ def test_the_numpy_template_refuses_epsilon_and_writes_nothing(tmp_path):
 def test_image_labels_are_stable_when_a_class_is_absent(tmp_path):
     image = pytest.importorskip("PIL.Image")
     invoke("new", tmp_path / "own", "--template", "image")
+    # An 8-bit image at full brightness, and a 16-bit image at a fifth of full brightness.
     for name, pixels in {"square": np.uint8(255), "stripes": np.uint16(65535 // 5)}.items():
         (tmp_path / "site" / name).mkdir(parents=True)
         image.fromarray(np.full((40, 30), pixels)).save(tmp_path / "site" / name / "scan.PNG")
@@ -98,13 +100,14 @@ def test_image_labels_are_stable_when_a_class_is_absent(tmp_path):
 
 @pytest.mark.lengthy
 def test_predicted_drift_matches_training_on_pure_noise(private):
+    """The drift is the standard deviation by which noise alone moves each weight of the averaged model."""
     settings = read_federation(private)
     random = np.random.default_rng(0)
     noise = find_step_noise(settings)
     total_examples = sum(client.examples for client in settings.client)
     inputs = torch.zeros(1, 50)  # zero inputs give the weights zero gradients, so only the noise moves them
     targets = torch.zeros(1)
-    mean = 0
+    mean_difference = 0
     for client in settings.client:
         steps = DpSgd(
             clip_norm=1.0,
@@ -117,8 +120,8 @@ def test_predicted_drift_matches_training_on_pure_noise(private):
         model = torch.nn.Linear(50, 40)
         draws = {"normals": random.standard_normal, "uniforms": random.random}
         difference = dp_sgd(model, lambda out, _: out.sum(), inputs, targets, steps, **draws)
-        mean += difference["weight"] * client.examples / total_examples
-    assert mean.std() == pytest.approx(noise.drift, rel=0.06)
+        mean_difference += difference["weight"] * client.examples / total_examples
+    assert mean_difference.std() == pytest.approx(noise.drift, rel=0.06)
 
 
 @pytest.mark.lengthy

@@ -19,6 +19,8 @@ from tests.support.studies.member_folders import run, text
 
 @pytest.fixture
 def new(tmp_path):
+    """A function that runs `new` on `sites` tables and returns the settings file. `new.result` has the last output."""
+
     def new(sites, *options, name="study"):
         random = np.random.default_rng(0)
         files = [tmp_path / f"site-{site}.csv" for site in range(sites)]
@@ -32,6 +34,7 @@ def new(tmp_path):
 
 
 def plan(file, members, **request):
+    """Plan a consortium's first study from the draft in `file`. `members` is the number of members."""
     entries = (MemberEntry(id=f"m{n}", signing_key=f"ed25519:{n:064x}", examples=500) for n in range(members))
     member_list = Members(consortium="cardio", id="1" * 64, members=tuple(entries))
     return plan_first_study(read_toml(file), "draft", member_list, StudyRequest("next", "Why?", **request))
@@ -99,7 +102,8 @@ def test_a_damaged_key_is_an_error_and_drops_no_masks(new):
 @pytest.mark.parametrize("model", ["additive", "glm"])
 @pytest.mark.parametrize("sites", [3, 11])
 def test_start_plans_the_same_study_as_from_a_draft_without_masks(new, sites, model):
-    options = ("--model", model, "--site-effects")  # whether a regression's default has them depends on the noise
+    # Request site effects explicitly, because their default depends on the noise, which secure aggregation changes.
+    options = ("--model", model, "--site-effects")
     proposed = new(sites, *options)
     unmasked = new(sites, *options, "--no-secure-aggregation", name="o")
     for members in (2, 3, 5, 11, 26):

@@ -1,4 +1,4 @@
-"""`fedbucket run --emulators`. tests/installation covers the message of an installed package."""
+"""`fedbucket run --emulators` in a source checkout. tests/installation covers the option in an installed package."""
 
 import json
 import subprocess

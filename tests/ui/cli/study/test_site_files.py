@@ -1,4 +1,8 @@
-"""`new`, `check`, `run` and `predict` on files that sites write in their own ways."""
+"""`new`, `check`, `run` and `predict` on files that sites write in their own ways.
+
+A site *declares* how its file is written in the `[file]` section of its client.toml. Two changes recur below: glucose
+times 18 is in mg/dL instead of mmol/L, and `len(cell)` codes "female" as 6 and "male" as 4.
+"""
 
 import csv
 import random
@@ -48,6 +52,7 @@ def comma(cell):
 
 
 def american(cell):
+    """Rewrite YYYY-MM-DD as MM/DD/YYYY."""
     return f"{cell[5:7]}/{cell[8:]}/{cell[:4]}"
 
 

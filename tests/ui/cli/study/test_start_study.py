@@ -147,7 +147,7 @@ def test_weaker_protection_needs_a_flag(parties, options, expected):
 
 @pytest.mark.lengthy
 def test_parent_reads_a_statistics_study(parties, monkeypatch, caplog):
-    monkeypatch.setattr("signal.signal", lambda *_: None)  # the polling commands would change this process
+    monkeypatch.setattr("signal.signal", lambda *_: None)  # keep commands from replacing this process's signal handlers
     caplog.set_level("WARNING", "fedbucket")
     parties.parent(f"{FIRST} --statistics")
     assert study(parties).total_rounds == 1
@@ -162,6 +162,7 @@ def test_parent_reads_a_statistics_study(parties, monkeypatch, caplog):
     parties.run("parent", f"parent run {parties.url} --once")
     result = json.loads(parties.parent("statistics --study cardio.readmission --json"))
     counts = result["columns"]["readmitted"]["counts"]
+    # Each of the three sites has 150 stays of 0 to 30 days. The 18 lengths above 12 days lead to a readmission.
     assert counts["yes"] / (counts["yes"] + counts["no"]) == pytest.approx(18 / 31, abs=0.1)
     assert 300 < counts["yes"] + counts["no"] < 480
     assert (parties.root / "parent/runs/cardio.readmission/statistics.html").exists()

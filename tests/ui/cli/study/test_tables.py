@@ -65,6 +65,7 @@ def test_statistics_have_the_expected_noise_and_charge(run_cli: RunCli) -> None:
         noisy_counts = np.array(list(report["columns"][name]["counts"].values()))
         true_counts = sum(np.bincount(part[name], minlength=len(noisy_counts)) for part in parts)
         assert np.abs(noisy_counts - true_counts).max() < 5 * report["error"]
+    # The factors are 2 clients, 4 columns, and 2 for half of the budget. z = 3.73 is the noise multiplier.
     assert report["error"] == pytest.approx(np.sqrt(2 * 4 * 2) * 3.73, rel=0.01), (
         "√clients · √columns · z of ε = 1, δ = 1e-5, with half of the budget left after the range rounds"
     )
@@ -94,7 +95,7 @@ def test_statistics_resolve_narrow_and_binary_columns(run_cli: RunCli, model: st
     run_cli("new", "study", "--model", model, "--from", "north.csv", "south.csv")
     columns = json.loads(run_cli("statistics", "study/federation.toml", "--json"))["columns"]
     quartiles = [float(columns["ph"]["quantiles"][share]) for share in ("0.25", "0.5", "0.75")]
-    assert quartiles == pytest.approx([7.346, 7.4, 7.454], abs=0.03)
+    assert quartiles == pytest.approx([7.346, 7.4, 7.454], abs=0.03)  # 7.4 ± 0.674 standard deviations
     if model == "logistic":
         assert columns["treated"]["range"][0] <= 0
         assert 1 <= columns["treated"]["range"][1] < 3
@@ -111,7 +112,7 @@ def test_released_commands_work_on_the_additive_model(run_cli: RunCli, caplog) -
     assert table.columns["months"].range is None
     run_cli("statistics", path)
     summary = json.loads(run_cli("run", path, "--rounds", 3, "--set", "train.learning_rate=2", "--json"))
-    assert summary["rounds"] == 9
+    assert summary["rounds"] == 9  # three to fit, and six for other steps, such as ranges and evaluation
     assert summary["settings"]["rounds"] == 3
     assert "does not use train.learning_rate" in caplog.text
     assert set(summary["by_client"]["north"]["metrics"]) >= {"constant", "alone", "federated", "pooled", "personalized"}
@@ -135,6 +136,7 @@ def test_model_must_suit_the_target(run_cli: RunCli) -> None:
 def test_statistics_replace_only_learned_ranges(run_cli: RunCli) -> None:
     run_cli("new", "loans", "--model", "logistic", "--from", write("north", 900), write("south", 900, 1))
     path = Path("loans/federation.toml")
+    # Remove "since" from `learned`, so that its range counts as agreed. Give "months" a range that is easy to spot.
     path.write_text(path.read_text().replace('"since"', "").replace("range = [2, 70]", "range = [1, 71]"))
     before = read_federation(path)
     run_cli("statistics", path)
@@ -277,6 +279,8 @@ def test_statistics_inherit_secure_aggregation(run_cli: RunCli) -> None:
     run_cli("new", "loans", "--model", "logistic", "--from", *files)
     path = Path("loans/federation.toml")
     report = json.loads(run_cli("statistics", path, "--json"))
+    # The bound is the error without secure aggregation: 4 sites, 4 columns, half of the budget, and the noise
+    # multiplier 3.73 for ε = 1.
     assert report["error"] < np.sqrt(4 * 4 * 2) * 3.73, "sites share the noise"
     assert report["columns"]["outcome"]["counts"]["good"] == pytest.approx(300, abs=200)
     (run,) = Path("runs/loans").glob("loans-counts-*")
@@ -347,6 +351,7 @@ def test_declared_count_may_include_held_out_rows(run_cli: RunCli) -> None:
 def test_check_counts_outliers_and_rows_per_person(run_cli: RunCli) -> None:
     file = write("north", 300)
     run_cli("new", "loans", "--model", "logistic", "--from", file, write("south", 200, 1))
+    # Patient 100 gets a third row, with values outside the schema, and a fourth row without months or a target.
     file.write_text(file.read_text() + "100,999,boat,,-,good\n100,,car,,-,\n")
     report: dict[str, Any] = json.loads(run_cli("check", "loans/clients/north.toml", "--json"))
     assert report["columns"]["months"] == {"missing": 1, "outside": 1, "unreadable": 0}

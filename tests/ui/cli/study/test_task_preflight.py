@@ -13,6 +13,7 @@ from tests.support.studies.member_folders import PRIVACY, TABLE, MemberFolders, 
 
 pytestmark = pytest.mark.lengthy
 
+# Two losses that per-example privacy cannot use, because they do not treat each row of a batch separately.
 WEIGHTED = "loss = torch.nn.CrossEntropyLoss(torch.tensor([1.0, 19.0]))\n"
 COX = "def loss(output, target):\n    return (output[:, 0].logcumsumexp(0) - output[:, 0]).mean()\n"
 NUMPY_TASK = """
