@@ -180,7 +180,7 @@ def test_a_script_without_a_main_guard_runs_once(tmp_path: Path, more: str) -> N
 
 @pytest.mark.lengthy
 def test_run_continues_after_a_worker_dies(tmp_path: Path) -> None:
-    assert "with 1" in run_unguarded_script(tmp_path, ONE_WAITS_AND_ONE_DIES)
+    assert "reduced to 1" in run_unguarded_script(tmp_path, ONE_WAITS_AND_ONE_DIES)
 
 
 @pytest.mark.lengthy
