@@ -1,4 +1,4 @@
-"""One small model for each cause that keeps a model off the vectorised path."""
+"""Models and losses that cannot be vectorised still train under example-level DP. `TASKS` has one for each cause."""
 
 from dataclasses import dataclass
 
@@ -104,6 +104,7 @@ def assert_equals_plain_loop(task):
         gradient = torch.cat([tensor.grad.to_dense().flatten() for tensor in weights]).double()
         expected += gradient / gradient.norm().clamp(min=1)
     step = trainer(task, settings)(assignment(settings, model)).difference
+    # With a learning rate of 1, the step is minus the clipped sum divided by the 96 declared examples.
     np.testing.assert_allclose(-96 * np.concatenate([tensor.ravel() for tensor in step.values()]), expected, atol=1e-4)
 
 
@@ -139,7 +140,7 @@ def test_model_loss_is_row_weighted_and_has_no_interval():
     task = task_with(lambda _, x: {"loss": x.square().mean()}, metrics=lambda output, _: output)
     scores = score(task, task.model(0), TensorDataset(inputs, labels))
     assert scores.metrics["loss"] == pytest.approx(inputs.square().mean().item())
-    assert not any(scores.partial)
+    assert not any(scores.partial)  # the jackknife's results, from which an interval would be computed
 
 
 @pytest.mark.parametrize("name", ["packed GRU", "graphs"])
@@ -154,7 +155,9 @@ def test_a_noised_accuracy_counts_on_the_general_path(name):
 def test_checkpoint_digest_covers_graph_tensors():
     nodes, label = BAGS[0]
     task = TASKS["graphs"]
-    first, same, other = (digest_rows(*private_rows(task, [(nodes + more, label)], "cpu", None)) for more in (0, 0, 1))
+    first, same, other = (
+        digest_rows(*private_rows(task, [(nodes + shift, label)], "cpu", None)) for shift in (0, 0, 1)
+    )
     assert first == same != other
 
 
@@ -168,6 +171,7 @@ def test_the_time_estimate_counts_one_pass_per_row(privacy):
         return layer(x)
 
     task = task_with(forward)
+    # On this clock, each forward pass takes one second.
     timer = RoundTimer(task, settings, client_settings("alder", settings), lambda: len(calls))
     assert timer.estimate(lambda: TABLE).seconds == pytest.approx(96, rel=0.1)
 

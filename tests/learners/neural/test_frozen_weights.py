@@ -1,4 +1,4 @@
-"""Frozen weights are not exchanged, and a party with different frozen weights is refused."""
+"""Frozen weights (the *base*) are not exchanged, and a party with different frozen weights is refused."""
 
 from pathlib import Path
 
@@ -26,7 +26,7 @@ def model():
         encoder.bias.zero_()
     return torch.nn.Sequential(encoder.requires_grad_(False), torch.nn.Tanh(), head)
 """
-ADAPTER = {"2.weight", "2.bias"}
+ADAPTER = {"2.weight", "2.bias"}  # the trainable weights of FROZEN_ENCODER
 RANDOM_FROZEN_LAYER = """
 def model():
     return torch.nn.Sequential(torch.nn.Linear(2, 4).requires_grad_(False), torch.nn.Linear(4, 3))
@@ -56,7 +56,7 @@ def test_files_hold_trained_weights_and_the_base_digest(tmp_path: Path):
     federation = run(tmp_path)
     federation.assert_sound()
     files = [*federation.models, *map(federation.parent_bucket.read, federation.uploads())]
-    assert len(files) == 3 + 2 * len(federation.settings.roster)
+    assert len(files) == 3 + 2 * len(federation.settings.roster)  # models 0 to 2, and two rounds of updates
     assert {frozenset(layout.load(file)) for file in files} == {frozenset(ADAPTER)}
     assert len({layout.layout_of(model).metadata[BASE] for model in federation.models}) == 1
     assert federation.models[2] != federation.models[1]

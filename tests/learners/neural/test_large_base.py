@@ -1,4 +1,4 @@
-"""A large frozen base is hashed in pieces and once per round, and few copies of it are alive at a time."""
+"""A large base (a model's frozen weights) is hashed in pieces, once per round, and few copies of it stay in memory."""
 
 import gc
 import hashlib
@@ -50,7 +50,8 @@ class FrozenBaseModel(nn.Module):
         super().__init__()
         self.base = nn.Parameter(base, requires_grad=False)
         self.head = nn.Linear(8, 2)
-        self.head.register_forward_hook(lambda *_: self and None)  # a reference cycle
+        # Create a reference cycle, so that only the garbage collector can free this model.
+        self.head.register_forward_hook(lambda *_: self and None)
 
     def forward(self, inputs):
         return self.head(inputs * self.base[:8].float())

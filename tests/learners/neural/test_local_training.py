@@ -27,7 +27,7 @@ from tests.support.neural.local_training import assigned, learning, no_noise
 from tests.support.neural.task_file import task, write_data, write_task
 from tests.support.settings import PRIVATE, client_settings, federation_settings
 
-EXAMPLES = 50  # the number that the settings declare for birch
+EXAMPLES = 50  # the declared examples of the site birch
 
 
 def train_round(
@@ -89,8 +89,8 @@ def test_frozen_digest_is_independent_of_the_rows(tmp_path: Path):
     )
     settings = minibatch_settings()
     digests = set()
-    for rows in "12":
-        client = client_settings("birch", settings).model_copy(update={"data": rows})
+    for token in "12":  # data() fills all rows with this token
+        client = client_settings("birch", settings).model_copy(update={"data": token})
         digests.add(LocalTraining(client, tmp_path, no_noise, no_noise).look(settings).frozen)
     assert len(digests) == 1
 
@@ -113,7 +113,7 @@ def test_client_trains_on_fewer_examples_than_declared(tmp_path: Path):
 def test_training_is_deterministic_in_its_inputs(tmp_path: Path):
     write_data(tmp_path / "own.npz", examples=20)
     first = train_round(tmp_path, minibatch_settings())
-    torch.rand(3)
+    torch.rand(3)  # advance the global generator, which must not matter
     assert updates_equal(train_round(tmp_path, minibatch_settings()), first)
     assert not updates_equal(train_round(tmp_path, minibatch_settings(), round_=1), first)
     assert not updates_equal(train_round(tmp_path, minibatch_settings(), client="alder"), first)
@@ -188,9 +188,9 @@ def test_undefined_metric_is_omitted_with_a_note(tmp_path: Path, caplog):
 @pytest.mark.parametrize("value", ["inf", "-1e+100"])
 def test_extreme_metric_is_refused(tmp_path: Path, value: str):
     write_data(tmp_path / "own.npz")
-    unfit = f"def metrics(output, target): return {{'accuracy': 0.5, 'auc': float('{value}')}}"
+    extreme_metrics = f"def metrics(output, target): return {{'accuracy': 0.5, 'auc': float('{value}')}}"
     settings = federation_settings(metrics={"share": "open"})
-    first = initial_model(task(tmp_path, unfit), settings)
+    first = initial_model(task(tmp_path, extreme_metrics), settings)
     with pytest.raises(TaskError, match=rf"task\.py: metrics\(\) gave {{'auc': {re.escape(value)}}}, expected numb"):
         learning(tmp_path, settings)(assigned(settings, first))
 
@@ -216,7 +216,7 @@ def test_row_count_mismatch_is_logged_once(tmp_path: Path, caplog: pytest.LogCap
     write_data(tmp_path / "own.npz", examples=12)
     settings = federation_settings()
     client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
-    training = LocalTraining(client, tmp_path, no_noise, no_noise, tells=True)
+    training = LocalTraining(client, tmp_path, no_noise, no_noise, tells=True)  # `tells` turns on the data warnings
     for _ in range(2):
         training(assigned(settings, initial_model(task(tmp_path), settings)))
     (message,) = caplog.messages
@@ -245,7 +245,7 @@ def test_dependent_rows_are_refused_on_every_attempt(tmp_path: Path):
 
 @pytest.mark.parametrize(("keeps", "rows"), [(1000, 12), (100, 7)], ids=["small enough", "too large"])
 def test_only_small_datasets_are_cached_between_rounds(tmp_path: Path, keeps: int, rows: int):
-    """Twelve examples take 192 bytes of inputs and targets."""
+    """`keeps` is the cache size in bytes. Twelve examples take 192 bytes. Once cached, they are not read again."""
     settings = federation_settings()
     first = initial_model(task(tmp_path), settings)
     client = client_settings("birch", settings).model_copy(update={"data": "own.npz"})
@@ -299,7 +299,7 @@ def test_overflow_gives_a_zero_update_under_client_level_dp(tmp_path: Path):
     settings = federation_settings(privacy=PRIVATE | {"unit": "client"})
     write_data(tmp_path / "own.npz", examples=EXAMPLES)
     assignment = assigned(settings, initial_model(task(tmp_path, OVERFLOWING), settings))
-    with pytest.raises(TaskError, match="between 0 and 1"):  # without privacy the error is of more use
+    with pytest.raises(TaskError, match="between 0 and 1"):  # this assignment has no DP mechanism, so it may raise
         learning(tmp_path, settings)(assignment)
     mechanism = mechanism_of(settings, "birch")
     update = learning(tmp_path, settings)(replace(assignment, mechanism=mechanism))
@@ -386,8 +386,8 @@ def test_unsupported_model_cannot_start_a_federation(tmp_path: Path, model: str,
     "data", ["return None", "return TensorDataset(torch.zeros(0, 2), torch.zeros(0))"], ids=["none", "empty"]
 )
 def test_empty_training_data_is_refused(tmp_path: Path, data: str):
-    without = f"def data(source, split):\n    {data}"
-    first = initial_model(task(tmp_path, without), federation_settings())
+    empty_data_code = f"def data(source, split):\n    {data}"
+    first = initial_model(task(tmp_path, empty_data_code), federation_settings())
     with pytest.raises(TaskError, match=r"task\.py: data\('own\.npz', 'train'\) gave no examples"):
         learning(tmp_path, federation_settings())(assigned(federation_settings(), first))
 
@@ -516,5 +516,6 @@ def test_gpu_update_matches_the_cpu(tmp_path: Path):
     expected, actual = (train_private_round(tmp_path, device=device) for device in ("cpu", "cuda"))
     for name, difference in expected.difference.items():
         assert actual.difference[name] == pytest.approx(difference, rel=1e-3, abs=1e-6)
+    # `unshown` names a device on which the rows' independence has not been verified.
     assert expected.unshown is None
     assert actual.unshown == "cuda"

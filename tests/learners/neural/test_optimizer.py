@@ -12,7 +12,7 @@ from fedbucket.learners.neural.optimizer import LocalOptimizer
 
 
 def train_with(make: Any) -> list[Tensor]:
-    """Return the weights after steps of which some leave a layer without a gradient."""
+    """Return the weights after six steps of the optimizer from `make`. In two steps, the last layer has no gradient."""
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(5, 7), nn.Tanh(), nn.Linear(7, 3))
     optimizer = make(model.parameters())

@@ -80,9 +80,9 @@ def test_tasks_with_the_same_file_name_stay_separate(tmp_path: Path):
     (tmp_path / "b").mkdir()
     first = task(tmp_path / "a", "def metrics(output, target): return {'which': 1}")
     second = task(tmp_path / "b", "def metrics(output, target): return {'which': 2}")
-    nothing = torch.zeros(1)
-    assert first.metrics(nothing, nothing) == {"which": 1.0}
-    assert second.metrics(nothing, nothing) == {"which": 2.0}
+    placeholder = torch.zeros(1)
+    assert first.metrics(placeholder, placeholder) == {"which": 1.0}
+    assert second.metrics(placeholder, placeholder) == {"which": 2.0}
 
 
 # The task's functions.

@@ -61,6 +61,7 @@ def test_sum_is_unchanged_without_the_write_counter(monkeypatch):
     x = torch.randn(5, 3)
     y = torch.randint(2, (5,))
     expected = clipped_gradient_sum(model, cross_entropy, x, y, 0.5).tensors
+    # A plain object stands for a tensor without torch's private counter of in-place writes.
     monkeypatch.setattr(layer_hooks, "count_writes", lambda _: torch_internals.count_writes(object()))
     assert layer_hooks.find_layers(model, cross_entropy, dict(model.named_parameters()), x[:1], y[:1]) == {}
     torch.testing.assert_close(

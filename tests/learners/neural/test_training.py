@@ -16,7 +16,7 @@ from fedbucket.learners.neural.training import derive_seed, evaluate, fit, seed_
 from fedbucket.protocol.settings import TrainSettings
 from tests.support.neural.task_file import task
 
-# Least squares: the loss is the mean of (x·w + b − y)², its gradient is known.
+# Least squares: the loss is the mean of (x·w + b − y)², whose gradient is known. `seen` records each batch's targets.
 LOSS = """
 def loss(output, target):
     seen.append(target.flatten().tolist())
@@ -138,7 +138,7 @@ def test_each_epoch_takes_each_example_once(squares: Task):
     assert [len(batch) for batch in batches] == [3, 3, 2] * 4
     epochs = [[value for batch in batches[3 * epoch : 3 * epoch + 3] for value in batch] for epoch in range(4)]
     assert all(sorted(epoch) == sorted(TARGETS[:, 0].tolist()) for epoch in epochs)
-    assert len({tuple(epoch) for epoch in epochs}) > 1  # in another order each time
+    assert len({tuple(epoch) for epoch in epochs}) > 1  # the order differs between epochs
 
 
 def test_without_a_batch_size_a_step_takes_all_examples(squares: Task):
@@ -149,7 +149,7 @@ def test_without_a_batch_size_a_step_takes_all_examples(squares: Task):
 
 def test_training_is_a_function_of_its_seed(squares: Task):
     def result(seed: int) -> Vector:
-        torch.manual_seed(np.random.default_rng().integers(1000))  # whatever ran before
+        torch.manual_seed(np.random.default_rng().integers(1000))  # the global generator's state must not matter
         module = initial_module()
         fit(squares, module, DATA, TrainSettings(learning_rate=RATE, batch_size=3), seed, 2, "cpu")
         return weights(module)
@@ -175,7 +175,7 @@ def test_dropout_is_seeded_and_off_in_evaluation(squares: Task):
     net = module()
     assert evaluate(squares, net, DATA, "cpu") == plain
     fit(squares, net, DATA, TrainSettings(learning_rate=RATE), 1, 3, "cpu")
-    assert np.array_equal(weights(net[1]), result(1))  # evaluation does not leave it off
+    assert np.array_equal(weights(net[1]), result(1))  # dropout is on again after the evaluation
 
 
 def test_buffers_change_only_in_training(squares: Task):
@@ -183,7 +183,8 @@ def test_buffers_change_only_in_training(squares: Task):
     fit(squares, net, DATA, TrainSettings(learning_rate=RATE), 1, 2, "cpu")
     mean = INPUTS.mean(axis=0)
     var = INPUTS.var(axis=0, ddof=1)
-    assert net[0].running_mean.numpy() == pytest.approx(0.19 * mean, rel=1e-4)  # 1 − 0.9², torch's momentum
+    # After two steps with torch's momentum of 0.1, the initial statistics have the weight 0.9² = 0.81.
+    assert net[0].running_mean.numpy() == pytest.approx(0.19 * mean, rel=1e-4)
     assert net[0].running_var.numpy() == pytest.approx(0.81 + 0.19 * var, rel=1e-4)
     assert net[0].num_batches_tracked == 2
     before = {name: tensor.clone() for name, tensor in net.state_dict().items()}
@@ -230,7 +231,7 @@ def test_whole_torch_generator_state_is_secret():
 
 @pytest.mark.parametrize(("shape", "together"), [((3,), 1024), ((3, 224, 224), 16), ((512,), 128)])
 def test_large_examples_are_evaluated_a_few_at_a_time(squares: Task, shape: tuple[int, ...], together: int):
-    """Activations are larger still: a batch of a thousand photographs would take gigabytes."""
+    """`together` is the expected batch size. The activations of a thousand photographs would take gigabytes."""
     batch_sizes = []
 
     class Mean(torch.nn.Module):
@@ -239,4 +240,4 @@ def test_large_examples_are_evaluated_a_few_at_a_time(squares: Task, shape: tupl
             return inputs.flatten(1).mean(1, keepdim=True)
 
     evaluate(squares, Mean(), TensorDataset(torch.zeros(together + 1, *shape), torch.zeros(together + 1, 1)), "cpu")
-    assert batch_sizes == [1, together, 1]  # the first row alone shows how large the outputs are
+    assert batch_sizes == [1, together, 1]  # the first call, on one row, measures the size of the outputs

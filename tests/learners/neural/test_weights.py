@@ -57,7 +57,7 @@ def test_safetensors_reads_the_file():
     source = Everything(1)
     tensors = safetensors.torch.load(module_file(source, {"federation": "orchard"}))
     expected = state(source)
-    expected["brain"] = expected["brain"].float()  # kept as float32
+    expected["brain"] = expected["brain"].float()  # bfloat16 is stored as float32
     assert_same(tensors, expected)
     assert layout.layout_of(module_file(source, {"federation": "orchard"})).metadata == {"federation": "orchard"}
 
@@ -132,7 +132,7 @@ def test_mismatched_model_is_refused_and_unchanged(module: Module, differences: 
 
 
 def test_float_for_an_integer_buffer_is_refused():
-    """Casting would hide a NaN from the module, and every update would then be rejected because of it."""
+    """A cast to an integer would hide the file's NaN, which would later cause every update to be rejected."""
     module = Linear(2, 3)
     module.register_buffer("steps", torch.tensor(12))
     arrays = layout.load(module_file(module, {})) | {"steps": np.array(np.nan, np.float32)}

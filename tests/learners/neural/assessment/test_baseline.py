@@ -23,6 +23,7 @@ MODEL = "def model(): return torch.nn.Linear(2, 1)"
 
 @pytest.fixture
 def squares(tmp_path: Path) -> Task:
+    """Return a task that fits a linear model by least squares."""
     return task(tmp_path, MODEL, LOSS)
 
 
@@ -53,7 +54,7 @@ def test_baseline_finds_the_least_squares_solution(squares: Task):
 
 
 def test_small_targets_are_learned_as_well_as_large_ones(squares: Task):
-    """A public range may be far wider than the values that a client has."""
+    """Scaled targets are tiny if their column's public range is far wider than a site's actual values."""
     inputs, targets = rows(1, 40).tensors
     small = TensorDataset(inputs, targets / 1000)
     fitted_weights = weights(train_to_convergence(squares, [small], TrainSettings(learning_rate=0.2), SEED, "cpu"))
@@ -62,9 +63,9 @@ def test_small_targets_are_learned_as_well_as_large_ones(squares: Task):
 
 def test_baseline_ignores_the_proximal_term(squares: Task):
     plain = TrainSettings(learning_rate=0.2)
-    pulled = TrainSettings(learning_rate=0.2, proximal_mu=5.0)
+    proximal = TrainSettings(learning_rate=0.2, proximal_mu=5.0)
     first, second = (
-        train_to_convergence(squares, [rows(1, 40)], settings, SEED, "cpu") for settings in (plain, pulled)
+        train_to_convergence(squares, [rows(1, 40)], settings, SEED, "cpu") for settings in (plain, proximal)
     )
     assert np.array_equal(weights(first), weights(second))
 
@@ -80,8 +81,8 @@ def test_baseline_is_deterministic(squares: Task):
 def test_divergence_returns_the_initial_weights(squares: Task):
     settings = TrainSettings(learning_rate=1e9)
     module = train_to_convergence(squares, [rows(1, 20)], settings, SEED, "cpu")
-    first = safetensors.torch.load(initial_model(squares, federation_settings(train={"seed": SEED})))
-    assert np.array_equal(module.weight.detach().numpy(), first["weight"].numpy())
+    initial_weights = safetensors.torch.load(initial_model(squares, federation_settings(train={"seed": SEED})))
+    assert np.array_equal(module.weight.detach().numpy(), initial_weights["weight"].numpy())
 
 
 def test_a_negative_loss_stops_at_convergence(tmp_path, capsys):
@@ -90,4 +91,5 @@ def test_a_negative_loss_stops_at_convergence(tmp_path, capsys):
     settings = TrainSettings(learning_rate=0.2)
     module = train_to_convergence(shifted, [rows(1, 40)], settings, SEED, "cpu")
     assert weights(module) == pytest.approx(least_squares(rows(1, 40)), abs=0.02)
+    # The loss prints "step" on every call. Without early stopping, training would take 1,000 epochs.
     assert 0 < capsys.readouterr().err.count("step") < 200

@@ -1,4 +1,4 @@
-"""The preflight refuses tasks that would waste their privacy budget, and passes sound tasks."""
+"""The preflight (`look`) refuses tasks that would waste their privacy budget, and passes sound tasks."""
 
 import pytest
 import torch
@@ -12,10 +12,11 @@ from fedbucket.protocol.weights import layout
 from tests.support.neural.tasks import assignment, final_metrics, make_task, separable, study, trainer
 
 X, Y = separable()
-WEIGHTS = torch.tensor([1.0, 19.0])
+WEIGHTS = torch.tensor([1.0, 19.0])  # class weights that balance a prevalence of 5%
 
 
 def cox(output, target):
+    """Return the negative Cox partial log-likelihood, which compares each row with the other rows of its batch."""
     risk = output[:, 0]
     time = target[:, 0]
     event = target[:, 1] == 1
@@ -33,6 +34,8 @@ def weighted_by_hand(output, target):
 
 
 class Centre(nn.Linear):
+    """Keeps a running mean in a frozen parameter, where it should use a buffer."""
+
     def __init__(self):
         super().__init__(4, 2)
         self.mean = nn.Parameter(torch.zeros(4), requires_grad=False)
@@ -65,7 +68,8 @@ def first_round(task, settings, model=None):
     return training(assignment(settings, model, 0, is_first=True))
 
 
-TIMES = torch.stack([X[:, 0].exp(), Y.float()], 1)
+TIMES = torch.stack([X[:, 0].exp(), Y.float()], 1)  # survival targets: the time, and whether the event occurred
+# Each entry has a task, a privacy mode and a pattern of the expected error message.
 REFUSED = {
     "cox": (linear_task(TIMES, loss=cox), "dp-sgd", "compare rows"),
     "contrastive": (linear_task(loss=contrastive), "example", "compare rows"),
@@ -137,10 +141,11 @@ def test_preflight_ignores_the_parents_weights(value):
 
 
 def lazy_tokens(*_):
+    """Return rows of two tokens. All but the first 10 have the token 5, which is outside an embedding of size 5."""
     return [(torch.tensor([index % 2, 4 if index < 10 else 5]), index % 2) for index in range(96)]
 
 
-NAN = torch.where(torch.arange(96)[:, None] < 10, X, torch.nan)
+NAN = torch.where(torch.arange(96)[:, None] < 10, X, torch.nan)  # all but the first 10 rows are NaN
 ROW_FAULTS = {
     "NaN": (linear_task(inputs=NAN), "dp-sgd", "count as 0"),
     "NaN, unit client": (linear_task(inputs=NAN), "client", "count as 0"),

@@ -12,7 +12,7 @@ ROWS = 5000
 
 
 class SlowRows:
-    """Rows that take a hundredth of a second each to read."""
+    """Rows that take `seconds` each to read on the simulated clock. `draw()` is added to each row, as augmentation."""
 
     def __init__(self, draw=lambda: 0.0, seconds=0.01):
         self.draw = draw
@@ -38,6 +38,7 @@ def estimate(rows, settings):
     [("example", {}, 2), ("dp-sgd", {"local_epochs": 3}, 3), ("none", {"local_epochs": 4, "batch_size": 8}, 4)],
 )
 def test_a_small_sample_predicts_the_passes_of_a_round(privacy, train, passes):
+    """A full-batch round ("example") makes two passes: one for the digest of the rows, and one for the gradient."""
     rows = SlowRows()
     assert estimate(rows, study(privacy, ROWS, **train)).seconds == pytest.approx(passes * ROWS * 0.01, rel=0.12)
     assert rows.reads < ROWS / 10

@@ -1,4 +1,7 @@
-"""A split by row position is detected however it is written, and the suggested fix passes."""
+"""Detection of a data() function in which one row affects other rows, which would break example-level DP.
+
+Examples are a training/validation split by row position, and scaling by a column's maximum.
+"""
 
 import json
 from textwrap import indent
@@ -28,10 +31,11 @@ def data(source, split):
 """
 CUT = "rows = rows[:cut] if is_train else rows[cut:]"
 SHUFFLED = f"random.Random(0).shuffle(rows)\n{CUT}"
-FIXED = "\n".join(POSITIONAL_SPLIT.snippet)
+FIXED = "\n".join(POSITIONAL_SPLIT.snippet)  # the split by content that the notice recommends
 
 
 def prepare(folder, rule):
+    """Write a task whose data() runs the code `rule`, and a CSV file. Return the task and the file's path."""
     (folder / "task.py").write_text(TASK.format(indent(rule, "    ")))
     (folder / "rows.csv").write_text("x\n" + "".join(f"{row}\n" for row in range(600)))
     return load_task(folder / "task.py"), str(folder / "rows.csv")
@@ -103,6 +107,7 @@ def test_positional_split_fails_check_and_voids_the_epsilon(tmp_path, monkeypatc
     monkeypatch.chdir(tmp_path)
     run("new", "trial", "--epsilon", 4, "--sites", 2)
     task = tmp_path / "trial/task.py"
+    # Turn the template's split by a hash of the row into a split by the row's index.
     source = task.read_text().replace("for row in rows", "for row in range(len(rows))")
     task.write_text(source.replace("crc32(row.tobytes()) % VALIDATION", "row % 3"))
     checked = run("check", "trial/federation.toml")

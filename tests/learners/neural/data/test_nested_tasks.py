@@ -43,6 +43,8 @@ class TwoHeads(nn.Linear):
 
 
 class Bag(nn.Linear):
+    """Classifies the mean of a variable number of tiles (vectors), as in multiple-instance learning."""
+
     def forward(self, tiles, mask=None):
         mask = torch.ones(tiles.shape[:2]) if mask is None else mask
         return super().forward((tiles * mask[..., None]).sum(1) / mask.sum(1, keepdim=True).clamp(min=1))
@@ -60,10 +62,12 @@ def pad_bags(examples):
 
 
 def stack_slices(examples):
+    """Collate bags so that each tile becomes a row of the batch, with its bag's label."""
     return torch.cat([tiles for tiles, _ in examples]), torch.cat([y.expand(len(tiles)) for tiles, y in examples])
 
 
 def rows(make):
+    """Return a task's data() function, whose examples are `make(inputs, label)`."""
     return lambda *_: [make(x, int(y)) for x, y in zip(X, Y, strict=True)]
 
 
@@ -99,7 +103,7 @@ def test_nested_task_has_scores_and_a_constant_baseline(kind):
     scores = score(task, module, data)
     constant = score_constant(task, module, data, data)
     assert scores.rows == 96
-    assert len(scores.partial) == 20
+    assert len(scores.partial) == 20  # one result per jackknife group
     assert scores.metrics["accuracy"] > 0.8 > 0.6 > constant.metrics["accuracy"] > 0.4
 
 
@@ -113,10 +117,10 @@ def test_ragged_rows_give_the_loss_of_the_padded_batch():
         for functions in ({}, {"loss": spread})
         for kind in ("different lengths", "collate")
     ]
-    plain, padded, compared, compared_padded = (
+    default_ragged, default_padded, spread_ragged, spread_padded = (
         compute_loss(task, module, collate_examples(task, bags()[:10]), "cpu").item() for task in tasks
     )
-    assert (plain, compared) == pytest.approx((padded, compared_padded))
+    assert (default_ragged, spread_ragged) == pytest.approx((default_padded, spread_padded))
 
 
 def test_under_privacy_collate_never_sees_two_rows_in_training():
@@ -139,7 +143,7 @@ def test_collated_examples_of_one_shape_share_passes():
     task = make_task(model=lambda: module, data=lambda *_: bags()[::3] * 3, collate=pad_bags)
     settings = study("example")
     trainer(task, settings)(assignment(settings, initial_model(task, settings)))
-    assert len(passes) <= 96 / 16 + 5  # with the trials on synthetic rows
+    assert len(passes) <= 96 / 16 + 5  # 16 examples per forward pass, plus the trials on synthetic rows
 
 
 def test_repeated_rows_of_an_example_count_once():
@@ -194,7 +198,7 @@ def test_private_training_holds_few_lazy_rows():
     settings = study("example", 400)
     trainer(task, settings)(assignment(settings, initial_model(task, settings)))
     assert len(alive_counts) >= 400
-    assert max(alive_counts) < 140  # 16 MiB of rows, each with its batch
+    assert max(alive_counts) < 140  # 64 rows fill the limit of 16 MiB, and each counts twice: as a row and as a batch
 
 
 def test_evaluation_skips_ignored_labels_and_limits_memory():
@@ -207,10 +211,10 @@ def test_evaluation_skips_ignored_labels_and_limits_memory():
 
     tokens = torch.arange(80).reshape(20, 4)
     labels = torch.where(tokens % 4 < 2, tokens, -100)
-    labels[0, 0] = 7
-    task = make_task(model=Copy, data=print)
+    labels[0, 0] = 7  # the only wrong prediction among the 40 labels that count
+    task = make_task(model=Copy, data=print)  # data() is never called
     assert evaluate(task, Copy(), TensorDataset(tokens, labels), "cpu") == {"accuracy": 39 / 40}
-    assert max(sizes) == 8
+    assert max(sizes) == 8  # a batch may have 2²² output elements, and a row has 4·2¹⁷
 
 
 def test_custom_metrics_get_padded_outputs_and_labels():
@@ -256,8 +260,8 @@ def test_a_model_under_autocast_trains_privately():
 def test_weight_decay_and_a_schedule_are_those_of_torch(name, kind):
     task = make_task(model=lambda: nn.Linear(4, 2), data=lambda *_: TensorDataset(X, Y))
     train = {"optimizer": name, "learning_rate": 0.1, "weight_decay": 0.5, "local_epochs": 2}
-    expected = train_rounds(task, study("none", rounds=1, learning_rate=1e-30))
-    for factor in (0.5, 1, 0.75, 0.25):
+    expected = train_rounds(task, study("none", rounds=1, learning_rate=1e-30))  # in effect, the initial model
+    for factor in (0.5, 1, 0.75, 0.25):  # one round of warm-up, then cosine decay
         optimizer = kind(expected.parameters(), lr=0.1 * factor, weight_decay=0.5)
         for _ in range(2):
             optimizer.zero_grad()

@@ -1,4 +1,12 @@
-"""`fedbucket client job` for torchrun. It records each divided sum's error, and what each rank writes or listens on."""
+"""An instrumented `fedbucket client job`, which test_job.py launches with torchrun.
+
+Each rank appends these kinds of records to observed.jsonl:
+
+- "sum": the relative difference between a gradient sum that the ranks shared and the same sum from one process.
+- "span": the share of the slots in a span (a range of slots that one rank sums), and a draw from torch's generator.
+- "listeners": the addresses on which the rank and torchrun listen.
+- "bucket": the rank opened a file of the private state, the coordinator's bucket or the keys.
+"""
 
 import json
 import os
@@ -16,6 +24,7 @@ from fedbucket.ui.cli import main
 
 RANK = int(os.environ["RANK"])
 TCP_LISTEN = "0A"  # the state of a listening socket in /proc/net/tcp
+# The original methods, which the `observe_*` functions wrap.
 update = SiteUpdates.__call__
 sum_over_ranks = DividedSums.__call__
 sum_span = RowSums.sum_span

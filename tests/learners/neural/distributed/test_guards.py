@@ -1,4 +1,7 @@
-"""What ranks refuse, how they divide slots, and how long they wait."""
+"""The ranks (processes) of a torchrun job: refused launches and studies, timeouts, and the division of work.
+
+Each rank sums the gradients of one span, which is a range of consecutive slots.
+"""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -87,9 +90,9 @@ def test_the_timeout_ends_a_silent_rank_but_not_an_idle_one(tmp_path, monkeypatc
         return frames
 
     with ThreadPoolExecutor() as pool:
-        other = pool.submit(lambda: RankGroup(1, 2, tmp_path / "store", timeout=0.05).serve(answer))
+        rank_1 = pool.submit(lambda: RankGroup(1, 2, tmp_path / "store", timeout=0.05).serve(answer))
         group = RankGroup(0, 2, tmp_path / "store", timeout=PATIENCE)
-        time.sleep(0.5)
+        time.sleep(0.5)  # rank 1 is idle for ten times its timeout
         group.request(1, [np.arange(3)])
         assert is_asked.wait(PATIENCE)
         group._timeout = timedelta(seconds=0.05)
@@ -97,4 +100,4 @@ def test_the_timeout_ends_a_silent_rank_but_not_an_idle_one(tmp_path, monkeypatc
             group.read_reply(1)
         del group
         may_reply.set()
-        assert isinstance(other.exception(PATIENCE), RankLost)
+        assert isinstance(rank_1.exception(PATIENCE), RankLost)

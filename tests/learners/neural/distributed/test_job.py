@@ -1,4 +1,7 @@
-"""`fedbucket client job` under a real torchrun. One launch serves all studies, and restarts once after rank 1 dies."""
+"""`fedbucket client job` under a real torchrun. One launch serves all studies, and restarts once after rank 1 dies.
+
+The tests read the job's log, and the records that observed_job.py writes and describes.
+"""
 
 import json
 import os
@@ -39,6 +42,7 @@ def data(source, split):
 def rows():
     return TensorDataset(X, Y)
 """
+# Each of the following snippets is appended to TASK, to override parts of it.
 LAZY = "def rows(): return list(zip(X, Y))\n"
 PERSONS = """
 def rows(): return [(X[i : i + 1 + i % 3], Y[i : i + 1 + i % 3]) for i in range(290)]
@@ -75,8 +79,9 @@ FEDERATIONS = {
     "sgd-spectral": (SPECTRAL, DP_SGD),
     "other-rows": (OTHER_ROWS, ONE_STEP),
     "dying": (DYING, ONE_STEP),
-    "sgd-lazy": (LAZY, DP_SGD),  # begins when rank 1 is dead
+    "sgd-lazy": (LAZY, DP_SGD),  # starts after rank 1 has died
 }
+# The studies whose sums both ranks share. "grove" is the consortium's name.
 DIVIDED = ["stacked", "lazy", "persons", "general", "sgd-spectral", "sgd-lazy", "grove.task", "grove.mlp"]
 AGREEMENT = """[[agreement]]
 federation = "{settings.name}"
@@ -89,6 +94,7 @@ max_epsilon = 1.0
 
 
 def start_studies(members):
+    """Start three studies in the consortium, with the approval of the site alder."""
     task = members.root / "alder/tasks/own.py"
     task.parent.mkdir()
     task.write_text(TASK)
@@ -103,6 +109,7 @@ def start_studies(members):
 
 
 def start_federation(members, name):
+    """Start a study outside the consortium, and return the agreement for the site's client.toml."""
     code, privacy = FEDERATIONS[name]
     task = members.root / "alder" / f"{name}.py"
     task.write_text(TASK + code)
@@ -147,6 +154,7 @@ def job(tmp_path_factory):
 
 
 def select(job, **fields):
+    """Return the observed records whose fields have these values. There must be at least one."""
     selected = [record for record in job.observed if fields.items() <= record.items()]
     assert selected, job.log
     return selected
@@ -161,6 +169,7 @@ def test_two_ranks_give_the_sum_of_one_process(job, study):
 
 
 def test_examples_that_fail_are_counted_over_all_ranks(job):
+    # GENERAL has 40 bad rows. The two counts are those of the divided sum and of a single process.
     assert select(job, kind="sum", study="general")[0]["zeros"] == [40, 40]
     assert "40 of 301 examples count as 0" in job.log
 
@@ -198,7 +207,7 @@ def test_no_rank_or_round_repeats_the_random_numbers_of_dropout(job):
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_gloo_listens_on_loopback_and_torchrun_nowhere(job):
     listeners = select(job, kind="listeners")[0]
-    assert set(listeners["own"]) == {"0100007F"}
+    assert set(listeners["own"]) == {"0100007F"}  # 127.0.0.1, as /proc writes it
     assert listeners["torchrun"] == []
 
 

@@ -42,6 +42,8 @@ def model():
 def data(source, split):
     return [{{"input_ids": torch.tensor([1, 2, 3]), "labels": torch.tensor({label})}}] * 4
 """
+# Bodies for the task's model(), grouped by the result of `export`: an adapter that loads on the published base model,
+# an adapter together with its modified base, or a refusal with the given text.
 ON_THE_PUBLISHED_BASE = {
     "lora": "m = get_peft_model(language_model(), lora())",
     "pissa": "m = get_peft_model(language_model(), lora(init_lora_weights='pissa'))",
@@ -98,15 +100,15 @@ def train_and_export(folder, base, body, label=None):
     task = load_task(folder / "task.py")
     settings = study("none", 4)
     module = task.model(0)
-    first = initial_model(task, settings)
-    load_into(module, first)
+    initial_file = initial_model(task, settings)
+    load_into(module, initial_file)
     for weight in module.parameters():
         if weight.requires_grad:
             weight.data += 0.1 * torch.randn_like(weight)
-    weights = {name: module.state_dict()[name].numpy() for name in layout.load(first)}
-    (folder / "model.safetensors").write_bytes(layout.dump(weights, layout.layout_of(first).metadata))
-    words = ["export", str(folder / "model.safetensors"), "--to", "peft", "--task", str(task.path)]
-    result = CliRunner().invoke(main, [*words, "--out", str(folder / "adapter")])
+    weights = {name: module.state_dict()[name].numpy() for name in layout.load(initial_file)}
+    (folder / "model.safetensors").write_bytes(layout.dump(weights, layout.layout_of(initial_file).metadata))
+    arguments = ["export", str(folder / "model.safetensors"), "--to", "peft", "--task", str(task.path)]
+    result = CliRunner().invoke(main, [*arguments, "--out", str(folder / "adapter")])
     notes = [note for note in trainer(task, settings).look(settings).notes if "export" in note]
     return task, module.eval(), notes, result
 
@@ -125,9 +127,9 @@ def test_adapter_loads_on_the_published_base_and_in_a_study(tmp_path, base, kind
     assert not (tmp_path / "adapter" / "base").exists()
     assert_same_outputs(peft.PeftModel.from_pretrained(task.module.language_model(), tmp_path / "adapter"), trained)
     assert_same_outputs(peft.AutoPeftModelForCausalLM.from_pretrained(tmp_path / "adapter"), trained)
-    again = task.model(0)
-    load_into(again, first_model_of(task, study("none"), tmp_path / "adapter"))
-    assert_same_outputs(again, trained)
+    reloaded = task.model(0)
+    load_into(reloaded, first_model_of(task, study("none"), tmp_path / "adapter"))
+    assert_same_outputs(reloaded, trained)
 
 
 @pytest.mark.parametrize("kind", WITH_ITS_OWN_BASE)

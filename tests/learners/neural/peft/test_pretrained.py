@@ -1,4 +1,4 @@
-"""Models of Hugging Face as their users write them: PEFT adapters in and out, and a ResNet with frozen batch norms."""
+"""Hugging Face models in a study: import and export of PEFT adapters, and a ResNet with frozen batch norms."""
 
 import json
 
@@ -47,8 +47,8 @@ def write_task(folder, alpha=8, more=""):
 def export(task, module, folder, metadata=None):
     weights = {name: tensor.detach().numpy() for name, tensor in module.state_dict().items()}
     (folder / "model.safetensors").write_bytes(layout.dump(weights, metadata or {}))
-    words = ["export", str(folder / "model.safetensors"), "--to", "peft", "--task", str(task.path)]
-    result = CliRunner().invoke(main, [*words, "--out", str(folder / "adapter")])
+    arguments = ["export", str(folder / "model.safetensors"), "--to", "peft", "--task", str(task.path)]
+    result = CliRunner().invoke(main, [*arguments, "--out", str(folder / "adapter")])
     assert result.exit_code == 0, result.output
     return folder / "adapter"
 
@@ -63,8 +63,8 @@ def test_private_adapter_loads_in_peft_and_in_a_federation(tmp_path):
     assert torch.equal(loaded(input_ids=tokens).logits, trained(input_ids=tokens).logits)
     assert not torch.equal(loaded(input_ids=tokens).logits, task.module.base().eval()(input_ids=tokens).logits)
     for source in (adapter, adapter / "adapter_model.safetensors"):
-        first = layout.load(first_model_of(task, settings, source))
-        assert all("lora_" in name and (trained.state_dict()[name].numpy() == first[name]).all() for name in first)
+        initial = layout.load(first_model_of(task, settings, source))
+        assert all("lora_" in name and (trained.state_dict()[name].numpy() == initial[name]).all() for name in initial)
     with pytest.raises(TaskError, match=r"lora_alpha is 8, model\(\) has 4"):
         first_model_of(write_task(tmp_path, alpha=4), settings, adapter)
     with pytest.raises(InvalidTensorFile, match="--task"):
@@ -78,13 +78,13 @@ def test_a_head_beside_the_adapter_is_exported_and_loaded_too(tmp_path):
     task = write_task(tmp_path, more=head)
     module = task.model(5)
     adapter = export(task, module, tmp_path)
-    first = layout.load(first_model_of(task, study("none"), adapter))
-    assert (first["head.weight"] == module["head"].weight.detach().numpy()).all()
+    initial = layout.load(first_model_of(task, study("none"), adapter))
+    assert (initial["head.weight"] == module["head"].weight.detach().numpy()).all()
 
 
 def test_personalised_adapter_starts_no_private_federation(tmp_path):
     task = write_task(tmp_path)
-    export(task, task.model(5), tmp_path)  # an earlier, readable export is replaced
+    export(task, task.model(5), tmp_path)  # leaves files with ordinary permissions, which the next export replaces
     adapter = export(task, task.model(5), tmp_path, {PERSONALIZED: "a"})
     assert {path.stat().st_mode & 0o777 for path in adapter.iterdir()} == {0o600}
     peft.PeftModel.from_pretrained(task.module.base(), adapter)
@@ -95,7 +95,7 @@ def test_personalised_adapter_starts_no_private_federation(tmp_path):
 
 
 def test_a_pickled_adapter_is_not_read(tmp_path):
-    (tmp_path / "adapter_model.bin").write_bytes(b"\x80\x02")
+    (tmp_path / "adapter_model.bin").write_bytes(b"\x80\x02")  # the first bytes of a pickle
     with pytest.raises(InvalidTensorFile, match=r"expected adapter_model\.safetensors"):
         first_model_of(write_task(tmp_path), study("none"), tmp_path)
 

@@ -27,7 +27,7 @@ CALLS = {
 
 
 class Attending(nn.Module):
-    """An example is two sequences of five tokens, time first."""
+    """Calls attention with the arguments `CALLS[call]`. An example has the shape (5 tokens, 2 sequences, 12)."""
 
     def __init__(self, call: str, **options: Any) -> None:
         super().__init__()
@@ -53,7 +53,7 @@ def test_the_gradients_are_those_of_torchs_attention(call: str, options: dict[st
     x = torch.randn(7, 5, 2, 12).double()
     y = torch.arange(7)
     for parameter in model.parameters():
-        nn.init.normal_(parameter, std=0.3)  # biases begin as zeros
+        nn.init.normal_(parameter, std=0.3)  # by default, the biases would be zero
     sums = clipped_gradient_sum(model, cross_entropy, x, y, 1.0).tensors
     torch.testing.assert_close(sums, one_by_one(model, x, y, 1.0))
 
@@ -63,5 +63,5 @@ def test_the_gradients_are_those_of_torchs_attention(call: str, options: dict[st
 def test_dropout_applies_only_in_training(call: str, training: bool) -> None:
     model = Attending(call, dropout=0.5).train(training)
     x = torch.randn(1, 5, 2, 12)
-    with Taps({}):
+    with Taps({}):  # replaces torch's attention with fedbucket's implementation
         assert torch.equal(model(x), model(x)) != training

@@ -1,4 +1,8 @@
-"""The sum of clipped per-example gradients: its value, its sensitivity, and the models that it refuses."""
+"""The sum of clipped per-example gradients: its value, its sensitivity, and the models that it refuses.
+
+Before the first sum, a *trial* runs the model on one synthetic row to find the layers that can be *hooked*. The
+gradients of a hooked layer are computed from its inputs and the gradients of its outputs.
+"""
 
 import math
 import subprocess
@@ -64,7 +68,7 @@ class Attention(nn.Module):
 
 
 class InPlace(nn.Module):
-    """Overwrites the inputs of two layers, of which torch keeps copies, and an output that has no gradient."""
+    """Overwrites two layers' inputs in place, which works because torch copies them, and also a `no_grad` output."""
 
     def __init__(self):
         super().__init__()
@@ -156,6 +160,7 @@ class Recurrent(nn.Module):
 
 
 def recurrent_weight_names(*places):
+    """Return the hooked weights of a `Recurrent` model. `places` are torch's layer suffixes, such as "l0_reverse"."""
     return {"head.weight", *(f"layer.weight_{kind}_{place}" for place in places for kind in ("ih", "hh"))}
 
 
@@ -278,7 +283,7 @@ print({"torch._dynamo", "sympy"} & sys.modules.keys())  # importing these would 
 """
 
 
-@pytest.mark.filterwarnings("ignore:LSTM with projections is not supported with oneDNN")  # of the plain model
+@pytest.mark.filterwarnings("ignore:LSTM with projections is not supported with oneDNN")  # from the reference loop
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize("clip_norm", [0.2, 1.0, 1e6])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
@@ -360,7 +365,7 @@ def test_unshared_single_use_layers_are_hooked(generator, name):
     "later", [lambda layer, x: layer(layer(x).tanh()), lambda layer, x: x @ layer.weight + layer.bias]
 )
 def test_sum_is_correct_if_the_model_changes_after_its_trial(generator, later):
-    calls = []  # outside the model, whose own state is restored
+    calls = []  # kept outside the model, because the model's attributes are restored after use
 
     class Moody(nn.Module):
         def __init__(self):
@@ -400,7 +405,8 @@ def test_no_more_than_a_micro_batch_is_computed_at_a_time(generator):
             return super().forward(x)
 
     x, y = batch(generator, 40)
-    for micro_batch, batches in ((100, 1), (47, 2), (16, 3), (15, 48), (1, 48)):  # of 48 slots; below 16, one at a time
+    # The 40 rows take 48 slots. A micro-batch is rounded down to a multiple of 16, or to 1 if it is smaller than 16.
+    for micro_batch, batches in ((100, 1), (47, 2), (16, 3), (15, 48), (1, 48)):
         runs.clear()
         gradients = ClippedGradients(Counted(6, 3), functional.cross_entropy, 1.0, micro_batch)
         gradients(x, y, in_order(40))
@@ -413,10 +419,10 @@ def test_no_more_than_a_micro_batch_is_computed_at_a_time(generator):
     ("layers", "batches"),
     [
         ([nn.Linear(6, 3)], 1),
-        ([nn.Linear(6, 8192), nn.Linear(8192, 3)], 2),  # outputs that fill the cache
-        ([nn.Unflatten(1, (1, 2, 3)), nn.Conv2d(1, 3, 2), nn.Flatten()], 2),  # patches of any size
-        ([nn.Linear(6, 500), nn.Linear(500, 700), nn.Linear(700, 3)], 2),  # more weights than outputs
-        ([nn.Linear(6, 1500), nn.Linear(1500, 1500)], 3),  # and far more
+        ([nn.Linear(6, 8192), nn.Linear(8192, 3)], 2),  # activations that fill the CPU cache
+        ([nn.Unflatten(1, (1, 2, 3)), nn.Conv2d(1, 3, 2), nn.Flatten()], 2),  # a convolution, however small
+        ([nn.Linear(6, 500), nn.Linear(500, 700), nn.Linear(700, 3)], 2),  # limited by the number of weights
+        ([nn.Linear(6, 1500), nn.Linear(1500, 1500)], 3),  # over 2²¹ weights
         ([nn.Linear(6, 600), nn.Unflatten(1, (600, 1)), nn.Linear(1, 32), nn.Flatten()], 3),  # a long sequence
         (
             [nn.Linear(6, 6).requires_grad_(requires_grad=False), nn.Linear(6, 3)],
@@ -425,6 +431,7 @@ def test_no_more_than_a_micro_batch_is_computed_at_a_time(generator):
     ],
 )
 def test_default_micro_batch_follows_the_model_size(generator, layers, batches):
+    """The 192 rows take three micro-batches of 64, two of at most 128, or a single larger one."""
     runs = []
     layers[0].register_forward_pre_hook(lambda *_: runs.append(1))
     x, y = batch(generator, 192)
@@ -442,10 +449,10 @@ def test_one_example_moves_the_sum_by_at_most_the_clip_norm(generator):
     for i in range(20):
         others = torch.arange(20) != i
         full = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.25, slots=slots)
-        less = clipped_gradient_sum(
+        without_row = clipped_gradient_sum(
             model, functional.cross_entropy, x[others], y[others], 0.25, slots=slots_without_row(slots, i)
         )
-        moves.append(distance(full, less))
+        moves.append(distance(full, without_row))
     assert 0.25 * (1 - 1e-9) < max(moves) <= 0.25
 
 
@@ -459,14 +466,17 @@ def test_bound_holds_for_weights_that_magnify_rounding(generator, hidden):
         model = nn.Sequential(nn.Linear(200, 32), nn.Tanh(), nn.Linear(32, 3))
     else:
         model = nn.Sequential(nn.Linear(200, 3))
-    span = torch.linalg.qr(x.double().T).Q
+    row_basis = torch.linalg.qr(x.double().T).Q
     huge = 1e8 * torch.randn(model[0].weight.shape, dtype=torch.float64)
     with torch.no_grad():
-        model[0].weight.copy_(huge - huge @ span @ span.T)
+        # Make the weights orthogonal to every row, so that their exact products with the rows are zero.
+        model[0].weight.copy_(huge - huge @ row_basis @ row_basis.T)
     slots = random_slots(135, 144, generator.random)
     whole = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.25, slots=slots)
-    less = clipped_gradient_sum(model, functional.cross_entropy, x[1:], y[1:], 0.25, slots=slots_without_row(slots, 0))
-    assert distance(whole, less) <= 0.25
+    reduced = clipped_gradient_sum(
+        model, functional.cross_entropy, x[1:], y[1:], 0.25, slots=slots_without_row(slots, 0)
+    )
+    assert distance(whole, reduced) <= 0.25
 
 
 def test_a_zero_in_one_row_changes_no_formula_for_the_others():
@@ -508,8 +518,8 @@ def test_non_finite_gradient_counts_as_zero(generator, name, bad):
     model = MODELS[name][0]()
     x, y = batch(generator)
     expected = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.5).tensors
-    spoilt = torch.cat([x[:3], torch.full((1, 6), bad) * torch.tensor([1, 1, -1, 1, -1, 1]), x[3:]])
-    clipped = clipped_gradient_sum(model, functional.cross_entropy, spoilt, torch.cat([y[:3], y[:1], y[3:]]), 0.5)
+    corrupted = torch.cat([x[:3], torch.full((1, 6), bad) * torch.tensor([1, 1, -1, 1, -1, 1]), x[3:]])
+    clipped = clipped_gradient_sum(model, functional.cross_entropy, corrupted, torch.cat([y[:3], y[:1], y[3:]]), 0.5)
     assert clipped.non_finite == 1
     for parameter in expected:
         torch.testing.assert_close(clipped.tensors[parameter], expected[parameter], rtol=1e-5, atol=1e-7)
@@ -526,6 +536,7 @@ VALIDATING_LOSSES = {
 def test_overflow_in_one_row_raises_no_error(name):
     model = nn.Sequential(nn.Linear(1, 2, bias=False), nn.Linear(2, 1), nn.Sigmoid())
     with torch.no_grad():
+        # For the input 3, both hidden units overflow, and their difference is NaN.
         model[0].weight.fill_(3e38)
         model[1].weight.copy_(torch.tensor([1.0, -1.0]))
     x = torch.tensor([[0.0], [3.0]])
@@ -552,6 +563,7 @@ def test_out_of_range_index_in_one_row_raises_no_error():
 @pytest.mark.parametrize("rows", [15, 16])
 def test_failure_on_padding_is_independent_of_the_row_count(rows):
     def from_one(output, y):
+        """Expect labels that count from 1, and so fail on padding, whose label is 0."""
         return functional.cross_entropy(output, y - 1)
 
     with pytest.raises(RuntimeError, match="out of bounds"):
@@ -630,10 +642,10 @@ def test_no_state_passes_between_examples(generator, model):
     x = 3 * x + 2
     sums = []
     slots = in_order(40)
-    for first, places in ((0, slots), (1, slots_without_row(slots, 0))):
+    for first_row, row_slots in ((0, slots), (1, slots_without_row(slots, 0))):
         torch.manual_seed(3)
         gradients = ClippedGradients(model(), functional.cross_entropy, 0.25, micro_batch=16)
-        sums.append(gradients(x[first:], y[first:], places))
+        sums.append(gradients(x[first_row:], y[first_row:], row_slots))
     assert distance(*sums) <= 0.25
 
 
@@ -709,7 +721,7 @@ def test_packed_sequences_are_refused_by_name(generator):
 class Branching(nn.Linear):
     """Chooses a fast path from its input's values, as models with attention masks do."""
 
-    asks = False
+    asks = False  # whether it checks `is_compiling()` first, and then avoids the branch on values
 
     def forward(self, x):
         if not (self.asks and torch.compiler.is_compiling()) and (x != 0).all():
@@ -736,6 +748,7 @@ def perturbed_linear(draw):
     return Drawing(6, 3)
 
 
+# Each key is a fragment of the expected error message.
 ROW_COUPLING_MODELS = {
     "RReLU draws": lambda: nn.Sequential(nn.Linear(6, 3), nn.RReLU()),
     "Embedding with max_norm scales": lambda: nn.Sequential(nn.Linear(6, 3), nn.Embedding(6, 3, max_norm=1.0)),

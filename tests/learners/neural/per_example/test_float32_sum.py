@@ -1,4 +1,7 @@
-"""The bound of float32 sums holds for adversarial gradients."""
+"""When gradients are summed in float32, even an adversarial example moves the sum by at most the clip norm.
+
+`target` is the clip norm. Clipping aims lower by the fraction `SLACK`, to leave room for rounding errors.
+"""
 
 import math
 
@@ -14,6 +17,7 @@ from tests.support.neural.clipped import clipped_gradient_sum
 def clip_and_add(gradients: Tensor, present: Tensor, target: float = 1.0) -> tuple[Tensor, int]:
     """Return the clipped sum of gradients of shape (slots, 2, width), and the number that were not finite."""
     sums = {"weight": torch.zeros(gradients.shape[1:], dtype=torch.float64)}
+    # With the identity matrix as its output gradient, a linear layer's weight gradient equals its input.
     product = linear_gradient("weight", None, gradients, torch.eye(2).expand(len(gradients), 2, 2))
     return sums["weight"], narrow.add_clipped(sums, [product], present, target)
 
@@ -41,6 +45,7 @@ def test_bound_holds_when_all_later_terms_round_up() -> None:
     gradients[:, 0] = 1.01 * 2**-24  # just above half the spacing of float32 at 1
     gradients[0, 0] = 5.0
     gradients[1, 0] = 0.001
+    # Example 0 is clipped to 1 - SLACK. The lower limit shows that rounding really added to its effect.
     assert 1 - narrow.SLACK + 8 * 2**-24 < movement(gradients, 0) <= 1
 
 

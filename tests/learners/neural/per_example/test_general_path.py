@@ -1,4 +1,7 @@
-"""One example moves a sum by its own clipped gradient alone, whatever the model tries to remember."""
+"""The general path, which computes one example at a time, and the choice between it and the vectorised path.
+
+An example must change the sum only by its own clipped gradient, even if the model keeps state between calls.
+"""
 
 import random
 import sys
@@ -36,6 +39,7 @@ class Stateful(nn.Module):
         self.seen = []
         self.nested = {"inner": (Slotted(),)}
         self.weight = nn.Parameter(torch.ones(1))
+        # A small frozen weight is restored from a copy. `base` is too large for that, and is watched for writes.
         self.frozen, self.base = (nn.Parameter(torch.ones(size), requires_grad=False) for size in (1, 20_000))
         self.buffer = nn.Buffer(torch.ones(1))
         self.expanded = torch.ones(1).expand(3)
@@ -81,10 +85,12 @@ MISBEHAVES = REMEMBERS | {
     "exits": lambda _: sys.exit(),
     "NaN": lambda model: setattr(model, "attribute", np.nan),
 }
+# Only row 0 is positive, so only that row makes `Stateful` misbehave.
 ROWS = [(torch.tensor([1.0 - index]), torch.zeros(1)) for index in range(40)]
 
 
 def own_output(output, _):
+    """Use the model's output as the loss."""
     return output
 
 
@@ -133,7 +139,7 @@ def test_every_example_gets_fresh_random_numbers():
     model = Stateful(lambda model: draws.extend(model.draw()))
     for seed in (1, 2):
         add_up(model, np.arange(4), ROWS[:1] * 4, seed=seed)
-    assert len(set(draws)) == 2 * 4 * 5
+    assert len(set(draws)) == 2 * 4 * 5  # seeds × examples × generators
 
 
 @pytest.mark.parametrize(("case", "expected"), [("attribute", 0), ("base.data", 1)])
@@ -151,6 +157,8 @@ def test_a_frozen_base_is_loaded_again_only_after_a_write(case, expected):
 
 
 class PausesOnce:
+    """A checkpoint store that pauses training at the first checkpoint, and offers that checkpoint for resuming."""
+
     saved = None
 
     def latest(self):
@@ -168,11 +176,12 @@ def test_a_sum_resumes_to_the_same_bytes():
     with pytest.raises(TrainingPaused):
         add_up(model, np.arange(40), saves=saves)
     assert saves.saved.place["slots"] == 16
+    # The checkpoint must override the different slots and seed of the resumed call.
     assert add_up(model, np.arange(40)[::-1], saves=saves, seed=9) == add_up(model, np.arange(40))
 
 
 class Widths(nn.Module):
-    """Changes sign after a row of another width. It is not vectorised for width 2, nor at a negative weight."""
+    """Flips its output's sign at each new input width. `item()` prevents vmap at width 2 or with a negative weight."""
 
     def __init__(self):
         super().__init__()
@@ -190,6 +199,7 @@ class Widths(nn.Module):
 def test_nothing_passes_from_one_path_to_the_other(width):
     rows = [(torch.ones(1, size), torch.zeros(1)) for size in (width, *[1, 2] * 20)]
     whole, without, _ = sum_neighbours(Widths, rows)
+    # If the model remembers no earlier width, each of the 41 rows has the clipped gradient -1.
     assert (whole.item(), without.item()) == pytest.approx((-41, -40))
 
 
@@ -202,7 +212,7 @@ def test_path_depends_only_on_the_shape(widths, value, weight):
     model.weight.data.fill_(weight)
     chooser = PathChooser(GeneralPath(model, own_output), own_model, is_typical_length)
     paths = {width: chooser.is_vectorised((torch.full((1, width), value), torch.zeros(1))) for width in widths}
-    assert paths == {1: True, 2: False, 37: False, 64: True}
+    assert paths == {1: True, 2: False, 37: False, 64: True}  # vmap fails at width 2, and 37 is not a typical length
     assert model.weight.item() == weight
     assert model.widths == set()
 
@@ -240,6 +250,7 @@ def test_fixed_length_is_vectorised_only_if_correct(model, expected):
 
 @pytest.mark.parametrize(("pool", "expected"), [(lambda x: x.mean(1), False), (lambda x: x[:, -1], True)])
 def test_a_series_of_a_round_length_is_vectorised_and_a_bag_is_not(pool, expected):
+    """A model that ignores the order of its input vectors takes a bag, whose size is assumed to vary by example."""
     general = GeneralPath(nn.Linear(3, 2), lambda output, target: functional.cross_entropy(pool(output), target))
     row = torch.zeros(1, 64, 3), torch.zeros(1).long()
     assert PathChooser(general, OwnModel(), is_typical_length).is_vectorised(row) == expected
@@ -249,7 +260,7 @@ def test_a_series_of_a_round_length_is_vectorised_and_a_bag_is_not(pool, expecte
 @pytest.mark.parametrize("deployed", [False, True])
 @pytest.mark.parametrize("remember", [lambda old, x: -1 if x > 0 else old, lambda _, x: x.item()], ids=["once", "last"])
 def test_unrestorable_state_is_refused_on_every_attempt(remember, deployed):
-    outside = [1]
+    outside = [1]  # state in a closure, which restoring the model does not reset
 
     class Leaky(nn.Linear):
         def forward(self, x):

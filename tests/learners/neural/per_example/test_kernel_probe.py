@@ -1,4 +1,8 @@
-"""Where a kernel's rounding depends on neighbouring rows, examples are computed one at a time."""
+"""If a torch kernel's rounding depends on adjacent rows of the batch, examples are computed one at a time.
+
+Such a kernel *couples* rows, and `kernel_probe` detects it. A *movement* is the change of a result when one row is
+removed. The privacy guarantee needs it to be at most 1 here.
+"""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -133,7 +137,7 @@ class Sine(nn.Module):
 @pytest.mark.parametrize("scale", [1.0, 1e30, float("nan"), 1e-42])
 def test_gradients_are_row_independent_on_this_build(scale, monkeypatch):
     """Without the probe, this fails on builds that lack MKL."""
-    deltas = []
+    deltas = []  # each example's gradient with respect to the layer's output
 
     def record_deltas(_sums, gradients, *_):
         deltas.append(gradients[0].deltas)

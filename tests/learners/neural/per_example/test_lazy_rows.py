@@ -1,4 +1,8 @@
-"""The per-example bound for rows that are loaded on demand, nested, and of different shapes."""
+"""The per-example bound for rows that are loaded on demand, nested, and of different shapes.
+
+`block` is the number of slots that are computed at a time. A *pass* is one vectorised computation on rows of the same
+shape. With `shares_passes`, rows of different blocks may be in one pass, each at the position that it has in its block.
+"""
 
 import numpy as np
 import pytest
@@ -113,6 +117,7 @@ def patients(sizes):
 
 
 def grouped(batches):
+    """Mark each patient's batch of slices as a single example."""
     return [(group_rows(inputs), group_rows(targets)) for inputs, targets in batches]
 
 
@@ -158,15 +163,16 @@ def test_example_adds_only_its_own_clipped_gradient(sizes, scale, outlier, seed)
 
 
 def test_shared_passes_keep_positions_and_use_float64(monkeypatch):
+    # Each row is filled with its own index, so that it can be recognised in a pass.
     rows = [(torch.full((1, 1 + index % 8, 2), float(index)), torch.tensor([0])) for index in range(100)]
     slots = random_slots(100, 128, np.random.default_rng(0).random)
     ((_, passes, _),) = LazyRows(100, rows.__getitem__, 16, shares_passes=True).plan_work(slots, lambda _: True)
-    seats = []
+    placements = []
     for shared_pass in passes:
         for position, row in enumerate(shared_pass.slots):
             if row != PADDING_SLOT:
-                seats.append((int(shared_pass.inputs[row, 0, 0]), position))
-    assert sorted(seats) == sorted((row, slot % 16) for slot, row in enumerate(slots) if row != PADDING_SLOT)
+                placements.append((int(shared_pass.inputs[row, 0, 0]), position))
+    assert sorted(placements) == sorted((row, slot % 16) for slot, row in enumerate(slots) if row != PADDING_SLOT)
     assert len(passes) < 30
     monkeypatch.setattr(
         float32_sum, "is_supported", lambda *_: pytest.fail("its bound needs rows to stay in their passes")
@@ -177,5 +183,6 @@ def test_shared_passes_keep_positions_and_use_float64(monkeypatch):
 def test_rows_on_the_general_path_do_not_cut_shared_passes_short():
     rows = LazyRows(96, texts(96).__getitem__, 16, shares_passes=True)
     mixed = rows.plan_work(np.arange(96), lambda row: row[0]["tokens"].shape[1] < 3)
+    # `done` is the number of slots that are finished after a portion of work.
     assert [work.done for work in mixed] == [96]
     assert [work.done for work in rows.plan_work(np.arange(48), lambda _: False)] == [16, 32, 48]

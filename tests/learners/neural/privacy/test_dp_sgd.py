@@ -34,10 +34,12 @@ def zero_noise(count):
 
 
 def sample_all(count):
+    """Return uniform draws of 0, with which Poisson sampling takes every example."""
     return np.zeros(count)
 
 
 def sample_none(count):
+    """Return the largest uniform draws below 1, with which Poisson sampling takes no example."""
     return np.full(count, 1 - 2.0**-53)
 
 
@@ -64,6 +66,7 @@ def test_step_divides_by_the_expected_batch_size(generator):
     total = clipped_gradient_sum(network(), functional.cross_entropy, x, y, 0.5).tensors
     difference = run(network(), x, y, SETTINGS)
     for name, gradient in total.items():
+        # -learning_rate · gradient / (sampling_probability · declared_examples)
         assert difference[name] == pytest.approx(-0.8 * gradient.numpy() / (0.25 * 40), abs=1e-6)
 
 
@@ -93,12 +96,13 @@ def test_every_step_draws_its_own_sample_and_noise(generator):
     run(network(), x, y, settings, counted("normals", zero_noise), counted("uniforms", sample_all))
     parameters = sum(parameter.numel() for parameter in network().parameters())
     slots = count_slots(SETTINGS.declared_examples, SETTINGS.sampling_probability)
+    # A step draws one uniform per declared example for sampling, and two per slot to shuffle the slots.
     assert drawn == {"uniforms": 7 * (SETTINGS.declared_examples + 2 * slots), "normals": 7 * parameters}
 
 
 @pytest.mark.parametrize("rate", [0.5, 1.0])
 def test_row_bound_holds_for_adversarial_weights(monkeypatch, rate):
-    """Both neighbours get the same draws, because removing the last row shifts no other row."""
+    """Both neighbouring data sets get the same random draws, because removing the last row shifts no other row."""
     sums = []
 
     def record_sum(total, noise_sd, normals):
@@ -120,11 +124,11 @@ def test_row_bound_holds_for_adversarial_weights(monkeypatch, rate):
 
 def test_empty_step_has_the_accounted_noise(normals):
     model = nn.Linear(100, 100, bias=False)
-    sd = 0.5
+    sd = 0.5  # clip_norm · noise_multiplier
     settings = replace(SETTINGS, learning_rate=10.0)
     difference = run(model, torch.zeros(5, 100), torch.zeros(5).long(), settings, normals, sample_none)
     assert difference["weight"].std() == pytest.approx(10.0 * sd / (0.25 * 40), rel=0.02)
-    assert abs(difference["weight"].mean()) < 4 * 1.0 * sd / 100
+    assert abs(difference["weight"].mean()) < 4 * 1.0 * sd / 100  # four standard errors of a mean of 100² weights
 
 
 def test_the_noise_grows_with_its_multiplier(generator):
@@ -151,13 +155,14 @@ def test_optimizer_sees_only_the_noised_gradient(generator, settings, reference)
     for _ in range(4):
         total = clipped_gradient_sum(model, functional.cross_entropy, x, y, 0.5).tensors
         for name, parameter in model.named_parameters():
-            parameter.grad = (total[name] / 10).float()
+            parameter.grad = (total[name] / 10).float()  # 10 is the expected batch size
         optimizer.step()
     moved = torch.nn.utils.parameters_to_vector(model.parameters()).detach() - start
     assert difference == pytest.approx(moved.numpy(), abs=1e-5)
 
 
 def test_the_proximal_pull_goes_back_to_where_training_began():
+    """Only step 1 has noise. The other two steps each shrink its effect by a factor 1 - learning_rate · proximal_mu."""
     model = nn.Linear(50, 1, bias=False)
     steps = iter([1.0, 0.0, 0.0])
 
@@ -166,7 +171,7 @@ def test_the_proximal_pull_goes_back_to_where_training_began():
 
     settings = replace(SETTINGS, steps=3, proximal_mu=0.5)
     pulled = run(model, torch.zeros(1, 50), torch.zeros(1).long(), settings, one_kick, sample_none)
-    kick = -0.8 * 0.5 / 10
+    kick = -0.8 * 0.5 / 10  # -learning_rate · the noise's standard deviation / the expected batch size
     assert pulled["weight"] == pytest.approx(kick * (1 - 0.8 * 0.5) ** 2, rel=1e-5)
 
 
@@ -211,7 +216,10 @@ def test_a_model_learns_under_noise(generator, normals):
 
 @pytest.mark.lengthy
 def test_audited_epsilon_is_within_the_claim():
-    """One full-batch step with z = 1/2 has ε = 9.997 at δ = 1e-5. The canary's gradient points along one weight."""
+    """One full-batch step with a noise multiplier of 1/2 has ε = 9.997 at δ = 1e-5.
+
+    The audit tries to detect one row, the canary, from the change of the model's only weight.
+    """
     sources = np.random.default_rng(11)
     settings = replace(SETTINGS, sampling_probability=1.0, noise_multiplier=0.5)
     x = torch.tensor([[1.0]])

@@ -25,11 +25,12 @@ from tests.support.settings import client_settings, federation_settings
 
 ROUNDS = 5
 ROWS = 8
-RATE = 2.0
+RATE = 2.0  # the learning rate
 CLIP = 0.1
-EPSILON = 10.0  # of all rounds together: μ = 2, where an audit with few runs has the most power
+EPSILON = 10.0  # for all rounds together; this is μ = 2 in Gaussian DP, where an audit with few runs has the most power
 DELTA = 1e-5
-CANARY = np.array([3.0, -3.0], np.float32), 1  # a mislabelled outlier, whose gradient is always clipped
+# The row that the attacker tries to detect: a mislabelled outlier, whose gradient is always clipped.
+CANARY = np.array([3.0, -3.0], np.float32), 1
 
 
 def rows(canary_present: bool) -> tuple[NDArray[np.float32], NDArray[np.int64]]:
@@ -42,10 +43,10 @@ def rows(canary_present: bool) -> tuple[NDArray[np.float32], NDArray[np.int64]]:
 
 
 def step(model: dict[str, NDArray[np.float32]], inputs: NDArray[np.float32], targets: NDArray[np.int64]) -> NDArray:
-    """Return −η/n Σ clip(∇ℓ_i, C) of softmax regression at `model`, flat."""
+    """Return the noise-free step of softmax regression at `model` as a vector: −RATE/ROWS · Σ clip(gradient, CLIP)."""
     scores = inputs @ model["weight"].T.astype(np.float64) + model["bias"]
-    shares = np.exp(scores - scores.max(axis=1, keepdims=True))
-    residuals = shares / shares.sum(axis=1, keepdims=True) - np.eye(3)[targets]
+    exp_scores = np.exp(scores - scores.max(axis=1, keepdims=True))
+    residuals = exp_scores / exp_scores.sum(axis=1, keepdims=True) - np.eye(3)[targets]
     gradients = np.einsum("no,ni->noi", residuals, np.column_stack([inputs, np.ones(len(inputs))])).reshape(-1, 9)
     norms = np.linalg.norm(gradients, axis=1, keepdims=True)
     return -RATE / ROWS * (gradients * np.minimum(1, CLIP / norms)).sum(axis=0)
@@ -104,13 +105,15 @@ def score(federation: PrivateFederation) -> float:
     for round_, model in enumerate(models[:-1]):
         canary = step(model, CANARY[0][None], np.array([CANARY[1]]))
         assert np.linalg.norm(canary) == pytest.approx(RATE * CLIP / ROWS)
-        expected = flat(model) + step(model, *others) + canary / 2  # half way between the worlds
+        # The midpoint between the expected uploads with and without the canary.
+        expected = flat(model) + step(model, *others) + canary / 2
         total += float((flat(federation.update("alder", round_)[0]) - expected) @ canary)
     assert federation.statement("alder", ROUNDS - 1)["epsilon_federation"] == pytest.approx(EPSILON, rel=1e-6)
     return total
 
 
 def assert_honest(audit_result: AuditResult, least: float) -> None:
+    """Assert that the audited ε is within the claim, and above the fraction `least` of it, so the audit has power."""
     assert least * EPSILON < audit_result.epsilon <= EPSILON, audit_result
 
 

@@ -1,4 +1,8 @@
-"""Whatever a model or its loss remembers, one row keeps its bound: on every path, with every data set and mechanism."""
+"""One row's effect stays bounded even if the model or its loss keeps state between calls.
+
+The tests cover each kind of data set, both mechanisms, and three paths to per-example gradients: vectorised with hooks
+on the layers ("tapped"), vectorised without hooks ("untapped"), and one example at a time ("general").
+"""
 
 from functools import partial
 
@@ -20,13 +24,13 @@ from tests.support.neural.tasks import make_task, separable, study, train_rounds
 pytestmark = pytest.mark.lengthy
 
 ROWS = 192
-CANARY = 100
-WARM_UP = 4  # calls, which outlast the trials that choose a path
+CANARY = 100  # the index of the only row whose input is not zero
+WARM_UP = 4  # the number of calls before a model starts to remember, so that the trials that choose a path miss it
 STEPS = 2
 
 
 class Remembering(nn.Module):
-    """Centres its input by what `remember` keeps. The gradient of its first score is that input."""
+    """Subtracts the state that `remember` stores from its input. Its first output's gradient is that centred input."""
 
     def __init__(self, remember, path):
         super().__init__()
@@ -41,7 +45,7 @@ class Remembering(nn.Module):
 
     def forward(self, x):
         if self.path == "general":
-            x.sum().item()  # which cannot be vectorised
+            x.sum().item()  # item() cannot be vectorised, so it forces the general path
         centred = x - self.mean - self.buffer - sum(self.history["inputs"])
         self.calls += 1
         if self.calls > WARM_UP:
@@ -113,6 +117,7 @@ def take_one_step(*arguments, own):
 
 
 def take_dp_sgd_steps(*arguments, own):
+    # The clip norm, the noise multiplier and the sampling probability are all 1.
     settings = DpSgd(1.0, 1.0, 1.0, STEPS, learning_rate=ROWS / STEPS, declared_examples=ROWS, micro_batch=16)
     return dp_sgd(*arguments, settings, normals=np.zeros, uniforms=np.zeros, own=own)
 
@@ -125,13 +130,14 @@ def test_one_row_moves_a_step_by_one_clip_norm(memory, path, data_set, train):
     model = Remembering(MEMORIES[memory], path)
     own_model = copy_trained(model)
     task, dataset = make_data(data_set)
-    micro_batch = None if data_set == "collated" else 16  # without one, collated rows share passes
+    micro_batch = None if data_set == "collated" else 16  # only with None do collated rows share forward passes
 
     difference = train(model, task.loss, *private_rows(task, dataset, "cpu", micro_batch), own=own_model)
 
+    # The learning rate cancels the division by ROWS, so the difference is minus the canary's clipped gradient.
     assert difference["layer.weight"].ravel() == pytest.approx([-1, 0], abs=0.01)
     assert model.calls == 0
-    assert all(own_model.verdicts.values()) == (path != "general")
+    assert all(own_model.verdicts.values()) == (path != "general")  # the intended path was taken
 
 
 @pytest.mark.parametrize("data_set", DATA_SETS)

@@ -44,6 +44,7 @@ def pretrained():
 
 
 def treatments(model):
+    """Count a model file's batch norms by treatment: replaced by GroupNorm ("group"), or fixed ("stored")."""
     return count_treatments(layout.load(model), keeps_statistics=True)
 
 
@@ -158,6 +159,7 @@ def test_a_loaded_layer_has_the_spectral_norm_one(norm, privacy):
 @pytest.mark.parametrize("norm", SPECTRAL_NORMS)
 def test_spectral_vectors_are_recomputed_on_loading(norm):
     task = task_with(lambda: norm(nn.Linear(8, 8, bias=False)))
+    # Change the normalised layer's weight, so that the stored singular vectors no longer match it.
     stale = {
         name: -array.T if array.shape == (8, 8) else array
         for name, array in arrays_of(task.model(0).state_dict()).items()

@@ -1,4 +1,4 @@
-"""The search for rows that affect other rows: twenty seconds as a lengthy test, and ten minutes as a slow one."""
+"""Runs tests/places.py, a random search for rows that change other rows' gradients, for 20 seconds or 10 minutes."""
 
 import json
 import subprocess
@@ -17,7 +17,7 @@ def test_no_row_affects_another_slot(tmp_path: Path, minutes: float):
     process = subprocess.run(command, capture_output=True, text=True, check=False)
     assert process.returncode == 0, process.stdout + process.stderr
     report = json.loads((tmp_path / "found.json").read_text())
-    assert report["worst_movement"] <= 1.001
-    assert report["worst_count"] <= 1
-    assert report["control_movement"] > 5
+    assert report["worst_movement"] <= 1.001  # one row's largest effect on a gradient sum, in clip norms
+    assert report["worst_count"] <= 1  # one row's largest effect on the number of correct predictions
+    assert report["control_movement"] > 5  # positive control: without fixed slots, the search must find a leak
     assert report["by_layer"].keys() <= BODIES.keys()
