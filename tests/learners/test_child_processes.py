@@ -1,4 +1,4 @@
-"""A process that train() spawns imports the task's checked bytes."""
+"""A process that train() spawns imports the task's code as it was checked, even if the files have changed since."""
 
 import sys
 
@@ -58,7 +58,7 @@ def test_loader_worker_runs_the_approved_modules(tmp_path):
     module = task.model(0)
     path = list(sys.path)
     task.train(module, "", 0)
-    assert module.bias.item() == 14
+    assert module.bias.item() == 14  # two rows of 7; the changed file would give 16
     assert sys.path == path
 
 

@@ -8,6 +8,7 @@ from fedbucket.learners.trees.binning import _count_cuts
 
 
 def test_row_product_is_independent_of_other_rows():
+    """Each column of `columns` is one row of data. Dropping rows must not change a single bit of the other results."""
     random = np.random.default_rng(0)
     matrix = random.normal(0, 1e12, (9, 31))
     columns = random.normal(size=(31, 2051))

@@ -1,4 +1,4 @@
-"""The folds, the choice of a strength, and the adaptation of PyTorch models."""
+"""Personalisation of the global model at a site: validation folds, the choice of how far to adapt, and fine-tuning."""
 
 from math import nan
 
@@ -50,6 +50,7 @@ def test_many_rows_of_few_persons_are_refused():
     [([0.9, 0.5, 0.6, 0.7, 0.1], 1), ([1.5, 1.2, 1.0], None), ([nan, 0.5], 1), ([2.0, 1.5, 0.8], 2)],
 )
 def test_lowest_loss_wins_if_it_beats_the_global_model(losses, chosen):
+    """The global model's loss is 1. The search stops after two candidates without progress, so it misses the 0.1."""
     assert choose_candidate(1.0, losses) == chosen
 
 
@@ -65,12 +66,12 @@ def personalize(model, rows, weight, **options):
     """
     task = task_of({"model": model, "data": lambda *_: rows}, "")
     module = task.model(1)
-    *_, last = module.modules()
-    last.weight.data = torch.tensor(weight)
-    last.bias.data = torch.zeros(len(weight))
-    sent = layout.dump(arrays_of(module.state_dict()), {})
+    *_, last_layer = module.modules()
+    last_layer.weight.data = torch.tensor(weight)
+    last_layer.bias.data = torch.zeros(len(weight))
+    global_model = layout.dump(arrays_of(module.state_dict()), {})
     module = task.model(2)
-    return task, module, personalize_module(task, module, sent, rows, **options), layout.load(sent)
+    return task, module, personalize_module(task, module, global_model, rows, **options), layout.load(global_model)
 
 
 class Bag(nn.Linear):
@@ -98,15 +99,15 @@ def test_rescaling_keeps_a_class_that_the_client_lacks():
 
 def test_a_model_that_cannot_be_improved_stays_as_it_is():
     rows = TensorDataset(torch.zeros(12, 2), torch.full((12, 2), 0.5))
-    _, _, result, sent = personalize(lambda: nn.Linear(2, 2), rows, [[1.0, 0.0], [0.0, 1.0]])
+    _, _, result, start_weights = personalize(lambda: nn.Linear(2, 2), rows, [[1.0, 0.0], [0.0, 1.0]])
     assert result.strength == UNCHANGED
-    assert all(np.array_equal(result.tensors[name], sent[name]) for name in sent)
+    assert all(np.array_equal(result.tensors[name], start_weights[name]) for name in start_weights)
 
 
 def test_frozen_weights_and_batch_statistics_stay():
     def model():
         return nn.Sequential(nn.Linear(2, 2).requires_grad_(requires_grad=False), nn.BatchNorm1d(2), nn.Linear(2, 2))
 
-    _, _, result, sent = personalize(model, TensorDataset(X, Y), [[0.0, -1.0], [0.0, 1.0]])
-    changed = {name for name in sent if not np.array_equal(result.tensors[name], sent[name])}
+    _, _, result, start_weights = personalize(model, TensorDataset(X, Y), [[0.0, -1.0], [0.0, 1.0]])
+    changed = {name for name in start_weights if not np.array_equal(result.tensors[name], start_weights[name])}
     assert changed == {"1.weight", "1.bias", "2.weight", "2.bias"}

@@ -1,4 +1,7 @@
-"""The flow of rows, from files to counts, and the bound on what one row or person adds to it."""
+"""The *flow* counts rows by their *fate*: used, or left out for a particular reason.
+
+The tests check these counts, and the bound on what one row or person adds to them.
+"""
 
 import numpy as np
 import pytest
@@ -17,7 +20,7 @@ MODELS = {
     "statistics": ({"model": "statistics"}, 1),
     "glm": ({"model": "glm", "glm": {"family": "binomial", "version": 2}}, 8),
 }
-# Lines of id, age, dose and y, with {} for the person.
+# A CSV line for each fate, with the columns id, age, dose and y. {} stands for the person's id.
 LINES = {"excluded": "{},10,1,1", "without_outcome": "{},50,1,", "incomplete": "{},50,,1", "used": "{},60,3,1"}
 
 
@@ -44,6 +47,7 @@ def unusable_lines(**counts):
 @pytest.mark.parametrize("model", MODELS)
 def test_without_noise_every_row_is_counted_once(tmp_path, model):
     learner = learner_of(model, 0.0, person="id")
+    # The last two lines are a row without a person, and one more excluded row that also has empty cells.
     split = read_with_extra_lines(
         tmp_path, learner, [*unusable_lines(excluded=40, without_outcome=63, incomplete=7), ",50,1,1", "x,10,,"]
     )
@@ -58,12 +62,12 @@ def test_without_noise_every_row_is_counted_once(tmp_path, model):
 def test_noised_counts_have_the_stated_error(tmp_path):
     learner = learner_of("glm", 2 / gaussian_mu(4, 1e-5))
     split = read_with_extra_lines(tmp_path, learner, unusable_lines(excluded=40, without_outcome=63, incomplete=30))
-    scores = []
+    z_scores = []
     for seed in range(80):
         flow = read_flow(run_in_memory(learner, split, np.random.default_rng(seed).standard_normal))
         exact = {"excluded": 40, "without_outcome": 63, "incomplete": 30, "used": 300}
-        scores.append([(flow[fate].value - count) / flow[fate].error for fate, count in exact.items()])
-    assert np.sqrt(np.square(scores).mean(axis=0)) == pytest.approx(1, abs=0.3)
+        z_scores.append([(flow[fate].value - count) / flow[fate].error for fate, count in exact.items()])
+    assert np.sqrt(np.square(z_scores).mean(axis=0)) == pytest.approx(1, abs=0.3)
     assert flow["excluded"].error < 3
 
 
@@ -89,6 +93,7 @@ def test_row_or_person_moves_each_sum_by_at_most_one(tmp_path, model, per_person
 
 
 def test_a_person_is_left_out_only_if_all_their_rows_are(tmp_path):
+    # Person a has a usable row, and b is under age in both rows. "c" and "C" are one person, who lacks an outcome.
     lines = ["a,10,1,1", "a,50,1,1", "b,10,1,1", "b,11,1,1", "c,10,1,1", "C,50,1,", ",50,1,1"]
     left_out = read_with_extra_lines(tmp_path, learner_of("glm", 2.0, person="id"), lines, per_person=True).left_out
     assert left_out._asdict() == {"malformed": 0, "excluded": 1, "without_person": 0, "without_outcome": 1}
@@ -100,5 +105,6 @@ def test_counts_exclude_a_lost_site(tmp_path):
     state = learner.initial_state()
     for round_ in range(len(learner.plan)):
         sites = 2 if round_ < 6 else 1
+        # The total's noise has the standard deviation 1, and it covers the share `sites / 2` of the declared rows.
         state = learner.advance(round_, state, Total(sites * learner.row_sum(round_, state, split), 1.0, sites / 2))
     assert read_flow(state)["excluded"].value == pytest.approx(40)

@@ -1,4 +1,7 @@
-"""Paired comparisons of two models, their confidence intervals, and constant baselines."""
+"""Paired comparisons of two models, their confidence intervals, and constant baselines.
+
+The intervals come from a jackknife: `Scores.partial` holds the metrics with each group of rows left out in turn.
+"""
 
 from pathlib import Path
 
@@ -33,6 +36,7 @@ REGRESSION = """
 
 @pytest.fixture
 def classes(tmp_path: Path) -> Task:
+    """Return a classification task with three classes."""
     return task(tmp_path)
 
 
@@ -70,7 +74,7 @@ def test_shared_errors_do_not_widen_the_interval(classes: Task):
     gain = gains(score_answers(classes, better, targets), score_answers(classes, worse, targets))["accuracy"]
     assert gain.gain == pytest.approx(20 / 300)
     assert gain.low is not None
-    assert 0.02 < gain.low < 0.05  # apart, each accuracy is known to 5 points
+    assert 0.02 < gain.low < 0.05  # without pairing, each accuracy alone would have a margin of 5 percentage points
 
 
 def test_agreement_on_few_rows_leaves_a_wide_interval(classes: Task):

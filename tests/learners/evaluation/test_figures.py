@@ -17,7 +17,7 @@ from fedbucket.studies.audit.hostile_tables import hostile_state
 
 HIGH_NOISE_SD = 7.5  # four clients at ε = 1
 DEFAULT_NOISE_SD = 2.2  # four clients at ε = 4
-LOGITS = {  # the true log-odds, and the predicted ones
+LOGITS = {  # each function takes a random generator and a row count, and returns the true and the predicted log-odds
     "skewed": lambda draw, n: (true := draw.lognormal(0, 0.9, n) - 2.5, 0.7 * true + 0.3),
     "few values": lambda draw, n: (true := draw.choice([-4.0, -1.1, 0.9, 3.5], n), true),
     "overconfident": lambda draw, n: (true := draw.normal(0, 1.5, n), 5 * true),
@@ -28,8 +28,10 @@ LOGITS = {  # the true log-odds, and the predicted ones
 
 
 def predictions(kind, rows, generator):
+    """Return a model's outputs, of shape (rows, outputs), and the observed outcome of each row."""
     if kind == "three classes":
         risks = softmax(2 * generator.normal(size=(rows, 3)), axis=1)
+        # Draw each row's class from its predicted probabilities, by inverse transform sampling.
         return risks, (generator.random((rows, 1)) > risks.cumsum(axis=1)).sum(axis=1)
     if kind == "numbers":
         predicted = generator.gamma(2, 0.5, rows) - 1
@@ -41,6 +43,7 @@ def predictions(kind, rows, generator):
 
 
 def evaluate(outputs, outcomes, noise_sd, generator):
+    """Simulate both rounds of an evaluation. `noise_sd` is the noise of a round that would get the whole budget."""
     is_number = outputs.shape[1] == 1
     if is_number:
         sums = ErrorSums()
@@ -86,12 +89,13 @@ def test_intervals_cover_and_are_given_for_large_tables(kind):
     large = summarise_trials(trials[8000])
     for name in pooled.keys() - {"calibration plot"}:
         assert pooled[name]["coverage"] >= 0.9, name
-        assert large[name]["given"] == 1, name
+        assert large[name]["given"] == 1, name  # the share of the figures that were not withheld
 
 
 def test_bins_that_miss_the_rows_give_no_confident_figure(generator):
     _, outcomes = predictions("few values", 400, generator)
     edges = expit(np.array([-7.8, -7.5, -7.2]))
+    # The edges are so low that all rows fall into the last of the four bins.
     counts = np.array([[[0.0, 0, 0, (outcomes == outcome).sum()] for outcome in (0, 1)]])
     evaluation = evaluate_risks(RiskCounts(RiskBins(edges), counts, DEFAULT_NOISE_SD))
     assert "auc" not in evaluation.metrics
@@ -106,6 +110,7 @@ def test_figures_are_withheld_individually(generator):
 
 @pytest.mark.parametrize("classes", [0, 2, 4])
 def test_row_bound_holds_for_any_state_and_prediction(classes, generator):
+    """One row's vector has a norm of at most 1 in both rounds. Zero classes stand for a numeric outcome."""
     sums = RiskSums(classes, is_noised=True) if classes else ErrorSums()
     norms = []
     for _ in range(300):

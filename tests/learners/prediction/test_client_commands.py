@@ -1,4 +1,7 @@
-"""What a client gets from a finished federation: `client run`, `client evaluate`, `predict client.toml`."""
+"""A site's commands on a finished study: `client run`, `client evaluate` and `predict client.toml`.
+
+The fixture `trained` (see conftest.py) returns the folder of a finished run.
+"""
 
 import json
 import re

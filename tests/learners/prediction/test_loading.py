@@ -60,7 +60,7 @@ def test_a_frame_is_checked_like_a_file(trained, tmp_path):
 def test_collapsed_range_only_warns(trained, tmp_path):
     model = fedbucket.open(trained()).model()
     ranges = model.predictor.ranges.copy()
-    ranges[0] = 0, 2e-12  # of `age`
+    ranges[0] = 0, 2e-12  # the learned range of `age`
     model = replace(model, predictor=replace(model.predictor, ranges=ranges))
     with pytest.warns(UserWarning, match="'age': 30 of 30 values outside"):
         assert len(model.predict(pd.read_csv(write_table(tmp_path / "new.csv", rows(30))))) == 30

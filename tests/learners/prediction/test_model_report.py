@@ -1,4 +1,4 @@
-"""What the page, summary.json and the terminal show of an additive model."""
+"""An additive model's results in the report page, in summary.json and in the terminal."""
 
 import json
 import re
@@ -25,6 +25,7 @@ def summary_of(run):
 
 
 def charts(page):
+    """Return the titles of a page's charts: each accessible label, up to its first full stop or parenthesis."""
     return [unescape(label) for label in re.findall(r'role="img" aria-label="([^.(]*?) ?[.(]', page)]
 
 
@@ -52,8 +53,8 @@ def test_a_curve_leaves_out_a_tail_that_noise_has_made(trained):
     model = fedbucket.open(trained()).model().predictor
     knots = model.knots.copy()
     mass = model.mass.copy()
-    knots[:33] = [*np.linspace(20, 90, 31), 400, 700]  # the nodes of `age`
-    mass[:33] = 20
+    knots[:33] = [*np.linspace(20, 90, 31), 400, 700]  # the knots of `age`, of which noise has misplaced the last two
+    mass[:33] = 20  # the estimated number of rows at each knot
     noisy_model = replace(model, knots=knots, mass=mass, ranges=model.ranges * [0, 9])
     (age,) = [effect for effect in list_effects(noisy_model) if effect.column == "age"]
     assert age.at[0] < 25

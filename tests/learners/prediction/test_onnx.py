@@ -27,7 +27,10 @@ from tests.support.learners.table_studies import (
 
 
 def personalize(run, target, folder):
-    """Return the stack of a site that needs trees: in two wards, its ages are reversed."""
+    """Return the file of a personalised model: a *stack* that combines the federated model with a site's own models.
+
+    The site's ages are reversed in two wards. Only its own trees can learn that interaction.
+    """
     site_rows = []
     for row_id, age, dose, ward, *rest in rows(400, target):
         site_age = 110 - age if "th" in ward else age  # north and south
@@ -36,7 +39,7 @@ def personalize(run, target, folder):
     client = shutil.copy(run.parents[1] / "study/clients/a.toml", folder)
     file = folder / "own.safetensors"
     cli("client", "personalize", client, "--run", run, "--out", file)
-    assert fedbucket.load(file).predictor.weights[2] > 0.3
+    assert fedbucket.load(file).predictor.weights[2] > 0.3  # the weight of the trees in the stack
     return file
 
 

@@ -1,4 +1,8 @@
-"""ONNX and `predict` agree on a site's own file of `[table] version = 2`."""
+"""An ONNX export and `predict` apply a site's *declaration* alike.
+
+The declaration is the [file] section of client.toml, which describes the site's own units, codes and date formats. It
+takes effect with `[table] version = 2`.
+"""
 
 import numpy as np
 import onnxruntime
@@ -43,8 +47,8 @@ def test_the_graph_applies_a_declaration_as_predict_does(tmp_path, model):
         assert "value × 0.5 + 1" in description
         assert "%m/%d/%Y or %Y-%m-%d" in description
     assert "%d.%m.%Y or %Y-%m-%d" in cli("export", run, "--to", "onnx").stderr
-    months = write_table(tmp_path / "months.csv", [[row, 600 + row, 1, "north", "", ""] for row in range(30)])
-    assert "`factor`" in cli("predict", run, months, status=1).stderr
+    ages_in_months = write_table(tmp_path / "months.csv", [[row, 600 + row, 1, "north", "", ""] for row in range(30)])
+    assert "`factor`" in cli("predict", run, ages_in_months, status=1).stderr
     client.write_text(client.read_text().replace("%m/%d/%Y", "excel"))
     assert "cannot parse the dates" in cli("export", run, "--to", "onnx", "--client", client, status=1).stderr
 

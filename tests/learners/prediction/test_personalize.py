@@ -30,7 +30,7 @@ def contents(folder):
 
 
 def local_client(run, folder):
-    """Return a copy of client a's file of a local run, whose outcomes are now reversed."""
+    """Copy site a's settings into `folder`, with a table of reversed outcomes, and return the path of the copy."""
     shutil.copy(run.parents[1] / "study/clients/a.toml", folder)
     write_table(folder / "a.csv", ([*row[:-1], {"no": "yes", "yes": "no"}[row[-1]]] for row in rows(600)))
     return folder / "a.toml"
@@ -49,6 +49,7 @@ def test_personalize_writes_one_private_file_without_torch(trained, tmp_path):
     assert PRIVACY_NOTICE in result["privacy"]
     assert result["refitted_rows"] == result["training_rows"] + result["held_out_rows"] == 1500
     additive = fedbucket.load(saved).predictor.additive
+    # `mass` holds the estimated rows at each knot, so its sum over one input is the number of rows that were fitted.
     assert additive.mass[additive.terms[0].nodes].sum() == pytest.approx(1500, rel=0.05)
     in_run = json.loads((trained() / "summary.json").read_text())["by_client"]["a"]["metrics"]
     for model in ("federated", "personalized"):
@@ -112,6 +113,7 @@ def test_only_a_personalised_model_is_overwritten(trained, tmp_path, monkeypatch
 
 def test_settings_that_the_client_has_not_pinned_are_refused(trained, tmp_path):
     client = deploy(trained(), tmp_path)
+    # The file ends with the pinned settings digest. Replace that digest by zeros.
     client.write_text(client.read_text()[:-66] + "0" * 64 + '"')
     assert "settings_sha256" in cli("client", "personalize", client, status=1).stderr
 

@@ -1,4 +1,7 @@
-"""`fedbucket predict`."""
+"""`fedbucket predict`: its output, its warnings, and the inputs and models that it refuses.
+
+In conftest.py, `trained` returns the folder of a finished run, and `awkward` is a CSV file of 7 rows with bad cells.
+"""
 
 import re
 import shutil
@@ -31,7 +34,7 @@ def test_every_row_is_scored_in_order_across_blocks(trained, tmp_path, monkeypat
 
 
 @pytest.mark.lengthy
-@pytest.mark.parametrize(("model", "target"), EVERY_MODEL[3:])
+@pytest.mark.parametrize(("model", "target"), EVERY_MODEL[3:])  # all but the additive models
 def test_dense_models_agree_with_their_torch_module(trained, tmp_path, model, target):
     run = trained(model, target)
     label = next(rows(1, target))[-1]
@@ -40,6 +43,7 @@ def test_dense_models_agree_with_their_torch_module(trained, tmp_path, model, ta
     path.write_text("\n".join([f"{header},outcome", *(f"{line},{label}" for line in lines)]))
     table = read_federation(run.parents[1] / "study/federation.toml").table
     raw = fedbucket.open(run).model()(torch.from_numpy(read_rows(path, table).inputs)).detach()
+    # A regression's output is mapped from [-1, 1] to the target's range [-50, 200].
     expected = raw.softmax(1) if table.classes else -50 + (raw + 1) * 125
     np.testing.assert_allclose(outputs(run_predict(run, path)), expected, rtol=1e-5, atol=1e-5)
     assert run_predict(run / "model.safetensors", path) == run_predict(run, path)
@@ -58,7 +62,7 @@ def test_unusable_cells_are_counted_on_standard_error(trained, awkward):
     done = cli("predict", trained(), awkward)
     assert "'ward': 1 of 7 values in an unknown category" in done.stderr
     assert "'seen': 2 of 7 values not readable as a date" in done.stderr
-    assert re.search("'dose': [23] of 7 values outside the learned range", done.stderr)  # its ends are noised
+    assert re.search("'dose': [23] of 7 values outside the learned range", done.stderr)  # the range has noise
     assert "'age': 2 of 7 values missing" in done.stderr
     assert "ε = 4" in done.stderr
     assert "\x1b" not in done.stderr
@@ -125,6 +129,7 @@ def test_empty_rows_and_single_columns_are_read(tmp_path, text, cells):
 
 def test_a_model_without_a_fitted_round_is_refused(trained, awkward):
     models = trained() / "buckets/parent/study/public/models"
+    # Model 5 is the result of the first fitting round.
     assert "no fitted round" in cli("predict", models / "000004.safetensors", awkward, status=1).stderr
     assert "not its final model" in cli("predict", models / "000005.safetensors", awkward).stderr
 

@@ -1,4 +1,4 @@
-"""Each kind proposes its study from an agreed schema, without files or a command line, as a form needs it."""
+"""Every kind of study can be proposed from an agreed schema alone. That needs no data files and no command line."""
 
 import subprocess
 import sys
@@ -100,7 +100,7 @@ def test_a_schema_gives_the_regression_that_its_files_give(draft, files, tmp_pat
         sections = [
             settings.table.regression.model_dump(exclude={"site_effects"}) for settings in (from_schema, from_files)
         ]
-        assert sections[0] == sections[1]  # the few rows of the files cannot afford site effects
+        assert sections[0] == sections[1]  # except for site effects, for which the files have too few rows
 
 
 def test_the_earlier_outcome_is_no_input_unless_it_is_asked_for(draft):

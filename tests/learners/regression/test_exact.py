@@ -1,4 +1,4 @@
-"""An exact regression matches statsmodels on the pooled rows after ten fitting rounds, or names its problem."""
+"""An exact regression (one without DP noise) matches statsmodels on the pooled rows, or names its problem."""
 
 import re
 from dataclasses import replace
@@ -88,13 +88,14 @@ def test_curves_match_kaplan_meier_and_greenwood():
     sites = with_columns(simulate_sites("survival"), years=lambda values: np.ceil(values["years"]))
     frame = pool(sites)
     points = estimate(fit(table_without_ranges("survival"), sites)).curves
-    assert len(points) == 15
+    assert len(points) == 15  # 3 stages at 5 times
     for point in points:
         rows = frame[frame["stage"] == point.group]
         reference = sm.SurvfuncRight(rows["years"], rows["y"])
         index = list(reference.surv_times).index(point.time)
         survival = reference.surv_prob[index]
         error = reference.surv_prob_se[index]
+        # The lower end of the 95% interval, which is computed on the log scale.
         assert (point.survival, point.low) == pytest.approx((survival, survival * np.exp(-1.959964 * error / survival)))
 
 
@@ -126,6 +127,7 @@ def test_a_ridge_penalty_gives_estimates_despite_separation():
 
 
 def test_wide_sums_keep_every_digit_of_large_and_small_values():
+    """`widen` splits each value into fixed-point digits that can be added up, and `narrow` joins them again."""
     values = np.array([1e30 / 3, -1e9 / 7, 1e-12 / 3, 0.0])
     np.testing.assert_allclose(narrow(widen(values) + widen(2 * values)), 3 * values, rtol=1e-15)
 
@@ -173,6 +175,7 @@ def test_overdispersion_warns_unless_errors_are_robust(shape, robust, warns):
 
 
 def with_sites(family, sites):
+    """Return a schema with site effects, and each site's rows marked with that site."""
     table = table_without_ranges(family, site_effects=[str(index) for index in range(len(sites))])
     return table, [Design(table).at_site(rows, str(index)) for index, rows in enumerate(sites)]
 
@@ -192,7 +195,7 @@ def test_site_effects_equal_a_category_of_sites(family):
     reference = fit_statsmodels(family, pool(sites), f"{TERMS} + C(site)")
     assert_equals_reference(coefficients(table, placed), reference)
     predicted = replace(fit(table, placed), site="1").outputs(sites[1].values)[:, -1]
-    np.testing.assert_allclose(predicted, reference.fittedvalues[300:500], rtol=1e-6)
+    np.testing.assert_allclose(predicted, reference.fittedvalues[300:500], rtol=1e-6)  # the rows of site 1
 
 
 @pytest.mark.parametrize("barren", [0, 2])

@@ -1,4 +1,7 @@
-"""Studies stored by earlier releases show their answer on the page, in the terminal and in the exports."""
+"""Studies stored by earlier releases show their *answer* (the headline result) on the page, the terminal and exports.
+
+The studies are fixtures of tests/compatibility, named by the commit that wrote them.
+"""
 
 import base64
 import io
@@ -93,10 +96,10 @@ def test_word_and_svg_exports_match_the_page(name, unpack):
     assert run("export", folder, "--to", "docx", "--out", "paper.docx").exit_code == 0
     document = docx.Document("paper.docx")
     assert " ".join(result.methods) in [paragraph.text for paragraph in document.paragraphs]
-    first = next(result.list_tables())
+    first_table = next(result.list_tables())
     written = [[cell.text for cell in row.cells] for row in document.tables[0].rows]
-    assert written[0] == list(first.head)
-    assert [row for row in written[1:] if row[1]] == [[row.label, *row.cells] for row in first.rows if row.cells]
+    assert written[0] == list(first_table.head)
+    assert [row for row in written[1:] if row[1]] == [[row.label, *row.cells] for row in first_table.rows if row.cells]
 
     files = run("export", folder, "--to", "svg", "--out", "figures").stdout.split()
     assert "figures/flow.svg" in files
@@ -105,6 +108,7 @@ def test_word_and_svg_exports_match_the_page(name, unpack):
     assert len(document.inline_shapes) == len(embedded) > 1
     assert set(embedded) <= {Path(file).read_bytes() for file in files}
     for file in files:
+        # After the first three elements, the drawing must use neither CSS classes nor sizes in per cent.
         elements = list(ElementTree.parse(file).iter())[2:]
         assert not [
             element for element in elements[1:] if "class" in element.attrib or "%" in "".join(element.attrib.values())

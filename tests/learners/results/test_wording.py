@@ -1,4 +1,7 @@
-"""Labels, units, nouns and the main input reach every output as text, and the numbers equal an outside reference."""
+"""The wording of results: column labels, units, the noun for a row ("patient") and the input of main interest.
+
+Each must appear in every output as plain text. The printed numbers are compared with statsmodels and pandas.
+"""
 
 import io
 import re
@@ -22,7 +25,7 @@ from fedbucket.reports.runs.lookup import read_recorded_run
 from tests.support.data.tables import PATIENTS, PRIVACY, schema, table_settings
 from tests.support.studies.member_folders import run
 
-HOSTILE = '<script>&"{{7*7}}]]>'
+HOSTILE = '<script>&"{{7*7}}]]>'  # markup for HTML, a template engine and XML
 GLM = ("--model", "glm", "--target", "ill", "--no-privacy")
 
 
@@ -51,6 +54,7 @@ def fit(*options):
 
 
 def format_ratio(reference, term, step=1.0):
+    """Format the odds ratio of a statsmodels fit, with its interval, for an increase of `term` by `step`."""
     value, low, high = np.exp(step * np.array([reference.params[term], *reference.conf_int().loc[term]]))
     return f"{value:.2f} ({low:.2f} to {high:.2f})"
 

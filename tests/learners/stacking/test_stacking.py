@@ -1,4 +1,7 @@
-"""A site's own boosted trees, the choice of its better model, and the stack with the federated one."""
+"""A site's own models (additive, and boosted trees), the choice between them, and the *stack*.
+
+The stack is the site's personalised model: a weighted combination of the federated model and these two models.
+"""
 
 from dataclasses import replace
 from functools import cache
@@ -21,7 +24,7 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.training_rows import read_training_rows
 
 pytestmark = pytest.mark.lengthy
-LEVELS = ["", "ny", "abcdef"]
+LEVELS = ["", "ny", "abcdef"]  # the target's classes, one letter each: a regression, two classes and six classes
 
 
 def make_table(levels="", **more):
@@ -35,7 +38,10 @@ def make_table(levels="", **more):
 
 
 def draw(table, seed, count=500, shift=0.0, ward_effect=0.0, is_crossed=False):
-    """A tenth of x is missing, which acts like 1. With `is_crossed`, its effect is reversed in the wards a and c."""
+    """Return random rows. A tenth of x is missing, and then has the effect of x = 1.
+
+    With `is_crossed`, the effect of x is reversed in the wards a and c, which an additive model cannot fit.
+    """
     random = np.random.default_rng(seed)
     x = np.where(random.random(count) < 0.1, np.nan, random.normal(size=count))
     ward = random.integers(4, size=count)
@@ -56,7 +62,10 @@ def loss(outputs, rows):
 
 @cache
 def fit(levels, **differences):
-    """Return a site's own models, their stack with a model of usual rows, and test rows of that site."""
+    """Return a site's own models, its stack and its test rows.
+
+    `differences` are arguments of `draw` by which the site's rows differ from those that trained the federated model.
+    """
     table = make_table(levels)
     rows = draw(table, 1, **differences)
     site_models = fit_own_models(table, rows, np.arange(len(rows)))
@@ -96,6 +105,7 @@ def test_the_stack_is_as_good_as_its_best_part(levels, differences):
         for model in (stack, stack.federated, site_models.additive, site_models.boosting)
     )
     assert stacked < 1.03 * min(parts)
+    # The stack clearly beats the federated model, parts[0], exactly if the site differs.
     assert (stacked < 0.9 * parts[0]) == bool(differences)
 
 
@@ -111,9 +121,10 @@ def test_trees_get_no_credit_for_recognising_persons():
     persons = np.repeat(np.arange(60), 10)
     rows = draw(table, 1, 60).take(persons)
     federated = fit("")[1].federated
-    _, together = personalize_additive(federated, fit_own_models(table, rows, persons))
-    _, apart = personalize_additive(federated, fit_own_models(table, rows, np.arange(600)))
-    assert together.weights[2] < 0.3 < 0.8 < apart.weights[2]
+    _, folds_by_person = personalize_additive(federated, fit_own_models(table, rows, persons))
+    _, folds_by_row = personalize_additive(federated, fit_own_models(table, rows, np.arange(600)))
+    # weights[2] is the trees' weight. If a person's identical rows are in several folds, memorising them pays off.
+    assert folds_by_person.weights[2] < 0.3 < 0.8 < folds_by_row.weights[2]
 
 
 def test_a_sites_own_person_column_serves_if_the_study_has_none(tmp_path):
@@ -121,6 +132,7 @@ def test_a_sites_own_person_column_serves_if_the_study_has_none(tmp_path):
     lines += [f",{row},a,{row}" for row in range(200, 260)]  # rows without a person
     (tmp_path / "rows.csv").write_text("\n".join(["id,x,ward,y", *lines]))
     rows, persons = read_training_rows(tmp_path / "rows.csv", make_table(version=2), own_person="id")
+    # Two rows belong to the same person exactly if they have the same x.
     assert np.array_equal(np.equal.outer(persons, persons), np.equal.outer(rows.values["x"], rows.values["x"]))
 
 
@@ -137,7 +149,7 @@ def test_pooled_trees_know_the_site():
     low, high = (
         model.outputs(sites[0][0].values).mean() for model in fit_pooled_boosting(table, sites, knows_site=True)
     )
-    assert high - low == pytest.approx(200, rel=0.2)
+    assert high - low == pytest.approx(200, rel=0.2)  # the shift of 4, times the factor 50 in `draw`
 
 
 @pytest.mark.parametrize("levels", LEVELS)

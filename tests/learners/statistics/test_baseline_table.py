@@ -1,4 +1,4 @@
-"""The baseline table of a statistics study, against NumPy on the pooled rows."""
+"""The baseline table ("Table 1" of a paper) of a statistics study, compared with NumPy on the pooled rows."""
 
 import csv
 import io
@@ -34,6 +34,7 @@ def tabulate(study, seed=0):
 
 
 def cells(table, column, statistic, level=""):
+    """Return the cells of one line of the table: first for all rows, then for each group."""
     key = (column, statistic, level)
     return next(line["cells"] for line in table["lines"] if (line["column"], line["statistic"], line["level"]) == key)
 
@@ -52,7 +53,7 @@ def test_exact_groups_have_their_counts_and_means():
 
 
 def skewed_rows(count, generator):
-    """Return laboratory values of which half are small whole numbers, a column of mostly zeros, and a wide one."""
+    """Return three laboratory columns that are half small integers, a mostly zero column, and a column far from 0."""
     labs = {
         f"lab{index}": np.where(
             generator.random(count) < 0.5, generator.integers(8, 15, count), generator.lognormal(5.5, 1.5, count)
@@ -72,6 +73,7 @@ def test_intervals_cover_skewed_columns(included, epsilon, given, method):
     settings = table_settings(privacy=PRIVACY | {"epsilon": epsilon}, table=table)
     summaries = summarise_trials(list(tabulate_repeatedly(settings, rows, runs=30, seed=0)))
     assert all(summary["coverage"] >= 0.9 for summary in summaries.values() if summary["figures"] >= 30), summaries
+    # `given` is the share of figures that method 2 must release. Method 1 may withhold them all.
     assert min(summary["given"] for summary in summaries.values()) >= given * (method - 1), summaries
 
 
@@ -80,6 +82,7 @@ def test_misplaced_bins_withhold_mean_and_upper_quartile(edges):
     values = skewed_rows(500, np.random.default_rng(2)).values["lab0"]
     counts = np.bincount(np.searchsorted(edges, values, "right"), minlength=4) * 1.0
     summary = BinnedColumn(np.array(edges), counts, 5.0).summarise()
+    # A withheld figure is replaced by the text of its reason.
     assert "agree on a range" in summary.mean
     assert "agree on a range" in summary.quantiles[0.75]
 

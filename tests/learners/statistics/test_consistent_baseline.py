@@ -32,6 +32,7 @@ FRAME = pd.DataFrame(
 
 
 def tabulate(folder, is_private, runs):
+    """Draft a study of FRAME in `folder`, and return `runs` baseline tables by arm, with new noise for each."""
     FRAME.to_csv(folder / "a.csv", index=False)
     trial = draft_trial(folder / "study", [folder / "a.csv"], PredictionRequest(), Scope("arm", is_private=is_private))
     trial.write()
@@ -60,20 +61,21 @@ def test_levels_add_up_to_their_group_and_groups_to_the_total(tables):
 
 def test_counts_and_shares_keep_their_coverage(tables):
     groups = [FRAME, FRAME.query("arm == 'a'"), FRAME.query("arm == 'b'")]
-    counts = []
-    shares = []
+    count_is_covered = []
+    share_is_covered = []
     lines = [line for table in tables for line in table.baseline.lines if line.level in ("no", "yes")]
     for line in lines:
         for cell, rows in zip(line.cells, groups, strict=False):
             has_level = rows[line.column].to_numpy() == line.level
-            counts.append(cell.low <= has_level.sum() <= cell.high)
-            shares.append(cell.share_low <= has_level.mean() <= cell.share_high)
-    assert 0.935 < np.mean(counts) < 0.985
-    assert 0.935 < np.mean(shares) < 0.99
+            count_is_covered.append(cell.low <= has_level.sum() <= cell.high)
+            share_is_covered.append(cell.share_low <= has_level.mean() <= cell.share_high)
+    assert 0.935 < np.mean(count_is_covered) < 0.985
+    assert 0.935 < np.mean(share_is_covered) < 0.99
 
 
 def test_a_level_that_nobody_has_is_rarely_called_present(tables):
     def has_false_level(table):
+        """Return whether the table reports missing values, although FRAME has none."""
         rows = [row for row in table.tabulate("", "").rows if "missing" in row.label.lower()]
         return any(not cell.startswith("0 to") for row in rows for cell in row.cells[:-1])
 
@@ -117,4 +119,4 @@ def test_two_exact_groups_get_standardised_differences(tmp_path):
     )
     printed = table.tabulate("", "")
     assert printed.head[-1] == "SMD"
-    assert {len(row.cells) for row in printed.rows} == {0, 4}
+    assert {len(row.cells) for row in printed.rows} == {0, 4}  # a heading, or: overall, both arms and the SMD

@@ -29,11 +29,13 @@ FRAME = pd.DataFrame(
 NUMBERS = list(FRAME.columns[:5])
 INPUTS = dict.fromkeys(NUMBERS, NUMERIC) | {"arm": {"kind": "category", "levels": ["a", "b", "single", "empty"]}}
 INPUTS["skewed"] = {"kind": "numeric", "range": [0, 10]}
+# The name of each statistic in the baseline table, and in pandas' describe().
 STATISTICS = {"mean": "mean", "standard deviation": "std", "lower quartile": "25%", "median": "50%"}
 STATISTICS["upper quartile"] = "75%"
 
 
 def run(answering=lambda round_: (0, 1, 2)):
+    """Run a study of three sites, and return it with its final state. `answering` gives each round's present sites."""
     table = schema(INPUTS, baseline={"by": "arm"})
     study = plan_statistics_study(table_settings(privacy={"mechanism": "none"}, table=table), 1.0)
     rows = columns_of(**{name: FRAME[name].to_numpy() for name in FRAME})
@@ -54,18 +56,18 @@ def test_every_figure_of_every_group_is_that_of_pandas():
     table = baseline_table(*run())
     assert table["groups"][:5] == ["all", "arm: a", "arm: b", "arm: single", "arm: empty"]
     lines = lines_of(table)
-    for place, rows in enumerate([FRAME, *(FRAME[FRAME.arm == level] for level in range(4))]):
-        assert lines["", "count"]["cells"][place]["value"] == pytest.approx(len(rows))
+    for group, rows in enumerate([FRAME, *(FRAME[FRAME.arm == level] for level in range(4))]):
+        assert lines["", "count"]["cells"][group]["value"] == pytest.approx(len(rows))
         for name in NUMBERS:
-            assert lines[name, "missing"]["cells"][place]["value"] == rows[name].isna().sum()
+            assert lines[name, "missing"]["cells"][group]["value"] == rows[name].isna().sum()
             for statistic, key in STATISTICS.items():
                 line = lines[name, statistic]
                 exact = rows[name].describe()[key]
                 if np.isnan(exact):
-                    assert line["withheld"][place]
+                    assert line["withheld"][group]
                 else:
-                    assert line["cells"][place]["value"] == pytest.approx(exact, rel=1e-7, abs=1e-12)
-                    assert line["cells"][place]["noise"] == 0
+                    assert line["cells"][group]["value"] == pytest.approx(exact, rel=1e-7, abs=1e-12)
+                    assert line["cells"][group]["noise"] == 0
 
 
 def test_histograms_count_every_row_in_adapted_bins():
@@ -81,7 +83,7 @@ def test_histograms_count_every_row_in_adapted_bins():
 )
 def test_median_is_bracketed_or_withheld_after_absences(answering, last):
     lines = lines_of(baseline_table(*run(answering)))
-    rows = FRAME[::last]
+    rows = FRAME[::last]  # the rows of the sites in the last round: all rows, or every third row for site 0
     for name in NUMBERS:
         assert lines[name, "mean"]["cells"][0]["value"] == pytest.approx(rows[name].mean())
         cell = lines[name, "median"]["cells"][0]

@@ -1,4 +1,7 @@
-"""Learners with `adds_up`, and their sites, give the same results on blocks as in memory."""
+"""A table that is too large for memory is read in *blocks* of rows. The results must equal those in memory.
+
+A learner declares with `adds_up` that it supports blocks. A cloud function (`is_function`) always works in memory.
+"""
 
 from functools import cache
 from pathlib import Path
@@ -28,6 +31,7 @@ pytestmark = pytest.mark.lengthy
 
 GLM = "--model glm --input age --input ward"
 SURVIVAL = "--time months --event y=1"
+# The options of `fedbucket new` for studies that support blocks (PROPOSED), and for studies that do not (IN_MEMORY).
 PROPOSED = {
     "additive": "--target y --person= --pairs --site-effects",
     "additive by person": "--target y --person id --include age>50",
@@ -48,6 +52,7 @@ IN_MEMORY = {
     "exact survival validation": f"--validate-column risk {SURVIVAL} --horizon 9 --no-privacy --person=",
 }
 BASELINE = schema({"age": NUMERIC}, model="statistics", method=2, baseline={"by": "y"})
+# Further studies that support blocks, given directly as settings.
 WRITTEN = {
     "baseline table": {"table": BASELINE},
     "exact baseline table": {"table": BASELINE, "privacy": {"mechanism": "none"}},
@@ -83,19 +88,21 @@ def root(monkeypatch, tmp_path):
 
 
 def innermost(learner):
+    """Return a learner without its wrappers."""
     if hasattr(learner, "learner"):
         return innermost(learner.learner)
     return learner
 
 
 def read_digits(learner, round_, total):
-    """Return a sum with its fixed-point digits as numbers, after checking that each fits its 30 bits."""
+    """Decode the fixed-point digits at the start of an exact sum (see `wide_sums`), after checking their range."""
     inner = innermost(learner)
+    # The exact statistics have 3 moments of `age` for 3 sets of rows: all rows, and the two groups.
     digits = {ExactLearner: inner.plan[round_].size, ExactStatisticsLearner: 3 * 3 * DIGITS}.get(type(inner))
     if digits is None:
         return total
     sums = np.split(total, 2 if learner.study.table.per_site else 1)
-    assert max(np.abs(part[:digits]).max() for part in sums) < 2**15
+    assert max(np.abs(part[:digits]).max() for part in sums) < 2**15  # a digit has 30 bits, and is scaled by 2⁻¹⁵
     return np.concatenate([np.append(narrow(part[:digits]), part[digits:]) for part in sums])
 
 

@@ -1,4 +1,8 @@
-"""One row moves the sum of every kind of round by at most 1, whatever global model the parent publishes."""
+"""One row moves the sum of every kind of round by at most 1, whatever global model the coordinator publishes.
+
+`largest_moves` searches for a violation. In each round, it adds a row under the honest model and under `probes` hostile
+models.
+"""
 
 import numpy as np
 import pytest
@@ -38,8 +42,9 @@ def learner_of(name, noise_sd=2.0):
 def test_one_row_moves_every_sum_by_at_most_its_bound(name, probes):
     moves = largest_moves(learner_of(name), probes)
     assert (moves <= 1).all(), moves
-    closest = 0.2 if TABLES[name].has_log_link else 0.6  # few rows reach its caps; test_amounts.py has those that do
-    assert (moves > closest).all(), "the probes come close to the bound, so the test could see a breach"
+    # With a log link, few random rows come close to the bound. additive/test_amounts.py tests rows that do.
+    min_move = 0.2 if TABLES[name].has_log_link else 0.6
+    assert (moves > min_move).all(), "the probes come close to the bound, so the test could see a breach"
 
 
 @pytest.mark.parametrize("name", ["binary", "multiclass", "regression"])

@@ -1,4 +1,4 @@
-"""In every kind of exact study, each row of the files is in exactly one line of the flow."""
+"""The *flow* counts the used rows, and the rows left out for each reason. Without noise, it counts every row once."""
 
 import tempfile
 from pathlib import Path
@@ -26,6 +26,7 @@ STUDIES = {
     "column": {"model": "validation", "per_site": True, "validation": {"column": "ph", "by": "ward"}},
     "score": {"model": "validation", "validation": {"score": SCORE, "time": "age", "horizon": 60.0}},
 }
+# Valid and invalid values for the columns id, age, ph, ward and y.
 CELLS = [
     ["p1", "p2", "p3", ""],
     ["40", "70", "90", "10", "-1", ""],
@@ -56,9 +57,10 @@ def test_the_flow_adds_up_to_the_rows_in_the_files(name, seed):
             file.write_text("\n".join(["id,age,ph,ward,y", *site_lines, *lines]) + "\n")
         federation.start().run()
     fields = kind_of(study).read_results(federation.parent_bucket, study.total_rounds)
-    total = 155 + 2 * len(lines)
+    total = 155 + 2 * len(lines)  # the two sites have 150 and 5 usual rows, and both have the awkward rows
     assert sum(count["value"] for count in fields["row_flow"]["counts"].values()) == pytest.approx(total)
     first, *later = read_findings(study, fields).flow.stages
     assert first.count == str(total)
     reasons = [reason for stage in (first, *later) for reason, _ in stage.leaving]
+    # Every reason except "Held out for evaluation" ends with the responsible columns, in parentheses.
     assert all(reason.endswith(")") for reason in reasons if "Held" not in reason)

@@ -1,4 +1,8 @@
-"""`min_rows` counts persons, holds for every group of an exact study, and never changes a sum."""
+"""A site's `min_rows` setting makes it refuse an exact study (one without DP) that would reveal too small a group.
+
+The minimum counts persons, applies to every non-empty group (*cell*), and never changes a sum. A *crossed* cell is a
+combination of two categories, such as a ward and an outcome. A small crossed cell causes only a warning.
+"""
 
 import numpy as np
 import pytest
@@ -28,7 +32,7 @@ STUDIES = {
 
 
 def open_site(folder, persons_in_c, min_rows, privacy=None, **table):
-    """Return a site with 30 persons in each of two wards, and some with 25 visits each in a third."""
+    """Return a site with 30 persons in each of the wards a and b, and `persons_in_c` with 25 visits each in ward c."""
     rows = [f"p{n},0.{n + 10},{1 + n % 7},{'ab'[n % 2]},{n // 2 % 2}" for n in range(60)]
     rows += [f"q{n},0.5,3,c,{n % 2}" for n in range(persons_in_c)] * 25
     (folder / "rows.csv").write_text("\n".join(["id,age,days,ward,y", *rows]))
@@ -42,6 +46,7 @@ def open_site(folder, persons_in_c, min_rows, privacy=None, **table):
 
 
 def send(site, round_=0, began_earlier=False):
+    """Return the site's sum for a round. `began_earlier` means that an earlier version began the study."""
     study = site.settings
     agreement = Agreement(federation="study", task="table")
     assignment = Assignment(
@@ -104,6 +109,7 @@ def test_exact_study_accepts_a_declared_person_count(tmp_path, declared, as_decl
 
 
 def open_without_person(folder, rows, table, person=None):
+    """Return a site in a study without a person column. `person` is the column that the site itself declares."""
     (folder / "rows.csv").write_text("\n".join(["id,age,days,ward,y", *rows]))
     study = table_settings(table=schema(INPUTS, method=2, **table), privacy={"mechanism": "none"}, rounds=1)
     client = ClientSettings(id="a", data="rows.csv", min_rows=5, person=person)

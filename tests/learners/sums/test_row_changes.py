@@ -41,6 +41,7 @@ def run_study(folder, model, privacy, rows=ORIGINAL_ROWS, at=-2, absent="", mask
     refresh_round = fit_rounds[at]
 
     def refresh(round_):
+        """Replace the table in the chosen round, and return the name of the absent site, if any."""
         if round_ != refresh_round:
             return ""
         write_csv(federation.files["a"], settings.table, patients(rows, np.random.default_rng(0)))
@@ -110,6 +111,7 @@ def test_shift_is_detected_and_noise_is_not(shift_in_sds, alarms):
     for _ in range(TRIALS):
         states = {fit_rounds[0]: initial_state}
         for round_ in fit_rounds:
+            # One count per reason for leaving a row out, and lastly the count of used rows.
             counts = random.standard_normal(len(FATES))
             if round_ > last_unchanged_round:
                 counts[-1] += shift_in_sds

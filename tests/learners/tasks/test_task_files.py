@@ -1,4 +1,8 @@
-"""A task of several files: what its digest covers, how it imports, and where it is installed and packaged."""
+"""A task of several files: what its digest covers, how it imports, and where it is installed and packaged.
+
+`write` creates the sample task PROJECT. Its train() returns `nets.SCALE`, which is 1 by default, and its
+initial_weights() returns 6 by way of lib/. The parameter `form` names a task by its folder ("") or by its main file.
+"""
 
 import shutil
 import sys

@@ -1,4 +1,4 @@
-"""An approved task runs the bytes that its digest covers, however it imports them, and nothing else in its folder."""
+"""An approved task runs only code that its digest covers, however it imports. Other files in its folder never run."""
 
 import importlib
 import py_compile
@@ -41,6 +41,7 @@ def write_task(folder, imports, version="reviewed"):
 
 
 def plant_bytecode(tmp_path, target):
+    """Write unreviewed bytecode to `target`, in the form that Python loads without comparing it with the source."""
     source = write(tmp_path / "elsewhere", {"helper.py": "VERSION = 'never reviewed'"}) / "helper.py"
     py_compile.compile(source, target, invalidation_mode=py_compile.PycInvalidationMode.UNCHECKED_HASH)
 

@@ -17,6 +17,7 @@ from fedbucket.protocol.model_file import TableModelFile
 from tests.support.learners.forests import INPUTS, fit, generate, tree_table
 
 BOUNDED = INPUTS | {"b": {"kind": "numeric", "range": [5000.0, 90_000.0], "missing": 20_000.0}}
+# Arguments of `fit_export_case`: the number of classes (0 for regression), whether `b` has a range, and the row count.
 CASES = [(0, False, 1500), (2, False, 1500), (3, False, 1500), (2, True, 1500), (2, False, 12)]
 
 
@@ -28,6 +29,7 @@ def fit_export_case(classes, is_bounded, count):
     model = load_trees(TableModelFile(table, state, "none"), "test")
     rows = generate(600, classes, seed=5).values
     a = rows["a"].copy()
+    # Give `a` values exactly at and just below its split thresholds, then a missing value and two extreme values.
     cuts = model.predictor.cuts[0][model.predictor.cuts[0] < 1e30][:100]
     a[: 2 * len(cuts) + 3] = [*cuts, *np.nextafter(cuts, -np.inf), np.nan, 1e30, -1e30]
     frame = pd.DataFrame({"a": a, "b": rows["b"], "ward": np.array([*"pqrst", "other"])[rows["ward"]]})

@@ -1,4 +1,8 @@
-"""Boosted trees in memory: their quality, their exactness, the size of uploads, and models that cannot be trusted."""
+"""Boosted trees in memory: their quality, their exactness, the size of uploads, and hostile global models.
+
+Rounds 0 and 1 place the bins. The fitting rounds follow, and then two evaluation rounds, so 26 fitting rounds make 30
+in all. Zero classes stand for a regression.
+"""
 
 import numpy as np
 import pytest
@@ -48,6 +52,7 @@ def test_model_is_independent_of_the_split_into_sites(classes):
 
 
 def test_fitting_sums_are_multiples_of_the_step():
+    """Each row's values are rounded to multiples of STEP, so that sums do not depend on the order of addition."""
     table = tree_table()
     rows = generate(500)
     _, state = fit(table, [rows], 4, absent=lambda round_: (0,) if round_ > 3 else ())
@@ -109,6 +114,7 @@ def test_bins_are_coarsened_before_columns_are_dropped():
         StudyParameters(tree_table(2, {f"x{n}": NUMERIC for n in range(30)}), 26, 1000, 0.0)
     ).schedule
     assert 80 <= schedule.bins[0] < 256
+    # In boosting step 20, every growing tree still considers 12 of the 30 columns.
     assert {len(growth.columns) for growth in schedule.growths(20)} == {12}
 
 

@@ -29,6 +29,7 @@ def test_secure_aggregation_gives_identical_verified_trees(tmp_path):
         table = schema(PATIENTS, model="trees", method=2)
         settings = table_settings(rounds=3, quorum=3, masked=masked, table=table, privacy=NO_PRIVACY)
         federation = TableFederation(tmp_path, settings, rows=300).run()
+        # Two binning rounds, three fitting rounds and two evaluation rounds.
         assert [check.verdict for check in verify(federation.parent_bucket, "study")] == ["good"] * 7
         states.append(
             {name: tensor.tobytes() for name, tensor in federation.state().items() if name.startswith("model.")}
@@ -82,11 +83,11 @@ def test_a_local_run_gives_baselines_a_report_and_exports(tmp_path):
 
 @pytest.mark.lengthy
 def test_member_is_warned_and_can_evaluate_the_trees(tmp_path):
-    grove = MemberFolders(tmp_path)
-    grove.start(table=TABLE | {"model": "trees", "method": 2}, rounds=2, privacy=NO_PRIVACY)
-    assert WARNING in text(grove.approve("alder"))
-    grove.approve("birch")
-    grove.step(9)
-    assert run("verify", "--parent", grove.bucket.url).exit_code == 0
-    scores = read_json("client", "evaluate", grove.file("alder"))
+    consortium = MemberFolders(tmp_path)
+    consortium.start(table=TABLE | {"model": "trees", "method": 2}, rounds=2, privacy=NO_PRIVACY)
+    assert WARNING in text(consortium.approve("alder"))
+    consortium.approve("birch")
+    consortium.step(9)
+    assert run("verify", "--parent", consortium.bucket.url).exit_code == 0
+    scores = read_json("client", "evaluate", consortium.file("alder"))
     assert min(scores[model]["metrics"]["auc"] for model in ("federated", "alone")) > 0.7

@@ -17,6 +17,7 @@ from tests.support.data.tables import NUMERIC, PRIVACY, schema, table_of, table_
 
 INPUTS = {"a": NUMERIC, "p": {"kind": "numeric", "range": [0, 1]}, "ward": {"kind": "category", "levels": ["a", "b"]}}
 SCORE = {"coefficients": {"a": 1e6, "ward": {"b": -3.0}}, "points": {"p": [[0.5, 2.0]]}}
+# The number of the outcome's classes (0 for a numeric outcome), and the [table.validation] section.
 SECTIONS = {
     "column": (2, {"column": "p", "by": "ward"}),
     "values": (0, {"column": "a", "by": "ward"}),
@@ -27,11 +28,18 @@ SECTIONS = {
 
 
 def learner_with(count, section, inputs=INPUTS):
+    """Return one site's learner for the validation of an outcome with `count` classes."""
     table = table_of(inputs, count, model="validation", method=2, per_site=True, validation=section)
     return learner_for(StudyParameters(table, 1, 2000, 2.0, ("north", "south"))).for_site("north")
 
 
 def largest_moves(learner, pinned=None, probes=24):
+    """Return, for each round, the largest change of the sum from inserting one row.
+
+    Args:
+        pinned: the file of the model to validate, whose digest the settings fix.
+        probes: the number of hostile states to try, besides the honest state.
+    """
     generator = np.random.default_rng(0)
     table = learner.study.table
     moves = []
@@ -42,9 +50,9 @@ def largest_moves(learner, pinned=None, probes=24):
         round_moves = []
         for state in (honest, honest, *({**hostile_state(honest, generator), **pinned_state} for _ in range(probes))):
             rows = generate_rows(table, 21, generator, extreme=0.15)
-            place = generator.integers(22)
+            position = generator.integers(22)
             extra = generate_rows(table, 1, generator, extreme=0.25)
-            extended = join_columns([rows.take(slice(place)), extra, rows.take(slice(place, None))])
+            extended = join_columns([rows.take(slice(position)), extra, rows.take(slice(position, None))])
             without, with_extra = (
                 learner.row_sum(round_, state, Split(part, part.take(slice(0)))) for part in (rows, extended)
             )
@@ -56,7 +64,7 @@ def largest_moves(learner, pinned=None, probes=24):
 
 
 def choose_model(kind, count, scale):
-    """Return the file of a fitted model whose weights the parent has multiplied."""
+    """Return the file of a fitted model with `count` classes. The tensors named below are multiplied by `scale`."""
     model_section = {"glm": {"glm": {"family": "binomial", "version": 2}}}.get(kind, {})
     settings = table_settings(
         rounds=8, table=schema(INPUTS, count, model=kind, **model_section), privacy={"mechanism": "none"}

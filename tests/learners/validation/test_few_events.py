@@ -19,6 +19,7 @@ RATIO = "observed_over_expected"
 
 
 def site_with(events):
+    """Return 1,000 rows with this many events, all before time 1. The predicted risks add up to 60 expected events."""
     has_event = np.arange(1000) < events
     return columns_of(y=has_event, p=RISKS, t=np.where(has_event, 0.5, 2.0))
 
@@ -50,7 +51,7 @@ def test_intervals_cover_a_small_count_and_its_noise(mean, noise_sd):
         counted, others = (
             estimate_from_sd(random.normal(count, noise_sd), noise_sd) for count in (events, 200 - events)
         )
-        ratio = estimate_event_ratio(counted, estimate_from_sd(57.0, 0.0), 200)
+        ratio = estimate_event_ratio(counted, estimate_from_sd(57.0, 0.0), 200)  # 57 expected events in 200 rows
         share = estimate_share(counted, others)
         covers["ratio"].append(ratio.low <= mean / 57 <= ratio.high)
         covers["share"].append(share.low <= mean / 200 <= share.high)
@@ -60,6 +61,7 @@ def test_intervals_cover_a_small_count_and_its_noise(mean, noise_sd):
 @pytest.mark.parametrize("section", [{}, {"time": "t", "horizon": 1.0}])
 @pytest.mark.parametrize("failing", [4, 0])
 def test_summary_with_a_failing_site_matches_statsmodels(failing, section):
+    """`failing` is the number of events at the site where the model fails, instead of the 60 that it predicts."""
     events = np.array([58, 60, 62, failing])
     results = validate(make_table(is_class=True, **section), {f"site-{count}": site_with(count) for count in events})
     ratio = results.sites[f"site-{failing}"].figures[RATIO]
@@ -67,7 +69,7 @@ def test_summary_with_a_failing_site_matches_statsmodels(failing, section):
     assert (ratio.value, *ratio.ends) == pytest.approx(
         np.array([failing, *find_poisson_limits(failing)]) / 60, abs=5e-3
     )
-    corrected = np.maximum(events, 0.5)
+    corrected = np.maximum(events, 0.5)  # a continuity correction, so that zero events have a logarithm
     expected = combine_effects(np.log(corrected / 60), 1 / corrected, "dl")
     assert pooled.sites == 4
     assert (np.log(pooled.mean.value), pooled.i_squared) == pytest.approx(
@@ -105,5 +107,5 @@ def test_every_figure_covers_with_three_events(is_survival, epsilon):
     trials = defaultdict(list)
     for name, covers in judge_sites(3, is_survival, epsilon, runs=12):
         trials[name].append(covers)
-    assert None not in trials[RATIO]
+    assert None not in trials[RATIO]  # None marks a withheld figure
     assert min(np.mean([covers is not False for covers in outcomes]) for outcomes in trials.values()) >= 0.9

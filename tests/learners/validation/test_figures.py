@@ -1,4 +1,8 @@
-"""Exact validation figures match scikit-learn and statsmodels, and the intervals of private figures cover them."""
+"""Exact validation figures match scikit-learn and statsmodels, and the intervals of private figures cover them.
+
+The columns are the outcome `y`, the prediction `p`, the follow-up time `t` and the group `g`. A withheld figure is a
+string that gives the reason.
+"""
 
 from collections import defaultdict
 
@@ -87,6 +91,8 @@ def test_site_concordance_is_harrells_c():
     results = run_study(TABLES["survival"](), sites, None, np.random.default_rng(0))
     for name, rows in sites.items():
         y, p, t = (rows.values[column] for column in "ypt")
+        # A pair is comparable if its first row has an event before the second row's time, or at its censoring time.
+        # It counts 1 if the first row has the higher prediction, and 1/2 for a tie.
         is_pair = (y[:, None] == 1) & ((t[:, None] < t) | ((t[:, None] == t) & (y == 0)))
         exact = ((1 + np.sign(p[:, None] - p)) / 2)[is_pair].mean()
         assert results[name].figures["concordance"].value == pytest.approx(exact)
@@ -124,7 +130,7 @@ def test_the_random_effects_summary_is_dersimonian_and_lairds():
         (expected.mean_effect_re, expected.tau2, expected.i2)
     )
     assert pool([estimate_from_sd(0.7, 0.1)], "logit") is None
-    assert cover_random_effects(4, 0.4, 500) > 0.92
+    assert cover_random_effects(4, 0.4, 500) > 0.92  # the coverage for 4 sites and τ = 0.4, in 500 simulations
 
 
 @pytest.mark.parametrize("epsilon", [None, 4.0])

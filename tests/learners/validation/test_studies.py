@@ -17,6 +17,7 @@ from tests.support.data.tables import PATIENTS, schema, table_settings
 from tests.support.studies.member_folders import ROWS, TABLE, MemberFolders, read_json, run, text
 
 DISCLOSURE = "every party sees each site's own figures"
+# A risk score, as a TOML file. It gives the same risks as the column `risk` of `frames`.
 SCORE = 'link = "logit"\nintercept = -3\n[coefficients]\nAGE = 0.04\nward = { B = 1 }\n[points]\nage = [[70, 0.5]]\n'
 
 
@@ -147,32 +148,32 @@ def test_a_private_count_takes_one_round_and_a_small_epsilon(frames, tmp_path):
 
 @pytest.mark.lengthy
 def test_consortium_validates_and_counts_at_a_new_member(tmp_path):
-    grove = MemberFolders(tmp_path, budget=12.0)
-    grove.start(table=TABLE | {"method": 2})
-    assert "has not finished" in text(run("start", "--validate", "first", "--parent", grove.bucket.url))
+    consortium = MemberFolders(tmp_path, budget=12.0)
+    consortium.start(table=TABLE | {"method": 2})
+    assert "has not finished" in text(run("start", "--validate", "first", "--parent", consortium.bucket.url))
     for client in ("alder", "birch"):
-        grove.approve(client)
-    grove.step(8)
-    grove.join("cedar")
-    options = ("--parent", grove.bucket.url, "--set", f"client.cedar.examples={ROWS}")
+        consortium.approve(client)
+    consortium.step(8)
+    consortium.join("cedar")
+    options = ("--parent", consortium.bucket.url, "--set", f"client.cedar.examples={ROWS}")
     assert "alder, birch took part in training" in text(run("start", "--validate", "first", *options))
-    requirement = read_requirement(grove.bucket, "grove.first-validation")
-    assert requirement.version == read_requirement(grove.bucket, "grove.first").version, (
+    requirement = read_requirement(consortium.bucket, "grove.first-validation")
+    assert requirement.version == read_requirement(consortium.bucket, "grove.first").version, (
         "members read the model's schema"
     )
     counts = ("--statistics", "--counts", "--per-site")
     assert DISCLOSURE in text(run("start", "--from", "first", "--name", "size", *counts, *options))
     for name in ("first-validation", "size"):
-        grove.sweep("birch")
+        consortium.sweep("birch")
         for client in ("alder", "birch", "cedar"):
-            assert "Results are per site" in text(grove.approve(client, "--study", name))
-        grove.step(5)
-        assert run("verify", "--parent", grove.bucket.url, "--study", name).exit_code == 0
-    report = json.loads(run("report", grove.file("cedar"), "--study", "first-validation", "--json").stdout)
+            assert "Results are per site" in text(consortium.approve(client, "--study", name))
+        consortium.step(5)
+        assert run("verify", "--parent", consortium.bucket.url, "--study", name).exit_code == 0
+    report = json.loads(run("report", consortium.file("cedar"), "--study", "first-validation", "--json").stdout)
     assert report["summary"]["validation"]["sites"]["cedar"]["metrics"]["auc"]["value"] == pytest.approx(0.8, abs=0.15)
-    counted = read_json("statistics", "--parent", grove.bucket.url, "--study", "size", "--out", tmp_path / "size")
+    counted = read_json("statistics", "--parent", consortium.bucket.url, "--study", "size", "--out", tmp_path / "size")
     assert counted["eligible"]["sites"]["birch"]["value"] == pytest.approx(ROWS, abs=40)
-    assert read_settings(grove.bucket, "grove.size").total_rounds == 1
+    assert read_settings(consortium.bucket, "grove.size").total_rounds == 1
 
 
 @pytest.mark.lengthy

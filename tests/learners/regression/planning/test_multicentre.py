@@ -1,4 +1,4 @@
-"""New regressions adjust for site, give per-site estimates, lead with the adjusted effect, and announce exclusions."""
+"""Regressions across sites: adjustment for site, per-site estimates, the headline effect, and notices of exclusions."""
 
 import json
 import tomllib
@@ -34,14 +34,22 @@ SURVIVAL = GLM | {"time": "days", "event": "died", "group": "treated"}
 
 
 def simulate(rows=1500):
-    """Return three sites at which treatment helps. The sicker ones treat more, so pooled rows suggest harm."""
+    """Return three sites' rows. Treatment helps, but sites with sicker patients treat more, so pooling suggests harm.
+
+    `beds` is constant within each site, so its effect cannot be separated from the site's effect.
+    """
     random = np.random.default_rng(0)
     site = np.repeat([0, 1, 2], rows)
     treated = random.random(len(site)) < 0.15 + 0.35 * site
     age = random.normal(60, 10, len(site)).round()
-    death = np.ceil(random.exponential(4000 * np.exp(0.5 * treated - site - (age - 60) / 40)))
-    end = random.integers(300, 2000, len(site))
-    columns = {"treated": treated * 1, "age": age, "days": np.minimum(death, end), "died": (death <= end) * 1}
+    death_day = np.ceil(random.exponential(4000 * np.exp(0.5 * treated - site - (age - 60) / 40)))
+    censoring_day = random.integers(300, 2000, len(site))
+    columns = {
+        "treated": treated * 1,
+        "age": age,
+        "days": np.minimum(death_day, censoring_day),
+        "died": (death_day <= censoring_day) * 1,
+    }
     return pd.DataFrame(columns | {"site": np.array(list("abc"))[site], "beds": 100 + 250 * site**2})
 
 
@@ -53,6 +61,7 @@ def in_folder(tmp_path, monkeypatch):
 
 
 def prepare(frame, target="died", **fields):
+    """Write one CSV file per site, and draft a study from them. `fields` are those of `RegressionRequest`."""
     for site, rows in frame.groupby("site"):
         rows.drop(columns="site").to_csv(f"{site}.csv", index=False)
     files = [Path(f"{site}.csv") for site in frame.site.unique()]
@@ -91,6 +100,7 @@ def read_notices(source, code):
 
 
 def start(prepared, **changes):
+    """Return the plan for running a drafted study in the consortium MEMBERS, with `changes` to its settings."""
     draft = tomllib.loads(prepared.trial.files["federation.toml"].decode())
     return plan_first_study(draft, "the draft", MEMBERS, StudyRequest("next", "Why?", changes))
 
@@ -98,13 +108,13 @@ def start(prepared, **changes):
 @pytest.mark.parametrize("fields", [GLM, SURVIVAL])
 def test_the_default_adjusts_for_site_and_older_members_can_run_it(fields):
     adjusted, declined = (prepare(simulate(), **fields, site_effects=choice) for choice in (None, False))
-    right = fit(adjusted)
-    wrong = fit(declined)
-    adjusted_ratio = read_data(right, "coefficients").ratio["treated: 1"]
-    confounded_ratio = read_data(wrong, "coefficients").ratio["treated: 1"]
+    adjusted_result = fit(adjusted)
+    confounded_result = fit(declined)
+    adjusted_ratio = read_data(adjusted_result, "coefficients").ratio["treated: 1"]
+    confounded_ratio = read_data(confounded_result, "coefficients").ratio["treated: 1"]
     assert adjusted_ratio < 1 < confounded_ratio
-    assert ", adjusted for site" in str(right.answer)
-    assert "not adjusted for site" in str(wrong.answer)
+    assert ", adjusted for site" in str(adjusted_result.answer)
+    assert "not adjusted for site" in str(confounded_result.answer)
     assert required_version(adjusted.settings) == "0.3.0"
 
 
@@ -134,9 +144,9 @@ def test_pilot_draft_gets_site_effects_if_affordable():
     assert pilot.settings.table.glm.site_effects == ()
     assert start(pilot).settings.table.glm.site_effects == ("genoa", "basel", "lyon")
     assert start(pilot, privacy={"mechanism": "none"}).settings.table.glm.version == 4
-    poor = start(pilot, **{"privacy.epsilon": 0.1})
-    assert poor.settings.table.glm.site_effects == ()
-    assert read_notices(poor, "site-confounding")
+    low_budget = start(pilot, **{"privacy.epsilon": 0.1})
+    assert low_budget.settings.table.glm.site_effects == ()
+    assert read_notices(low_budget, "site-confounding")
 
 
 @pytest.mark.parametrize("choice", [True, False])
@@ -151,6 +161,7 @@ def test_a_private_survival_study_can_be_repeated_without_noise():
 
 
 def fit_reference(family, frame, more=""):
+    """Return statsmodels' treatment coefficient and its standard error. `more` is appended to a GLM's formula."""
     if family == "cox":
         reference = smf.phreg(
             "days ~ treated + age", frame, frame.died.values, strata=frame.site.values, ties="efron"
@@ -188,6 +199,7 @@ def test_private_fit_withholds_the_site_level_term():
 @pytest.mark.parametrize("family", FAMILIES)
 def test_per_site_estimates_and_their_summary_equal_statsmodels(family):
     frame = simulate(200)
+    # Site c gets the opposite effect, for heterogeneity. Site d treats everyone, so it has no estimate of its own.
     frame.loc[frame.site == "c", "treated"] ^= 1
     prepared = prepare(
         pd.concat([frame, frame.tail(50).assign(site="d", treated=1)]), **FAMILIES[family], private=False, per_site=True
@@ -199,6 +211,7 @@ def test_per_site_estimates_and_their_summary_equal_statsmodels(family):
     np.testing.assert_allclose(by_site[["estimate", "standard_error"]][:3], expected, rtol=1e-5)
     pooled = combine_effects(expected[:, 0], expected[:, 1] ** 2, method_re="dl")
     assert (summary.estimate, summary.i_squared) == pytest.approx((pooled.mean_effect_re, pooled.i2), rel=1e-4)
+    # The expected interval is the wider of statsmodels' two random-effects intervals: plain and Hartung-Knapp.
     assert (summary.low, summary.high) == pytest.approx(max(pooled.conf_int(use_t=True)[1::2], key=np.ptp), rel=1e-4)
     (forest,) = (table for table in result.list_tables() if table.name == "by-site")
     assert forest.rows[4].cells[0] == "not fitted: constant or collinear"
@@ -234,7 +247,7 @@ def test_per_site_study_runs_verifies_and_obeys_min_rows():
     prepare(frame.assign(age=frame.age.where(frame.site != "c")), **GLM, private=False, per_site=True).trial.write()
     result = read_result(json.loads(run("run", "study/federation.toml", "--json").stdout))
     assert "sites (a and b)" in result.methods[0]
-    assert "33" in read_notices(result, "rows-left-out")
+    assert "33" in read_notices(result, "rows-left-out")  # per cent: all rows of site c lack an age
     assert run("verify", "runs/study").exit_code == 0
     client = Path("study/clients/a.toml")
     client.write_text(f"min_rows = 101\n{client.read_text()}")
@@ -274,6 +287,7 @@ def test_survival_result_has_ratio_medians_and_horizon():
     assert "stratified by site" in result.answer.after
     assert result.context[0].startswith("At 1000 days, unadjusted")
     assert {365, 730} < set(grid)
+    # The events per interval of the time grid, in the group with fewer events.
     assert 10 <= frame.groupby("treated").died.sum().min() / len(grid) <= 22
     assert not read_notices(prepared, "event-times")
     treated = frame.query("treated == 1")

@@ -1,4 +1,8 @@
-"""One row moves every sum of a private regression by at most 1, whatever global model the parent publishes."""
+"""One row moves every sum of a private regression by at most 1, whatever global model the coordinator publishes.
+
+`largest_moves` searches for a violation. In each round, it adds a row under the honest model and under `probes` hostile
+models. A number in a table's name is the version of the fitting method.
+"""
 
 from dataclasses import replace
 
@@ -38,7 +42,7 @@ TABLES["logarithms"] = with_regression_changes(
 
 
 def learner_of(name, noise_sd=2.0):
-    return choose_method(StudyParameters(TABLES[name], 6, 2000, noise_sd))
+    return choose_method(StudyParameters(TABLES[name], 6, 2000, noise_sd))  # 6 fitting rounds, 2,000 declared rows
 
 
 @pytest.mark.parametrize(
@@ -64,7 +68,7 @@ def test_search_detects_unbounded_information(monkeypatch):
 
 @pytest.mark.parametrize("name", ["binomial 2", "poisson 2", "poisson 3", "survival 2"])
 def test_person_bound_holds_across_chunks(name, monkeypatch):
-    monkeypatch.setattr(Columns.chunks, "__defaults__", (25,))
+    monkeypatch.setattr(Columns.chunks, "__defaults__", (25,))  # so that the 40 rows of person 0 span several chunks
     learner = learner_of(name)
     generator = np.random.default_rng(0)
     moves = []

@@ -1,4 +1,4 @@
-"""Version 3 of a private regression covers the pooled effect of a small level whose outcome has a long tail."""
+"""With version 3 of a private regression, intervals contain the pooled estimate even if the outcome has a long tail."""
 
 import numpy as np
 import pytest
@@ -18,7 +18,7 @@ from tests.support.learners.regression import with_regression_changes, with_targ
 
 
 def stays(family, version):
-    """One patient in sixteen is an emergency, and these stays have a longer tail."""
+    """Return a schema and one site's lengths of stay. One stay in 16 is an emergency, with a longer-tailed length."""
     random = np.random.default_rng(1)
     emergency = np.arange(1500) % 16 == 0
     days = np.minimum(np.round(np.exp(random.normal(2, np.where(emergency, 1.2, 0.5)))), 120)
@@ -79,8 +79,9 @@ def test_low_measured_information_withholds_intervals(share, is_given):
     state = fit(table, rows).state
     sums = ClippedSums(Design(table))
     solution = ClippedNewton(sums, NOISE).solve(state)
-    withheld = conclude(sums, {**state, "late.information": share * state["late.information"]}, solution)
-    assert list(withheld["model.withheld"] == Withheld.GIVEN) == [is_given] * 3
+    # "late.information" is the information matrix that the late fitting rounds have measured.
+    conclusion = conclude(sums, {**state, "late.information": share * state["late.information"]}, solution)
+    assert list(conclusion["model.withheld"] == Withheld.GIVEN) == [is_given] * 3
 
 
 @pytest.mark.parametrize(("version", "warns"), [(2, True), (3, False)])

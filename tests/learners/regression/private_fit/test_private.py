@@ -1,4 +1,8 @@
-"""With noise, intervals contain the estimate of the pooled rows, or are withheld with a reason."""
+"""A private regression's intervals contain the estimate from the pooled rows, or are withheld with a reason.
+
+An interval that is not withheld is *given*. Most tests use `make_misspecified`, whose model has three coefficients:
+the intercept, a skewed `marker`, and `treated`.
+"""
 
 from dataclasses import replace
 
@@ -30,8 +34,8 @@ def test_intervals_cover_under_misspecification(kind):
     assert summary["given"] >= 0.9
     assert summary["coverage"] >= 0.92
     assert min(coverage.by_term().values()) >= 0.85
-    assert summary["width"] <= 3
-    assert summary.get("bands", 1) >= 0.9
+    assert summary["width"] <= 3  # the median width, relative to the pooled fit's interval
+    assert summary.get("bands", 1) >= 0.9  # the coverage of the survival curves' confidence bands, if there are any
 
 
 def test_version_1_is_biased_and_warns():
@@ -44,6 +48,7 @@ def test_version_1_is_biased_and_warns():
 def test_outliers_of_a_heavy_tail_are_not_clipped_away(monkeypatch):
     table, rows = make_misspecified("gaussian", 8000, spread=1.2)
     assert measure_coverage(table, [rows], NOISE, studies=20).by_term()["marker"] >= 0.85
+    # Control: the coverage is lost if the scores may not be scaled down ("squeezed") along the heavy-tailed term.
     monkeypatch.setattr("fedbucket.learners.regression.private_fit.clipped_newton._LARGEST_SQUEEZE", 1.0)
     assert measure_coverage(table, [rows], NOISE, studies=10).by_term()["marker"] <= 0.6
 
@@ -91,7 +96,7 @@ def test_reference_level_with_three_events_gets_no_interval():
     died = np.where(order < 700, order < 3, order % 20 == 0)
     rows = replace(rows, values={**rows.values, "treated": treated * 1, "y": died * 1})
     coverage = measure_coverage(table, [rows], NOISE, studies=25)
-    assert coverage.is_given.sum(axis=0)[1:].tolist() == [25, 0]
+    assert coverage.is_given.sum(axis=0)[1:].tolist() == [25, 0]  # studies with an interval for `marker`, `treated`
 
 
 @pytest.mark.parametrize("marker", [lambda x: 2015 + np.round(3 * np.log(x)), lambda x: 5e3 * x * (x > 1.5)])
@@ -124,9 +129,9 @@ def test_the_forecast_width_is_that_of_the_intervals(count):
 
 
 def test_the_predicted_risk_matches_the_true_one():
-    rows, linear = simulate_rows("survival", 5000, np.random.default_rng(0))
+    rows, linear_predictor = simulate_rows("survival", 5000, np.random.default_rng(0))
     predicted = fit(simulated_table("survival"), rows).at_horizon(3.0).outputs(rows.values).mean()
-    assert predicted == pytest.approx((1 - true_survival(linear, 3.0)).mean(), rel=0.1)
+    assert predicted == pytest.approx((1 - true_survival(linear_predictor, 3.0)).mean(), rel=0.1)
 
 
 @pytest.mark.parametrize(("void", "is_given"), [((3,), True), ((18, 28), True), (range(23, 29), False)])
@@ -190,5 +195,6 @@ def test_the_stated_noise_of_the_cases_is_their_spread(kind):
     sd = study.noise_at(learner.plan[0].share)
     exact = learner.row_sum(0, state, Split(rows, rows.take(slice(0))))
     totals = (Total(exact + sd * random.standard_normal(len(exact)), sd) for _ in range(400))
+    # Element 1 of the counts is the number of events, or the total of a count outcome.
     cases = [learner.advance(0, state, total)["model.counts"][1] for total in totals]
     assert np.std(cases) == pytest.approx(noise_in_cases(study), rel=0.1)
