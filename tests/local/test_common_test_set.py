@@ -1,4 +1,4 @@
-"""The test file of local.toml is declared and checked like a site's file."""
+"""The common test file in local.toml is checked like a site's file, and its format is declared in a [file] section."""
 
 import json
 
@@ -13,6 +13,7 @@ pytestmark = pytest.mark.lengthy
 
 
 def write_local_study(folder, model):
+    """Write a study with the same test rows twice: clean.csv, and own.csv with a title, other units and German."""
     study = write_study(folder / "study", model, "binary", count=400)
     settings = study / "federation.toml"
     settings.write_text(settings.read_text().replace("[table]\n", "[table]\nversion = 2\n"))
@@ -28,6 +29,7 @@ def write_local_study(folder, model):
 
 
 def run_with(study, local):
+    """Run the study with `local` as its local.toml. Return the model's scores on the test set, whose key is empty."""
     (study / "local.toml").write_text(local)
     (study / "run/comparison.json").unlink(missing_ok=True)
     fedbucket.run(study, out=study / "run", baselines=False, quiet=True)

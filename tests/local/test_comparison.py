@@ -21,7 +21,7 @@ ROSTER = ["hospital-a", "hospital-b", "hospital-c"]
 
 
 def worker(folder: Path, more: str = "") -> LocalSites:
-    """Return a worker for a new federation that has only its first model; `more` is added to its task."""
+    """Return the sites of a new study that has only its initial model. The code `more` is appended to its task."""
     new_federation(folder / "clinic")
     for name, text in {"task.py": more, "local.toml": FAST_BASELINES}.items():
         path = folder / "clinic" / name
@@ -45,7 +45,7 @@ def one_thread() -> Iterator[None]:
 @pytest.mark.usefixtures("one_thread")
 def test_each_client_is_scored_on_its_held_out_rows(tmp_path: Path) -> None:
     sites = worker(tmp_path)
-    alone = dict(sites.baseline(["hospital-b"], 60))
+    alone = dict(sites.baseline(["hospital-b"], 60))  # the local-only model, trained for at most 60 s
     comparison = Comparison(
         constant=sites.constant(), federated=sites.last_model(0), pooled={}, alone={"hospital-b": alone}
     )
@@ -57,7 +57,7 @@ def test_each_client_is_scored_on_its_held_out_rows(tmp_path: Path) -> None:
     scores = summary["by_client"]["hospital-b"]
     assert scores["metrics"]["alone"] == alone["hospital-b"].metrics
     assert scores["metrics"]["alone"]["accuracy"] > scores["metrics"]["constant"]["accuracy"]
-    assert summary["gains"]["alone"]["accuracy"]["high"] < 0  # of an untrained model over a trained one
+    assert summary["gains"]["alone"]["accuracy"]["high"] < 0  # the untrained global model is significantly worse
     assert Comparison.from_bytes(comparison.to_bytes(), "kept") == comparison
 
 
@@ -88,7 +88,7 @@ def test_rows_on_which_a_metric_fails_are_logged_and_skipped(tmp_path: Path, cap
     failing_metric = (
         "\ndef metrics(output, target):\n    assert len(target) > 100, 'too few'\n    return {'auc': 0.5}\n"
     )
-    assert list(worker(tmp_path, failing_metric).last_model(0)) == [""]
+    assert list(worker(tmp_path, failing_metric).last_model(0)) == [""]  # only the common test set has scores
     assert "not measured on the rows of hospital-c" in caplog.text
     assert "too few" in caplog.text
 

@@ -17,7 +17,7 @@ from fedbucket.reports.runs.folder import read_folder
 from tests.support.patience import PATIENCE
 from tests.support.ui.command_line import ROUNDS, model_of, new_federation
 
-# The federation is small, and the machine may have one core.
+# Runs the command line with three forks, even though the study is small and the machine may have only one core.
 THREE_FORKS = """
 from fedbucket.local import executor, simulator
 simulator._MIN_FORK_SECONDS = 0
@@ -54,7 +54,7 @@ def start_simulation(clinic: Path) -> "subprocess.Popen[str]":
         stderr=subprocess.PIPE,
         text=True,
         start_new_session=True,
-        preexec_fn=partial(signal.signal, signal.SIGINT, signal.SIG_DFL),  # in a script's background it is ignored
+        preexec_fn=partial(signal.signal, signal.SIGINT, signal.SIG_DFL),  # a shell's background jobs ignore SIGINT
     )
 
 
@@ -100,7 +100,7 @@ def test_interrupt_ends_all_forks(clinic: Path, tmp_path: Path) -> None:
         deadline = time.monotonic() + PATIENCE
         while not mark.exists() and time.monotonic() < deadline:
             time.sleep(0.01)
-        os.killpg(process.pid, signal.SIGINT)  # as a terminal does: to the copies as well
+        os.killpg(process.pid, signal.SIGINT)  # like Ctrl-C in a terminal, this also reaches the forks
         stderr = process.communicate(timeout=PATIENCE)[1]
     assert process.returncode == 130, stderr
     assert "Traceback" not in stderr
@@ -110,10 +110,10 @@ def test_interrupt_ends_all_forks(clinic: Path, tmp_path: Path) -> None:
 
 @pytest.mark.lengthy
 def test_no_fork_outlives_a_killed_process(clinic: Path, tmp_path: Path) -> None:
-    kills = f"import os, time; os.kill(os.getsid(0), 9); time.sleep({2 * PATIENCE})"
-    inject_into_forks(clinic, tmp_path / "kills", kills)
+    kill_main_process = f"import os, time; os.kill(os.getsid(0), 9); time.sleep({2 * PATIENCE})"
+    inject_into_forks(clinic, tmp_path / "kills", kill_main_process)
     with start_simulation(clinic) as process:
-        process.communicate(timeout=PATIENCE)  # until the last copy has closed its standard error
+        process.communicate(timeout=PATIENCE)  # returns when the last fork has closed its standard error
     assert process.returncode == -signal.SIGKILL
 
 

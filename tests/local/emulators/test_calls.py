@@ -1,4 +1,4 @@
-"""Calls to functions, which can be aborted at any point."""
+"""The emulator's HTTP calls to cloud functions, which `Caller.break_off` can abort at any point."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_aborted_call_is_lost() -> None:
     caller = Caller()
     with pending_call(caller) as (_, answer):
         caller.break_off()
-        assert answer.result(timeout=PATIENCE) == (0, "lost")
+        assert answer.result(timeout=PATIENCE) == (0, "lost")  # the HTTP status is 0 if there was no response
 
 
 def test_completed_call_survives_an_abort() -> None:
@@ -47,6 +47,6 @@ def test_completed_call_survives_an_abort() -> None:
             deadline = time.monotonic() + PATIENCE
             while waiting.fileno() != -1 and time.monotonic() < deadline:
                 time.sleep(0.001)
-            assert waiting.fileno() == -1
+            assert waiting.fileno() == -1  # the other thread has read the answer and closed its socket
             caller.break_off()
         assert answer.result(timeout=PATIENCE) == (200, None)

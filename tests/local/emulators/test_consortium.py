@@ -1,4 +1,7 @@
-"""Studies of two tables on running functions, approved in Azure without access to the parent in Google Cloud."""
+"""A consortium runs several studies on emulated cloud functions, which are never restarted.
+
+Sites in Azure approve the studies without access to the coordinator's bucket in Google Cloud.
+"""
 
 import json
 import shutil
@@ -21,7 +24,7 @@ def test_relayed_members_run_several_studies_without_restart(tmp_path):
     outcome = run_consortium(tmp_path / "run", studies)
     assert {study: ending.reason for study, ending in outcome.endings.items()} == dict.fromkeys(STUDIES, "rounds")
     assert len({ending.sha256 for ending in outcome.endings.values()}) == 3
-    assert outcome.processes == 6
+    assert outcome.processes == 6  # the function hosts that are still running
     assert outcome.refused_requests == []
     assert outcome.masking_keys_left == 0
     for client in MEMBERS:
@@ -55,6 +58,7 @@ def test_image_study_runs_in_the_functions_of_both_clouds(tmp_path):
     outcome = run_consortium(tmp_path / "run", studies, Subject(draft, upload, encoders=True))
     assert outcome.endings["skin"].reason == "rounds"
     for client in MEMBERS:
+        # The outline is a local copy of the bucket's folder, with an empty file in place of each image.
         outline = [path.stat().st_size for path in (tmp_path / "run" / client / "data").rglob("*.png")]
         assert not any(outline), "the functions kept no image; a sweep may have deleted the empty outline too"
         assert "no usable" not in (tmp_path / "run" / client / "functions.log").read_text()

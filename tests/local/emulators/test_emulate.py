@@ -1,4 +1,4 @@
-"""`fedbucket emulate`, besides the tutorial that tests/installation follows."""
+"""`fedbucket emulate`: the cases that its tutorial does not cover. tests/installation runs the tutorial."""
 
 import json
 import os
@@ -31,7 +31,7 @@ EMULATE = [sys.executable, "-m", "fedbucket", "emulate"]
 
 
 def score_as_deployed(folder, emulated):
-    """Return the AUC on the rows that the secret key in the ledger of the client "a" holds out."""
+    """Return the AUC on site a's held-out rows, which are chosen with the secret key in its ledger."""
     access = SiteAccess(folder.clients["a"], folder.client_folder, state=emulated.state("a"))
     site = open_site(read_settings(emulated.parent, "study"), access, None)
     return site.score(site.open_model(emulated.model.read_bytes())).metrics["auc"]
@@ -40,6 +40,7 @@ def score_as_deployed(folder, emulated):
 @pytest.mark.lengthy
 def test_rejection_is_printed_and_a_stop_keeps_the_uploads(tmp_path, monkeypatch):
     create(tmp_path)
+    # Nothing listens at this proxy's port, so the emulator must bypass the proxy.
     behind_proxy = os.environ | {"http_proxy": f"http://127.0.0.1:{free_port()}", "no_proxy": ""}
     with Emulating([*EMULATE, "loop/federation.toml"], tmp_path, behind_proxy) as emulator:
         emulator.wait_for("model 0 written")
@@ -69,7 +70,7 @@ def test_early_stopping_of_scripts_saves_the_best_model(tmp_path, monkeypatch):
         emulator.wait_for("The run is saved")
         assert emulator.stop(signal.SIGTERM) == 0
     assert "best.safetensors, after round 1" in emulator.output
-    assert load_file(tmp_path / "runs/loop/best.safetensors")["scale"] == 2
+    assert load_file(tmp_path / "runs/loop/best.safetensors")["scale"] == 2  # it starts at 1, and each round adds 1
 
 
 @pytest.mark.lengthy

@@ -35,7 +35,7 @@ def run(*arguments: str) -> Result:
 def test_cross_cloud_model_equals_the_local_model(parent: Any, chaos: int | None, tmp_path: Path) -> None:
     out = tmp_path / "run"
     folder, summary = run_emulated(federation(tmp_path, rounds=2), parent, out, chaos=chaos)
-    assert summary["same_model_as_embedded"] is True
+    assert summary["same_model_as_embedded"] is True  # "embedded" is the local run of the same study
     assert summary["emulated"] == {
         "parent": parent,
         "clients": {"hospital-a": "gcp", "hospital-b": "azure", "hospital-c": "own hardware"},
@@ -65,8 +65,8 @@ def test_masked_cross_cloud_model_equals_the_local_model(tmp_path: Path) -> None
     folder, summary = run_emulated(settings, "gcp", tmp_path / "run")
     assert summary["same_model_as_embedded"] is True
     assert [len(line["cohort"]) for line in read_rounds(folder.rounds)] == [3, 3]
-    masked = [info.key for info in folder.parent.list("trial/updates/") if info.key.endswith(".unmask.json")]
-    assert len(masked) >= 4, "two of three sites can unmask a sum"
+    unmask_files = [info.key for info in folder.parent.list("trial/updates/") if info.key.endswith(".unmask.json")]
+    assert len(unmask_files) >= 4, "two of three sites can unmask a sum"
     assert "2 rounds, 0 bad" in run("verify", str(folder.path)).output
 
 
@@ -87,6 +87,7 @@ def test_the_wait_for_a_model_begins_with_the_last_upload() -> None:
         "trial/public/models/000001.safetensors": 4.25,
         "trial/updates/a/000001.safetensors": 5.0,
     }
+    # Model 1 appears at 4.25 s, and the last answer of round 0 at 3.0 s. Round 1 has no model yet.
     assert results.seconds_to_model(created, "trial") == [1.25]
 
 

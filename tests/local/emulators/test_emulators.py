@@ -104,7 +104,7 @@ def test_emulator_survives_an_absent_or_failing_listener(
         else:
             url = f"az://{emulation.ACCOUNT}/{name}"
         open_with_sdk(url).make()
-        for number in range(100):  # a line of a kilobyte each, at least: more than a pipe holds
+        for number in range(100):  # each event is a line of at least 1 kB, so together they exceed a pipe's buffer
             open_with_sdk(url).replace(f"{number:03}/{'x' * 800}", b"")
         assert open_store(url).create("it-still-answers", b"")
 

@@ -1,4 +1,8 @@
-"""From an object in an emulated bucket to a function in a real host: at least once, whatever fails in between."""
+"""A new object in an emulated bucket triggers a function at least once, whatever fails in between.
+
+A *host* is the process that runs a function, and the `Router` delivers the bucket's events to it. A delivery attempt
+has the status 0 if it got no response. The clouds' waiting times are multiplied by `emulation.SCALE`.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,8 @@ from tests.support.stores.behind import open_with_sdk
 ROOT = Path(__file__).parents[3]
 EVENTS = ROOT / "tests/protocol/triggers/payloads"
 
-# Both functions record each event, and then behave as the object's key says: "fails-2-…" fails twice.
+# The functions of both clouds record each event in came.jsonl, and also in done.jsonl if they succeed. The object's key
+# controls their behaviour: "fails-2" fails twice, "hangs" hangs the first time, and "naps" takes 20 ms.
 WORK = """
 import json, os, time
 
@@ -138,6 +143,7 @@ class Cloud:
         return open_store(self.url).create(key, data)
 
     def lines(self, file: str, key: str | None = None) -> list[dict[str, Any]]:
+        """Return the events that the function recorded in `file`: all, or those of the object `key`."""
         path = self.host.folder / file
         if not path.exists():
             return []
@@ -259,6 +265,7 @@ def test_an_overwritten_object_is_an_event_of_its_own(cloud: Cloud) -> None:
 
 
 def resource_of(line: dict[str, Any]) -> dict[str, Any]:
+    """Return the object's metadata from a recorded Pub/Sub delivery."""
     resource: dict[str, Any] = json.loads(base64.b64decode(line["body"]["message"]["data"]))
     return resource
 
@@ -365,16 +372,17 @@ def test_pubsub_backs_off_and_stops_after_100_deliveries(only_gcs: Cloud) -> Non
 
 
 def test_a_queue_is_governed_by_host_json(only_azure: Cloud, tmp_path: Path) -> None:
-    plain = StorageQueue("a/b", Host([], tmp_path, {}, tmp_path / "log"), "objects")
-    assert plain.concurrency == 24
-    assert plain.wait(4, 0.0, "raised") == 0.0
-    assert plain.wait(5, 0.0, "raised") is None
+    default_queue = StorageQueue("a/b", Host([], tmp_path, {}, tmp_path / "log"), "objects")
+    # Azure's defaults are 16 + 8 concurrent calls and five attempts. wait(attempt, age, failure) is None to give up.
+    assert default_queue.concurrency == 24
+    assert default_queue.wait(4, 0.0, "raised") == 0.0
+    assert default_queue.wait(5, 0.0, "raised") is None
     queues = {"batchSize": 1, "newBatchThreshold": 0, "maxDequeueCount": 2, "visibilityTimeout": "00:00:30"}
     (tmp_path / "host.json").write_text(json.dumps({"extensions": {"queues": queues}}))
-    ours = StorageQueue("a/b", Host([], tmp_path, {}, tmp_path / "log"), "objects")
-    assert ours.concurrency == 1
-    assert ours.wait(1, 0.0, "raised") == 0.15
-    assert ours.wait(2, 0.0, "raised") is None
+    configured_queue = StorageQueue("a/b", Host([], tmp_path, {}, tmp_path / "log"), "objects")
+    assert configured_queue.concurrency == 1
+    assert configured_queue.wait(1, 0.0, "raised") == 0.15  # 30 s × SCALE
+    assert configured_queue.wait(2, 0.0, "raised") is None
 
 
 def test_persistent_failure_becomes_a_dead_letter(cloud: Cloud, tmp_path: Path) -> None:
@@ -478,7 +486,7 @@ def test_azure_concurrency_follows_host_json(only_azure: Cloud) -> None:
     ends = [(attempt.started + attempt.seconds, -1) for attempt in attempts]
     moments = sorted(starts + ends)
     at_once = [sum(step for _, step in moments[:count]) for count in range(len(moments))]
-    assert 1 < max(at_once) <= 3
+    assert 1 < max(at_once) <= 3  # batchSize + newBatchThreshold in HOST_JSON
 
 
 # Timers
@@ -488,7 +496,7 @@ def test_timers_fire_repeatedly(cloud: Cloud, tmp_path: Path) -> None:
     with ExitStack() as stack:
         host = cloud.host
         path = "/admin/functions/on_timer"
-        if cloud.name == "gcs":  # a function is a service of its own there
+        if cloud.name == "gcs":  # in Google Cloud, each function has its own host
             log = tmp_path / "on_timer.log"
             host = stack.enter_context(emulation.gcp_function(cloud.host.folder, "on_timer", {}, log))
             path = "/"

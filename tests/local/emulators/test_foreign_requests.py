@@ -1,4 +1,7 @@
-"""No storage emulator answers a page of another web site. Every request goes to the emulator's own port."""
+"""The storage emulators refuse requests that a browser sends for another web site.
+
+Only the headers name other hosts. The test sends every request to the emulator's own port.
+"""
 
 import re
 from contextlib import closing

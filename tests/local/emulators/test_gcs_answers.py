@@ -2,7 +2,7 @@
 
 `gcs_answers.json` has a sequence of requests, with the answers of https://github.com/googleapis/storage-testbench.
 That server is in no package registry, so its answers are stored here. Two of its quirks are left out on purpose: it
-reports no size for an empty object, and it treats the bytes after a gap as the missing ones.
+reports no size for an empty object, and if an upload skips some bytes, it stores the later bytes in their place.
 """
 
 import json
@@ -61,7 +61,7 @@ def compare(session: requests.Session, url: str, case: dict[str, Any], variables
 
 
 def test_unusual_requests_lose_no_data() -> None:
-    """These answers are those of Cloud Storage's documentation."""
+    """The expected answers come from Cloud Storage's documentation."""
     url = environment("gcs")["STORAGE_EMULATOR_HOST"]
     bucket = f"test-{uuid.uuid4().hex[:12]}"
     objects = f"{url}/storage/v1/b/{bucket}/o"
@@ -79,7 +79,7 @@ def test_unusual_requests_lose_no_data() -> None:
             path = f"/upload/storage/v1/b/{bucket}/o?uploadType=media&name=cut"
             sender.sendall(f"POST {path} HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n".encode())
             sender.shutdown(socket.SHUT_WR)
-            sender.recv(1)  # nothing: the connection is closed
+            sender.recv(1)  # wait until the server closes the connection
         assert send("GET", f"{objects}/cut") == 404
         assert send("DELETE", f"{objects}/old?generation=1") == 404
         for copy in ("rewriteTo", "copyTo"):
@@ -95,7 +95,7 @@ def test_unusual_requests_lose_no_data() -> None:
         assert session.get(f"{objects}/old?alt=media").content == b"precious"
         assert session.get(f"{objects}?fields=items/name").json() == {"items": [{"name": "new"}, {"name": "old"}]}
         assert session.get(f"{objects}/old?fields=name,size").json() == {"name": "old", "size": "8"}
-        assert send("GET", f"{objects}/old", headers={"Range": "bytes=9-"}) == 200  # the resource has no range
+        assert send("GET", f"{objects}/old", headers={"Range": "bytes=9-"}) == 200  # metadata requests ignore Range
         for name in ("", "..", "a%0Ab", "a" * 1025):
             assert send("POST", f"{upload}?uploadType=media&name={name}", data=b"of no name") == 400
         assert send("GET", f"{objects}?maxResults=x") == 400
