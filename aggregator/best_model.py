@@ -15,7 +15,7 @@ def find_best(store: Store, settings: FederationSettings, rounds: int) -> Best |
     """Return the best model of a federation that ended after `rounds` rounds.
 
     Return None without early stopping, or if the last evaluated model was the best. Clients evaluate model R in round
-    R, so the final model is never evaluated.
+    R, so the final model has no shared metric.
     """
     if not settings.stop.patience or rounds == 0:
         return None

@@ -44,7 +44,7 @@ def _permissions(parent: Parent) -> Iterator[Permission]:
 
 
 def _inbox_permissions(inbox: Store, tickets: str) -> Iterator[Permission]:
-    """Yield the expected permissions: the parent may only list and create objects under the prefix `tickets`."""
+    """Yield the tests: the parent may list and create tickets, but not delete them or list the bucket."""
     yield Permission(inbox, "list", tickets)
     yield Permission(inbox, "create in", tickets)
     yield Permission(inbox, "delete from", tickets, granted=False)

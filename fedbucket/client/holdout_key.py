@@ -2,7 +2,7 @@
 
 Under differential privacy the key is secret. It must survive crashes and restored backups, because a second split of
 the same study could put a row into both the training and the evaluation sums. The key is public without differential
-privacy, and in a trial run, whose ledgers are temporary.
+privacy, and in a trial run, which charges only scratch ledgers.
 """
 
 import hashlib

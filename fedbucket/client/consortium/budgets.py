@@ -46,7 +46,7 @@ class Cost:
 
 
 def is_same_unit(budget: Budget | None, guarantee: Guarantee | Budget) -> bool:
-    """Return whether a budget and a guarantee have the same unit and adjacency. Only then can their ε be compared."""
+    """Return whether a budget and a guarantee have the same unit and adjacency. Only then do privacy costs add up."""
     return budget is not None and (budget.unit, budget.adjacency) == (guarantee.unit, guarantee.adjacency)
 
 

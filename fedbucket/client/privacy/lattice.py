@@ -49,7 +49,7 @@ def release(difference: NDArray[np.float64], noise_sd: float, normals: NoiseSour
 
     Raises:
         ValueError: the shape or dtype is wrong, or a value is not finite or does not fit int64 as a multiple of the
-            step. Only a value of at least 2³¹ times `noise_sd` can overflow, and so little noise would not protect it.
+            step. Only a value of at least 2³¹ times `noise_sd` can overflow, and the noise is too small to hide it.
     """
     if difference.ndim != 1 or difference.dtype != np.float64:
         raise ValueError(f"difference: expected shape (d,) in float64, got {difference.shape} in {difference.dtype}")

@@ -24,8 +24,8 @@ __all__ = ["State", "StudyParameters", "SumLearner", "Total", "run_in_memory", "
 # Contributions are scaled to this norm instead of 1. The margin covers the rounding of a sum over 10⁸ rows.
 ROW_NORM = 1 - 2.0**-10
 _MAX_MAGNITUDE = 1e100  # limits each value in the state, so that products and differences stay finite
-# The parent clips a total to this magnitude per declared row, so that a dishonest client cannot cause an overflow. No
-# honest total reaches the limit.
+# The parent clips a total to this multiple of (declared rows + noise sd), so that a dishonest client cannot cause an
+# overflow. No honest total reaches the limit.
 _MAX_TOTAL_PER_ROW = 1e9
 
 FITTED_ROUNDS = "model.fitted_rounds"

@@ -7,8 +7,8 @@ x_k = n_k·u_k, so that the parent only has to add. Each encoded integer is a *w
 
 With DP, the clients may share the noise, each adding a part with standard deviation (sd) σ. The step g is then the
 power of two in (σ/128, σ/64]. It is so fine that the sum of the clients' rounded noises differs negligibly from a
-rounded Gaussian: see docs/specification/privacy-proofs.md. Otherwise, as under DP-SGD, each client adds the full noise
-itself. It clips and rounds afterwards, which is post-processing.
+rounded Gaussian: see docs/specification/privacy-proofs.md. If the noise is not shared, as under DP-SGD, each client
+adds the full noise itself. It clips and rounds afterwards, which is post-processing.
 """
 
 import math

@@ -3,8 +3,8 @@
 DP-SGD takes such steps. z is the noise multiplier, q the sampling probability, and μ a privacy cost in Gaussian
 differential privacy.
 
-Their ε has no closed form, so dp-accounting composes their privacy loss distributions (PLDs) numerically. It rounds
-each loss pessimistically to a grid, whose spacing is called the *interval*. The library is always called with
+The steps' ε has no closed form, so dp-accounting composes their privacy loss distributions (PLDs) numerically. It
+rounds each loss pessimistically to a grid, whose spacing is called the *interval*. The library is always called with
 add-or-remove adjacency: z already includes the sensitivity, which the library's replace-one mode would double again.
 The parent's cloud functions never run this accountant.
 """

@@ -99,7 +99,7 @@ class Guarantee(Document, ABC):
         return None
 
     def epsilon_after(self, share: float) -> float | None:
-        """Return the ε that a client has spent after this fraction of all rounds, at the same δ; None if unknown."""
+        """Return the ε, at the same δ, of a client that sent updates in this fraction of rounds; None if unknown."""
         return None
 
     @abstractmethod

@@ -2,8 +2,8 @@
 
 A *step* is one unit of a party's work on a round, such as handling one event. Objects are created once, so an object
 that a step has seen keeps its content for the rest of that step. Content from an earlier step is used only after the
-store has reported the same version again. That version must not be *forgeable*, which means that the content could
-change while the version stays the same.
+store has reported the same version again. Content with a *forgeable* version is never reused in this way, because it
+could have changed while its version stayed the same.
 
 Absence, listings and the store's clock are never cached: `stat`, `list` and `folders` always ask the store. Private
 keys and checkpoints are never kept.

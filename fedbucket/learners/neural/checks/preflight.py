@@ -4,8 +4,8 @@
 `check_own_training` depend on private data, which an automatic refusal would leak to the parent. So these two run only
 when a person calls `check`, `approve` or `run`.
 
-Private training does not stop at a row that raises an error or has a non-finite gradient. It replaces that gradient by
-zero: the row *counts as 0*. Without these checks, a broken task could thus spend its budget and learn nothing.
+With example-level privacy, training does not stop at a row whose gradient fails or is not finite. It uses zero instead:
+the row *counts as 0*. Without these checks, a broken task could thus spend its budget and learn nothing.
 
 A *synthetic row* has the shapes of a real row, but made-up values. A *note* is a warning for the site's operator.
 """

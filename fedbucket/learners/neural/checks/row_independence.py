@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 _TRIES = 5  # this many rows are removed in turn, so that at least one is likely to be a training row
 _LARGE_EXTRACT_ROWS = 20_000  # for a task that holds out the rows beyond a fixed position
-# For these formats, dependent rows cause a warning and not a refusal. Version 0.3.0 did not check them, so a refusal
+# For these formats, a round only warns of dependent rows. Version 0.3.0 did not check them, so a refusal
 # could stop a study that it started.
 _WARNED_FORMATS = (".npy", ".parquet")
 

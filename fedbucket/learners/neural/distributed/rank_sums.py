@@ -4,7 +4,7 @@ Rank 0 draws the secret sample and each example's slot, its position in the sum.
 consecutive slots that consists of whole micro-batches. The other ranks answer in `rank_worker`.
 
 Every slot is in exactly one span, and spans depend only on public sizes. An example thus has the same position in the
-same micro-batch as in a single process. Only the order of a float64 sum differs, and `clipped_sum.rounding_margin`
+same micro-batch as in a single process. Only the order of a float64 sum differs, and `secret_slots.rounding_margin`
 covers the resulting rounding error.
 """
 

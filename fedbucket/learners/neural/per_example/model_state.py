@@ -1,7 +1,7 @@
 """Undo an example's side effects on a model and its loss: in attributes, containers, hooks, weights and buffers.
 
-Private training does this after every example or micro-batch, so that no example can affect a later one's gradient.
-Globals, class attributes, closures and the state of compiled code cannot be restored.
+Training with example-level privacy does this after every example or micro-batch, so that no example can affect a later
+one's gradient. Globals, class attributes, closures and the state of compiled code cannot be restored.
 """
 
 from collections import OrderedDict, deque
@@ -59,7 +59,7 @@ class ModelState:
 
     @contextmanager
     def isolate(self) -> Iterator[None]:
-        """Restore this state after the block. Private training runs every forward and backward pass in such a block."""
+        """Restore this state after the block. Every per-example gradient is computed in such a block."""
         try:
             yield
         finally:

@@ -1,7 +1,7 @@
 """Build PyTorch batches in which each row has its *slot*, a secret random position (`client.privacy.secret_slots`).
 
-A row's rounding errors depend on its position, on memory alignment and on the number of threads. This module fixes all
-three, so that adding or removing one row changes no other row's gradient.
+A row's rounding errors depend on its position, on memory alignment and on the number of threads. This module keeps all
+three independent of the other rows. The privacy proof also assumes that no kernel couples rows (see `kernel_probe`).
 """
 
 from collections.abc import Iterator
