@@ -164,7 +164,7 @@ def test_dropout_is_seeded_and_off_in_evaluation(squares: Task):
 
     def result(seed: int) -> Vector:
         net = module()
-        fit(squares, net, DATA, TrainSettings(learning_rate=RATE), seed, 3, "cpu")
+        fit(squares, net, DATA, TrainSettings(learning_rate=RATE), seed, STEPS, "cpu")
         assert net.training
         return weights(net[1])
 
@@ -174,7 +174,7 @@ def test_dropout_is_seeded_and_off_in_evaluation(squares: Task):
     plain = evaluate(squares, initial_module(), DATA, "cpu")
     net = module()
     assert evaluate(squares, net, DATA, "cpu") == plain
-    fit(squares, net, DATA, TrainSettings(learning_rate=RATE), 1, 3, "cpu")
+    fit(squares, net, DATA, TrainSettings(learning_rate=RATE), 1, STEPS, "cpu")
     assert np.array_equal(weights(net[1]), result(1))  # dropout is on again after the evaluation
 
 

@@ -71,7 +71,7 @@ def choose_model(kind, count, scale):
     )
     rows = generate_rows(settings.table, 300, np.random.default_rng(1))
     state = dict(run_in_memory(kind_of(settings).learner, Split(rows, rows)))
-    for name in [name for name in state if name.split(".")[-1] in ("coefficients", "weights", "values")]:
+    for name in [name for name in state if name.split(".")[-1] in ("coefficients", "weights", "effects", "increments")]:
         state[name] = state[name] * scale
     return model_file(settings, state, {"federation": "study", "round": "1"})
 

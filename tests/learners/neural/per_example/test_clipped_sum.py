@@ -221,7 +221,16 @@ MODELS = {
     ),
     "a convolution with steps and gaps": (lambda: convolution(4, 3, stride=2, padding=2, dilation=2), {"1.weight"}),
     "a convolution that sees one patch": (lambda: convolution(3, (2, 3)), {"1.weight"}),
-    "a convolution in groups": (lambda: nn.Sequential(convolution(4, 2), nn.Linear(8, 3)), {"0.1.weight", "1.weight"}),
+    "a convolution in groups": (
+        lambda: nn.Sequential(
+            nn.Unflatten(1, (2, 1, 3)), nn.Conv2d(2, 4, (1, 2), groups=2), nn.Flatten(), nn.Linear(8, 3)
+        ),
+        {"3.weight"},  # a grouped convolution is not hooked
+    ),
+    "a convolution with four channels": (
+        lambda: nn.Sequential(convolution(4, 2), nn.Linear(8, 3)),
+        {"0.1.weight", "1.weight"},
+    ),
     "norms of single examples": (
         lambda: nn.Sequential(
             nn.Unflatten(1, (2, 3)), nn.InstanceNorm1d(2, affine=True), nn.Flatten(), nn.LayerNorm(6), nn.Linear(6, 3)

@@ -196,9 +196,9 @@ def test_all_randomness_comes_from_the_sources(generator):
     x, y = batch(generator)
 
     def result(seed):
+        model = network()  # built first, because it seeds torch itself
         torch.manual_seed(seed)
         np.random.seed(seed)
-        model = network()
         sources = np.random.default_rng(5)
         return flat(run(model, x, y, replace(SETTINGS, steps=3), sources.standard_normal, sources.random))
 
