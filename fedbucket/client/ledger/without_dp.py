@@ -48,7 +48,7 @@ def record_without_dp(state: Store, dataset: str, settings: FederationSettings) 
 
 
 def list_without_dp(state: Store, dataset: str) -> list[str]:
-    """Return the names of the federations and studies that got updates without differential privacy, sorted."""
+    """Return the names of the federations that got updates without differential privacy, sorted."""
     ledger_keys = [info.key for info in state.list(keys.LEDGERS)]
     return select_without_dp(dataset, ledger_keys, list_newest_headers(state, Entries(state)))
 
@@ -77,7 +77,8 @@ def _has_released(state: Store, federation: str) -> bool:
 def _list_unnoised(newest_releases: Iterable[ReleaseHeader]) -> Iterator[str]:
     """Yield the federations whose newest release, which is never pruned, has neither a charge nor noise."""
     for header in newest_releases:
-        if header.entry is not None or header.has_noise:
+        was_charged = header.entry is not None
+        if was_charged or header.has_noise:
             continue
         key = keys.parse(header.key)
         if isinstance(key, keys.Release):

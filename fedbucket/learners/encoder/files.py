@@ -152,7 +152,7 @@ def _check_limits(encoder: Encoder, files: Mapping[str, bytes]) -> None:
     try:
         check_sizes(config, encoder.reads, encoder.size)
         if encoder.reads == "text":
-            limit_text_length(_read_json(encoder.name, files[TOKENIZER]), encoder.size)
+            limit_text_length(_read_json(encoder.name, files[TOKENIZER]), encoder.size)  # only to check the tokenizer
     except ValueError as error:
         raise TaskError(f"{encoder.name} is refused: {error}. Choose another encoder") from error
     except (AttributeError, LookupError, TypeError, RecursionError) as error:

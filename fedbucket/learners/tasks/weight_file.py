@@ -133,7 +133,7 @@ def _outline(shape: tuple[int, ...], dtype: DTypeLike) -> NDArray[Any]:
 
 def _outline_member(archive: ZipFile, member: ZipInfo) -> NDArray[Any] | None:
     """Return an array's outline from its header; None unless it holds numbers of at most 64 bits."""
-    # Zipfile decompresses other methods without a size limit.
+    # Accept only the two methods that NumPy uses, because zipfile decompresses the others without a size limit.
     if member.compress_type not in (ZIP_STORED, ZIP_DEFLATED):
         raise InvalidTensorFile(f"{member.filename!r} is not compressed as NumPy does it: save it with numpy.savez")
     with archive.open(member) as file:

@@ -52,7 +52,7 @@ class TreesTableModel(TableModel):
 
     @property
     def averages(self) -> tuple[float, ...] | None:
-        intercept = TreesState(self.state).intercept  # the logits of the classes' counts; 0 if none were counted
+        intercept = TreesState(self.state).intercept  # the logits of the class counts; 0 if uncounted or all equal
         if not self.classes or not intercept.any():
             return None
         shares = class_probabilities(intercept[None, :])[0]

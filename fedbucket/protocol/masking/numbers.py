@@ -156,7 +156,7 @@ def largest_total(settings: FederationSettings, planned: SumRound, num_examples:
 
 
 def largest_sum(settings: FederationSettings, num_examples: Sequence[int], elements: int) -> float:
-    """Return the L2 norm that the sum of honest clients' x_k exceeds with probability 2⁻⁴⁰; infinite without DP.
+    """Return the L2 norm that the sum of honest clients' x_k exceeds with probability ≤ 2⁻⁴⁰; infinite without DP.
 
     The norm of Σ n_k·u_k is at most Σ n_k·B, where B bounds a client's difference. The noise of m clients is N(0, mσ²)
     in each of d elements, and its norm exceeds σ√m(√d + √(2 ln 1/p)) with a probability below p (Boucheron, Lugosi,
@@ -249,8 +249,9 @@ def masked_tensors(
     else:
         word_dtype = fixed_point_of(settings).dtype
         num_words = sum(tensor.count for tensor in model.layout.floating)
-    # The uploading client has clients + 1 secrets, numbered as in `Binding.commitment`. "commit" holds a hash of each
-    # secret and of every client's share of it. "sealed" holds one row of encrypted shares for each client.
+    # The uploading client has clients + 1 secrets: number 0 for its own mask, and j for its pair mask with client j.
+    # "commit" holds a hash of each secret and of every client's share of it. "sealed" holds one row of encrypted shares
+    # for each client.
     expected = {
         "masked": (word_dtype, (num_words,)),
         "commit": ("U8", (clients + 1, clients + 1, HASH_BYTES)),

@@ -17,7 +17,7 @@ SCRATCH_LEDGERS = (
     "This was charged to scratch ledgers in its own folder, not to the sites' real budgets. The real privacy "
     "loss still adds up over all runs whose results you share."
 )
-# The (subject, explanation) of everything that ε never covers. The subjects are stored in the initial model and are
+# A subject and explanation for everything that ε never covers. The subjects are stored in the initial model and are
 # JSON keys, so their wording is fixed.
 ALWAYS_OUTSIDE = (
     ("Timing", "when each site answers; faster polling shows it more precisely"),

@@ -176,7 +176,7 @@ def _find_writes(words: Sequence[_Word], query_keywords: set[str], backend: str)
         elif word.text == "INTO" and backend != "duckdb":  # DuckDB has UNPIVOT … INTO, and no SELECT … INTO
             yield word
         elif word.text in _WRITES:
-            # For example, the DELETE in `WITH name AS (DELETE …)`.
+            # For example, the DELETE in `WITH name AS (DELETE …)`, or in Db2's `FROM OLD TABLE (DELETE …)`.
             starts_body = word.previous == "(" and words[index - 1].previous in ("AS", "MATERIALIZED", "TABLE")
             if starts_body or word.depth in open_withs:
                 yield word

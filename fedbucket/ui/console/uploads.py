@@ -1,4 +1,4 @@
-"""Temporary files for uploaded rows. They are deleted when the process ends, even if it is killed."""
+"""Temporary files for uploaded rows. On Linux, they are deleted even if the process is killed."""
 
 import os
 from collections.abc import Iterator
@@ -12,7 +12,8 @@ def open_scratch_file(folder: Path, name: str) -> Iterator[Path]:
     """Yield the path of an empty file in a temporary folder.
 
     The table readers need a path with a suffix, so the path is a symbolic link to an open file that has no name on
-    disk. A killed process leaves at most the dangling link. On a system without /proc, the path is an ordinary file.
+    disk. A killed process leaves at most the dangling link. Without /proc, no file exists until the caller writes to
+    the path. That creates an ordinary file, which a killed process leaves behind.
     """
     path = folder / name
     with TemporaryFile(dir=folder) as file:

@@ -69,7 +69,7 @@ def describe_mismatch(
         if failed and tensors is not None:  # rows that are loaded on demand may be too large for such a batch
             batch_size = _TRIAL_ROWS_AFTER_FAILURE
         parts = next(iter(load_batches(task, dataset, batch_size=batch_size)))
-    inputs, targets, _ = parts[0]
+    inputs, targets, _ = parts[0]  # a batch has several parts only if its examples differ in shape
     if not isinstance(inputs, Tensor) or not isinstance(targets, Tensor):
         return _describe_nested_failure(task, module, to_device((inputs, targets), device))
 

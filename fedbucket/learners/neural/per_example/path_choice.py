@@ -1,4 +1,4 @@
-"""Choose how the gradients of each layout (nesting, shapes and dtypes) of example are computed.
+"""Choose how to compute an example's gradient, based on its *layout*: its nesting, shapes and dtypes.
 
 The *vectorised path* computes many examples at once under `vmap`. The *general path* computes one at a time with plain
 autograd. The paths round differently, so a row's path must never depend on any other row.
