@@ -334,7 +334,11 @@ def loss(output, target):
 
 @pytest.mark.parametrize(
     ("code", "message"),
-    [(SMALL_TABLE, "index out of range"), (SECOND_TABLE, "index out of range"), (LOGITS, "use BCEWithLogitsLoss")],
+    [
+        (SMALL_TABLE, "index out of range"),
+        (SECOND_TABLE, "does not take the inputs.*index out of range"),
+        (LOGITS, "use BCEWithLogitsLoss"),
+    ],
 )
 def test_preflight_reports_errors_that_dp_would_hide(tmp_path: Path, code: str, message: str):
     write_task(tmp_path, code)

@@ -74,15 +74,17 @@ def describe_mismatch(
         return _describe_nested_failure(task, module, to_device((inputs, targets), device))
 
     all_inputs, all_targets = tensors or (None, targets)
+    tried_inputs = inputs
     try:
         with torch.no_grad():
             output = module(inputs.to(device))
             extreme_rows = None if all_inputs is None else _find_extreme_rows(all_inputs)
             if extreme_rows is not None:
                 # Provoke any out-of-range index now, because private training would suppress that error.
+                tried_inputs = extreme_rows
                 module(extreme_rows.to(device))
     except Exception as error:  # noqa: BLE001 - whatever the task's model raises
-        conflict = _describe_input_conflict(inputs.to(device), module)
+        conflict = _describe_input_conflict(tried_inputs.to(device), module)
         return f"{task.path}: {conflict}: {type(error).__name__}: {error}"
 
     if not task.has_own_loss:
