@@ -1,9 +1,9 @@
 """The calibration rounds of the classifier on embeddings. `HeadLearner` runs them after the fit.
 
 The fit clips residuals, which makes the classifier overconfident and lowers a rare class's probability. Calibration
-multiplies all scores by one factor, and adds one bias per class. The factor makes the mean confidence (a row's largest
-probability) match the accuracy. Each bias makes a class's mean probability match its frequency. Both updates are scaled
-by a Kalman gain, so they move less when the noise is large.
+multiplies all scores by one factor, and adds one bias per class. A row's *confidence* is its largest probability. The
+factor makes the mean confidence match the accuracy. Each bias makes a class's mean probability match its frequency.
+Both updates are scaled by a Kalman gain, so they move less when the noise is large.
 """
 
 import math

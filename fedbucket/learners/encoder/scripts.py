@@ -1,4 +1,4 @@
-"""Warn if texts are in a script (a writing system, such as Cyrillic) in which an encoder's vocabulary has few words.
+"""Warn if an encoder's vocabulary has few words in the texts' *script*: their writing system, such as Cyrillic.
 
 An English encoder knows single letters of other scripts, so it reads such texts without an error, but poorly.
 """

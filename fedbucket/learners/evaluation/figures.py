@@ -56,7 +56,9 @@ class Clipping(Document):
 
 
 class Capping(Document):
-    """How amounts (non-negative targets, such as costs) were capped for the ratio of predicted to observed totals.
+    """How amounts were capped for the ratio of predicted to observed totals.
+
+    An *amount* is a value of a non-negative target, such as a cost.
 
     Attributes:
         cap: the largest amount that one row contributes.

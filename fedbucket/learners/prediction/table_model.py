@@ -138,7 +138,7 @@ class TableModel:
 
     @property
     def required_inputs(self) -> tuple[str, ...]:
-        """The inputs that must have a value. A row that lacked any of them was left out of the fit."""
+        """The inputs that the fit required: a row that lacked any of them was left out of the fit."""
         return ()
 
     @property

@@ -1,6 +1,6 @@
 """A site's local work in a regression study: warning of problems in its table, and evaluating a fitted model.
 
-Only rows without missing values are evaluated. A survival model is evaluated by its concordance index.
+Only the rows that `Design.complete_rows` keeps are evaluated. A survival model is evaluated by its concordance index.
 """
 
 import math

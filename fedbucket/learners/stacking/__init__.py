@@ -1,1 +1,4 @@
-"""A site's local-only models, and their weighted sum (*stack*) with a federated model. Nothing here leaves the site."""
+"""A site's local-only models, and their *stack*: a weighted sum with a federated model.
+
+Nothing here leaves the site.
+"""

@@ -31,9 +31,8 @@ _TARGET_SUM_SIZE = 2**17
 # Limits on the number of parts into which a round cuts a bracket. Five rounds then find five to nine decimal digits.
 _PARTS_LIMITS = (64, 512)
 _EXACT_WIDTH = 1e-7  # a bracket up to this relative width counts as a single value
-_UNSETTLED = (
-    "the rounds that search for this quantile were void, or different sites answered them"  # why a quantile is withheld
-)
+# Why a quantile is withheld.
+_UNSETTLED = "the rounds that search for this quantile were void, or different sites answered them"
 _LARGEST_TOTAL = 2.0**40  # a larger total of digits or counts cannot come from honest sites
 
 

@@ -1,6 +1,7 @@
 """Turn the summary of a statistics study, or of a count of eligible rows, into a `StudyResult` for display.
 
-The *baseline table* is a paper's "Table 1". A *margin* is the half-width of a 95 % interval.
+The *baseline table* is a paper's "Table 1". A *margin* is the distance from a value to the farther end of its 95 %
+interval.
 """
 
 from collections.abc import Iterator, Mapping

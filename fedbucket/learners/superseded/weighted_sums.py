@@ -93,7 +93,7 @@ class PrivateSums(BoundedResponses):
         return 1.0 if self.pieces else (high - low) / 2  # only a survival model has pieces
 
     def sum_gram(self, state: State, rows: Columns) -> Floats:
-        """Return the Gram matrix of the rows, clipped to norm 1, and the totals of rows, responses and exposures."""
+        """Clip each row to norm 1, and return the Gram matrix and the totals of rows, responses and exposures."""
         rows = self.design.complete_rows(rows)
         table = self.design.table
         matrix = self.design.matrix(state, rows.values) / self.typical_norm

@@ -1,6 +1,6 @@
 """Read from a weight file how batch normalisation was treated. The parent uses this too, so it needs no torch.
 
-Batch statistics mix examples, which differential privacy does not allow. A layer therefore gets one of two
+Batch statistics mix examples, which DP-SGD does not allow. In a private study, a layer gets one of two
 *treatments*: it is converted to GroupNorm, or it keeps the initial model's running statistics.
 """
 

@@ -18,8 +18,8 @@ from fedbucket.tables.rows.encoding import Floats
 SMALLEST_LEAF = 10  # rows
 _RIDGE = 5.0  # the penalty on a leaf's value, in units of curvature
 _CATEGORY_RIDGE = 10.0  # shrinks the mean residuals by which a category's levels are sorted
-# Each class's residuals sort a category's levels differently. The orders of this many classes are tried, starting with
-# the class that has the largest residuals.
+# Each class's residuals sort a category's levels differently. Only this many orders are tried: those of the classes
+# with the largest residuals.
 _CLASS_ORDERS = 3
 _MIN_GAIN = 1e-9
 _ROWS = -1  # the channel that counts rows

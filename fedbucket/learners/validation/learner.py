@@ -1,7 +1,7 @@
 """The rounds of a validation study. All of them read all included rows, so none is marked as held out.
 
-The *locating* round finds where the predictions lie, and the *measuring* round computes the sums for the results. The
-rounds depend on the outcome:
+The *locating* round finds where the predictions or their errors lie. The *measuring* round computes the sums for the
+results. The rounds depend on the outcome:
 
 - Classes: locate, then measure.
 - A numeric outcome: three range rounds, locate, then measure.

@@ -41,7 +41,7 @@ _MEASURING_ROUND = 1
 
 _EXTRA_SUMS = 3  # after the `ErrorSums`: the signed errors, the absolute errors and their fourth powers
 _MAX_CLIPPED = 0.05  # the mean errors are withheld if a significantly larger share of the rows is clipped
-_MAX_CLIPPED_SQUARES = 0.15  # the RMSE is withheld if clipped rows make up more of the sum of squares
+_MAX_CLIPPED_SQUARES = 0.15  # the RMSE is withheld if clipped rows make up a larger share of the sum of squares
 _SKEW = 2.0  # how far `_allow_for_skew` widens an interval; chosen for its coverage on counts with long tails
 
 

@@ -1,4 +1,4 @@
-"""A client's sums in the rounds that screen (choose) pairs of columns, and in the rounds that fit their interactions.
+"""A client's sums in the rounds that choose pairs of columns (*screening*), and in those that fit interactions.
 
 A row's features over all pairs are scaled to length 1, and its residual lies in [−1, 1]. That holds for any basis,
 pairs and weights that the parent sends, because the client computes the length from the features that it actually sums.

@@ -49,7 +49,7 @@ class Moments(NamedTuple):
 
 @dataclass(frozen=True)
 class _Rows:
-    """The rows without missing values, evaluated at the current parameters.
+    """The rows that `Design.complete_rows` keeps, evaluated at the current parameters.
 
     Attributes:
         inputs: (parameters, n), the whitened terms without the intercept.

@@ -12,7 +12,7 @@ from fedbucket.protocol.settings import Numeric
 from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
-EXPOSURE_SPAN = 4.0  # the first round's totals cap each exposure at this multiple of the exposure column's centre
+EXPOSURE_SPAN = 4.0  # the totals round caps each exposure at this multiple of the exposure column's centre
 _MAX_COUNT_BOUND = 1e12  # limits the parent's bound on a count
 
 

@@ -11,7 +11,10 @@ from fedbucket.learners.sums.state_view import TensorField
 
 
 class Caps(NamedTuple):
-    """The tensor `fit.caps`: the bounds on one unit's score, information matrix and meat (score·scoreᵀ)."""
+    """The tensor `fit.caps`: the bounds on one unit's score, information matrix and meat (score·scoreᵀ).
+
+    The formulas in `clipped_sums` call these bounds C, T and M.
+    """
 
     score: float
     information: float

@@ -1,6 +1,6 @@
 """Estimate how far the values of a private regression's numeric terms reach, from noised histograms of outliers.
 
-The sites count the outliers in the fit's first round, and the coordinator (`ClippedNewton`) makes the estimates.
+The sites count the outliers in the totals round, and the coordinator (`ClippedNewton`) makes the estimates.
 
 A few rows far out in a skewed input can dominate the pooled fit. Clipping their scores would bias all coefficients, but
 they are too few to be counted under noise. They are therefore extrapolated from the many rows that lie somewhat less
