@@ -84,7 +84,7 @@ def _panel_title(attack: str) -> str:
 def _notes(conditions: dict[str, Any]) -> list[Markup]:
     lines = [
         f"{conditions['clients']} sites, digits dealt out evenly, {conditions['rounds']} rounds, no privacy noise. "
-        f"max_update_norm = {conditions['max_update_norm']:g} rejects an update before the cohort is frozen.",
+        f"max_update_norm = {conditions['max_update_norm']:g} rejects an update before it can be averaged.",
         f"Made by: python -m benchmarks.poison --seeds {conditions['seeds']}",
     ]
     return [text(line, class_="small dim", x=28, y=_HEIGHT - 34 + 20 * number) for number, line in enumerate(lines)]
