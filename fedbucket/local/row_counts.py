@@ -1,4 +1,4 @@
-"""Count the used and excluded rows of a local run that trains a neural network on tables.
+"""Count the used and excluded rows of a local run that trains with the built-in table task.
 
 Its clients upload only trained weights, without row counts, so the counts are read directly from the clients' files.
 """

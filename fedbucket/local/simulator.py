@@ -21,7 +21,7 @@ _MAX_THREADS = 4  # the limit for an evaluation, because a container may see far
 # A batch is the clients' jobs that one call of `work` runs. If it takes less time than this, forking costs more in page
 # faults and lost caches than it saves.
 _MIN_FORK_SECONDS = 0.3
-_FIRST_SUM_SECONDS = 0.02  # the assumed time of one client's job in a table study, until a batch has been measured
+_FIRST_SUM_SECONDS = 0.02  # the assumed time of one client's job for a model fitted from sums, until one is timed
 
 
 class Simulator(Executor):

@@ -29,7 +29,7 @@ ANSWER: Counts = {"create": 2, "list": 5, "read": 14}
 OWN: Counts = {"create": 3, "list": 1, "read": 5}
 """The requests that each answering client's own buckets receive in a round."""
 IDLE_REQUESTS: Mapping[str, Counts] = {"parent": {"list": 3, "read": 1}, "client": {"list": 1, "read": 1}}
-"""The requests of one timer firing when the federation has finished, including the check for `fedbucket doctor`."""
+"""The requests of one timer firing after the study's end, including its check for a `fedbucket doctor` probe."""
 
 
 @dataclass(frozen=True)

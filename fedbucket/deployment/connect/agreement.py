@@ -1,4 +1,6 @@
-"""Check that a site's own training script trains and ties (shares between layers) the same tensors as the other sites.
+"""Check that a site's own training script trains and ties the same tensors as the other sites.
+
+A *tied* tensor is shared between layers.
 
 Under secure aggregation, each site adds only a share of the noise. A site that left out a tensor, or gave two tensors
 the same noise, would weaken the guarantee of all other sites. Unlike a task, a script is not pinned by a digest, so the

@@ -5,7 +5,7 @@ from pathlib import Path
 
 SHORTEST_PAUSE = 1.0  # seconds
 IDLE_PAUSE = 60.0  # short relative to a round's deadline; about ten thousand requests per day, which cost a few cents
-# A pause lasts this fraction of the time since the last progress, so polling lengthens a long wait by at most as much.
+# A pause lasts this fraction of the time since the last progress, which bounds the delay that polling adds.
 _SHARE_OF_WAIT = 1 / 8
 
 

@@ -237,7 +237,7 @@ def _list_task_notices(preflight: Preflight) -> Sequence[Notice]:
 
 
 def _warn_of_function_memory(source: str, settings: FederationSettings) -> list[Notice]:
-    """Warn if a table is too large for a cloud function. It is no error, because the member may use a container job."""
+    """Warn if a table is too large for a cloud function. The member may still use a container job instead."""
     table = settings.table
     if table is None or not needs_streaming(source, table):
         return []

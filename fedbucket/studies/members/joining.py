@@ -291,7 +291,7 @@ def estimate_examples(checked: Checked, table: Table, per_person: bool) -> int:
 
     The exact number depends on the hold-out rule, and on categories and inclusion criteria that the parent chooses.
     It could therefore reveal whether a chosen person is present. The estimate instead counts the rows with any value
-    in the target, or all rows if fewer than `FREQUENT` have a value.
+    in the target or, with `per_person`, all persons. If that count is below `FREQUENT`, it counts all rows.
     """
     count = checked.rows - checked.columns[table.target].missing
     if per_person:

@@ -83,7 +83,10 @@ def skipping_malformed(source: str | Path) -> Source:
 
 
 def has_too_many_malformed(malformed: int, rows: int) -> bool:
-    """Return whether more than a quarter of the lines, and at least `FREQUENT`, are malformed."""
+    """Return whether more than a quarter of the lines, and at least `FREQUENT`, are malformed.
+
+    The file is then probably not written as declared.
+    """
     lines = rows + malformed
     return malformed >= FREQUENT and 4 * malformed > lines
 

@@ -7,7 +7,7 @@ MAX_IMAGE = 64 * 2**20  # bytes of an image file; a larger one counts as missing
 MAX_ROW = 2**25  # characters of a row of text
 MAX_TEXT = 2**36  # characters of a text file, after decompression
 MAX_WORKBOOK = 2**30  # bytes of a workbook, after decompression: a sheet is held in memory
-# Rows before the inclusion criteria. Rows are scaled by `ROW_NORM`, slightly below 1, and that margin covers the
+# Rows before the inclusion criteria. Sums are scaled by `ROW_NORM`, slightly below 1, and that margin covers the
 # rounding error of a sum of this many rows.
 MAX_ROWS = 10**8
 

@@ -178,7 +178,10 @@ def propose_sampled_input(
 
 
 def propose_duration(sites: Sites, name: str, counts: ValueCounts) -> dict[str, Any] | None:
-    """Return the settings of a column that the files store with a duration type; None for any other column."""
+    """Return the settings of a column that the files store with a duration type; None for any other column.
+
+    Such a column never holds codes or identifiers.
+    """
     range_in_days = find_number_range(counts) if sites.is_duration(name) else None
     if range_in_days is None:
         return None

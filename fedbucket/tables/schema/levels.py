@@ -1,4 +1,4 @@
-"""Infer from the names of a category's values (its levels) which is the event and which the baseline, and order them.
+"""Use the names of a category's levels to find its event and its baseline, and to order the levels.
 
 The *event* is the class whose risk a two-class model predicts, such as "dead". The *baseline* is the reference level
 with which the other levels are compared, such as "placebo". Both are chosen when a study's settings are proposed.

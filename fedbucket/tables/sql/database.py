@@ -35,7 +35,7 @@ class Database:
         """Return the database of a SQLAlchemy URL; raises FedbucketError, which never quotes the URL.
 
         Args:
-            password: replaces any password in the URL, and needs no escaping. It is ignored for SQLite and DuckDB.
+            password: replaces any password in the URL, and needs no escaping. Plain SQLite and DuckDB files ignore it.
         """
         try:
             url = make_url(text.strip())

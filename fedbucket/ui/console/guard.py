@@ -50,7 +50,7 @@ class Guard:
         self._single_use: list[str] = []
 
     def issue_single_use_secret(self) -> str:
-        """Return a secret that works once, for the browser's command line, which other users can read."""
+        """Return a secret to open the browser with. It works only once, because other users can read command lines."""
         secret = self._make_token(32)
         self._single_use.append(secret)
         return secret

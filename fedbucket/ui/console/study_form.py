@@ -163,8 +163,8 @@ class StudyForm:
             return settings  # the draft's rounds were chosen for another method
         settings["rounds"] = draft.get("rounds")
 
-        # A regression's fitting method is versioned, and older members can run only version 2. Keep that version for
-        # a regression without DP, unless the draft names another version or the form asks for a newer feature.
+        # A regression's fitting method is versioned. Keep version 2 for a regression without DP, unless the draft
+        # names another version or the form asks for a newer feature.
         is_exact_regression = schema.is_regression and is_exact
         needs_newer_method = self._read("site_effects") == AUTO or self.is_per_site
         if is_exact_regression and not needs_newer_method and section.get("version", 2) == 2:
@@ -425,7 +425,7 @@ def _count_levels(column: object) -> int:
 
 
 def _move_target(table: dict[str, Any], target: str) -> None:
-    """Set a `[table]`'s target. A previous target becomes an ordinary column, and its settings are removed."""
+    """Set a `[table]`'s target. If it changes, remove the settings that were chosen for the previous target."""
     columns: Mapping[str, Any] = table["columns"]
     if target != table["target"]:
         for name in ("event_first", *TARGET_SETTINGS):

@@ -154,7 +154,7 @@ def _follow_output(output: IO[bytes] | None, on_line: Callable[[str], None]) -> 
 
 
 def _notify(line: str, on_line: Callable[[str], None]) -> None:
-    if not line.startswith("{"):  # not an event, such as Azurite's startup message
+    if not line.startswith("{"):  # skip other output, such as Azurite's startup message
         return
     try:
         on_line(line)

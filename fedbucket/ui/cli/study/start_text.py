@@ -41,7 +41,7 @@ def format_disclosures(settings: FederationSettings, facts: Sequence[str]) -> It
 
 
 def format_details(settings: FederationSettings, model: bytes) -> Iterator[str]:
-    """Yield the details of --verbose: the gaps in ε's coverage, the noise, an absent site's effect, the duration."""
+    """Yield the details of --verbose: what ε does not cover, the noise, an absence's effect, and the duration."""
     exceptions = [f"{subject}: {reason}" for subject, reason in privacy_statement(settings).outside]
     yield from format_list("Not covered by ε, in detail:", exceptions)
     noise = starting.describe_noise_level(settings, model)
