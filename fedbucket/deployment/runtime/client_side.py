@@ -171,7 +171,7 @@ def job(
         settings, folder, data, "FEDBUCKET_CLIENT", is_function=False, environment=environment, ranks=ranks
     )
     pace = replace(client.pace, is_shutting_down=is_shutting_down)
-    client = replace(client, pace=pace, erasable_state=None)
+    client = replace(client, pace=pace, erasable_state=None)  # a cloud job may not delete from the private state
     responder = replace(
         make_responder(client, time.time, environment, folder),
         polled_by="event" if queue else "timer",

@@ -60,7 +60,7 @@ def _compare_with_constant(score: Estimate | None, constant_score: float) -> lis
 
 
 def list_warnings(table: Table, state: State) -> list[str]:
-    """Return the texts of `list_notices`."""
+    """Return the texts of the warnings and dangers in `list_notices`."""
     return list_warning_texts(list_notices(table, state))
 
 

@@ -254,7 +254,7 @@ def read_histograms(of: Counting, counts: State | Floats) -> dict[str, Histogram
             digits = _EXACT_DIGITS if of.is_exact else _count_digits(edges)
             quantiles = _format_quantiles(column, summaries[name], digits)
         values = {label: count.value for label, count in by_label.items()}
-        intervals = {label: count.within(0).ends for label, count in by_label.items()}
+        intervals = {label: count.within(least=0).ends for label, count in by_label.items()}
         by_name[name] = replace(quantiles, counts=values, count_intervals=intervals)
     return by_name
 
@@ -267,7 +267,7 @@ def _split_by_column(study: Counting, counts: State | Floats) -> Mapping[str, tu
 
 
 def _merge_bins(edges: Floats, counts: Floats, shown_edges: Floats, sd: float) -> tuple[Floats, Floats]:
-    """Merge a numeric column's bins into the coarser `shown_edges`. Returns the counts, and each count's noise."""
+    """Merge a numeric column's bins into the coarser `shown_edges`. Return the counts and their noise sds."""
     # The index of the coarse bin for each fine bin. The first and last bins (below all edges, missing) are kept.
     merged_bins = np.concatenate([[0], np.searchsorted(shown_edges, edges, "right"), [len(shown_edges) + 1]])
     return np.bincount(merged_bins, counts).astype(np.float64), sd * np.sqrt(np.bincount(merged_bins))

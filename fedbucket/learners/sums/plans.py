@@ -127,7 +127,9 @@ def _find_unused_settings(settings: FederationSettings) -> Iterator[str]:
 
 
 def forecast_study(settings: FederationSettings, event_rate: float | None = None) -> Forecast:
-    """Forecast the precision of any study, if the share `event_rate` of its rows has the outcome.
+    """Forecast a study's precision, if the share `event_rate` of its rows has the outcome.
+
+    The forecast is empty unless the study is fitted from sums.
 
     Example:
         forecast_study(settings, event_rate=0.02).notices

@@ -85,10 +85,11 @@ def _list_candidates(sums: Floats, is_category: bool, outputs: int) -> Iterator[
         return
     if is_category:
         residuals, curvatures = _split_channels(sums, outputs)
-        means = residuals / (curvatures + _CATEGORY_RIDGE)
+        means = residuals / (curvatures + _CATEGORY_RIDGE)  # shape (classes, nodes, levels)
+        # In each node, rank the classes by the loss that one leaf per level would remove.
         class_merits = (residuals * means).sum(axis=2)
         ranked_classes = np.argsort(-class_merits, axis=0, kind="stable")[:_CLASS_ORDERS]
-        for class_of_node in ranked_classes:
+        for class_of_node in ranked_classes:  # each node's best class, then each node's second best, and so on
             level_means = means[class_of_node, np.arange(len(class_of_node))]
             order = np.argsort(level_means, axis=1, kind="stable")
             yield order, np.take_along_axis(sums, order[None], 2).cumsum(axis=2)

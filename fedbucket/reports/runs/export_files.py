@@ -66,7 +66,7 @@ def _format_file(records: Recorded, run: str, federation: str | None, suffix: st
 
 
 def find_recorded_task(run: str, federation: str | None) -> Path | None:
-    """Return the task module of a local run; None if it has recorded none."""
+    """Return the path of a local run's custom task; None if it has recorded none."""
     summary = read_recorded_run(run, federation).fields
     if summary.has_custom_task:
         return run_path(run) / str(summary.task)

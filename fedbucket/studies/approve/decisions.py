@@ -57,6 +57,7 @@ def parse_epsilon(written: str) -> float:
 
 def select_study_to_review(member: Member, wanted: str | None, source: str) -> str:
     """Return the full name of the study `wanted`, or by default of the only one that awaits a decision."""
+    # Include the studies that need a newer version of fedbucket, because the member can still decline them.
     studies = list_own_studies(member.client.settings, with_newer=True)
     if wanted is not None:
         return select_federation(studies, wanted, source, how="by its full name")
@@ -126,6 +127,8 @@ def require_confirmable(member: Member, review: Review) -> None:
     if not review.table.can_confirm:
         remedy = describe_remedy(name, is_released=True)
         raise ConsentRefused(f"an update was released for {name}, so its table can no longer be changed. {remedy}")
+    # `payment` is the ledger that the study would now charge. If the study's privacy unit needs a separate ledger
+    # (`is_other`), the approval must have granted exactly that ledger's budget.
     if payment is not None and payment.is_other and payment.budget != approval.other_budget:
         raise ConsentRefused(
             f"nothing was recorded: the approval of {name} did not grant the budget of the ledger {payment.dataset!r}. "

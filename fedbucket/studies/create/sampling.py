@@ -41,7 +41,8 @@ def propose_share(settings: FederationSettings) -> float:
     """Return the sampling probability to propose for a full-batch study, or 1 for no sampling.
 
     It is the smallest of `_SHARES` that gives enough passes over the data, and does not raise the ε that holds if
-    secure aggregation fails by more than `_LARGEST_RISE`.
+    secure aggregation fails by more than the factor `_LARGEST_RISE`. No sampling is proposed for fewer than
+    `MIN_SAMPLED` examples, or if dp_accounting is not installed.
     """
     examples = sum(entry.examples for entry in settings.client)
     if examples < MIN_SAMPLED or find_spec("dp_accounting") is None:

@@ -96,7 +96,7 @@ def compute_loss(task: Task, module: Module, parts: Sequence[Batch], device: str
     if len(pairs) == 1:
         return task.loss(*pairs[0])
 
-    layouts = {describe_layout(pair, skip=1) for pair in pairs}
+    layouts = {describe_layout(pair, skip=1) for pair in pairs}  # ignores the batch dimension
     if task.has_own_loss and len(layouts) == 1:
         return task.loss(*join_rows(pairs))
     losses = [task.loss(*pair) * part.rows for pair, part in zip(pairs, parts, strict=True)]
