@@ -30,7 +30,7 @@ CLIENTS = 5
 DELTA = 1e-5
 # Each input's centre, scale, and coefficient per unit of scale. Age and pressure are correlated; creatinine is skewed.
 NUMBERS = {"age": (60, 12, 0.5), "pressure": (130, 18, 0.3), "creatinine": (1.1, 0.5, -0.3), "weight": (78, 14, 0.0)}
-# For each level (value) of each categorical input: its share of the rows, and its coefficient.
+# For each value of each categorical input: its share of the rows, and its coefficient.
 CATEGORIES = {"sex": {"f": (0.5, 0.0), "m": (0.5, 0.4)}, "stage": {"1": (0.5, 0.0), "2": (0.3, 0.5), "3": (0.2, 0.9)}}
 GRID = (1.0, 2.0, 3.0, 4.0, 5.0)  # the time points of the survival curves, in years
 _WEIBULL_RATE = 0.12

@@ -1,8 +1,8 @@
-"""Time a private round under torchrun, with one rank (process) and with two: `python -m benchmarks.training.ranks`.
+"""Time a private round under torchrun, with one rank and with two: `python -m benchmarks.training.ranks`.
 
-It needs two idle cores. Each rank has one thread. torchrun starts `fedbucket client job`, and the time of the second
-round is read from that job's log. The time includes loading, hashing, adding noise, charging the ledger and uploading.
-It excludes imports and the calibration of the noise.
+It needs two idle cores. Each rank is a process with one thread. torchrun starts `fedbucket client job`, and the time of
+the second round is read from that job's log. The time includes loading, hashing, adding noise, charging the ledger and
+uploading. It excludes imports and the calibration of the noise.
 """
 
 import json

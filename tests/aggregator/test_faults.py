@@ -2,8 +2,8 @@
 
 In secure aggregation, each client (the dealer) sends secret shares to the others. If a recipient's complaint about a
 share voids a round, the two clients are in a dispute, written (dealer, complainant). The parent cannot tell who lied,
-so it excludes a cover: a set of clients with a party to every dispute. It prefers to exclude suspects, the clients that
-stayed silent while their opponent was excluded.
+so it excludes a cover: a set of clients with a party to every dispute. It prefers to exclude suspects, the clients
+whose silence voided a round in which their opponent was excluded.
 """
 
 from collections.abc import Iterator

@@ -34,7 +34,7 @@ def test_shares_are_requested_concurrently() -> None:
 
 def test_void_outcome_verifies_despite_a_late_answer() -> None:
     federation = start_unmasking()
-    for client in FIVE[:3]:  # one answer fewer than the quorum of 4
+    for client in FIVE[:3]:  # one answer fewer than the 4 that unmasking needs
         client_rounds.unmask(federation.client(client), "orchard", 0)
     federation.clock.advance(federation.settings.secure_aggregation.unmask_deadline + 1)
     cohort = federation.cohort(0)

@@ -1,8 +1,8 @@
 """The additive model through the production handlers: noise, ledger, secure aggregation, absences and verification.
 
 The default study has six rounds besides its `rounds` fitting rounds. Rounds 0 to 2 estimate ranges, round 3 estimates
-marginal distributions, and the last two rounds evaluate the model on held-out rows. It has ε = 4 and δ = 1e-5, and
-each client has about 800 training rows. The best possible AUC is about 0.86.
+marginal distributions, and the last two rounds evaluate the model on held-out rows. The study has ε = 4 and δ = 1e-5,
+and each client has about 800 training rows. The best possible AUC is about 0.86.
 """
 
 import json

@@ -58,7 +58,10 @@ def assert_contains(current, earlier, path=""):
 
 
 def without_corrected_figures(statistics):
-    """Keep only a statistics study's counts. The earlier version's means, quantiles and errors have been corrected."""
+    """Keep only a statistics study's counts.
+
+    The earlier version's means, quantiles and errors did not allow for misplaced bins.
+    """
     columns = {name: {"counts": column["counts"]} for name, column in statistics["columns"].items()}
     lines = []
     for line in statistics["baseline"]["lines"]:

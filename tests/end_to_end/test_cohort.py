@@ -55,7 +55,7 @@ def test_baseline_table_counts_included_rows_by_group(invoke):
 
 
 def test_derived_study_can_change_the_criteria(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("signal.signal", lambda *_: None)  # or the polling commands would install signal handlers
+    monkeypatch.setattr("signal.signal", lambda *_: None)  # keep commands from replacing this process's signal handlers
     caplog.set_level("WARNING", "fedbucket")
     parties = Parties(tmp_path)
     clients = ("basel", "genoa")

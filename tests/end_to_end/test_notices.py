@@ -1,4 +1,4 @@
-"""Every output shows the full text of every kind of notice, which is a warning or note about a study."""
+"""Every output shows the full text of every kind of notice. A notice is a warning or note about a study."""
 
 import html
 import io

@@ -1,7 +1,8 @@
 """Whole rounds with masked updates, through the production handlers.
 
 Once the cohort is frozen, the parent asks each client to reveal the secret shares that remove the masks from the sum.
-The request holds one row per member of the cohort: the shares that this member encrypted (sealed) for the client.
+The request holds one row per member of the cohort: the shares that this member sealed for the client. To seal is
+to encrypt.
 """
 
 import json

@@ -89,7 +89,10 @@ def test_correlated_noise_composed_as_independent_is_caught(generator):
 
 @pytest.mark.lengthy
 def test_false_alarms_stay_within_the_confidence_level():
-    """At 80 % confidence, at most 20 % of the audits of a correct mechanism may exceed its claim."""
+    """At 80 % confidence, at most 20 % of the audits of a correct mechanism may exceed its claim.
+
+    The audit is conservative, so the actual share is lower.
+    """
     generator = np.random.default_rng(7)
     false_alarms = 0
     for _ in range(200):

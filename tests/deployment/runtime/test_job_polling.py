@@ -1,7 +1,7 @@
 """How long one execution of a client's container job keeps polling for work, on a simulated clock.
 
-It waits 180 s for its first work, and 1,800 s after an answer. A scheduled execution lasts at most 1,800 s.
-Its polls are at most 15 s apart.
+An execution waits 180 s for its first work. After an answer it waits 1,800 s, or only 180 s if tickets trigger the job.
+By default, an execution in a cloud polls for at most 1,800 s in all. Its polls are at most 15 s apart.
 """
 
 from math import inf

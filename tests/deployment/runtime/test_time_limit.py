@@ -1,4 +1,7 @@
-"""Eight seconds of training finish in a function with a limit of five, by resuming in new processes. One is killed."""
+"""Eight seconds of training finish in a function with a limit of five seconds.
+
+The training resumes in successive real processes, and one of these processes is killed.
+"""
 
 import os
 import subprocess

@@ -1,4 +1,7 @@
-"""A large base (a model's frozen weights) is hashed in pieces, once per round, and few copies of it stay in memory."""
+"""A large base is hashed in pieces, once per round, and few copies of it stay in memory.
+
+The *base* is a model's frozen weights.
+"""
 
 import gc
 import hashlib

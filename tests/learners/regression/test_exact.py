@@ -1,4 +1,7 @@
-"""An exact regression (one without DP noise) matches statsmodels on the pooled rows, or names its problem."""
+"""An exact regression matches statsmodels on the pooled rows after ten fitting rounds, or names its problem.
+
+*Exact* means without DP noise.
+"""
 
 import re
 from dataclasses import replace

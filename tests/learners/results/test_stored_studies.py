@@ -1,6 +1,7 @@
-"""Studies stored by earlier releases show their *answer* (the headline result) on the page, the terminal and exports.
+"""Studies stored by earlier releases show their answer on the page, in the terminal and in the exports.
 
-The studies are fixtures of tests/compatibility, named by the commit that wrote them.
+The *answer* is the headline result. The studies are fixtures of tests/compatibility, named by the commit that wrote
+them.
 """
 
 import base64

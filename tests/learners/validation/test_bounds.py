@@ -64,7 +64,7 @@ def largest_moves(learner, pinned=None, probes=24):
 
 
 def choose_model(kind, count, scale):
-    """Return the file of a fitted model with `count` classes. The tensors named below are multiplied by `scale`."""
+    """Return the file of a fitted model with `count` classes. The parent has multiplied its weights by `scale`."""
     model_section = {"glm": {"glm": {"family": "binomial", "version": 2}}}.get(kind, {})
     settings = table_settings(
         rounds=8, table=schema(INPUTS, count, model=kind, **model_section), privacy={"mechanism": "none"}

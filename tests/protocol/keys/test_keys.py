@@ -1,4 +1,4 @@
-"""Every key (the name of an object in a bucket) is formatted and parsed back exactly, and no other text parses."""
+"""A key names an object in a bucket. Every key is formatted and parsed back exactly, and no other text parses."""
 
 from __future__ import annotations
 

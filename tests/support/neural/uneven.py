@@ -1,8 +1,8 @@
 """Make the last bits of a row's values depend on its position in the batch, on every processor.
 
 Many kernels round a row according to its position, so fedbucket gives each row a slot: a position that it keeps when
-another row is removed. The effect has not been observed with Intel's AVX-512 kernels. On such a processor, a test of
-slots would pass even without slots, unless the effect is simulated.
+another row is removed. Rounding by position has not been observed with Intel's AVX-512 kernels. On such a processor, a
+test of slots would pass even without slots, unless that rounding is simulated.
 """
 
 from collections.abc import Iterator

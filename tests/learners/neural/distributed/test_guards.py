@@ -1,6 +1,6 @@
-"""The ranks (processes) of a torchrun job: refused launches and studies, timeouts, and the division of work.
+"""The ranks of a torchrun job: refused launches and studies, timeouts, and the division of work.
 
-Each rank sums the gradients of one span, which is a range of consecutive slots.
+A rank is one process. Each rank sums the gradients of one span, which is a range of consecutive slots.
 """
 
 import time

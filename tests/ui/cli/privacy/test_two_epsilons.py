@@ -1,4 +1,7 @@
-"""If sites share their noise, each command that prints an ε also prints the larger ε if secure aggregation fails."""
+"""If sites share their noise, each command that prints an ε also prints the fallback.
+
+The fallback is the larger ε that still holds if secure aggregation fails.
+"""
 
 from pathlib import Path
 
