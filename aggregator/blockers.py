@@ -35,9 +35,9 @@ def with_blockers(store: Store, settings: FederationSettings, status: Status) ->
     A caller with a client's permissions cannot see the receipts. For that caller, the parent counts as overdue only
     once the round has exceeded every deadline.
     """
-    if status.finished or status.copied:
+    if status.finished or status.copied:  # `copied`: read from a member's private state, not the parent bucket
         return status
-    if status.limited:
+    if status.limited:  # read with a client's permissions
         return replace(status, parent_due=_seconds_past_all_deadlines(settings, status))
     holdup = _find_holdup(store, settings, status)
     return replace(status, blocking=holdup.blocking, parent_due=holdup.parent_due)
@@ -96,7 +96,7 @@ def _holdup_in_open_round(store: Store, settings: FederationSettings, status: St
     awaited = [client for client in unanswered if client not in departed]
 
     answers = [answer for answer in status.answers if answer.state not in {"waiting", "late"}]
-    answer_ages = [answer.since or 0.0 for answer in answers]
+    answer_ages = [answer.since or 0.0 for answer in answers]  # seconds since each receipt or upload
     num_usable = sum(answer.state in {"uploaded", "accepted"} for answer in answers)
     # Collect how long each pending step of the parent has been due, starting with the receipts for new uploads.
     delays = [answer.since or 0.0 for answer in answers if answer.state == "uploaded"]

@@ -88,6 +88,7 @@ class Unmasking:
             if shares is not None and len(shares_by_point) < threshold(self.settings):
                 shares_by_point[self._number_of(answer.client)] = shares
 
+        # `own` is a share of the secret behind the member's own mask, which no other client's mask cancels.
         own_secret = _reconstruct({point: shares.own for point, shares in shares_by_point.items()})
         pair_secrets = {}
         for client in self._absent:

@@ -362,7 +362,7 @@ def _make_outcome(
         secrets=dict(secrets or {}),
         void_because=void_because,
         disputes=before.disputes if before else (),
-        suspects=before.suspects if before else (),
+        suspects=before.suspects if before else (),  # the clients to exclude first in a dispute
         faulty=before.faulty if before else (),
         forgiven=False,
         frozen_by=event_id,

@@ -64,6 +64,7 @@ def _recompute_cohort(
     settings: FederationSettings, cohort: Cohort, asked: list[str], receipts: dict[str, Receipt]
 ) -> Cohort | None:
     if cohort.stopped:
+        # `frozen_by` is the id of the event that closed the round. It cannot be recomputed, so it is copied.
         return discard(settings, cohort.round, asked, receipts, cohort.frozen_by, abandoned=bool(cohort.abandoned))
     # A cohort does not record when its round closed, so assume that every deadline had passed.
     return close(settings, cohort.round, asked, receipts, age=settings.longest_wait, frozen_by=cohort.frozen_by)

@@ -34,6 +34,7 @@ def find_outcome_discrepancy(store: Store, settings: FederationSettings, cohort:
     key = keys.Outcome(settings.name, cohort.round)
     previous_outcome = read_last_outcome(store, settings, cohort.round)
     if not cohort.members:
+        # `frozen_by` is the id of the event that decided the outcome. It cannot be recomputed, so it is copied.
         if outcome == outcome_without_quorum(settings, cohort, previous_outcome, outcome.frozen_by):
             return None
         return f"{key} is not the expected outcome of a round without a quorum"

@@ -46,6 +46,7 @@ def weighted_mean(inputs: Inputs, weights: str) -> Rule:
     uniform_change = write_data(inputs.model, uniform_mean, discard, inputs.workers)
     records = [member.record for member in inputs.members]
     num_elements = sum(tensor.count for tensor in inputs.model.layout.floating)
+    # `moved` is the L2 distance from the global model to the unweighted mean.
     precision_weights = compute_precision_weights(inputs.settings, records, uniform_change.moved, num_elements)
     return mean_of(list(zip(inputs.files, precision_weights, strict=True)))
 
@@ -53,6 +54,7 @@ def weighted_mean(inputs: Inputs, weights: str) -> Rule:
 def stepped_mean(inputs: Inputs, weights: str, optimizer: Optimizer) -> AggregationPlan:
     """Plan one step of the server optimizer from the global model towards the weighted mean of a round's updates."""
     mean = weighted_mean(inputs, weights)
+    # `reach` is the largest allowed L2 distance of the mean from the global model.
     rule = Rule(mean.combine, mean.elements // _STRIPE_DIVISOR, optimizer.step, mean.reach)
     return AggregationPlan(rule, optimizer=optimizer)
 

@@ -52,7 +52,7 @@ class Comparison(Document):
         models = {"alone": alone}
         if client in self.own:
             models["alone_boosting"] = self.own[client].boosting
-            models[BEST_ALONE] = self.own[client].better
+            models[BEST_ALONE] = self.own[client].better  # boosting or the additive model, by cross-validation
         elif self.own:  # this client has too few rows to choose between two models
             models[BEST_ALONE] = alone
         return {model: by_set[set_name] for model, by_set in models.items() if set_name in by_set}

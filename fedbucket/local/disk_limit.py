@@ -24,6 +24,7 @@ class DiskLimit:
         self._run = run
         self._federation = federation
         self._clients = clients
+        # `is_lasting` is false for a simulation, whose buckets do not outlive the run.
         self._keep_bytes = keep_bytes if run.is_lasting else min(keep_bytes, _SIMULATION_LIMIT)
         self._pruned_below = 0  # earlier rounds have nothing left to prune
 
@@ -31,7 +32,7 @@ class DiskLimit:
         """Return the largest number of bytes that models and updates will occupy in the buckets."""
         models = settings.total_rounds + 1
         stored_rounds = min(settings.total_rounds, self._count_allowed_rounds(model_bytes) + 1)
-        updates = settings.asked * stored_rounds
+        updates = settings.asked * stored_rounds  # `asked` is the number of clients per round
         return model_bytes * (models + updates)
 
     def enforce(self, newest: int) -> str | None:

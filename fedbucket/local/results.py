@@ -90,7 +90,7 @@ def write_results(
     run.model.write_bytes(run.parent.read(finished.model, limit=ANY_SIZE))
 
     comparison = NOTHING  # an untrained model is not scored
-    if ending.learned:
+    if ending.learned:  # at least one round was averaged
         baseline_seconds = None
         if federation.local.baselines and federation.kind.holds_out_rows:
             baseline_seconds = max(_MIN_BASELINE_SECONDS, run_seconds) * pool.size
@@ -176,7 +176,7 @@ def _add_local_notices(
     notices = list(federation.notices)
     notices += list_site_notices(federation.settings, local.rows_without_site, local.sites_per_person)
     notices += _check_tasks(federation, pool)
-    if comparison.alone and federation.settings.uses_sums:
+    if comparison.alone and federation.settings.uses_sums:  # `alone` holds the local-only models' scores
         notices += pool.call("sample_notices")
     if comparison.alone and not federation.settings.uses_sums:
         notices.append(_UNTUNED_BASELINES)

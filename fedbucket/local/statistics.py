@@ -249,6 +249,7 @@ def _build_content(parent: Store, study: Counting, table: Table) -> dict[str, An
     figures = _read_figures(parent, study)
     columns = {}
     for name, column in figures["columns"].items():
+        # `learned` names the columns whose range or levels were taken from a client's data.
         hidden = {"range", "levels", "missing"} if name in table.learned else None
         columns[name] = column | table.columns[name].model_dump(mode="json", exclude=hidden)
 

@@ -69,6 +69,7 @@ def _reveal_shares(party: Party, dealt: Dealt, absent_clients: Sequence[str]) ->
     for secret_number, share in enumerate(shares):
         if secret_number == dealer_number:
             continue  # the dealer has no pair with itself
+        # `binding` is the context from which the round's keys are derived.
         if commitments[secret_number] != party.binding.commitment(dealt.client, secret_number, own_number, share):
             return None
 

@@ -98,6 +98,7 @@ def find_step_noise(settings: FederationSettings) -> StepNoise | None:
 
     event = mechanism.event
     train = settings.train
+    # `asked` is the number of clients per round.
     examples_per_round = sum(entry.examples for entry in settings.client) * settings.asked / len(settings.client)
     rates = [train.for_round(round_, settings.rounds).learning_rate for round_ in range(settings.rounds)]
     typical_rate = math.hypot(*rates) / math.sqrt(len(rates))  # the root mean square

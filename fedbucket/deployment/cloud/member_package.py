@@ -55,6 +55,7 @@ def add_tasks(folder: Path, tasks: Sequence[Path], requirements: Path | None) ->
             current file.
     """
     all_files = read_tasks(tasks)
+    # `others` holds a task's files apart from its main module, by relative path.
     clashing = [files.path for files in all_files if MAIN_MODULE in files.others]
     if clashing:
         problem = f"imports {MAIN_MODULE}, a name that is reserved for the deployed task: rename that module"

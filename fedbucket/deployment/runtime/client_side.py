@@ -170,6 +170,7 @@ def job(
     client = deployed(
         settings, folder, data, "FEDBUCKET_CLIENT", is_function=False, environment=environment, ranks=ranks
     )
+    # `pace` decides when training saves a checkpoint or pauses.
     pace = replace(client.pace, is_shutting_down=is_shutting_down)
     client = replace(client, pace=pace, erasable_state=None)  # a cloud job may not delete from the private state
     responder = replace(

@@ -66,7 +66,7 @@ class Narrator:
                 return self._describe_receipt(receipt)
             case keys.Summary():
                 summary = Summary.from_bytes(self._parent.read(str(key)), str(key))
-                return _describe_summary(summary, self._settings.asked)
+                return _describe_summary(summary, self._settings.asked)  # `asked` is the number of clients per round
         return None
 
     def _describe_ignored(self, key: keys.Answer) -> str | None:

@@ -69,7 +69,7 @@ def can_cost_both_totals(settings: FederationSettings) -> bool:
         return False
     if not table.uses_sums or table.holdout == "secret":
         return False
-    is_evaluated = table.holds_out_rows and not table.entry.is_report
+    is_evaluated = table.holds_out_rows and not table.entry.is_report  # a report publishes figures, not a model
     if not is_evaluated:
         return False
     counts_left_out_rows = table.method > 1

@@ -133,6 +133,7 @@ def _person_conflict(settings: FederationSettings) -> str | None:
 
 
 def _list_private_sum_models() -> str:
+    # `is_report` marks the kinds of study that publish figures instead of a model.
     names = [f'"{name}"' for name in SUM_MODELS if MODELS[name].has_privacy and not MODELS[name].is_report]
     return f"{', '.join(names[:-1])} or {names[-1]}"
 

@@ -66,6 +66,7 @@ def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dic
     summary.source = PARENT_BUCKET
     if is_limited:
         summary.limited = LIMITED
+    # A `copied` status was read from a member's private state, instead of the parent bucket.
     _add_times(summary, federation, newest, objects, is_copy=bool(study and study.copied))
     summary.privacy.noise = _describe_model_noise(store, settings, newest, objects)
     if study is not None:

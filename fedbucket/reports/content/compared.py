@@ -180,7 +180,7 @@ def _format_spent(cost: Spent | None) -> list[str]:
     unmasked = ""
     if cost.epsilon_if_masks_fail:
         unmasked = f" ({cost.epsilon_if_masks_fail:.4g} if secure aggregation fails)"
-    status = "agreed" if cost.agreed else "spent"
+    status = "agreed" if cost.agreed else "spent"  # an agreed ε comes from the settings, not from a ledger
     return [f"{cost.epsilon:.3g} {status}{unmasked}", cost.unit, format_compact(cost.delta)]
 
 

@@ -188,7 +188,7 @@ def read(summary: Mapping[str, Any], rounds: Iterable[Mapping[str, Any]]) -> Run
     if planned_rounds is None:
         planned_rounds = fields.rounds
     hidden_rounds = 0
-    if fields.limited:
+    if fields.limited:  # the reader's credentials cannot read the rounds' records
         hidden_rounds = fields.rounds or 0
 
     return RunFacts(

@@ -53,7 +53,7 @@ def privacy_of(settings: FederationSettings) -> dict[str, Any]:
     statement = privacy_statement(settings)
     privacy = settings.privacy.model_dump(mode="json")
     privacy["statement"] = str(statement)
-    privacy["outside"] = dict(statement.outside)
+    privacy["outside"] = dict(statement.outside)  # what ε does not cover, by subject
     if settings.table is not None:
         criteria = describe_criteria(settings.table.include)
         if criteria:

@@ -44,7 +44,7 @@ def masked_rounds(run: RunFacts) -> list[MaskedRound]:
             number=round_.number,
             void=round_.void,
             masked=_name_clients(round_.cohort, run.clients),
-            unmasked=_name_clients(unmasking.counted, run.clients),
+            unmasked=_name_clients(unmasking.counted, run.clients),  # those whose shares removed the masks
             after=duration(_seconds_to_unmask(unmasking)),
             faults="; ".join(_list_faults(unmasking)),
         )

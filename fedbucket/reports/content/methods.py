@@ -133,7 +133,7 @@ def describe_protocol(run: RunFacts, settings: FederationSettings | None, summar
     masked = ""
     if run.stated_privacy.secure_aggregation:
         masked = ", by secure aggregation"
-    if run.bucket_only:
+    if run.bucket_only:  # read from the parent bucket, not from a local run's folder
         yield f"Each site kept its records and shared {shared}{masked}."
     else:
         yield f"The study ran on one machine, where each site contributed {shared}{masked}."
@@ -161,7 +161,7 @@ def _describe_missing_sites(run: RunFacts, summary: Mapping[str, Any]) -> Iterat
         missed = dict(sorted(missed_rounds.items()))
         total = len(completed)
     else:
-        if run.hidden_rounds:
+        if run.hidden_rounds:  # the reader may not read the rounds' records
             yield "Whether a site was missing from a round is known only to the coordinator."
         return
     if missed:

@@ -162,7 +162,7 @@ def _format_ledger(client: str, spent: float, budget: float | None, delta: float
 def _describe_spending(run: RunFacts, ledgers: list[SpentBudget]) -> str:
     """Return a sentence on how much of their budgets the sites have spent."""
     if not ledgers:
-        if run.bucket_only:
+        if run.bucket_only:  # read from the parent bucket, which holds no ledger
             return "What each site has spent is in its own ledger."
         return "No ledger was recorded."
     ascending = sorted(ledgers, key=lambda ledger: float(ledger.spent))

@@ -174,6 +174,7 @@ def _reconcile_answers(
     an R², its own answer moves to `released_answer`, so that the report opens with the comparison's answer.
     """
     if run.private and comparison.answer is not None:
+        # `after` is the end of the answer's sentence, which follows the emphasised part.
         after = f"{comparison.answer.after.removesuffix('.')} (exact figures, not covered by ε)."
         comparison = replace(comparison, answer=comparison.answer._replace(after=after))
     if not findings.estimates.keys() & {"auc", "r2"}:

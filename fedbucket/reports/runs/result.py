@@ -105,7 +105,7 @@ def _describe_privacy(recorded: Recorded) -> str:
     privacy = recorded.result.privacy
     run = recorded.run
     assert privacy is not None, "a run's result states its privacy"
-    if run.bucket_only:
+    if run.bucket_only:  # read from the parent bucket, not from a local run's folder
         return f"{privacy.brief}."
     if run.stated_privacy.ledgers == "named":  # the run charged the real ledgers that the client.toml files name
         return f"{privacy.brief}. {_REHEARSAL}."

@@ -67,6 +67,7 @@ def select_study_to_review(member: Member, wanted: str | None, source: str) -> s
             waiting.append(name)
     if not waiting:
         message = f"no study waits for a decision of {member.id}: `fedbucket studies` lists all."
+        # A `relayed` member sees only the studies that its cloud function has copied from the parent bucket.
         if any(membership.relayed for membership in member.client.settings.consortium):
             message += " A new study appears after the next sweep of your site's cloud function."
         raise NotFound(message)

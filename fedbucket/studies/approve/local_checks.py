@@ -162,6 +162,7 @@ def _check_task(member: Member, settings: FederationSettings) -> str | None:
     """Return why the member's deployment cannot run the study's task; None if it can."""
     membership = member.membership(settings.name)
     installed = read_installed(member.state, membership.name)
+    # At a `relayed` member, only the deployed cloud functions can read the parent bucket.
     if installed is None and membership.relayed and not settings.uses_sums:
         return "your site's cloud function has not yet recorded which tasks it has: wait for its next sweep"
     try:

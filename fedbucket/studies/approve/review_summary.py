@@ -111,7 +111,7 @@ def summarize_review(review: Review) -> ReviewSummary:
     """Return the summary for one member. It may quote the local data, so it must not go on the printable sheet."""
     common = summarize_study(review.settings, list_review_notices(review))
     facts = common.facts | {TABLE: _describe_table(review), COSTS: _describe_guarantee(review.settings, review.total)}
-    if review.payment is not None:
+    if review.payment is not None:  # the study would be charged to a privacy ledger
         facts[COSTS] = _describe_cost(review, review.payment, str(facts[COSTS]))
     if review.checks is not None and review.table.current is not None:
         facts[FIT] = _describe_fit(review)
@@ -221,6 +221,7 @@ def _describe_cost(review: Review, payment: Payment, guarantee_text: str) -> Sum
             ledger_title = balance.title
             notes += tuple(_list_caveats(balance))
     budget = "the budget"
+    # `is_other`: a separate ledger pays, because the study's privacy unit differs from that of client.toml's budget.
     if payment.is_other or len(review.balances) > 1 or review.settings.is_external:
         budget += f" of {ledger_title}"
 

@@ -84,7 +84,7 @@ def describe_budget(review: Review) -> Iterator[str]:
         return
     if payment is None:
         return
-    if payment.is_other:
+    if payment.is_other:  # the study's privacy unit differs from that of client.toml's budget
         adjective = "new" if payment.is_new else "separate"
         yield (
             f"The {adjective} ledger {payment.dataset!r} pays. The ε of different units "

@@ -230,6 +230,7 @@ def _describe_rows(findings: TableFindings) -> Iterator[str]:
     if classes:
         yield f"classes: {series(classes)}"
     if guarantee is not None and guarantee.unit == "person":
+        # `people` maps each identifier column to the largest number of rows that share one of its values.
         most_rows = max(checked.people.values(), default=0)
         persons = checked.trained_persons
         yield f"{persons} persons to train on ({findings.declared} declared), up to {most_rows} rows each"
@@ -262,7 +263,6 @@ def _describe_repeated_rows(findings: TableFindings) -> Iterator[str]:
     """Yield the groups of rows that may belong to one person, and the ε of the largest group."""
     checked = findings.checked
     guarantee = findings.settings.guarantee
-    # `people` maps each identifier column to the largest number of rows that share one of its values.
     group_sizes = {f"the same {name}": rows for name, rows in checked.people.items() if rows > 1}
     if checked.indistinguishable > 1:
         group_sizes["the same cells, and no identifier that tells them apart"] = checked.indistinguishable

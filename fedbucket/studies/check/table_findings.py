@@ -119,6 +119,8 @@ class TableFindings:
     def epsilon_of_most_rows(self) -> float | None:
         """The ε of the largest group of rows that may be one person's, if ε protects one row."""
         guarantee = self.settings.guarantee
+        # `indistinguishable` is the size of the largest group of identical rows that no identifier tells apart.
+        # `people` maps each identifier column to the largest number of rows that share one of its values.
         most_rows = max([self.checked.indistinguishable, *self.checked.people.values()])
         if guarantee is None or guarantee.unit != "example" or not most_rows:
             return None

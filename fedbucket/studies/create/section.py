@@ -38,7 +38,7 @@ def format_table_section(table: Table, ignored: Mapping[str, str] | None = None)
     lines = ["[table]", *_format_settings(table)]
     lines += [f"# {_format_value(name)} {reason}" for name, reason in (ignored or {}).items()]
     lines.append(f"ignore = {_format_names(table.ignore)}")
-    if table.learned:
+    if table.learned:  # the columns whose range or levels were taken from the data
         lines.append(f"{_LEARNED_COMMENT}learned = {_format_names(table.learned)}")
     for name, subsection in table.sections.items():
         lines += _format_section(f"table.{name}", subsection.model_dump(mode="json", exclude_none=True))

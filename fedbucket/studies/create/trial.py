@@ -400,7 +400,7 @@ def _format_federation(
 
 
 def _choose_template(table: Table) -> str:
-    if table.entry.is_report:
+    if table.entry.is_report:  # the study publishes figures, not a model
         return "table-report.toml"
     if table.entry.uses_all_rows:
         return "table-regression.toml"

@@ -61,6 +61,7 @@ def require_fit(draft: Draft, fitness: Fitness) -> None:
     if not draft.path.exists() or draft.table not in read_client(draft.path).list_tables():
         draft.write()
     remedy = f"the data do not fit the invitation's schema. Fix them or {draft.path}, and rerun. No card was written"
+    # `draft.own` is the client's settings with the draft's table selected.
     raise SettingsError(draft.own.data, [place_headings(line, draft.table) for line in (*problems, remedy)])
 
 

@@ -85,7 +85,7 @@ def draft_offer(member: Member, draft: Draft, offer: TableOffer, index: LedgerIn
 
 def list_offer_notices(member: Member, draft: Draft, index: LedgerIndex) -> Iterator[Notice]:
     """Yield the warnings about the table's ledger that a person should see before confirming."""
-    settings = draft.own
+    settings = draft.own  # the client's settings with the offered table selected
     for other in index.find(data_marks(draft.folder, settings.data)):
         if (other.state, other.dataset) != (member.client.settings.state, settings.dataset):
             yield Notice("other-ledger", f"These data also have the ledger {other.dataset!r} of {other.client}.")

@@ -37,7 +37,7 @@ def refuse_ledger_change(member: Member, draft: Draft, index: LedgerIndex) -> No
         draft: the changed client.toml, which is not written yet.
         index: the user's record of which data belong to which ledger.
     """
-    table = draft.own
+    table = draft.own  # the client's settings with the draft's table selected
     before = member.client.settings.list_tables().get(draft.table)
     if before is not None and (before.dataset, before.data) == (table.dataset, table.data):
         return

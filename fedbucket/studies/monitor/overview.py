@@ -393,5 +393,5 @@ def _find_state(status: Status) -> State:
     if status.finished == "stopped":
         return "stopped"
     outcome = replace(status.outcome, never_averaged={})  # a client that was never averaged is no failure of the study
-    has_model = outcome.exit_status == AS_INTENDED and status.outcome.learned
+    has_model = outcome.exit_status == AS_INTENDED and status.outcome.learned  # `learned`: a round was averaged
     return "finished" if has_model else "failed"

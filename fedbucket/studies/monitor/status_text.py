@@ -54,8 +54,8 @@ def list_notes(found: inspection.Status, with_blockers: bool = True) -> list[str
         notes += [notice.line for notice in list_liveness_warnings(found.liveness, found.waiting)]
     if found.stopping:
         notes.append(_STOPPING)
-    if found.limited:
-        notes.append(COPIED if found.copied else LIMITED)
+    if found.limited:  # read with a client's permissions
+        notes.append(COPIED if found.copied else LIMITED)  # `copied`: read from a member's private state
     return notes
 
 

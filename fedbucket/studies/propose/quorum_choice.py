@@ -74,7 +74,7 @@ def list_derived_quorums(
 
     if earlier.secure_aggregation is None:
         masked = list(range(max(1, clients - 1), clients + 1))
-    elif len(content["client"]) == len(earlier.client) and clients == earlier.asked:
+    elif len(content["client"]) == len(earlier.client) and clients == earlier.asked:  # `asked`: clients per round
         masked = list(range(earlier.round.quorum, clients + 1))
     else:
         masked = [_find_closest_quorum(content, source, earlier)]

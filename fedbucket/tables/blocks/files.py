@@ -78,6 +78,7 @@ class BlockFile(NamedTuple):
         values = {name: next_column(dtype) for name, dtype in plan.cell_types.items()}
         weights = next_column(np.float64)
         persons = next_column(np.int64) if plan.table.person else None
+        # `own_person` is the person column in the site's own settings, and `table.person` is the study's.
         own_persons = next_column(np.int64) if plan.own_person else None
         if not with_persons and not plan.keeps_persons:
             persons = None

@@ -201,6 +201,7 @@ def open_rows(
     `read_split` describes the other arguments.
     """
     plan = RowPlan(table, per_person, with_persons, holdout_key, own_person, partition_key=holdout_key)
+    # `plan.wanted` lists the columns to read.
     if table.version == 1 or table.encoder is not None or not is_large(source, len(plan.wanted)):
         return MemoryRows(plan.read(source))
     root = scratch_root(scratch or scratch_of(source))
@@ -225,7 +226,7 @@ def _draw_persons(rows: Columns, share: float, first_row: int) -> Columns:
         rows = replace(rows, persons=units)
     else:
         units = first_row + np.arange(len(rows))
-        if rows.own_persons is not None:
+        if rows.own_persons is not None:  # codes from the person column in the site's own settings
             # Code 0 means no identifier. Such a row gets its negated row number, which no person's code can equal.
             units = np.where(rows.own_persons == 0, -units, rows.own_persons)
     uniform = hash_rows_by_key([units], b"sample") / 2.0**64  # scales a 64-bit hash to 0…1

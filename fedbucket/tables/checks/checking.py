@@ -150,7 +150,7 @@ def check(
         missing_columns=missing,
         unknown_columns=unknown,
         **counts,
-        people={name: repeats.largest for name, repeats in people.items()},
+        people={name: repeats.largest for name, repeats in people.items()},  # the count of the most frequent identifier
         skipped_lines=tuple(malformed.line for malformed in skipped),
         persons=people[table.person].distinct if table.person else None,
         unidentified=unidentified,

@@ -122,7 +122,7 @@ def list_format_problems(detection: Detection, checked: Checked) -> list[str]:
     for name, (reason, setting, guess) in detection.ambiguous.items():
         remedy = f"declare `{setting} = {toml_value(guess)}`, or the alternative, in {column_heading(name)}"
         problems.append(f"{name!r} {reason}: {remedy}")
-    if detection.is_needed:
+    if detection.is_needed:  # the declared format misreads or refuses some cells
         problems.append("the file is not written as client.toml declares: `fedbucket check --fix` updates [file]")
     for name in checked.missing_columns:
         remedy = f'if the file uses another name, declare `name = "…"` in {column_heading(name)}'
@@ -177,9 +177,9 @@ def _describe_loss(checked: Checked, table: Table, name: str) -> str | None:
     """Return why many or essential values of a column are unusable, with the remedy; None if there is no such loss."""
     column = table.columns[name]
     counts = checked.columns[name]
-    strays = checked.strays.get(name, {})
+    strays = checked.strays.get(name, {})  # counts of the most frequent texts that are no agreed level, number or date
     present = checked.rows - counts.missing
-    invalid = counts.outside + counts.unreadable
+    invalid = counts.outside + counts.unreadable  # `outside` counts the cells outside the range or levels
     if name in table.non_negative and invalid:
         return f"{invalid} values are negative or not numbers: correct them, or declare `missing` codes"
     has_many_outside = counts.outside >= FREQUENT or 2 * counts.outside > present

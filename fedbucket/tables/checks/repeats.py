@@ -164,6 +164,7 @@ def _count_repeats(source: Source, names: Sequence[str], unit: str | None) -> li
     for name, tally in tallies.items():
         identifiers = _drop_units(tally, source) if unit else tally
         groups = identifiers.summarise()
+        # `largest` is the count of the most frequent value.
         if groups.largest > 1 and groups.distinct > 2:  # a column with two values is a flag, not an identifier
             repeats.append(Repeat(name, groups.largest))
     return repeats

@@ -119,7 +119,7 @@ def _list_lost_columns(checked: Checked, table: Table) -> Iterator[str]:
     """Yield the columns for which the table is refused, using only the counts that the module's docstring allows."""
     for name, counts in checked.columns.items():
         if name in table.non_negative:
-            is_lost = counts.outside + counts.unreadable >= FREQUENT
+            is_lost = counts.outside + counts.unreadable >= FREQUENT  # `outside` counts the cells out of range
         elif name == table.risk_column and counts.outside >= FREQUENT:
             is_lost = True
         elif isinstance(table.columns[name], Category):
@@ -136,7 +136,7 @@ def _is_spelled_otherwise(checked: Checked, table: Table, name: str) -> bool:
 
     The sign is a frequent unlisted value, while an agreed class of the target, or every level of an input, is rare.
     """
-    strays = checked.strays.get(name, {})
+    strays = checked.strays.get(name, {})  # the counts of the most frequent unlisted values
     if max(strays.values(), default=0) < FREQUENT:
         return False
     is_frequent = [rows >= FREQUENT for rows in checked.levels[name]]

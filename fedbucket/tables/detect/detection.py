@@ -120,6 +120,7 @@ def _detect_decimal(detection: Detection, names: Sequence[str]) -> None:
     proving_columns = Counter[str]()  # by decimal mark
     for name in names:
         if not original.column(name).decimal:
+            # `present` returns the counts of a column's texts, without its missing values.
             evidence = _list_marks(detection.survey.present(name), detection.least_cells)
             evidence_by_column[name] = evidence
             proving_columns.update(evidence.keys() & {".", ","})

@@ -64,7 +64,7 @@ _NUMBERED = re.compile(
 
 def propose_target(file: Path, name: str, counts: ValueCounts, task: str | None = None) -> dict[str, Any]:
     """Return the settings of a target as a number or a category; raises RequestError if it can be neither."""
-    distinct = len(counts.words)
+    distinct = len(counts.words)  # `words` maps each value to its number of rows
     if distinct < 2:
         if distinct:
             content = f"{next(iter(counts.words))!r} in every row"
@@ -85,6 +85,7 @@ def propose_target(file: Path, name: str, counts: ValueCounts, task: str | None 
             "different texts: name another column",
         )
     # The two largest classes define the study's question, so they are published with fewer persons than other levels.
+    # `holders` counts the persons who have a value, and `common` lists the values that enough persons share.
     largest = {text for text, _ in counts.words.most_common(2) if counts.holders(text) >= MIN_EVIDENCE}
     common = sorted({*counts.common(), *largest} - {""})
     if len(common) < 2:

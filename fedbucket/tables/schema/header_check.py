@@ -52,6 +52,7 @@ def _looks_like_heading(name: str, counts: ValueCounts) -> bool:
 
     It must start with a letter and not occur in its column, and the column must hold only numbers or frequent values.
     """
+    # `counts.words` maps each of the column's values to its number of rows.
     if not name[:1].isalpha() or is_absent(name) or counts.words[cell_to_level(name)]:
         return False
     holds_numbers = not any(math.isnan(cell_to_number(text)) for text in counts.words)

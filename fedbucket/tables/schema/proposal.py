@@ -174,7 +174,7 @@ def propose(
     return SchemaProposal(
         table=validate(Table, content, str(first_file)),
         ignored=ignored | sites.partial,
-        rare=sorted(target_counts.words.keys() - classes) if classes else (),
+        rare=sorted(target_counts.words.keys() - classes) if classes else (),  # `words` counts rows by value
         unknown=target_counts.absent,
         doubtful=doubtful,
         rare_levels=rare_levels,
@@ -242,7 +242,7 @@ def _count_unused_levels(
         if "levels" not in column:
             continue
         unused = counts[name].words.keys() - column["levels"]
-        frequent = unused.intersection(counts[name].common())
+        frequent = unused.intersection(counts[name].common())  # shared by enough persons to be published
         if frequent:
             surplus[name] = len(frequent)
         if unused != frequent:

@@ -143,7 +143,7 @@ class Sites:
         pooled = Counter[str]()
         files_with_values = []
         for detection, local_name in files:
-            texts = detection.survey.present(local_name)
+            texts = detection.survey.present(local_name)  # the count of each text, without the missing values
             pooled += texts
             if texts:
                 files_with_values.append((detection, local_name))

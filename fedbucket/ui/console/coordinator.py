@@ -43,7 +43,7 @@ def stop(name: str) -> str:
     """Ask whether to stop a study, and stop it."""
     party = current_party()
     store = party.open_study(name)
-    with party.changing:
+    with party.changing:  # a lock, so that the two requests of a double click run in turn
         ending = describe_ending(store, name)
         if ending is not None:
             raise ConsentRefused(f"{name} has already ended: {ending}")

@@ -153,7 +153,7 @@ def _fill_drafted_analysis(form: MultiDict[str, str], source: DraftSource, posit
     if form["kind"] == "prediction":
         form["method"] = schema.model
     if form["kind"] == "baseline" and schema.baseline is not None and schema.baseline.by:
-        form["by"] = positions[schema.baseline.by]
+        form["by"] = positions[schema.baseline.by]  # the column that defines the groups
     if schema.per_site:
         form["per_site"] = "yes"
     if source.draft["privacy"]["mechanism"] == "none":

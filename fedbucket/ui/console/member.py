@@ -102,7 +102,7 @@ def fingerprint(name: str) -> str:
 @pages.post("/studies/<name>/approve")
 def approve(name: str) -> str | tuple[str, int]:
     """Record an approval. The review is built again, since the console keeps nothing between two requests."""
-    with current_party().changing:
+    with current_party().changing:  # a lock, so that the two requests of a double click run in turn
         member, settings = _open_undecided(name)
         study_review = _build_review(member, settings)
         confirmed = _read_confirmed(study_review)

@@ -102,7 +102,7 @@ def propose() -> str:
     """Publish the study that was shown."""
     consortium = _open_consortium()
     source = _require_source(consortium)
-    with current_party().changing:
+    with current_party().changing:  # a lock, so that the two requests of a double click run in turn
         prepared = _prepare(consortium, source, read_field("chosen_name"))
         return proposals.publish_shown(consortium.store, prepared)
 

@@ -39,7 +39,7 @@ def fit(name: str) -> str:
     personalization.refuse_overwriting(file, "move it away")
     with private_scratch(client.scratch) as cache:
         personalized = personalization.personalize(client, settings, model, client_file.resolve().parent, cache)
-    with current_party().changing:
+    with current_party().changing:  # a lock, so that two requests do not write the file at once
         personalized.save(file)
     return render(
         "personalize.html",

@@ -119,6 +119,7 @@ def render_preview(
         precision=prepared.precision,
         spending=_add_to_spending(settings, list_consortium_studies(consortium)),
         is_weaker=any(notice.code == "weaker-protection" for notice in prepared.notices),
+        # `unable` holds the members whose version is probably too old even to decline the study.
         unable=ask_to_propose(list(prepared.unable)) if prepared.unable else None,
         facts=proposing.list_facts_to_confirm(settings),
         addresses=addresses,

@@ -86,7 +86,7 @@ def is_held_up(status: Status | None) -> bool:
     """Return whether a round has long been waiting for some clients."""
     if status is None or status.waiting or status.blocking is None:
         return False
-    return status.blocking.since >= HELD_UP_AFTER
+    return status.blocking.since >= HELD_UP_AFTER  # `since` is the wait so far, in seconds
 
 
 def _build_row(details: StudyDetails) -> StudyRow:

@@ -92,7 +92,7 @@ class Study:
     def _adapt(self, notice: Notice) -> Notice:
         """Reword a notice for Python: flags become arguments, and a data frame's file name becomes its site's name."""
         notice = notice.reworded(reword_flags)
-        files = self._trial.sites.held_rows
+        files = self._trial.sites.held_rows  # the tables that have no file yet, by their future file names
         if not files:
             return notice
         if notice.code == "no-usable-rows":

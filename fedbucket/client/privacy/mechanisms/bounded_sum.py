@@ -53,7 +53,7 @@ class SumMechanism(Mechanism):
             "theta": process.theta,
             "time": process.time,
             "sigma": process.sigma,
-            "contraction": process.contraction,
+            "contraction": process.contraction,  # e^(−θt)
             "debias": "exact",
         }
         return noised, statement

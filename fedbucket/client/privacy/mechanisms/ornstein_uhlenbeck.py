@@ -160,6 +160,6 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
             self.privacy.debias,
             process,
             dimension=dimension,
-            clients=self.settings.asked,
+            clients=self.settings.asked,  # the number of clients per round
             update_bound=self.update_bound * self.privacy.round_share,  # the bound for a sample of the expected size
         )

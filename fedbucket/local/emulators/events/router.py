@@ -208,6 +208,7 @@ class Router:
         wait = None
         if failed:
             wait = posted.subscription.wait(delivery.attempt, now - posted.at, failed)
+        # A subscription is `pulled` if the function's host fetches the messages itself.
         put_back = posted.subscription.pulled and not failed and status == PUT_BACK
         outcome: _Outcome
         if put_back or wait is not None:
@@ -236,6 +237,7 @@ class Router:
     def _dead_letter(self, delivery: Delivery[_Posted]) -> None:
         subscription = delivery.event.subscription
         notification = delivery.event.notification
+        # `dead` names the dead-letter topic or poison queue.
         letter = DeadLetter(
             subscription.name, subscription.dead, notification.created, delivery.attempt, notification.body
         )

@@ -50,7 +50,7 @@ MODELS: dict[str, ModelEntry] = {
     "survival": SurvivalEntry(tasks=("classification",), section=Survival, uses_all_rows=True, groups_persons=True),
 }
 SUM_MODELS = tuple(name for name, entry in MODELS.items() if entry.uses_sums)
-REPORTS = tuple(name for name, entry in MODELS.items() if entry.is_report)
+REPORTS = tuple(name for name, entry in MODELS.items() if entry.is_report)  # these publish figures, not a model
 REGRESSIONS = tuple(name for name, entry in MODELS.items() if isinstance(entry, RegressionEntry))
 SECTIONS = {name: entry.section for name, entry in MODELS.items() if entry.section is not None}
 

@@ -80,6 +80,7 @@ def _range_conflicts(table: Table, setting: str, column: Numeric | Date) -> Iter
 
 
 def _name_conflicts(table: Table) -> Iterator[str]:
+    # `learned` names the columns whose range or levels were taken from a client's data.
     unknown = [name for name in table.learned if name not in table.columns]
     if unknown:
         yield f"table.learned: expected names of [table.columns], got {', '.join(unknown)}"
@@ -105,6 +106,7 @@ def _task_conflicts(table: Table) -> Iterator[str]:
     elif table.classes and len(table.classes) < 2:
         yield f"table.columns.{table.target}.levels: expected two classes or more, got only {table.classes[0]!r}"
     if table.task not in table.entry.tasks:
+        # `is_report` marks the kinds of study that publish figures instead of a model.
         suitable_models = (name for name, entry in MODELS.items() if table.task in entry.tasks and not entry.is_report)
         yield f"table.model: expected one of {', '.join(suitable_models)} for a {table.task}, got {table.model!r}"
 
@@ -126,7 +128,7 @@ def _criteria_conflicts(table: Table) -> Iterator[str]:
 
 
 def _baseline_conflicts(table: Table) -> Iterator[str]:
-    if table.baseline is None or table.baseline.by is None:
+    if table.baseline is None or table.baseline.by is None:  # `by` is the column that defines the groups
         return
     categories = [name for name, column in table.columns.items() if isinstance(column, Category)]
     name = table.baseline.by

@@ -69,7 +69,7 @@ def _list_evaluable(settings: ClientSettings, path: Path) -> list[str]:
     for name in list_own_studies(settings):
         store = open_federation(settings, name, str(path))
         outcome = status_of(store, name, run=None).outcome
-        has_model = outcome is not None and outcome.learned and outcome.fitted
+        has_model = outcome is not None and outcome.learned and outcome.fitted  # `learned`: a round was averaged
         if has_model and can_evaluate(read_settings(store, name)):
             names.append(name)
     if settings.consortium and not names:
@@ -103,7 +103,7 @@ def _evaluate_in(parent: Store, settings: ClientSettings, folder: Path, federati
 
 def format_evaluation(found: ClientEvaluation) -> str:
     """Format an evaluation as a table of the global model and its baselines."""
-    if found.alone is None:
+    if found.alone is None:  # no rows are held out, so no local-only model was scored
         return _describe_fit(found)
     constant_label = found.constant.answer if found.constant else "constant"
     title = f"on {found.federated.rows} held-out rows"

@@ -133,6 +133,7 @@ def _run(
     study = _full_study_name(settings, until) if until else None
     deployed_client = deployed(settings, folder, downloads, str(client), is_function=False, environment=os.environ)
     if once:
+        # `pace` decides when training saves a checkpoint or pauses.
         pace = replace(deployed_client.pace, is_shutting_down=heed_sigterm())
         deployed_client = replace(deployed_client, pace=pace)
 

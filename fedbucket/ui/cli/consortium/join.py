@@ -250,7 +250,7 @@ def _finish(
 
 def check_data(draft: Draft, invitation: Invitation, examples: int | None) -> tuple[Draft, int]:
     """Return the draft with the detected `[file]` section, and the examples to declare; raises SettingsError."""
-    settings = draft.own
+    settings = draft.own  # the client's settings with the draft's table selected
     table = invitation.table
     if table is None:
         if examples is None:

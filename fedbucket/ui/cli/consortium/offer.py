@@ -107,7 +107,7 @@ def command(
         else:
             offer = TableOffer(consortium, label, data, person, dataset, budget, new_ledger)
             draft = offering.draft_offer(member, draft, offer, LedgerIndex.of_user(os.environ))
-            if persons is not None and draft.own.person is None:
+            if persons is not None and draft.own.person is None:  # `own` has the offered table's settings
                 raise click.UsageError("--persons needs --person, the column that identifies a person")
             if has_terraform_root:
                 require_one_data_bucket(draft.settings)

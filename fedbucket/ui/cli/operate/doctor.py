@@ -39,7 +39,7 @@ def command(settings: Path | None, here: bool, wait: int, as_json: bool) -> None
             click.echo(json.dumps([finding.model_dump() for finding in findings], indent=2))
         else:
             click.echo(_format_findings(findings))
-        if any(finding.sound is False for finding in findings):
+        if any(finding.sound is False for finding in findings):  # `sound`: the check passed; None if it was not run
             raise SystemExit(1)
 
 

@@ -114,7 +114,7 @@ def command(
             "noise_multiplier": multiplier,
             "sensitivity": sensitivity,
             "sigma": process.sigma,
-            "contraction": process.contraction,
+            "contraction": process.contraction,  # e^(−θt), the share of the update that remains
             "noise_sd": process.noise_sd,
             "examples": examples,
             "epsilon_by_round": [gaussian_epsilon(number**0.5 / multiplier, delta) for number in range(1, rounds + 1)],

@@ -28,6 +28,7 @@ def command(client: Path, yes: bool, approver: str | None) -> None:
         if studies:
             confirm(ask_to_restore(studies), "--yes", yes, is_interactive())
         else:
+            # At a `relayed` member, only the cloud function can compare the ledger with the parent bucket.
             is_relayed = any(membership.relayed for membership in member.client.settings.consortium)
             caveat = ", as of the cloud function's last sweep" if is_relayed else ""
             click.echo(f"No missing charge was found{caveat}.")

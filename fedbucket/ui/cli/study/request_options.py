@@ -78,7 +78,7 @@ class Choice:
         for option in self.options:
             if option.field is not None:
                 usages[option.field] = f"{option.name} {option.metavar or ''}".strip()
-        related = [usages[field] for field in error.related if field in usages]
+        related = [usages[field] for field in error.related if field in usages]  # the options that the remedy refers to
         flag, _, _metavar = usages.get(error.field, error.field).partition(" ")
         message = f"{flag}: {error.problem}"
         if related:

@@ -188,7 +188,7 @@ def _prepare(basis: FromSettings | FromDraft | FromStudy, request: StudyRequest)
     except RequestError as error:
         if error.field != "task":
             raise
-        if "init" in error.related:
+        if "init" in error.related:  # `related` lists the fields that the remedy refers to
             raise click.UsageError(_NO_INITIAL_WEIGHTS) from error
         raise click.UsageError(f"--task: {error.problem}") from error
 

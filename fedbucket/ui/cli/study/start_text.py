@@ -115,7 +115,7 @@ def format_digests(settings: FederationSettings, members: Members | None, task: 
     if settings.study.task_sha256 is not None:
         yield "Send the task to the members, who install it themselves."
         yield f"  SHA-256 {settings.study.task_sha256}"
-    if task is not None and task.others:
+    if task is not None and task.others:  # the task has files besides its main module
         yield from wrap(f"That digest covers these files: {', '.join(task.by_name)}", "  ")
 
 
