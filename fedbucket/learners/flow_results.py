@@ -56,7 +56,7 @@ def describe_flow(
     """
     unit = "persons" if settings.protects_persons else "rows"
     warning = None
-    if absences and absences.missed:
+    if absences and absences.missed:  # some client's rows are missing from a completed round
         warning = _describe_absences(absences)
     if not columns:
         columns = list_columns(settings) if settings.table else {}

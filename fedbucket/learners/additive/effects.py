@@ -42,6 +42,7 @@ def _compute_pair_effect(model: AdditiveModel, pair: Pair) -> PairEffect:
     second = _choose_points(model, pair.second)
     grid = {pair.first.name: np.repeat(first, len(second)), pair.second.name: np.tile(second, len(first))}
     values = model.score_pair(pair, grid).reshape(len(first), -1)
+    # `mass` has the estimated rows at each node. `pair.table` has the shape (first's nodes, second's nodes).
     mean_square = pair.first.shares(model.mass) @ pair.table**2 @ pair.second.shares(model.mass)
     return PairEffect(
         columns=(pair.first.name, pair.second.name),

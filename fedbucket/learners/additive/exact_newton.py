@@ -55,9 +55,11 @@ class ExactNewton(Newton):
 
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
         """Update the penalties and take a Newton step. If the last step raised the loss, halve that step instead."""
+        # The total is scaled up to all clients' rows. The gradient has the shape (features, outputs), and the curvature
+        # (matrices, features, features).
         gradient, loss, curvature = layout.unpack(total.extrapolated.values)
         fit = AdditiveState(state)
-        has_all_rows = total.coverage == 1
+        has_all_rows = total.coverage == 1  # `coverage` is the share of all declared rows in this total
         if has_all_rows and _has_loss_increased(fit, loss):
             halfway = (fit.weights + fit.accepted_weights) / 2
             return {"fit.weights": halfway, "fit.average": fit.accepted_weights}
@@ -99,7 +101,7 @@ class ExactNewton(Newton):
     def _estimate_penalties(self, weights: Floats, freedom: Floats, residual_variance: float) -> Floats:
         """Apply MacKay's update: a group's penalty is the residual variance divided by the variance of its weights."""
         groups = self._groups
-        squares = np.bincount(groups, (weights[1:] ** 2).sum(axis=1))
+        squares = np.bincount(groups, (weights[1:] ** 2).sum(axis=1))  # `weights` has the shape (features, outputs)
         degrees = np.bincount(groups, freedom[1:])
 
         kinds = np.arange(len(squares)) % 2  # 0 for a trend, 1 for bends
@@ -124,6 +126,7 @@ def _has_loss_increased(fit: AdditiveState, loss: float) -> bool:
     """Return whether the penalised loss is higher at the current weights than before the last step."""
     if not fit.accepted_loss:  # 0 means unknown: there was no earlier step, or clients were absent from it
         return False
+    # The weights have the shape (features, outputs), and there is one penalty per feature.
     penalty_increase = fit.penalties @ (fit.weights**2 - fit.accepted_weights**2).sum(axis=1) / 2
     increase = loss - fit.accepted_loss + penalty_increase
     return bool(increase > _LOSS_TOLERANCE * fit.accepted_loss)
@@ -131,9 +134,9 @@ def _has_loss_increased(fit: AdditiveState, loss: float) -> bool:
 
 def _solve(curvature: Floats, gradient: Floats, weights: Floats, penalties: Floats) -> tuple[Floats, Floats]:
     """Return the weights after a Newton step, and each feature's effective degrees of freedom."""
-    next_weights = np.empty_like(weights)
+    next_weights = np.empty_like(weights)  # shape (features, outputs), like the gradient
     freedom = np.zeros(len(weights))
-    for output, matrix in enumerate(curvature):
+    for output, matrix in enumerate(curvature):  # one matrix of shape (features, features) per output
         inverse = _invert(matrix, penalties + _JITTER)
         penalized_gradient = gradient[:, output] + penalties * weights[:, output]
         next_weights[:, output] = weights[:, output] - inverse @ penalized_gradient

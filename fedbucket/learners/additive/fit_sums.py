@@ -63,7 +63,7 @@ class FitLayout:
         """Return the sum as one vector. A triangle is scaled to have the Frobenius norm of its matrix."""
         parts = [self.gradient_weight * gradient.ravel(), np.array([self.statistic_weight * statistic])]
         if self.matrices:
-            rows, columns, scale = self._triangle
+            rows, columns, scale = self._triangle  # indices into each matrix of shape (features, features)
             parts.append((self.curvature_weight * scale * curvature[:, rows, columns]).ravel())
         return np.concatenate(parts)
 
@@ -216,7 +216,7 @@ def fit_sum(
         derivatives = _huber_derivatives(scores, targets, state)
 
     # Keep one column of second derivatives for each curvature matrix of this round.
-    curvatures = derivatives.curvatures
+    curvatures = derivatives.curvatures  # shape (n, outputs)
     if layout.matrices <= 1:
         curvatures = curvatures.sum(axis=1, keepdims=True)
     curvatures = curvatures[:, : layout.matrices]
@@ -276,7 +276,7 @@ def _read_threshold(state: State) -> float:
 
 
 def _softmax_derivatives(scores: Floats, classes: np.ndarray) -> _Derivatives:
-    probabilities = class_probabilities(scores)
+    probabilities = class_probabilities(scores)  # shape (n, classes)
     one_hot = classes[:, None] == np.arange(probabilities.shape[1])
     loss = -np.log(probabilities[one_hot])
     if scores.shape[1] == 1:  # two classes have a single score: the log-odds of class 1
@@ -293,7 +293,7 @@ def _softmax_derivatives(scores: Floats, classes: np.ndarray) -> _Derivatives:
 
 def _huber_derivatives(scores: Floats, targets: Floats, state: State) -> _Derivatives:
     threshold = _read_threshold(state)
-    errors = scores - standardize(targets, state)[:, None]
+    errors = scores - standardize(targets, state)[:, None]  # shape (n, 1)
     residuals = np.clip(errors, -threshold, threshold)
     loss = np.minimum(residuals * (errors - residuals / 2), LARGEST_RESIDUAL**2)[:, 0]
     return _Derivatives(loss, residuals, curvatures=np.ones_like(errors), bound=np.full(len(errors), threshold))
@@ -301,7 +301,7 @@ def _huber_derivatives(scores: Floats, targets: Floats, state: State) -> _Deriva
 
 def _tweedie_derivatives(scores: Floats, targets: Floats, state: State, private: bool) -> _Derivatives:
     threshold = _read_threshold(state)
-    scores, amounts = scale_amounts(scores, targets[:, None], state)
+    scores, amounts = scale_amounts(scores, targets[:, None], state)  # both of shape (n, 1)
     # `clipping_root` is the r = √prediction at which the residual r − amount / r equals −threshold. For a smaller
     # prediction the residual is clipped, so the loss continues as a straight line.
     clipping_root = 2 * amounts / (threshold + np.sqrt(threshold**2 + 4 * amounts))

@@ -233,7 +233,7 @@ class AdditiveLearner(SumLearner):
 
     def _start_fit(self, state: State, marginals: Total | None) -> dict[str, Floats]:
         if marginals:
-            noise_sd = marginals.extrapolated.noise_sd
+            noise_sd = marginals.extrapolated.noise_sd  # after scaling up to the rows of all clients
         else:
             noise_sd = self.study.rows / 30  # nothing was counted, so treat the prior histograms as noisy counts
         start = dict(self._newton.start(state, noise_sd / self._marginals.weights))
@@ -247,8 +247,8 @@ class AdditiveLearner(SumLearner):
         """Convert the averaged weights to the "model." tensors that prediction reads, in the target's own unit."""
         fit = AdditiveState(state)
         scale = fit.target_scale
-        average = fit.average_weights
-        effects = np.zeros((self._marginals.size, average.shape[1]))
+        average = fit.average_weights  # shape (features, outputs)
+        effects = np.zeros((self._marginals.size, average.shape[1]))  # shape (nodes, outputs)
         for block in self._blocks:
             effects[block.term.nodes] = block.matrix(fit.basis) @ average[block.features]
 

@@ -67,7 +67,7 @@ class Marginals:
 
     def step(self, state: State, total: Total) -> State:
         """Return the estimated rows at each node, and the learned ranges."""
-        total = total.extrapolated
+        total = total.extrapolated  # scaled up to the rows of all clients
         prior = AdditiveState(state)
         mass = prior.mass.copy()
         ranges = prior.ranges.copy()

@@ -55,7 +55,8 @@ class MulticlassNewton(NoisyNewton):
 
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
         """Correct the last step by the line search, and then take a limited Newton step with momentum."""
-        total = total.extrapolated
+        total = total.extrapolated  # scaled up to the rows of all clients
+        # The gradient has the shape (features, classes), and the curvature (matrices, features, features).
         gradient, _, curvature = layout.unpack(total.values)
         noise_sd = total.noise_sd / layout.gradient_weight
         if layout.matrices:
@@ -84,7 +85,7 @@ class MulticlassNewton(NoisyNewton):
 
 def _search_line(fit: AdditiveState, gradient: Floats, noise_sd: float) -> tuple[Floats, Floats]:
     """Return for each class the part of its last step to keep, by the secant rule, and its next rate."""
-    last_step = fit.velocity
+    last_step = fit.velocity  # shape (features, classes), like the gradients
     descent_before = np.maximum((last_step * fit.previous_gradient).sum(axis=0), _MIN_DESCENT)
     descent_after = (last_step * gradient).sum(axis=0)
     noise_margin = _SLOPE_MARGIN_SDS * noise_sd * np.linalg.norm(last_step, axis=0)

@@ -67,10 +67,10 @@ class Newton(ABC):
             noise_sds: the standard deviation of the noise in each term's marginal counts, the target last.
         """
         marginals = AdditiveState(state)
-        matrices, feature_norm = self._build_features(marginals, noise_sds)
+        matrices, feature_norm = self._build_features(marginals, noise_sds)  # matrices of shape (nodes, features)
         is_active = [np.abs(matrix).max(axis=0) > _ZERO_FEATURE for matrix in matrices]
 
-        counts = marginals.mass[self.target.nodes][:-1]
+        counts = marginals.mass[self.target.nodes][:-1]  # the estimated rows at each class or knot of the target
         weights = np.zeros((self.features, self.outputs))
         scaling = np.array([0.0, 1.0])  # the target's centre and scale
         output_shares = np.ones(1)
@@ -103,8 +103,8 @@ class Newton(ABC):
         matrices = []
         squared_norm = 1.0  # the constant feature
         for index, block in enumerate(self.blocks):
-            if block.fixed is None:
-                mass = marginals.mass[block.term.nodes]
+            if block.fixed is None:  # a column; only the site's block has a preset matrix
+                mass = marginals.mass[block.term.nodes]  # the estimated rows at each node
                 matrix = build_matrix(block, marginals.knots, marginals.ranges[index], mass, noise_sds[index])
                 squared_norm += mass @ (matrix**2).sum(axis=1) / mass.sum()
             else:

@@ -122,7 +122,7 @@ class Term:
         values[missing] = knots[0]
 
         # Counting the knots below each value is faster than a binary search, which mispredicts its branches.
-        is_above = values > knots[1:-1, None]
+        is_above = values > knots[1:-1, None]  # shape (inner knots, n)
         lower = is_above.view(np.uint8).sum(axis=0, dtype=np.uint8).astype(np.intp)
         upper = lower + 1
 

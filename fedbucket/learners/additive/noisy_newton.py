@@ -91,7 +91,7 @@ class NoisyNewton(Newton):
 
     def step(self, layout: FitLayout, state: State, total: Total) -> State:
         """Update the curvature and the clipping threshold, if the round measured them, and take a step."""
-        total = total.extrapolated
+        total = total.extrapolated  # scaled up to the rows of all clients
         fit = AdditiveState(state)
         gradient, residual_squares, curvature = layout.unpack(total.values)
         updates: dict[str, Floats] = {}
@@ -158,7 +158,7 @@ class NoisyNewton(Newton):
             rates: each output's step size. The output's curvature is divided by it.
         """
         active = fit.active > 0
-        gradient = gradient[active]
+        gradient = gradient[active]  # shape (active features, outputs), like `scales` below
         eigenvalues, eigenvectors = np.linalg.eigh(fit.curvature[np.ix_(active, active)])
 
         # All classes share one curvature matrix, which is scaled by each class's share of the variance.

@@ -70,7 +70,7 @@ def _weigh_log_rates(scores: Floats, offsets: Floats, amounts: Floats) -> tuple[
     """
     if not amounts.any():
         return _PRIOR_WEIGHTS, np.zeros(1)
-    _, residuals, curvatures = measure_tweedie_loss(scores + offsets, amounts)
+    _, residuals, curvatures = measure_tweedie_loss(scores + offsets, amounts)  # shape (models, n, 1)
     dispersions = (residuals**2).sum(axis=1) / curvatures.sum(axis=1)
     dispersion = max(float(dispersions.min()), 1e-100)  # above 0 even if a model fits perfectly
 
@@ -86,7 +86,7 @@ def _weigh_values(scores: Floats, targets: NDArray[Any]) -> tuple[Floats, Floats
 
     That solver finds the exact optimum even if one model's predictions are far off.
     """
-    means = scores.mean(axis=1)
+    means = scores.mean(axis=1)  # from shape (models, n, 1) to (models, 1)
     centred = scores[:, :, 0] - means
     deviations = targets - targets.mean()
     best_residual_sd = (deviations - centred).std(axis=1).min()

@@ -67,6 +67,7 @@ class SiteEffects:
         The rows that the absent sites have declared are divided equally among those sites.
         """
         rows = np.maximum(total.values[-self.count :], total.noise_sd / 2) / math.sqrt(_COUNT_SHARE)
+        # `coverage` is the share of the declared rows that the answering sites hold.
         rows[self.find_absent(total)] = (1 - total.coverage) * self._study.rows / max(len(total.absent), 1)
         weight = math.sqrt(1 - _COUNT_SHARE)
         marginals = replace(total, values=total.values[: -self.count] / weight, noise_sd=total.noise_sd / weight)
@@ -85,6 +86,7 @@ class SiteEffects:
         """
         if not total.absent:
             return total
+        # The gradient has the shape (features, outputs), and the curvature (matrices, features, features).
         gradient, statistic, curvature = layout.unpack(total.values)
         fit = AdditiveState(state)
         first_site = self.block.features.start
@@ -137,7 +139,7 @@ class SiteEffects:
         table = self._study.table
         if table.classes:
             target = terms_of(table)[-1]
-            counts = fit.mass[target.nodes][:-1] + _PSEUDO_COUNT
+            counts = fit.mass[target.nodes][:-1] + _PSEUDO_COUNT  # the estimated rows of each class
             shares = counts / counts.sum()
             variance = max(float(np.mean(shares * (1 - shares))), _MIN_VARIANCE)
             slope = variance  # under the logit link, a probability's derivative equals its variance
@@ -156,6 +158,7 @@ def _shrink(effects: Floats, errors: Floats) -> Floats:
     No effect moves by more than its standard error, so that one unusual site among many similar ones stays unusual.
     """
     # Average the shrinkage over the candidate spreads of the true effects, weighted by each candidate's likelihood.
+    # `effects` has the shape (sites, outputs), and `variances` (spreads, sites, 1).
     variances = errors**2 + (_CANDIDATE_SPREADS * errors.min())[:, None, None] ** 2
     deviances = (np.log(variances) + effects**2 / variances).sum(axis=(1, 2))
     likelihoods = np.exp((deviances.min() - deviances) / 2)

@@ -79,7 +79,7 @@ def _compute_loss_and_gradient(
     weights: Floats, features: Floats, targets: NDArray[Any], ridge: float
 ) -> tuple[float, Floats]:
     """Return the summed log loss with its penalty, and the gradient. The intercept is hardly penalised."""
-    scores = features @ weights
+    scores = features @ weights  # (n, features) @ (features, classes)
     rows = np.arange(len(targets))
     scores -= scores.max(axis=1, keepdims=True)
     log_probabilities = scores - np.log(np.exp(scores).sum(axis=1, keepdims=True))

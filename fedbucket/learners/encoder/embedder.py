@@ -120,7 +120,7 @@ class Embedder:
             if isinstance(base, Path):
                 stamp = _stamp_file(base / cell)
             else:
-                stamp = base.stamp(cell)
+                stamp = base.stamp(cell)  # a hash of the remote image's name, version and size
         if stamp is not None:
             cached = self._cache.get(stamp)
             if cached is not None:

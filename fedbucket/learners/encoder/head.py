@@ -26,7 +26,7 @@ def encoder_of(table: Table) -> Encoder:
 
 def embedded_rows(table: Table, rows: Columns) -> Columns:
     """Return the rows that have an embedding. A missing or unreadable input has NaN instead."""
-    embeddings = rows.values[encoder_of(table).column]
+    embeddings = rows.values[encoder_of(table).column]  # shape (n, width)
     is_embedded = np.asarray(np.isfinite(embeddings).all(axis=1))
     if is_embedded.all():
         return rows
@@ -89,7 +89,7 @@ class Head:
 
     def outputs(self, rows: Parsed, /) -> Floats:
         """Return the class probabilities of rows with embeddings; NaN for a row without one."""
-        embeddings = rows[encoder_of(self.table).column].astype(np.float64)
+        embeddings = rows[encoder_of(self.table).column].astype(np.float64)  # shape (n, width)
         is_embedded = np.isfinite(embeddings).all(axis=1, keepdims=True)
         probabilities = self.probabilities(np.where(is_embedded, embeddings, 0.0))
         return np.where(is_embedded, probabilities, np.nan)

@@ -126,7 +126,7 @@ class HeadLearner(SumLearner):
         kind = self.plan[round_].kind
         rows = embedded_rows(table, rows)
         head = Head.from_state(table, state)
-        embeddings = rows.values[encoder_of(table).column].astype(np.float64)
+        embeddings = rows.values[encoder_of(table).column].astype(np.float64)  # shape (n, width)
         targets = rows.values[table.target]
         weights = rows.weights
 
@@ -152,7 +152,7 @@ class HeadLearner(SumLearner):
         if kind == "evaluation":
             return self._evaluation.step(self._evaluation_index(round_), state, total)
         if kind == "centre":
-            return self._centre(total.extrapolated)
+            return self._centre(total.extrapolated)  # scaled up to the rows of all clients
         if kind == "whiten":
             return self._whiten(total.extrapolated, rows)
         if kind == FIT:
@@ -164,8 +164,8 @@ class HeadLearner(SumLearner):
 
         Without noise, each class's misfit (its sum of squared clipped residuals) and row count are appended.
         """
-        lookahead_weights = state.weights + _MOMENTUM * state.velocity
-        residuals = class_probabilities(multiply(features, lookahead_weights))
+        lookahead_weights = state.weights + _MOMENTUM * state.velocity  # shape (features, classes)
+        residuals = class_probabilities(multiply(features, lookahead_weights))  # shape (n, classes)
         residuals[np.arange(len(targets)), targets] -= 1
         residuals = limit_norms(residuals, _RESIDUAL_CLIP)
         gradient = (features.T @ (residuals * row_weights[:, None])).ravel()
@@ -207,7 +207,7 @@ class HeadLearner(SumLearner):
         """Return the directions whose variance stands out from the noise, and how much to damp each."""
         eigenvalues, vectors = np.linalg.eigh(_unpack_triangle(total.values, self._width))
         eigenvalues = eigenvalues[-self._rank :]
-        vectors = vectors[:, -self._rank :]
+        vectors = vectors[:, -self._rank :]  # shape (width, rank): those with the largest eigenvalues
         noise_edge = total.noise_sd * math.sqrt(2 * self._width)  # the largest eigenvalue of noise alone
         signal = np.sqrt(np.maximum(eigenvalues, noise_edge) ** 2 - noise_edge**2)
         ridge = _NOISE_RIDGE * noise_edge + _ROW_RIDGE * rows / self._width

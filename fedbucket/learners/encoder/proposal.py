@@ -137,9 +137,10 @@ def propose_encoder(
         "encoder": encoder.model_dump(mode="json"),
         "columns": columns | {target: {"kind": "category", "levels": classes}},
     }
-    rare_classes = sorted(target_counts.words.keys() - classes)
+    rare_classes = sorted(target_counts.words.keys() - classes)  # `words` counts the rows with each value
     doubtful = _find_text_doubts(sites, target, encoder) if reads == "text" else {}
     table = validate(Table, content, str(sites.files[0]))
+    # `absent` is the number of rows without a target.
     return SchemaProposal(table, ignored | sites.partial, rare_classes, target_counts.absent, doubtful, persons=persons)
 
 
@@ -184,6 +185,7 @@ def _find_image_column(sites: Sites) -> str:
 def _choose_classes(sites: Sites, target: str, counts: ValueCounts) -> list[str]:
     """Return the classes that occur in enough persons for their names to appear in the shared schema."""
     rows_by_value = counts.words
+    # `holders` counts the persons with a value. `common` lists the values that enough persons share to be published.
     largest = {text for text, _ in rows_by_value.most_common(2) if counts.holders(text) >= _MIN_CLASS_PERSONS}
     levels = sorted({*counts.common(), *largest} - {""})
     covers_most_rows = 2 * sum(rows_by_value[level] for level in levels) >= rows_by_value.total()

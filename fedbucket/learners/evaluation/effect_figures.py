@@ -85,7 +85,7 @@ def present_sites(effects: Sequence[SiteEffect], table: Table, names: Names) -> 
 
 def _plot_pair(pair: PairEffect, colour_limit: float, table: Table, names: Names) -> HeatMap:
     first, second = pair.columns
-    first_points, second_points = pair.at
+    first_points, second_points = pair.at  # the values of each column at which the effect is given
     first_labels = _label_points(table.columns[first].kind, first_points)
     second_labels = _label_points(table.columns[second].kind, second_points)
     first_axis = names.with_unit(first)

@@ -41,7 +41,7 @@ def _list_effect_rows(table: Table, effect: Effect) -> Iterator[tuple[Any, ...]]
     points = [
         (_format_point(table, effect.column, at), values) for at, values in zip(effect.at, effect.values, strict=True)
     ]
-    if effect.otherwise and effect.kind == "category":
+    if effect.otherwise and effect.kind == "category":  # the effect of an unlisted category or a missing number
         points.append(("(any other)", effect.otherwise))
     elif effect.otherwise and any(effect.otherwise):
         points.append(("(missing)", effect.otherwise))

@@ -41,12 +41,12 @@ class RiskBins:
     @cached_property
     def risks(self) -> Floats:
         """A typical prediction in each bin."""
-        return np.asarray(expit(self._typical_logits).mean(axis=1))
+        return np.asarray(expit(self._typical_logits).mean(axis=1))  # the logits have the shape (bins, points)
 
     @cached_property
     def losses(self) -> Floats:
         """A typical log loss, by outcome. Within a bin, rows with the outcome tend to have the higher predictions."""
-        losses = _log_losses_by_outcome(self._typical_logits)
+        losses = _log_losses_by_outcome(self._typical_logits)  # shape (2, bins, points)
         likelihoods = np.exp(-losses)
         return np.asarray(np.average(losses, axis=2, weights=likelihoods))
 
@@ -56,13 +56,13 @@ class RiskBins:
 
         It does not fall with the number of rows, because all rows of a bin may have the same prediction.
         """
-        differences = expit(self._possible_logits) - self.risks[:, None]
+        differences = expit(self._possible_logits) - self.risks[:, None]  # shape (bins, points)
         return np.asarray(np.sqrt(np.square(differences).mean(axis=1)))
 
     @cached_property
     def loss_sds(self) -> Floats:
         """The uncertainty of `losses` as each bin's mean log loss, by outcome."""
-        differences = _log_losses_by_outcome(self._possible_logits) - self.losses[..., None]
+        differences = _log_losses_by_outcome(self._possible_logits) - self.losses[..., None]  # shape (2, bins, points)
         return np.asarray(np.sqrt(np.square(differences).mean(axis=2)))
 
     @cached_property
@@ -128,12 +128,12 @@ def _fit_normal(cell_middles: Floats, counts: Floats, noise_sd: float) -> Floats
     """
     # The candidates are normal densities on a grid of means and standard deviations.
     means, sds = np.meshgrid(np.arange(-8, 8.1, 0.5), np.geomspace(0.4, 6, 8))
-    z_scores = (cell_middles - means.reshape(-1, 1)) / sds.reshape(-1, 1)
+    z_scores = (cell_middles - means.reshape(-1, 1)) / sds.reshape(-1, 1)  # shape (candidates, cells)
     densities = np.exp(-np.square(z_scores) / 2) + 1e-4  # the floor leaves some mass in every cell
     densities /= densities.sum(axis=1, keepdims=True)
 
     # Scale each candidate to the counts by least squares, and weight it by its likelihood.
-    binned = densities.reshape(len(densities), -1, _CELLS_PER_BIN).sum(axis=2)
+    binned = densities.reshape(len(densities), -1, _CELLS_PER_BIN).sum(axis=2)  # shape (candidates, bins)
     fitted_rows = np.maximum(binned @ counts / np.square(binned).sum(axis=1), noise_sd + 1)
     variance = noise_sd**2 + 1 + (0.1 * counts.max()) ** 2  # the last term allows for log-odds that are not normal
     negative_log_likelihoods = np.square(counts - fitted_rows[:, None] * binned).sum(axis=1) / (2 * variance)

@@ -55,7 +55,7 @@ def evaluate_risks(total: RiskCounts, largest_error: float = LARGEST_ERROR) -> E
         largest_error: the standard error beyond which the AUC is withheld.
     """
     is_binary = len(total.counts) == 1
-    pooled = total.counts.sum(axis=0)
+    pooled = total.counts.sum(axis=0)  # from shape (outputs, 2, bins) to (2, bins): negative rows, then positive rows
     noise_variance = len(total.counts) * total.noise_sd**2
     is_row = np.ones(pooled.shape)  # 1 for the cells that together count each row once
     if not is_binary:
@@ -81,7 +81,7 @@ def count_expected(total: RiskCounts) -> Estimate:
     The interval covers the noise and the binning. It extends mainly upwards, because the last bin is open-ended,
     whereas no prediction lies below its bin's lower edge.
     """
-    rows = total.counts[0].sum(axis=0)
+    rows = total.counts[0].sum(axis=0)  # from shape (2, bins) to (bins,)
     binning_sd = float(np.linalg.norm(total.bins.risk_sds * np.maximum(rows, 0)))
     offset = _shrink_offset(total.risk_offset, binning_sd)
     # A bin's rows are the sum of two noised counts, hence the factor √2.
@@ -104,7 +104,7 @@ def _estimate_mean_auc(total: RiskCounts, largest_error: float) -> Estimate | st
     A class whose count is lost in the noise could have any AUC from 0 to 1, and widens the interval accordingly.
     """
     # An output is visible if its numbers of positive and of negative rows both stand out from the noise.
-    bin_count = total.counts.shape[2]
+    bin_count = total.counts.shape[2]  # the counts have the shape (outputs, 2, bins)
     min_rows = _SIGNIFICANT_SDS * total.noise_sd * math.sqrt(bin_count)
     is_visible = (total.counts.sum(axis=2) > max(min_rows, _EMPTY_COUNT)).all(axis=1)
     if is_visible.sum() <= len(is_visible) / 2:
@@ -186,7 +186,7 @@ def _estimate_log_loss(total: RiskCounts, is_row: Floats, counts: Floats, noise_
 
 def _predicted_over_observed(total: RiskCounts, counts: Floats, noise_variance: float) -> Estimate | str:
     """Return the expected number of events divided by the observed number, or why that ratio is withheld."""
-    binning_sds = total.bins.risk_sds * np.maximum(counts.sum(axis=0), 0)
+    binning_sds = total.bins.risk_sds * np.maximum(counts.sum(axis=0), 0)  # `counts` has the shape (2, bins)
     offset = _shrink_offset(total.risk_offset, float(np.linalg.norm(binning_sds)))
     ratio = estimate_ratio(
         total.bins.risks, _POSITIVES, counts, np.full(counts.shape, noise_variance), offset, sampled=True
@@ -226,7 +226,7 @@ def _list_calibration_bins(total: RiskCounts, counts: Floats, noise_variance: fl
     """Yield up to ten groups of neighbouring bins. A group is skipped if its observed share is too uncertain."""
     ends = np.concatenate([[0.0], total.bins.edges, [1.0]])
     for group in np.array_split(np.arange(counts.shape[1]), min(counts.shape[1], _CALIBRATION_GROUPS)):
-        non_events, events = counts[:, group].sum(axis=1).tolist()
+        non_events, events = counts[:, group].sum(axis=1).tolist()  # `counts` has the shape (2, bins)
         noise_sd = math.sqrt(len(group) * noise_variance)
         share = estimate_share(estimate_from_sd(events, noise_sd), estimate_from_sd(non_events, noise_sd))
         if share is not None and share.width <= _WIDEST_SHARE:

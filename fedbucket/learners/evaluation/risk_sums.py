@@ -124,7 +124,7 @@ class RiskSums:
         offset_sums = total.values[-len(_OFFSET_WEIGHTS) :]
         # The scales undo the weights and divisions of `sum_rows`.
         scale = math.sqrt(self._outputs) / _HISTOGRAM_WEIGHT
-        counts = scale * histogram_sums.reshape(self._shape)
+        counts = scale * histogram_sums.reshape(self._shape)  # shape (outputs, 2, bins)
         noise_sd = scale * total.noise_sd
         counted_edges = EvaluationState(state).edges
         offset_scales = _read_offset_bounds(state, _read_bins(counted_edges)) / _OFFSET_WEIGHTS
@@ -150,7 +150,7 @@ def read_risk_counts(state: State) -> RiskCounts:
     stored = EvaluationState(state)
     bins = _read_bins(stored.counted_edges)
     loss_offset, risk_offset = (estimate_from_sd(value, noise_sd) for value, noise_sd in stored.offsets.tolist())
-    counts = stored.counts[..., : len(bins.edges) + 1]
+    counts = stored.counts[..., : len(bins.edges) + 1]  # shape (outputs, 2, bins), without the padding
     return RiskCounts(bins, counts, stored.noise_sd, loss_offset, risk_offset)
 
 
@@ -174,6 +174,7 @@ def _find_reach(counts: Floats, noise_sd: float, bins: RiskBins) -> float:
     `bins`.
     """
     # A bin is occupied if its count exceeds four standard deviations of noise, plus a tolerance for rounding.
+    # `counts` has the shape (outputs, 2, bins).
     is_occupied = counts.sum(axis=0) > 4 * noise_sd * math.sqrt(len(counts)) + 1e-3
     # The largest possible loss in each bin, for rows without the outcome and for rows with it. The log loss of a very
     # wrong prediction is about the magnitude of its log-odds.

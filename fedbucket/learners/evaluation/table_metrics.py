@@ -46,7 +46,7 @@ def _measure_regression(predictions: Floats, targets: NDArray[Any]) -> Metrics:
 
 
 def _measure_classification(probabilities: Floats, targets: NDArray[Any]) -> Metrics:
-    """Return the metrics of class probabilities.
+    """Return the metrics of class probabilities of shape (n, classes).
 
     With two classes, calibration is measured for the positive class. With more, each row's most probable class is used.
     """

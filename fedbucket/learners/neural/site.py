@@ -92,7 +92,7 @@ class NeuralSite(Site[Module]):
     def check(self) -> PreflightResult:
         if self.schema is not None and not self.access.is_table_judged:
             refuse_unfit(self.source, self.schema)
-        return self._training.look(self.settings)
+        return self._training.look(self.settings)  # runs the preflight checks
 
     def estimate_round(self) -> RoundTime | None:
         if self._task.trains_itself:

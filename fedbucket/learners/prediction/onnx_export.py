@@ -212,7 +212,7 @@ def _add_outputs(graph: Graph, model: TableModel, scores: str) -> list[ValueInfo
         graph.nodes.append(helper.make_node("Identity", [value], [name]))
         return helper.make_tensor_value_info(name, kind, ["rows", *shape])
 
-    if not model.classes:
+    if not model.classes:  # `scores` has the shape (n, 1) here, and (n, classes) otherwise
         # `is_regression` means a GLM or a survival model, and not every model with a numeric target.
         reports_coefficients = model.table.is_regression
         if model.table.never_negative and not reports_coefficients:

@@ -48,7 +48,7 @@ def write_predictions(model: TableModel, path: str | Path, keep: Sequence[str], 
     check = InputCheck(model.table, model.ranges)
     writer.writerow(escape_formulas([*keep, *names]))
     for block, kept_columns in read_blocks_to_score(path, model.table, keep):
-        outputs = model.score_block(block, check)
+        outputs = model.score_block(block, check)  # shape (n, classes), or (n, 1) without classes
         columns = [escape_formulas(cells) for cells in kept_columns.values()]
         if model.classes:
             columns.append(escape_formulas(model.decide(outputs)))

@@ -269,7 +269,7 @@ class TableModel:
         return outputs
 
     def decide(self, outputs: Floats) -> NDArray[Any]:
-        """Return the predictions for the outputs of `score_block`."""
+        """Return the predictions for the outputs of `score_block`, which have the shape (n, classes) or (n, 1)."""
         if self.classes:
             return np.asarray(np.array(self.classes, object)[outputs.argmax(axis=1)])
         return outputs[:, 0]

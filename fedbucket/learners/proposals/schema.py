@@ -110,6 +110,7 @@ def retarget(schema: Table, model: str, target: str, kept: set[str]) -> dict[str
         "target": target,
         "task": "classification" if has_classes else "regression",
         "ignore": [*schema.ignore, *dropped],
+        # Columns whose range or levels came from data.
         "learned": [name for name in schema.learned if name not in dropped],
     }
 

@@ -206,7 +206,7 @@ class ExactLearner(SumLearner):
             start = chunk_rows.stop
             chunk_likelihood, chunk_information, scores = self._likelihood(state, chunk, responses[chunk_rows])
             log_likelihood += chunk_likelihood
-            gradient += scores.sum(axis=0)
+            gradient += scores.sum(axis=0)  # `scores` has the shape (rows, terms)
             information += chunk_information
             goodness += self._sum_goodness(state, chunk, responses[chunk_rows], chunk_likelihood)
             if self._table.person:
@@ -381,11 +381,11 @@ class ExactLearner(SumLearner):
         eigenvalues, eigenvectors = np.linalg.eigh(unit_diagonal)
         is_nonzero = eigenvalues > _SINGULAR_EIGENVALUE
 
-        directions = scales[:, None] * eigenvectors[:, is_nonzero]
+        directions = scales[:, None] * eigenvectors[:, is_nonzero]  # shape (fitted terms, rank)
         inverse = np.zeros_like(information)
         inverse[self._fitted_terms, self._fitted_terms] = (directions / eigenvalues[is_nonzero]) @ directions.T
 
-        null_space = eigenvectors[:, ~is_nonzero]
+        null_space = eigenvectors[:, ~is_nonzero]  # shape (fitted terms, fitted terms − rank)
         aliased = np.zeros(self._terms, np.bool_)
         aliased[self._fitted_terms] = np.square(null_space).sum(axis=1) > _ALIASED_SHARE
         return inverse, aliased, int(is_nonzero.sum())

@@ -96,6 +96,7 @@ class LifeTable:
 
     def count(self, counts: Floats) -> tuple[float, float]:
         """Return the numbers of rows and of events in a total of `sum_rows`. Events after the grid are not counted."""
+        # Each group's cells start with the events of each interval, so `events` has the shape (groups, intervals).
         events = counts.reshape(len(self.groups), -1)[:, : len(self.grid) - 1]
         return float(counts.sum()), float(events.sum())
 

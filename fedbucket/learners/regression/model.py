@@ -98,6 +98,7 @@ class RegressionModel:
         inseparable = codes == Withheld.INSEPARABLE
         # Converting to the columns' own units mixes an interaction into its main effects, so withhold those too.
         if inseparable.any():
+            # The conversion matrix has the shape (reported terms, fitted terms).
             depends = (self.design.to_own_units(self.state)[:, inseparable] != 0).any(axis=1)
             codes = np.where(depends, Withheld.INSEPARABLE, codes)
         # Replace any code that is not a member of `Withheld`.
@@ -114,12 +115,12 @@ class RegressionModel:
         fit = ClippedState(self.state)
         is_site = self.design.is_intercept[1:]  # a mask over the slopes: all terms after the overall intercept
         # `late_information` is the whitened information, summed over all rows in each of the fit's last rounds.
-        expected_information = fit.tally.rounds * fit.scale.rows
+        expected_information = fit.tally.rounds * fit.scale.rows  # `tally.rounds` counts those rounds
         eigenvalues, eigenvectors = np.linalg.eigh(fit.late_information / max(expected_information, 1.0))
         # Each row writes one slope's error as a combination of independent errors.
         errors = fit.whitening.T[: len(is_site)] @ eigenvectors / np.sqrt(np.maximum(eigenvalues, _MIN_INFORMATION))
 
-        site_basis, _ = np.linalg.qr(errors[is_site].T)
+        site_basis, _ = np.linalg.qr(errors[is_site].T)  # shape (parameters, site effects)
         explained_variances = np.square(errors @ site_basis).sum(axis=1)
         variances = np.maximum(np.square(errors).sum(axis=1), 1e-100)  # the floor prevents a division by 0
         shares = explained_variances / variances

@@ -67,7 +67,7 @@ def baseline_table(study: Counting, state: State, sites: Mapping[str, State] | N
         names = _name_site_groups(list(sites), names)
 
     counted_table = study.learner.study.table
-    by = counted_table.baseline.by if counted_table.baseline else None
+    by = counted_table.baseline.by if counted_table.baseline else None  # the column that defines the groups
     lines = _list_lines(study, [list(part.values()) for part in parts], overall, by)
     return {
         "by": by,

@@ -81,7 +81,7 @@ def reconcile_counts(
     """
     if not sizes[0].error:
         return [list(level) for level in counts]
-    values = np.array([[count.rows.value for count in level] for level in counts])
+    values = np.array([[count.rows.value for count in level] for level in counts])  # shape (levels, 1 + groups)
     z_scores = values / np.array([[count.rows.error for count in level] for level in counts])
     is_present = z_scores.max(axis=1) > threshold
     is_used = np.ones(len(counts), np.bool_)
@@ -120,7 +120,7 @@ def _project_cells(cells: Floats, level_totals: Floats, group_totals: Floats) ->
     group_shifts = np.zeros(len(group_totals))
     for _ in range(_MAX_ITERATIONS):
         level_shifts = _find_shifts(cells + group_shifts, level_totals)
-        shifted = cells + level_shifts[:, None]
+        shifted = cells + level_shifts[:, None]  # shape (levels, groups)
         group_shifts = _find_shifts(shifted.T, group_totals)
         projected: Floats = np.maximum(shifted + group_shifts, 0)
         if np.abs(projected.sum(axis=1) - level_totals).max() < _MARGIN_TOLERANCE:

@@ -49,7 +49,7 @@ class HistogramLearner(SumLearner):
                 self._histogram_sizes.append(len(column.levels) + 1)
             else:
                 self._histogram_sizes.append(most_edges + 2)
-        self._by = study.table.baseline.by if study.table.baseline else None
+        self._by = study.table.baseline.by if study.table.baseline else None  # the column that defines the groups
         self.groups = [0] if self._by is None else study.table.possible_levels(self._by)
 
     @property
@@ -66,7 +66,7 @@ class HistogramLearner(SumLearner):
         stored = StatisticsState(state)
         all_counts = stored.counts
         if members is not None and len(members) < len(self.groups):
-            selected_sums = stored.group_sums[members].sum(axis=0)
+            selected_sums = stored.group_sums[members].sum(axis=0)  # `group_sums` has one row per group
             all_counts = selected_sums[: len(stored.counts)]  # a group's sums start with its histogram counts
         column_counts = np.split(all_counts, np.cumsum(self._histogram_sizes)[:-1])
         padded_edges = dict(zip(self._numeric, stored.edges, strict=True))

@@ -42,7 +42,7 @@ def split_full_bins(edges: Floats, learned: Distribution, most: int) -> Floats:
     Equal bins alone would put every quartile of a skewed column into the first bin.
     """
     least_width = NARROW * float(np.diff(edges).max())
-    least_rows = learned.mass.sum() / most
+    least_rows = learned.mass.sum() / most  # `mass` has the estimated rows in each interval
     for _ in range(most - len(edges)):
         cut = _cut_fullest_bin(edges, learned, least_rows, least_width)
         if cut is None:

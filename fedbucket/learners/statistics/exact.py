@@ -89,7 +89,7 @@ class ExactStatisticsLearner(HistogramLearner):
         """Return the moments, the counts below each bracket's cuts and, in the last round, the histograms."""
         groups = self._split_by_group(rows)
         row_sets = [rows] if self._by is None else [rows, *groups]
-        means = StatisticsState(state).moments[..., 1]
+        means = StatisticsState(state).moments[..., 1]  # shape (row sets, numeric columns)
         moments = np.zeros((*self._shape, 3))
         counts_below = np.zeros((*self._brackets_shape, self._parts + 1))
         for row_set, members in enumerate(row_sets):
@@ -117,6 +117,7 @@ class ExactStatisticsLearner(HistogramLearner):
         digits, counts_below, counts = np.split(values, [self._moments_end, self._search_end])
 
         # The sums are of deviations from the previous means.
+        # Each of the three has the shape (row sets, numeric columns).
         sizes, sums, squares = np.moveaxis(narrow(digits).reshape(*self._shape, 3), -1, 0)
         shifts = sums / np.maximum(sizes, 1)
         means = previous.moments[..., 1] + shifts

@@ -30,7 +30,7 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
     count_margin = Z * learner.count_scale * study.noise_at(learner.plan[-1].share)
 
     margin_points = {"overall": 100 * count_margin / study.rows}
-    by = table.baseline.by if table.baseline else None
+    by = table.baseline.by if table.baseline else None  # the column that defines the groups
     group_factor = 1.0
     if by is not None:
         # A group has 1 / levels of the rows, and 1 / √groups of the noise in a count over all groups.

@@ -123,6 +123,7 @@ class StatisticsLearner(HistogramLearner):
 
     def _measured_sums(self, state: State, members: list[int], histograms: Histograms) -> dict[str, MeasuredSum]:
         """Return each numeric column's sum of clipped and scaled values, over the groups with these indices."""
+        # `group_sums` has one row per group: its histogram counts, and then these sums.
         sums = StatisticsState(state).group_sums[members].sum(axis=0)[sum(self._histogram_sizes) :]
         limits = self.mean_limits(state)
         rows = count_rows([counts for _, counts in histograms.values()], self.noise_sd(state, members))
@@ -169,6 +170,7 @@ class StatisticsLearner(HistogramLearner):
         """Return the number of bins that balances a quantile's noise, which grows with √bins, and its binning error."""
         rows = float(self.study.rows)
         if learned:
+            # A distribution's `mass` has the estimated rows in each of its intervals.
             rows = float(np.median([distribution.mass.sum() for distribution in learned.values()]))
         noise_sd = self.count_scale * self.study.noise_at(self.plan[-1].share)
         rows_per_noise = rows / max(noise_sd, 1e-9)  # finite even without noise

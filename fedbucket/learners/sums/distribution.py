@@ -188,7 +188,7 @@ def _likelihood_ratios(counts: Floats, noise_sd: float, rows: int) -> Floats:
     sizes = np.geomspace(noise_sd, max(rows, 2 * noise_sd), _CANDIDATE_SIZES)
     sds = np.hypot(noise_sd, sizes * math.log(sizes[1] / sizes[0]))  # widened to cover the gaps between the sizes
     z_if_empty = np.clip(counts / noise_sd, -10, 10)[:, None]  # beyond these limits, the answer is certain
-    z_if_occupied = (z_if_empty * noise_sd - sizes) / sds
+    z_if_occupied = (z_if_empty * noise_sd - sizes) / sds  # shape (bins, sizes)
     ratios_by_size = noise_sd / sds * np.exp((z_if_empty**2 - z_if_occupied**2) / 2)
     return np.asarray(ratios_by_size.mean(axis=1))
 
@@ -196,7 +196,7 @@ def _likelihood_ratios(counts: Floats, noise_sd: float, rows: int) -> Floats:
 def _forward_backward(ratios: Floats) -> Floats:
     """Return each bin's posterior probability of state 1 (occupied), as opposed to state 0 (empty)."""
     transitions = np.array([[1 - _RUN_START_PRIOR, _RUN_START_PRIOR], [_RUN_END_PRIOR, 1 - _RUN_END_PRIOR]])
-    evidence = np.column_stack([np.ones(len(ratios)), ratios])
+    evidence = np.column_stack([np.ones(len(ratios)), ratios])  # shape (bins, 2 states)
 
     forward = np.empty_like(evidence)
     belief = transitions[0]

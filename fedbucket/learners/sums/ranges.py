@@ -75,7 +75,7 @@ class RangeFinder:
         return {
             "ranges.cuts": np.reshape(grids, (len(grids), _MAX_EDGES)),
             "ranges.edges": np.zeros((len(grids), _MAX_CELLS + 1)),
-            "ranges.mass": np.zeros((len(grids), _MAX_CELLS)),
+            "ranges.mass": np.zeros((len(grids), _MAX_CELLS)),  # the estimated rows between neighbouring edges
         }
 
     def sum_rows(self, state: State, rows: Columns) -> Floats:
@@ -86,12 +86,12 @@ class RangeFinder:
             bins = np.searchsorted(np.sort(cuts), values, "right")
             weights = np.where(np.isnan(values), 0.0, rows.weights)
             counts.append(np.bincount(bins, weights, minlength=_MAX_EDGES + 1))
-        scaled_counts = np.array(counts) / self._scales[:, None]
+        scaled_counts = np.array(counts) / self._scales[:, None]  # shape (columns, bins)
         return np.asarray(scaled_counts.ravel(), np.float64)
 
     def step(self, state: State, total: Total) -> State:
         """Return the estimates after a histogram, and the cuts of the next one."""
-        total = total.extrapolated
+        total = total.extrapolated  # scaled up to the rows of all clients
         counts = self._scales[:, None] * total.values.reshape(-1, _MAX_EDGES + 1)
         noise_sds = self._scales * total.noise_sd
         estimates = []

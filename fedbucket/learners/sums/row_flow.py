@@ -165,7 +165,7 @@ class FlowCountingLearner(SumLearner):
         sds = total.noise_sd * scales
 
         previous = FlowState(state)
-        if total.noise_sd and total.coverage == previous.coverage == 1:
+        if total.noise_sd and total.coverage == previous.coverage == 1:  # both counts include all sites
             # An inverse-variance mean. All fates have the same ratio of variances, so the first gives the weight.
             previous_variance = previous.noise_sds[0] ** 2
             weight = previous_variance / (previous_variance + sds[0] ** 2)

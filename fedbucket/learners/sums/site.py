@@ -97,7 +97,7 @@ class SumSite(Site[Predictor]):
 
     def update(self, assignment: Assignment, /) -> Learned:
         """Return the round's sum. The work on images or texts pauses when the time is up, and resumes from caches."""
-        self._saves = assignment.saves
+        self._saves = assignment.saves  # the round's checkpoints
         try:
             return self._sums(assignment)
         finally:

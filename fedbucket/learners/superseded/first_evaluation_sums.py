@@ -85,7 +85,7 @@ class FirstEvaluationSums:
             return {"evaluation.threshold": np.array([_find_threshold(total.values, total.noise_sd)])}
         if self._table.classes:
             scale = math.sqrt(self._outputs)
-            counts = scale * total.values.reshape(self._shape)
+            counts = scale * total.values.reshape(self._shape)  # shape (outputs, 2, bins)
         else:
             scale = math.sqrt(MOMENTS)
             counts = scale * total.values[:MOMENTS]
@@ -120,7 +120,7 @@ def used_bins(edges: Floats, counts: Floats) -> tuple[Floats, Floats]:
 
 def _next_edges(counts: Floats, noise_sd: float) -> Floats:
     """Return edges that divide the rows of a class and the other rows about evenly, as finely as the noise allows."""
-    _, counts = used_bins(pad(_LOGITS, _EDGE_COUNT), counts)
+    _, counts = used_bins(pad(_LOGITS, _EDGE_COUNT), counts)  # shape (outputs, 2, bins)
     limits = np.concatenate([[_LOGITS[0] - 1], _LOGITS, [_LOGITS[-1] + 1]])
     outputs = len(counts)
     rows = counts.sum(axis=(0, 1))  # per bin, over both histograms of every output

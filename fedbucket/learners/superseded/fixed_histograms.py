@@ -59,7 +59,7 @@ def bins(table: Table) -> dict[str, Bins]:
             edges = np.empty(0)
             size = len(column.levels) + 1
         else:
-            edges = _edges(column, learned=name in table.learned)
+            edges = _edges(column, learned=name in table.learned)  # whether the range came from a client's data
             size = len(edges) + 2  # n edges make n + 1 bins, and missing values have another
         layouts[name] = Bins(start, edges, size)
         start += size

@@ -136,7 +136,7 @@ class PrivateLearner(SumLearner):
             case "ranges":
                 return self._standardise({**state, **self._ranges.step(state, total)})
             case "gram":
-                return self._initialize_fit(state, total.extrapolated)
+                return self._initialize_fit(state, total.extrapolated)  # scaled up to the rows of all clients
             case "curves":
                 return LifeTable(self._table).step(total)
         fitted = self._fit(round_, state, total)
@@ -300,7 +300,7 @@ class PrivateLearner(SumLearner):
         eigenvalues, eigenvectors = np.linalg.eigh(meat * fit.cap / self._sums.least_bound / fit.late_coverage)
         noise_variance = fit.late_noise_variance / fit.late_rounds**2
         score_covariance = eigenvectors * (np.maximum(eigenvalues, 0) + noise_variance) @ eigenvectors.T
-        bread = fit.whitening @ inverse[: self._terms]
+        bread = fit.whitening @ inverse[: self._terms]  # shape (terms, parameters)
         covariance = bread @ score_covariance @ bread.T
 
         last_step = np.abs(fit.whitening @ step[: self._terms])

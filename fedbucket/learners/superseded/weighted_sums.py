@@ -96,7 +96,7 @@ class PrivateSums(BoundedResponses):
         """Clip each row to norm 1, and return the Gram matrix and the totals of rows, responses and exposures."""
         rows = self.design.complete_rows(rows)
         table = self.design.table
-        matrix = self.design.matrix(state, rows.values) / self.typical_norm
+        matrix = self.design.matrix(state, rows.values) / self.typical_norm  # shape (n, terms)
         matrix /= np.maximum(1, _norms(matrix))[:, None]
         _, largest_response = self.response_range
         response = self.response(rows) / largest_response
@@ -120,7 +120,7 @@ class PrivateSums(BoundedResponses):
         fit = WeightedState(state)
         whitening = np.clip(fit.whitening, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
         weights = np.clip(fit.weights, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
-        inputs = _multiply(self.design.matrix(state, rows.values), whitening)
+        inputs = _multiply(self.design.matrix(state, rows.values), whitening)  # shape (n, terms)
         linear_predictors = _multiply(inputs, weights[:terms, None])[:, 0]
         norms = _norms(inputs)
         squared_norms = np.square(norms)
@@ -130,6 +130,7 @@ class PrivateSums(BoundedResponses):
             evaluated = self._evaluate_hazards(rows, linear_predictors, weights[terms:], floored_norms)
         else:
             evaluated = self._evaluate_glm(rows, linear_predictors, floored_norms)
+        # The residuals and variances have the shape (n, intervals), or (n, 1) for a GLM.
         residuals, variances, max_variances, bounds = evaluated
 
         cap = float(np.clip(fit.cap, *CAPS))
@@ -191,6 +192,7 @@ class PrivateSums(BoundedResponses):
 
     def _outer_sum(self, inputs: Floats, weights: Floats) -> Floats:
         """Return Σ over rows and intervals of weight·aaᵀ, where a is the row with its interval's indicator."""
+        # `inputs` has the shape (n, terms). `weights` has the shape (n, intervals), or (n, 1) for a GLM.
         term_block = inputs.T @ (weights.sum(axis=1, keepdims=True) * inputs)
         if not self.pieces:
             return np.asarray(term_block)

@@ -42,7 +42,7 @@ def share_with_children(task: ImportedTask | None) -> Iterator[None]:
     # A class is sent to a child by its qualified name, so that name must resolve to this task's module. Restore the
     # modules, in case a later load of the task has replaced them.
     sys.modules.update(task.modules)
-    source = task.source
+    source = task.source  # `source.others` holds the task's files other than its main module
     table = task.table.to_bytes() if task.table else None
     arguments = (str(source.path.absolute()), source.code, dict(source.others), source.is_approved, table)
     with private_scratch() as folder:

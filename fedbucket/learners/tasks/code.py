@@ -48,7 +48,7 @@ class TaskSource(TaskFiles):
         if self.is_approved:
             guard_folder(self.path.parent)
             guard_folder(self.path.resolve().parent)
-        if self.others or self.is_approved:
+        if self.others or self.is_approved:  # `others` holds the task's files other than its main module
             return create_main_module(self, {"TABLE": table})
         name = f"{PREFIX}{self.path.stem}"
         spec = importlib.util.spec_from_file_location(name, self.path)

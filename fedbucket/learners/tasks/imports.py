@@ -70,6 +70,7 @@ class _TaskImporter(MetaPathFinder, Loader):
         identity = f"{files.sha256} {self._folder}".encode(errors="replace")
         self.package = PREFIX + sha256(identity)[:16]
         self.main = files.path.stem.replace(".", "_")
+        # `others` holds the content of each file other than the main module, by its relative path.
         self._sources = {name: code for name, code in files.others.items() if name.endswith(".py")}
         self._top_level_names = {self.main} | {name.partition("/")[0].removesuffix(".py") for name in self._sources}
 

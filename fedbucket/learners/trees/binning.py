@@ -133,7 +133,7 @@ class BinFinder:
 
         The parent's spans are not trusted, so the lower edges are forced into ascending order.
         """
-        starts, ends, cell_counts = spans.T
+        starts, ends, cell_counts = spans.T  # `spans` has the shape (spans, 3)
         cells_per_span = np.clip(cell_counts, 0, self._zoom_cells).astype(np.intp)
         span_of_cell = np.repeat(np.arange(len(spans)), cells_per_span)[: self._zoom_cells]
         first_cells = np.cumsum(cells_per_span) - cells_per_span

@@ -86,7 +86,7 @@ class Forest:
             return np.clip(state[f"model.{name}"][trees], low, high).astype(np.intp)
 
         made_in = integers("steps", 0, schedule.rounds)
-        columns = integers("columns", UNUSED, len(schedule.bins) - 1)
+        columns = integers("columns", UNUSED, len(schedule.bins) - 1)  # shape (trees, SPLITS)
         # A split counts only if all earlier splits of its tree count too.
         is_made = np.logical_and.accumulate((columns != UNUSED) & (made_in < steps), axis=1)
         stored = TreesState(state)

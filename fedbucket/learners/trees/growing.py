@@ -70,13 +70,14 @@ def grow(table: Table, schedule: Schedule, state: State, total: Floats) -> State
         leaves = open_leaves(forest, growth, step)
         if not len(leaves):
             continue
-        open_nodes = [sums[:, : len(leaves)] for sums in by_column]
+        open_nodes = [sums[:, : len(leaves)] for sums in by_column]  # each of shape (channels, open leaves, bins)
         is_root = growth.nodes == 1
         are_drawn_categories = [are_categories[column] for column in growth.columns]
         for split in choose_splits(open_nodes, are_drawn_categories, schedule.outputs):
             # A node other than the root already added its own value to the scores when it was created.
             values = split.values if is_root else split.values - split.own_value
             increments = round_increments(rate * values)
+            # `split.place` is the position of the split's column among the drawn columns.
             _append_split(grown, growth.tree, split, growth.columns[split.place], leaves[split.node], step, increments)
             predicted_decrease += float((increments * split.residuals).sum())
 
@@ -122,7 +123,7 @@ def _record_losses(state: State, step: int, training: _Losses, held_out: _Losses
     Each new point is the previous point plus the change in loss. The losses before and after a step are measured in
     the same round, on the same rows, so a client that misses a round causes no jump in the curve.
     """
-    losses = TreesState(state).losses.copy()
+    losses = TreesState(state).losses.copy()  # shape (rounds, 2), with the columns TRAINING and HELD_OUT
     measured = TreesState(state).measured_steps.copy()
 
     def extend_curve(column: int, sums: _Losses) -> None:

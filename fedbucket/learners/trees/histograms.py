@@ -53,7 +53,7 @@ class StepSums:
         self._schedule = schedule
         self._step = step
         stored = TreesState(state)
-        self._cuts = np.sort(stored.cuts, axis=1)
+        self._cuts = np.sort(stored.cuts, axis=1)  # shape (numeric inputs, cuts)
         self._centre = stored.target_centre
         self._scale = max(stored.target_scale, MIN_TARGET_SCALE)
         self._forest = Forest.from_state(schedule, state, step)
@@ -72,7 +72,7 @@ class StepSums:
     def sum_histograms(self, rows: Columns, histograms: Floats) -> Floats:
         """Add the rows to `histograms`, in the layout of `split_histograms`. Return the rows' loss summary."""
         losses = np.zeros(LOSSES)
-        growths = self._schedule.growths(self._step)
+        growths = self._schedule.growths(self._step)  # the unfinished trees, each with its candidate columns
         by_tree = split_histograms(self._schedule, growths, histograms)
         for chunk in rows.chunks(_CHUNK_ROWS):
             bins = bin_rows(self._table, self._cuts, chunk.values)

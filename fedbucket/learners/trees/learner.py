@@ -135,7 +135,7 @@ class TreesLearner(SumLearner):
         if kind == "evaluation":
             return self._evaluation.step(round_ - self._first_evaluation_round, state, total)
         if kind == FIT:
-            spans = TreesState(state).spans
+            spans = TreesState(state).spans  # the intervals of values that the first binning round chose
             has_bins = spans.any() or spans.size == 0  # a table of categories needs no spans
             if has_bins:
                 return grow(self.study.table, self.schedule, state, total.values)

@@ -91,7 +91,7 @@ def fit_boosting(
     log_exposure = float(np.log(np.exp(offsets).mean()))
     offsets -= log_exposure
     centre -= log_exposure
-    scores = intercepts[:, None, :] + offsets
+    scores = intercepts[:, None, :] + offsets  # shape (fits, n, outputs)
     if table.classes:
         targets = rows.values[table.target][validation_rows]
     else:
@@ -103,12 +103,12 @@ def fit_boosting(
     while len(trees) < effort.most_trees and not _has_stalled(losses, effort.patience):
         residuals, curvatures = _differentiate(table, scores, observed)
         sample = _draw_sample(table, is_fitted, residuals, curvatures, random)
-        leaves, splits = grow_trees(binned, sample, fits, random)
+        leaves, splits = grow_trees(binned, sample, fits, random)  # `leaves` has the shape (fits, n)
         leaves += LEAVES * np.arange(fits)[:, None]  # number the leaves of all fits consecutively
         leaf_residuals = _sum_leaves(leaves, is_fitted, residuals)
         leaf_curvatures = _sum_leaves(leaves, is_fitted, curvatures)
         newton_steps = leaf_residuals / (leaf_curvatures + L2_PENALTY)
-        values = round_increments(effort.rate * newton_steps)
+        values = round_increments(effort.rate * newton_steps)  # shape (fits × LEAVES, outputs)
         scores += values.take(leaves, axis=0)
         trees.append((splits, values[:LEAVES]))  # keep only the tree of fit 0
         losses.append(_sum_losses(table, scores[out_of_fold], targets))
@@ -155,8 +155,9 @@ def _bin_inputs(table: Table, cuts: Floats, rows: Columns) -> BinnedRows:
     """Return the rows' bins. The empty bins that come from padding a column's cuts are removed."""
     is_category = np.array([isinstance(column, Category) for column in table.features.values()])
     widths = np.array(count_bins(table, cuts))
+    # `cuts` has one row per numeric input, padded with LARGEST.
     widths[~is_category] = (cuts < LARGEST).sum(axis=1) + 2  # k cuts make k + 1 bins, and missing values have one more
-    bins = np.minimum(bin_rows(table, cuts, rows.values), widths[:, None] - 1)
+    bins = np.minimum(bin_rows(table, cuts, rows.values), widths[:, None] - 1)  # shape (inputs, n)
     return BinnedRows(bins, widths, is_category)
 
 
@@ -178,6 +179,7 @@ def _encode_targets(table: Table, rows: Columns) -> tuple[Floats, float, float]:
 
 
 def _choose_intercept(table: Table, observed: Floats) -> Floats:
+    """Return the constant scores from which boosting starts. `observed` has the shape (n, outputs)."""
     if table.has_log_link:
         return np.zeros(1)
     if not table.classes:
@@ -210,12 +212,13 @@ def _draw_sample(
     _, row_count, outputs = residuals.shape
     is_drawn = random.random(row_count) < min(_ROW_SHARE, _MAX_SAMPLED_ROWS / row_count)
     fits, rows = np.nonzero(is_fitted & is_drawn)
-    sampled_residuals = residuals[fits, rows]
+    sampled_residuals = residuals[fits, rows]  # shape (samples, outputs)
     if outputs > _SKETCH_SIZE:
         sampled_residuals = sampled_residuals @ random.normal(size=(outputs, _SKETCH_SIZE))
     elif outputs > 1:
         # A category's levels are sorted by the first output, so shuffle the classes to give each a chance to be first.
         sampled_residuals = sampled_residuals[:, random.permutation(outputs)]
+    # Shape (channels, samples): the curvature summed over the outputs, and then the residuals.
     channels = np.ascontiguousarray(np.vstack([curvatures[fits, rows].sum(axis=1), sampled_residuals.T]))
     return Sample(fits, rows, channels, _MIN_LEAF_CURVATURE if table.classes else _MIN_LEAF_ROWS)
 

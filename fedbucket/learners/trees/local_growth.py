@@ -140,7 +140,7 @@ def _find_splits(
     binned: BinnedRows, columns: Indices, histograms: list[Floats], least_curvature: float, is_missing_lowest: bool
 ) -> _Candidates:
     """Return the splits with the largest second-order gain (Chen and Guestrin, "XGBoost", 2016, equation 7)."""
-    totals = histograms[0].sum(axis=2, keepdims=True)
+    totals = histograms[0].sum(axis=2, keepdims=True)  # from shape (channels, nodes, bins) to (channels, nodes, 1)
     nodes = np.arange(totals.shape[1])
     widths = binned.widths[columns]
     starts = np.cumsum(widths) - widths
@@ -156,7 +156,7 @@ def _find_splits(
         if binned.is_category[column]:
             expected_residuals = curvatures * totals[_FIRST_RESIDUAL] / (totals[_CURVATURE] + L2_PENALTY)
             level_effects = (histogram[_FIRST_RESIDUAL] - expected_residuals) / (curvatures + _LEVEL_PENALTY)
-            order = level_effects.argsort(axis=1)
+            order = level_effects.argsort(axis=1)  # shape (nodes, bins): each node has its own order
             ordered = histogram[:, nodes[:, None], order]
             is_unseen[:, column_bins] = curvatures == 0
         else:
@@ -170,7 +170,7 @@ def _find_splits(
 
     right = totals - left
     is_allowed = np.minimum(left[_CURVATURE], right[_CURVATURE]) >= least_curvature
-    merits = np.where(is_allowed, _measure_merit(left) + _measure_merit(right), 0.0)
+    merits = np.where(is_allowed, _measure_merit(left) + _measure_merit(right), 0.0)  # shape (nodes, all bins)
     best = merits.argmax(axis=1)
     gains = merits[nodes, best] - _measure_merit(totals)[:, 0]
 
@@ -184,5 +184,5 @@ def _find_splits(
 
 def _measure_merit(sums: Floats) -> Floats:
     """Return G² / (H + λ) for each node and bin, summed over the outputs. G sums residuals, and H curvatures."""
-    residuals = sums[_FIRST_RESIDUAL:]
+    residuals = sums[_FIRST_RESIDUAL:]  # shape (residual channels, nodes, bins)
     return np.asarray(np.einsum("cnb,cnb->nb", residuals, residuals) / (sums[_CURVATURE] + L2_PENALTY))

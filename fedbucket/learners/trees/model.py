@@ -52,7 +52,7 @@ class BoostedTrees:
         """Return the model in the tensors of a global model."""
         forest = Forest.from_state(schedule, state, count_steps(schedule, state, "kept_steps"))
         stored = TreesState(state)
-        cuts = np.sort(stored.cuts, axis=1)
+        cuts = np.sort(stored.cuts, axis=1)  # shape (numeric inputs, cuts)
         scale = max(stored.target_scale, MIN_TARGET_SCALE)
         return cls(table, forest, cuts, stored.target_centre, scale)
 

@@ -129,7 +129,7 @@ def _assign_sides(order: Indices, cut: int, rows: Floats, side_rows: Floats, is_
 def _make_split(
     node: int, place: int, gain: float, goes_right: NDArray[np.bool_], sides: Floats, outputs: int
 ) -> NodeSplit:
-    residuals, curvatures = _split_channels(sides, outputs)
+    residuals, curvatures = _split_channels(sides, outputs)  # both of shape (outputs, 2 sides)
     own_value = residuals.sum(axis=1) / (curvatures.sum(axis=1) + _RIDGE)
     values = (residuals / (curvatures + _RIDGE)).T
     return NodeSplit(node, place, gain, goes_right, values, own_value, residuals.T, weights=curvatures.mean(axis=0))
@@ -142,5 +142,5 @@ def _split_channels(sums: Floats, outputs: int) -> tuple[Floats, Floats]:
 
 def _measure_merit(sums: Floats, outputs: int) -> Floats:
     """Return twice the loss that a leaf's Newton step would remove."""
-    residuals, curvatures = _split_channels(sums, outputs)
+    residuals, curvatures = _split_channels(sums, outputs)  # both of shape (outputs, …)
     return np.asarray((residuals**2 / (curvatures + _RIDGE)).sum(axis=0))

@@ -66,7 +66,7 @@ class ClassSums(OutcomeSums):
 
     def measure(self, state: State, predictions: Floats, rows: Columns) -> Floats:
         """Return the sum of the measuring round, with the parts that the class's docstring lists."""
-        risks, outcomes = self._read_risks_and_outcomes(predictions, rows)
+        risks, outcomes = self._read_risks_and_outcomes(predictions, rows)  # shapes (n, classes) and (n,)
         cell_of_row = np.searchsorted(self._thresholds, risks[:, 1], "right")
         if self._is_binary:
             cell_of_row += self._cells_shape[1] * outcomes  # the events' cells follow those of the other rows

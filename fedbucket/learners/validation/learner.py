@@ -136,7 +136,7 @@ class ValidationLearner(SumLearner):
         """Return the rows that the pinned model can score. For example, a logarithm needs a positive argument."""
         if self._section.model is None or not len(rows):
             return rows
-        outputs = score_rows(self._open_model(state), rows, self._is_private)
+        outputs = score_rows(self._open_model(state), rows, self._is_private)  # shape (n, outputs)
         return rows.take(np.flatnonzero(~np.isnan(outputs).any(axis=1)))
 
     def sum_rows(self, round_: int, state: State, rows: Columns) -> Floats:
@@ -147,7 +147,7 @@ class ValidationLearner(SumLearner):
         if self._ranges is not None and kind == "ranges":
             return self._ranges.sum_rows(state, rows)
 
-        predictions = predict(table, state, rows, self._is_private, self._client)
+        predictions = predict(table, state, rows, self._is_private, self._client)  # shape (n, 1) or (n, classes)
         predicted_rows = np.flatnonzero(~np.isnan(predictions).any(axis=1))
         if isinstance(self._sums, SurvivalSums) and not self.study.noise_sd and not len(predicted_rows):
             return self._sum_concordance_only(self._sums, state, self.select_scored(state, rows))
@@ -212,7 +212,7 @@ class ValidationLearner(SumLearner):
     def report(self, state: State, group: int | None = None) -> Findings:
         """Return the findings of the group with this index in `groups`, or of all rows."""
         stored = _ValidationState(state)
-        totals = stored.totals if group is None else stored.totals[[group]]
+        totals = stored.totals if group is None else stored.totals[[group]]  # shape (groups, size of one sum)
         values = totals.sum(axis=0)
         noise_sd = stored.noise_sd * math.sqrt(len(totals))
         with np.errstate(all="ignore"):

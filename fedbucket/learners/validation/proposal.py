@@ -148,6 +148,7 @@ class ValidationRequest(ValidationSpecification, ModelRequest):
         content["columns"] = {
             name: column for name, column in retargeted["columns"].items() if name in {target, *used_columns}
         }
+        # `learned` names the columns whose range or levels came from a client's data.
         content["learned"] = [name for name in schema.learned if name in content["columns"]]
         return table_for_predictions(request, content)
 

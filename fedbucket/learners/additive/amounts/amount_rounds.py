@@ -62,7 +62,7 @@ class AmountRounds:
 
     def take_magnitudes(self, total: Total) -> State:
         """Denoise the histogram of the amounts' orders of magnitude, and return it as a tensor of the state."""
-        return {"amounts.magnitudes": denoise_magnitudes(total.extrapolated)}
+        return {"amounts.magnitudes": denoise_magnitudes(total.extrapolated)}  # scaled up to the rows of all clients
 
     def start(self, state: State) -> State:
         """Return the fit's initial tensors: the target's scale, the clipping threshold and the level rounds' caps."""
@@ -82,7 +82,7 @@ class AmountRounds:
             "amounts.description": np.array(amounts),
             "amounts.log_exposure": np.log([exposure]),
             "fit.target": np.array([math.log(amounts.mean / exposure), 1.0]),  # the target's centre and scale
-            CEILING: np.log([_HEADROOM * amounts.top / exposure]),
+            CEILING: np.log([_HEADROOM * amounts.top / exposure]),  # few rows have an amount above `top`
             "level.mean": np.array([amounts.mean]),
         }
         if self._study.is_private:

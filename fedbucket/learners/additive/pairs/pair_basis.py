@@ -59,7 +59,7 @@ def build_basis(terms: list[Term], state: State, waves: Waves) -> Floats:
     for term, learned_range in zip(terms, marginals.ranges, strict=False):
         if term.is_offset:
             continue
-        shares = term.shares(marginals.mass)
+        shares = term.shares(marginals.mass)  # each node's share of the estimated rows
         if isinstance(term.column, Category):
             # Round, so that floating-point differences between machines cannot reorder equally frequent levels.
             frequent_levels = np.argsort(-shares.round(9), kind="stable")[:WIDTH]
@@ -78,7 +78,7 @@ def decompose(term: Term, basis: Floats, mass: Floats) -> tuple[Floats, Floats]:
 
     Eigenvectors are not unique, so no value that is stored in a global model may depend on their signs or order.
     """
-    matrix = basis[term.nodes]
+    matrix = basis[term.nodes]  # shape (the column's nodes, features)
     covariance = matrix.T @ (term.shares(mass)[:, None] * matrix)
     variances, directions = np.linalg.eigh(covariance)
     return np.maximum(variances, 0.0), np.asarray(directions, np.float64)

@@ -87,6 +87,7 @@ class PairFit:
         fit = PairState(state)
         if not fit.residual_squares or not fit.total_slope:
             return {}
+        # Each input's feature covariance is weighted by `mass`, the estimated rows at each node.
         spectra = [decompose(term, fit.pair_basis, fit.mass) for term in self._terms]
         mean_squares = np.array([[variances.sum() for variances, _ in spectra]])
         length = self.sums.measure_lengths(state, mean_squares).item()  # the feature norm of a typical row
@@ -162,7 +163,7 @@ class PairFit:
             left_variances, left = spectra[first]
             right_variances, right = spectra[second]
             curvature = estimate_curvature(pair_scales[index] ** 2 * np.outer(left_variances, right_variances))
-            rotated = left.T @ parts.pairs[index] @ right
+            rotated = left.T @ parts.pairs[index] @ right  # all of shape (WIDTH, WIDTH)
             parts.pairs[index] = left @ (rotated / curvature) @ right.T
 
         for index, (variances, directions) in enumerate(spectra):

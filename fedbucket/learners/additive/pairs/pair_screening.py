@@ -31,7 +31,7 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     They hold the remaining candidates, the best pairs with the scales of their features, and the sums of the squared
     residuals and of the residuals' slopes.
     """
-    total = total.extrapolated
+    total = total.extrapolated  # scaled up to the rows of all clients
     fit = PairState(state)
     # The total ends with two sums that must be positive: the squared residuals and the residuals' slopes.
     floor = max(2 * total.noise_sd, 1e-9)
@@ -45,7 +45,7 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
         typical_weight = _TYPICAL_DEVIATIONS
     gains, gain_sds = _estimate_gains(sums, fit, total, residual_squares, slope, typical_weight)
 
-    pairs = np.argwhere(np.triu(fit.candidates > 0, 1))
+    pairs = np.argwhere(np.triu(fit.candidates > 0, 1))  # shape (candidates, 2): the indices of both inputs
     first, second = pairs.T
     lower_bounds = gains[first, second] - _GAIN_MARGIN * gain_sds[first, second]
     # Duplicate columns give equal gains. Round to float32, so that their order is the same on every machine.
@@ -83,9 +83,9 @@ def _estimate_gains(
     variances = np.zeros(len(sums.owners))
     rotation = np.zeros(sums.is_screened.shape)
     for index, term in enumerate(sums.terms):
-        in_term = sums.owners == index
+        in_term = sums.owners == index  # `owners` has the index of each feature's input
         basis = fit.screening_basis[:, : count_features(term, SCREENED)]
-        eigenvalues, eigenvectors = decompose(term, basis, fit.mass)
+        eigenvalues, eigenvectors = decompose(term, basis, fit.mass)  # `mass`: the estimated rows at each node
         variances[in_term] = eigenvalues
         rotation[np.ix_(in_term, in_term)] = eigenvectors
     gradient = np.zeros(sums.is_screened.shape)

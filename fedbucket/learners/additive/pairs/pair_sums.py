@@ -107,13 +107,13 @@ class PairSums:
         for term, position in zip(self.terms, positions, strict=False):
             width = count_features(term, SCREENED)
             features.append(position.interpolate(basis[term.nodes, :width]))
-        candidates = np.triu(fit.candidates > 0, 1)
-        squares_by_input = _square_lengths(features)
+        candidates = np.triu(fit.candidates > 0, 1)  # shape (inputs, inputs)
+        squares_by_input = _square_lengths(features)  # shape (n, inputs)
         squared_lengths = ((squares_by_input @ candidates) * squares_by_input).sum(axis=1)
         lengths = np.sqrt(1e-12 + squared_lengths)  # above 0, because the residuals are divided by it
 
         residuals, slopes = _differentiate(self._table, self._target, scores, rows, state, THRESHOLD_FACTOR)
-        dense = np.hstack(features)
+        dense = np.hstack(features)  # shape (n, features)
         products = dense.T @ (dense * (rows.weights * residuals / lengths)[:, None])
         is_candidate = candidates[np.ix_(self.owners, self.owners)]
         gradient = np.where(is_candidate, products, 0.0)[self.is_screened]
@@ -124,7 +124,7 @@ class PairSums:
         """Return a fitting round's sum: the negative gradient of the loss, with the pairs added to `scores`."""
         fit = PairState(state)
         basis = np.clip(fit.pair_basis, -_LARGEST_FEATURE, _LARGEST_FEATURE)
-        matrices = [basis[term.nodes] for term in self.terms]
+        matrices = [basis[term.nodes] for term in self.terms]  # each of shape (the input's nodes, WIDTH)
         pairs = read_pairs(state, len(self.terms))
         lookahead = np.clip(fit.lookahead, -_LARGEST_WEIGHT, _LARGEST_WEIGHT)
         weights = self.scale(state, self.split(lookahead))
@@ -137,6 +137,7 @@ class PairSums:
             effects = matrices[first] @ pair_weights @ matrices[second].T
             scores += interpolate_table(positions[first], positions[second], effects)
 
+        # Each input's features have the shape (n, WIDTH).
         features = [position.interpolate(matrix) for position, matrix in zip(positions, matrices, strict=False)]
         lengths = self.measure_lengths(state, _square_lengths(features))
         residuals, _ = _differentiate(self._table, self._target, scores, rows, state, THRESHOLD_FACTOR)

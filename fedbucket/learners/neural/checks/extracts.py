@@ -177,7 +177,7 @@ def _order_rows(arrays: Sequence[NDArray[Any]], rows: int) -> NDArray[np.int64]:
     flat = [array.reshape(rows, -1) for array in arrays if array.dtype.kind in "iuf"]  # integers and floats only
     if not flat or rows > EXTRACT_ROWS:
         return np.arange(rows)
-    table = np.concatenate(flat, axis=1).astype(np.float64)
+    table = np.concatenate(flat, axis=1).astype(np.float64)  # shape (rows, numbers per row)
     has_values = ~np.isnan(table).all(axis=0)
     return _extreme_first(table[:, has_values])
 

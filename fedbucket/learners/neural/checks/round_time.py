@@ -135,7 +135,7 @@ class RoundTimer:
             clip_norm = 1.0  # its value does not affect the time
             sum_rows = bind_rows(module, self.task.loss, clip_norm, self.client.micro_batch, inputs, targets, own_model)
             sum_rows(sample=None, slots=slots, saves=NO_CHECKPOINTS)
-        return 2 * sum_rows.lazy.singles > _count_rows(sample)
+        return 2 * sum_rows.lazy.singles > _count_rows(sample)  # `singles` counts the rows computed one at a time
 
     def _digest(self, sample: Dataset[Any]) -> str:
         with self.task.blamed("data()"):

@@ -273,7 +273,7 @@ class ClippedGradients:
             lambda examples: examples.new_zeros((1, *examples.shape[1:])), (inputs, targets)
         )
         x, y = map_tensors(lambda examples: examples[0].clone(), (zero_inputs, zero_targets))
-        with state.isolate():
+        with state.isolate():  # restores the model's state afterwards
             layers = find_layers(self._model, self._loss, self._lay_out_trained(), as_batch(x), as_batch(y))
         if not layers:  # `find_layers` suppresses the model's errors, so run it again to raise them
             with guard_memory(1, self._list_trained(), layers):
@@ -295,6 +295,7 @@ class ClippedGradients:
         with state.isolate():
             untapped_gradients, deltas, layer_inputs = self._differentiate(tapped, untapped, taps, inputs, targets)
         self._functions |= taps.functions
+        # `seen` holds the tapped layers' inputs.
         taps.seen.clear()  # `taps` is in a reference cycle, and would keep these tensors until garbage collection
         if any(taps.calls[name] != 1 for name in layers):
             self._layers = {}  # the model behaved differently in its trial, so tap no layer from now on
@@ -317,7 +318,7 @@ class ClippedGradients:
                 frozen[name] = aligned(weight.detach())
 
         def example_loss(untapped: dict[str, Tensor], zeros: dict[str, Tensor], x: Any, y: Any) -> Any:
-            with per_example_mode(taps.adding(zeros)):
+            with per_example_mode(taps.adding(zeros)):  # adds `zeros` to the tapped layers' outputs
                 x = as_batch(x)
                 y = as_batch(y)
                 output = call_with_parameters(self._model, frozen | tapped | untapped, x)

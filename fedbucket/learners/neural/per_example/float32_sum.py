@@ -38,7 +38,7 @@ def is_supported(sums: Sums, gradients: Sequence[Gradient | Product], target: fl
     """
     products = [gradient for gradient in gradients if isinstance(gradient, Product)]
     for product in products:
-        is_float32 = product.deltas.dtype == product.seen.dtype == torch.float32
+        is_float32 = product.deltas.dtype == product.seen.dtype == torch.float32  # `seen` holds the layer's inputs
         if not (product.deltas.is_cpu and is_float32):
             return False
 
@@ -89,8 +89,8 @@ class _GroupSum:
         self._layers = []
         self._sums = {}
         for product in products:
-            deltas_by_slot = product.deltas.mT.unbind()
-            inputs_by_slot = product.seen[:, None].unbind()
+            deltas_by_slot = product.deltas.mT.unbind()  # each of shape (out, T), for an example's T input rows
+            inputs_by_slot = product.seen[:, None].unbind()  # each keeps an examples axis of length 1
             self._layers.append((product, deltas_by_slot, inputs_by_slot))
             output_width = product.deltas.shape[2]
             self._sums[product.weight] = sums[product.weight].view(output_width, -1)
@@ -138,7 +138,7 @@ class _GroupSum:
         self._group_sum.zero_()
 
     def _squared_norm(self) -> float:
-        block_norms = torch.linalg.vector_norm(self._gradient, dim=1)
+        block_norms = torch.linalg.vector_norm(self._gradient, dim=1)  # from shape (blocks, coordinates) to (blocks,)
         return float(block_norms.double().square_().sum())
 
     def _view_by_parameter(self, buffer: Tensor) -> dict[str, Tensor]:

@@ -237,7 +237,7 @@ def _choose_form(
     weight: str, bias: str | None, inputs: Tensor, deltas: Tensor, to_rows: Callable[[Tensor], Tensor]
 ) -> Outer | Product:
     """Return the cheaper `Outer` form if each example has one input row, and otherwise a `Product`."""
-    if deltas.shape[1] == 1:
+    if deltas.shape[1] == 1:  # `deltas` has the shape (examples, input rows, out)
         return Outer(weight, bias, deltas[:, 0].double(), to_rows(inputs)[:, 0].double())
     return Product(weight, bias, deltas, inputs, to_rows)
 

@@ -34,7 +34,7 @@ def lstm(
     directions = 2 if bidirectional else 1
     weights_per_direction = len(weights) // (layers * directions)
     initial_hidden, initial_cells = hx
-    sequence = input.transpose(0, 1) if batch_first else input
+    sequence = input.transpose(0, 1) if batch_first else input  # shape (time, batch, width)
 
     final_hidden = []
     final_cells = []
@@ -84,7 +84,7 @@ def _run_direction(
     previous_hidden = []
     for input_term in input_terms.unbind(0):
         previous_hidden.append(hidden)
-        gates = input_term + functional.linear(hidden, detached_weight)
+        gates = input_term + functional.linear(hidden, detached_weight)  # shape (batch, 4 × cell size)
         input_gate, forget_gate, _, output_gate = gates.sigmoid().chunk(4, dim=-1)
         _, _, candidate, _ = gates.chunk(4, dim=-1)
         cell = forget_gate * cell + input_gate * candidate.tanh()

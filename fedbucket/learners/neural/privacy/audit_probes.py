@@ -103,7 +103,7 @@ def _make_orthogonal(head: nn.Linear, features: Tensor, generator: torch.Generat
     first_class = torch.zeros(1, head.in_features)
     second_class = make_null_space_weights(features, outputs=1, generator=generator)
     head.weight.copy_(torch.cat([first_class, second_class]))
-    scores = features @ head.weight.T
+    scores = features @ head.weight.T  # shape (n, 2)
     head.bias.copy_(-scores.mean(0))
 
 

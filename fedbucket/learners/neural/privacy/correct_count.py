@@ -86,7 +86,7 @@ def count_correct(
     for work in rows.plan_work(slots, is_vectorised):
         for batch in work.passes:
             correct += _count_in_slots(task, general, batch.inputs, batch.targets, batch.slots)
-        if work.singles:
+        if work.singles:  # the rows that must be computed one at a time
             correct += _count_singly(task, general, work.singles, key)
     return correct
 
@@ -170,7 +170,7 @@ def _score_pass(general: GeneralPath, taps: Taps, inputs: Any) -> torch.Tensor:
             output = call_with_parameters(module, weights, as_batch(row))
         return _find_scores(output)
 
-    with general.isolate():
+    with general.isolate():  # restores the model's state afterwards
         scores: torch.Tensor = vmap(score_row, randomness="different")(inputs)
     return scores
 

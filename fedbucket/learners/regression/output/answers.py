@@ -114,5 +114,5 @@ def _describe_contrast(terms: TermTable, term: Term, subject: str) -> str:
     """Return the phrase that says what is compared, such as "Per 10 years of age"."""
     (factor,) = term
     if factor.is_value:
-        return f"{capitalize_first(terms.step(factor.column).words)} of {subject}"
+        return f"{capitalize_first(terms.step(factor.column).words)} of {subject}"  # `words` is like "per 10 years"
     return f"With {subject} = {terms.level(factor)} rather than {terms.reference(factor.column)}"

@@ -97,7 +97,7 @@ def _find_aliased(scatter: Floats, variances: Floats) -> NDArray[np.bool_]:
     """Mark the terms that are constant, or linear combinations of other terms, according to a scatter matrix."""
     scales = np.sqrt(np.where(variances > 0, variances, 1.0))
     eigenvalues, eigenvectors = np.linalg.eigh(scatter / np.outer(scales, scales))
-    null_space = eigenvectors[:, eigenvalues < _SINGULAR_EIGENVALUE]
+    null_space = eigenvectors[:, eigenvalues < _SINGULAR_EIGENVALUE]  # shape (terms, terms − rank)
     return np.asarray(np.square(null_space).sum(axis=1) > _ALIASED_SHARE)
 
 

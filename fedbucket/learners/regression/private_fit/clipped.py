@@ -240,7 +240,7 @@ class ClippedLearner(SumLearner):
             return updates, FitStatus.TOO_NOISY
 
         updates |= conclude(self._sums, state, solution)
-        if ClippedState(updates).tally.rounds > self._measurements / 2:
+        if ClippedState(updates).tally.rounds > self._measurements / 2:  # the number of completed late rounds
             return updates, FitStatus.CONVERGED
         return updates, FitStatus.INCOMPLETE
 

@@ -61,8 +61,8 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     standardise = design.from_balanced()
 
     # The sampling covariance is the sandwich bread·meat·breadᵀ, with the meat's negative eigenvalues set to 0.
-    bread = to_terms @ solution.bread
-    eigenvalues, eigenvectors = np.linalg.eigh(solution.meat)
+    bread = to_terms @ solution.bread  # shape (terms, parameters): maps a whitened score to a step in the terms
+    eigenvalues, eigenvectors = np.linalg.eigh(solution.meat)  # the meat is the covariance of the whitened score
     sampling = bread @ (eigenvectors * np.maximum(eigenvalues, 0)) @ (bread @ eigenvectors).T
     numeric_inflation = np.where(np.outer(design.has_number, design.has_number), 2, 1)
     noise = bread @ solution.noise @ bread.T * numeric_inflation
@@ -70,7 +70,7 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     covariance = standardise @ (sampling + noise + np.outer(step, step) / 2) @ standardise.T
     withheld = _judge_terms(design, covariance, standardise @ step, standardise @ bread, solution.unmeasured)
 
-    # The allowance for a long tail of the response.
+    # Allow for a long tail of the response. `unseen` is the covariance of the score that clipping may have removed.
     tail_covariance = bread @ solution.unseen @ bread.T * numeric_inflation
     covariance = covariance + standardise @ tail_covariance @ standardise.T
     if sums.allows_for_tail and not is_gaussian:
@@ -79,6 +79,7 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     if sums.allows_for_tail and _has_lost_information(fit):
         withheld[withheld == Withheld.GIVEN] = Withheld.NO_INFORMATION
 
+    # `reach` is how far out each term's outliers lie.
     if (fit.reach > _LARGEST_REACH).any():  # many rows are clipped away, which can bias every term
         withheld[:] = Withheld.OUTLIERS
     if not is_gaussian:
@@ -109,7 +110,7 @@ def _has_lost_information(fit: ClippedState) -> bool:
 
     Then most rows were clipped, or the fit was still far from the solution, and no term's error can be trusted.
     """
-    mean_eigenvalue = np.diag(fit.late_information).mean() / fit.tally.rounds
+    mean_eigenvalue = np.diag(fit.late_information).mean() / fit.tally.rounds  # averaged over the late rounds
     return bool(mean_eigenvalue < _MIN_INFORMATION * fit.scale.rows)
 
 
@@ -144,7 +145,7 @@ def _judge_terms(design: Design, covariance: Floats, step: Floats, bread: Floats
     if design.table.family != "gaussian":
         is_precise = np.diag(covariance) + np.square(step) < LARGEST_ERROR**2
         withheld[~is_precise] = Withheld.TOO_WIDE
-    unmeasured_variances = np.square(bread @ unmeasured).sum(axis=1)
+    unmeasured_variances = np.square(bread @ unmeasured).sum(axis=1)  # (terms, parameters) @ (parameters, directions)
     total_variances = np.square(bread).sum(axis=1)
     is_measured = unmeasured_variances < _MAX_UNMEASURED_SHARE * total_variances
     withheld[~is_measured] = Withheld.NO_INFORMATION

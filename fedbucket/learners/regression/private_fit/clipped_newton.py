@@ -142,7 +142,7 @@ class ClippedNewton:
     def start(self, state: State, total: Total) -> dict[str, Floats]:
         """Return the intercept-only model and a first whitening, from the totals."""
         sums = self.sums
-        totals, outliers = np.split(total.values, [1 + 2 * sums.pieces])
+        totals, outliers = np.split(total.values, [1 + 2 * sums.pieces])  # `pieces` is the number of intercepts
         factor = np.sqrt(3 / sums.totals_share)  # `sum_totals` divided each of its three totals by this factor
         sd = factor * total.noise_sd
         totals = factor * totals
@@ -244,8 +244,9 @@ class ClippedNewton:
             predictor_noise = fit.caps.score * self.noise_sd / (rows * np.sqrt(variance))
             max_factor = np.clip(_LARGEST_SQUEEZE_NOISE / predictor_noise, 1, _LARGEST_SQUEEZE)
 
-        directions = fit.whitening[:, : self.sums.slopes]
+        directions = fit.whitening[:, : self.sums.slopes]  # shape (parameters, slopes)
         lengths = np.linalg.norm(directions, axis=0)
+        # `reach` is how far out each term's outliers lie.
         factors = np.clip(fit.reach * lengths * np.sqrt(variance) / usual_reach, 1, max_factor)
         # For one unit direction u with the factor f, (I + (f² − 1)·uuᵀ)^(−1/2) divides the component along u by f.
         stretched = directions / lengths * np.sqrt(np.square(factors) - 1)
@@ -298,7 +299,7 @@ class ClippedNewton:
         step = self._limit_step(fit, fit.whitening, inverse @ fit.late_score / rounds)
 
         # The intercepts' columns of the unwhitened information hold the terms' weighted sums.
-        unwhitened_vectors = np.linalg.solve(fit.whitening, eigenvectors)
+        unwhitened_vectors = np.linalg.solve(fit.whitening, eigenvectors)  # shape (parameters, eigenvectors)
         slopes = self.sums.slopes
         term_sums = (unwhitened_vectors * floored_eigenvalues) @ unwhitened_vectors[slopes:].sum(axis=0)
 
@@ -393,7 +394,7 @@ class ClippedNewton:
     def _penalty(self) -> Floats:
         """The Hessian of the agreed ridge penalty. Intercepts and site effects are not penalised."""
         design = self.sums.design
-        to_penalised_terms = design.from_balanced()[~design.is_intercept, 1:]
+        to_penalised_terms = design.from_balanced()[~design.is_intercept, 1:]  # shape (penalised terms, slopes)
         hessian = design.table.regression.ridge * to_penalised_terms.T @ to_penalised_terms
         return np.pad(hessian, (0, self.sums.pieces))
 

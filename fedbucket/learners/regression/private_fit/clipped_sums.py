@@ -180,7 +180,7 @@ class ClippedSums:
         """Return the score, the packed information and, if asked, the packed meat, each divided by its cap."""
         caps = Caps(*np.clip(ClippedState(state).caps, 1 / _MAX_MAGNITUDE, _MAX_MAGNITUDE))
         evaluated = self._evaluate(state, rows)
-        scores = evaluated.scores()
+        scores = evaluated.scores()  # shape (parameters, units)
         squares = _squared_norms(scores)
         divisors = np.maximum(np.sqrt(squares), caps.score)  # max(C, ‖s‖)
         score_sum = scores @ (evaluated.weights / divisors)
@@ -197,7 +197,7 @@ class ClippedSums:
 
         information = np.zeros((self.parameters, self.parameters))
         for vectors, variances in zip(evaluated.vectors(), evaluated.variances, strict=True):
-            information += (vectors * (variances * row_weights)) @ vectors.T
+            information += (vectors * (variances * row_weights)) @ vectors.T  # `vectors` has the shape (parameters, n)
         matrices = [information / caps.information]
         if with_meat:
             matrices.append((scores * unit_weights) @ scores.T / caps.meat)
@@ -231,9 +231,9 @@ class ClippedSums:
         point = np.clip(fit.point, -_MAX_MAGNITUDE, _MAX_MAGNITUDE)
 
         # One product gives the whitened terms and, in its last row, the linear predictor without the intercepts.
-        terms = self.design.balanced_matrix(state, rows.values)[1:]
-        products = _multiply(np.vstack([whitening[:, :slopes], point[:slopes]]), terms)
-        linear = products[-1] + point[slopes:, None]
+        terms = self.design.balanced_matrix(state, rows.values)[1:]  # shape (slopes, n)
+        products = _multiply(np.vstack([whitening[:, :slopes], point[:slopes]]), terms)  # shape (parameters + 1, n)
+        linear = products[-1] + point[slopes:, None]  # shape (pieces, n)
         responses, exposures = self._outcomes(state, rows)
         if family != "gaussian":
             linear = np.clip(linear, -_LARGEST_LOG, _LARGEST_LOG)

@@ -133,7 +133,7 @@ class LongTail(_FittedResponse):
         """
         design = self.sums.design
         jumps = np.where(design.has_number, 0.0, np.diag(design.from_balanced()))[1:]
-        whitened_jumps = ClippedState(self.state).whitening[:, :-1] * jumps
+        whitened_jumps = ClippedState(self.state).whitening[:, :-1] * jumps  # shape (parameters, slopes)
         # A jump is the change in a balanced term when its indicator goes from 0 to 1. For a level with a share p of the
         # rows, the squared whitened jump is 1/(p(1 − p)). Subtracting 3 approximates the level's leverage, (1 − p)/p.
         leverages = np.square(whitened_jumps).sum(axis=0) - 3 / self._variance
@@ -204,7 +204,7 @@ def _estimate_level_tails(state: State, meat: Floats, noise_sd: float) -> Floats
     """
     fit = ClippedState(state)
     excess = fit.excess
-    directions = fit.whitening[:, : len(excess)]
+    directions = fit.whitening[:, : len(excess)]  # shape (parameters, slopes)
     directions = directions / np.linalg.norm(directions, axis=0)
     below_noise = np.square(_UNSEEN_ROWS * fit.caps.score * noise_sd * excess)
     level_meats = np.diag(directions.T @ meat @ directions)
