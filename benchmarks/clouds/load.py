@@ -11,6 +11,7 @@ not predict the times in a cloud.
 import os
 import time
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from hashlib import sha256
 from pathlib import Path
@@ -126,12 +127,20 @@ def main(clients: int, duplicates: int, seconds: float, parameters: int, instanc
 
 def _measure_flood(flood: Flood, router: Router, host: Host, duplicates: int, seconds: float) -> dict[str, Any]:
     """Send the events, and return how fast they were acknowledged and the memory of the largest process."""
+
+    def measure_warm_mib() -> float:
+        flood.wait_for_acknowledged(int(WARM * len(flood.uploads) * duplicates))
+        return max(memory(host.pid or 0, "VmRSS"))
+
+    def send() -> tuple[int, float]:
+        count = flood.run(router, duplicates, seconds)
+        return count, time.monotonic() - start
+
     start = time.monotonic()
-    event_count = flood.run(router, duplicates, seconds)
-    sending_seconds = time.monotonic() - start
-    # "Warm" is sampled after all events are sent. If the function kept up with them, it equals the final figure.
-    flood.wait_for_acknowledged(int(WARM * event_count))
-    warm_mib = max(memory(host.pid or 0, "VmRSS"))
+    with ThreadPoolExecutor(1) as pool:
+        sending = pool.submit(send)
+        warm_mib = measure_warm_mib()
+        event_count, sending_seconds = sending.result()
     flood.wait_for_acknowledged(event_count)
     while not router.idle:  # wait for the events of the receipts and of the model
         time.sleep(0.1)
