@@ -54,7 +54,7 @@ def describe_population(
     yield f"We included the {names.nouns} of {sites}{condition}."
 
     counts = read_counts(summary)
-    exclusions = _list_exclusions(settings, counts)
+    exclusions = _list_exclusions(settings, counts, as_mapping(row_flow.get("columns")))
     if exclusions:
         yield f"We excluded rows {', and rows '.join(exclusions)}."
     share = measure_left_out_share(settings, counts or {})
@@ -70,14 +70,23 @@ def describe_population(
         yield f"There were no usable {names.nouns} at {series(empty_sites)}."
 
 
-def _list_exclusions(settings: FederationSettings, counts: Mapping[str, Estimate] | None) -> list[str]:
-    """Return a phrase for each reason that may have excluded at least one row."""
+def _list_exclusions(
+    settings: FederationSettings, counts: Mapping[str, Estimate] | None, columns: Mapping[str, Any]
+) -> list[str]:
+    """Return a phrase for each reason that may have excluded at least one row.
+
+    Args:
+        columns: the columns that can cause each reason; empty if the summary does not record them.
+    """
     if counts is None:
         return [_EXCLUSIONS["without_outcome"]]
     phrases = []
     for reason, phrase in _EXCLUSIONS.items():
         if reason not in counts or not can_occur(settings, reason, counts[reason]):
             continue
+        requires_no_input = reason == "incomplete" and bool(columns) and reason not in columns
+        if requires_no_input and counts[reason].error:
+            continue  # the count is pure noise
         _, highest_count = counts[reason].ends  # of its confidence interval
         if highest_count >= 0.5:  # a noised count that rounds to one row or more
             phrases.append(phrase)

@@ -2,6 +2,7 @@
 
 import csv
 import json
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -209,3 +210,13 @@ def test_a_model_of_mostly_zero_costs_is_validated_with_a_range(frames, tmp_path
 def test_a_private_validation_warns_of_clipped_errors(frames):
     run("new", "check", "--validate-column", "age", "--target", "days", "--from", "east.csv", "north.csv", "west.csv")
     assert "errors were clipped at" in text(run("run", "check/federation.toml", "--simulate"))
+
+
+@pytest.mark.lengthy
+def test_methods_claim_no_exclusion_if_the_model_requires_no_input(frames):
+    run_exact_study("fit", "--target", "ill", "--input", "age")
+    run("new", "check", "--validate", "fit", "--from", "east.csv", "north.csv", "west.csv")
+    run("run", "check/federation.toml", "--simulate")
+    page = Path("runs/check/report.html").read_text()
+    assert "We validated" in page
+    assert "unlisted or invalid input" not in page
