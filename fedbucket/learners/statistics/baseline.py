@@ -66,6 +66,7 @@ def baseline_table(study: Counting, state: State, sites: Mapping[str, State] | N
     if sites is not None:
         names = _name_site_groups(list(sites), names)
 
+    # The statistics study's own schema. `study.table` is the schema of the federation that the statistics describe.
     counted_table = study.learner.study.table
     by = counted_table.baseline.by if counted_table.baseline else None  # the column that defines the groups
     lines = _list_lines(study, [list(part.values()) for part in parts], overall, by)
@@ -105,7 +106,9 @@ def _list_lines(
         if isinstance(column, Category):
             levels[name] = _level_bins(study, name, overall)
         else:
+            # A numeric or date column has one line of counts, for its missing values. That line has an empty label.
             levels[name] = {"": [_MISSING_BIN]}
+    # The z-score from which a level counts as present. It is unrelated to the privacy threshold in `_level_bins`.
     threshold = find_threshold(cells=len(all_groups) * sum(map(len, levels.values())))
 
     unlisted_group = _find_unlisted_line(study, by, levels[by]) if by else None
@@ -158,7 +161,8 @@ def _level_bins(study: Counting, name: str, overall: Histograms) -> dict[str, li
     threshold = study.threshold_of(name)
     column = table.columns[name]
     assert isinstance(column, Category), "only a category has levels"
-    possible = study.learner.study.table.possible_levels(name)
+    statistics_table = study.learner.study.table  # the statistics study's own schema
+    possible = statistics_table.possible_levels(name)
     named_levels = [index for index in table.included_levels(name) if threshold is None or counts[index] > threshold]
     bins = {column.levels[index] or "(missing)": [index] for index in named_levels}
     other_label = "(other)" if "(missing)" in bins else "(other or missing)"

@@ -75,6 +75,7 @@ def count_persons(parts: Iterable[Columns]) -> int:
 
 
 def _count_units(rows: Columns) -> int:
+    """Count the persons by the study's person column, or else by the site's own. Without either, count the rows."""
     if rows.persons is not None:
         return len(np.unique(rows.persons))
     if rows.own_persons is None:

@@ -152,7 +152,7 @@ def refuse_unfit_metrics(task: HasPath, metrics: Metrics, stop: StopSettings, ca
 
 
 def _locate_error(error: BaseException, path: Path) -> str:
-    """Return the last line of the task's own code through which an error passed."""
+    """Return a suffix such as " (line 12)" for the last line of the task's code in the traceback; "" if none."""
     location = ""
     for frame, line in traceback.walk_tb(error.__traceback__):
         file = Path(frame.f_code.co_filename)

@@ -95,6 +95,7 @@ class Schedule:
 
         inputs = table.features
         self._columns_per_draw = min(len(inputs), max(_MIN_COLUMNS, round(_COLUMN_SHARE * len(inputs))))
+        # The number of bins, over all of a node's drawn columns, for which an upload has room.
         self._bins_per_node: int = (LARGEST_UPLOAD - OTHER_NUMBERS) // (self.channels * self.started * sum(NODES))
         numeric_bins = self._choose_numeric_bins(table)
         self.bins = count_input_bins(table, numeric_bins)

@@ -54,7 +54,7 @@ class BaseKey:
 
     def __str__(self) -> str:
         fields = vars(self)
-        if "withdrawn" in fields:
+        if "withdrawn" in fields:  # this Boolean field selects the suffix of the file name
             fields = fields | {"withdrawn": ANSWER_SUFFIXES[fields["withdrawn"]]}
         pattern, fields = _resolve(self.pattern, fields)
         return pattern.format(**fields)

@@ -84,9 +84,11 @@ def _list_exclusions(
     for reason, phrase in _EXCLUSIONS.items():
         if reason not in counts or not can_occur(settings, reason, counts[reason]):
             continue
-        requires_no_input = reason == "incomplete" and bool(columns) and reason not in columns
-        if requires_no_input and counts[reason].error:
-            continue  # the count is pure noise
+        # If the summary lists columns, but none that can make a row incomplete, the model accepts missing inputs.
+        accepts_missing_inputs = bool(columns) and "incomplete" not in columns
+        is_noised = bool(counts[reason].error)
+        if reason == "incomplete" and accepts_missing_inputs and is_noised:
+            continue  # no row can be incomplete, so the count is pure noise
         _, highest_count = counts[reason].ends  # of its confidence interval
         if highest_count >= 0.5:  # a noised count that rounds to one row or more
             phrases.append(phrase)

@@ -42,7 +42,7 @@ def wrap_line(text: str, indent: str = "") -> list[str]:
 
 
 def list_warnings(result: StudyResult) -> list[str]:
-    """Return one line for each notice, followed by the lines of the notice's snippet."""
+    """Return one line for each warning or note, followed by the lines of its snippet."""
     lines = []
     for notice in result.notices:
         lines += [notice.line, *notice.snippet_lines]

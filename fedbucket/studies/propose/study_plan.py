@@ -40,7 +40,7 @@ def plan_first_study(
     content = build_content(draft, source, members, roster, request, offers)
 
     has_optional_masks = are_masks_optional(draft, request.changes)
-    masked = request.masked
+    masked = request.masked  # True requires secure aggregation, False turns it off, and None uses it if possible
     if masked is None and "secure_aggregation" in content and not has_optional_masks:
         masked = True
     quorums = list_draft_quorums(content, draft, len(draft_entries), request)

@@ -239,7 +239,7 @@ def _read_names(name: str) -> Names:
 def _find_known_ranges(model: TableModel) -> dict[str, tuple[float, float]]:
     """Return the ranges to show beside the inputs.
 
-    For a regression, only agreed ranges are shown. Its other limits serve only to detect a wrong unit.
+    For a GLM or a survival model, only agreed ranges are shown. Its other limits serve only to detect a wrong unit.
     """
     ranges = {name: ends for name, ends in model.ranges.items() if all(map(math.isfinite, ends))}
     if not model.table.is_regression:
