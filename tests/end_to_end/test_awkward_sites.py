@@ -169,6 +169,7 @@ def test_cox_validation_reports_short_follow_up(cli):
     }
     assert counts == {"unpredicted": 400, "used": 400}
     assert summary["validation"]["sites"]["short"]["metrics"]["concordance"]["value"] > 0.6
+    assert "We excluded rows at a site without events" in Path("runs/study/report.html").read_text(encoding="utf-8")
 
 
 @pytest.mark.lengthy

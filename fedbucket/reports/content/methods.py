@@ -26,6 +26,7 @@ _EXCLUSIONS = {
     "without_person": "that had no person identifier",
     "without_outcome": "whose outcome was missing or not valid",
     "incomplete": "with a missing, unlisted or invalid input",
+    "unpredicted": "at a site without events or without follow-up up to the horizon",
     "undeclared": "in excess of a site's declared number of rows",
 }
 _MAX_NAMED_SITES = 12
