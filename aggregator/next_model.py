@@ -4,6 +4,7 @@
 hashes it, for verification. The model is written once, and every writer produces the same bytes.
 
 The plan is a `NextModel` if the clients send trained weights, and a `SolvedModel` if they send sums over table rows.
+A *frozen* update is one that the cohort lists, with its version and digest.
 """
 
 import hashlib

@@ -343,6 +343,7 @@ def _exists_cached(store: Store, cache: ReadCache, key: str) -> bool:
 def _send_ticket(inbox: Store, ticket: UnmaskTicket, cache: ReadCache) -> None:
     """Create a ticket, unless the cache shows that this instance has already sent it."""
     key = str(keys.UnmaskTicket(ticket.federation, ticket.round))
+    # `find` calls the function only if the key is not cached yet.
     cache.find(inbox.url, key, _ANY_VERSION, lambda: put(inbox, key, ticket.to_bytes()))
 
 

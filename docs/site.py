@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+# Captures the text and the path of a Markdown link. Images, URLs and links with an anchor do not match.
 _LINK = re.compile(r"(?<!!)\[([^\]]+)\]\(((?![a-z]+:|#)[^)#\s]+)\)")
 _PUBLISHED_SUFFIXES = {".md", ".svg", ".png", ".json"}
 _SCRIPTS = Path(__file__).resolve().parents[1] / "deploy"  # not part of the site

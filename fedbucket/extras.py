@@ -28,7 +28,7 @@ _LIBRARIES: Mapping[str, Sequence[str]] = {
     "encoders": (*_CLIENT, *_REPORT, "filelock", "transformers", "PIL"),
     "emulators": ("gcp_storage_emulator", "functions_framework", "tomli_w", "moto", "scipy", *_REPORT, "filelock"),
 }
-"""The packages that each optional extra of pyproject.toml installs, by import name."""
+"""The import names of the packages to check for each optional extra of pyproject.toml."""
 
 
 @contextmanager

@@ -199,7 +199,7 @@ def list_copies(data: str, cache: Path, identities: Sequence[Identity] = ()) -> 
 
 
 def _copies_folder(store: Store, name: str, cache: Path, *, is_outline: bool) -> Path:
-    """Return the folder for all versions of a copy. An outline is a copy with empty files in place of the images."""
+    """Return the folder for all versions of a copy. In an outline, files that were not downloaded are empty."""
     identity = f"{store.url}/{name}"
     if is_outline:
         identity += " (outline)"

@@ -92,7 +92,8 @@ def compute_release(
         table: the digest of a study's table, as it was checked before this call.
     """
     account = _open_account(client, settings, round_)
-    # An external study is trained by a process that brings its own weights, and any other study by one that does not.
+    # `has_external_weights` is true in the user's own training loop. Only that loop trains an external study, and only
+    # fedbucket's own processes train all other studies.
     is_trainer = settings.is_external == client.has_external_weights
     began_earlier = False  # whether an older version of fedbucket has already sent an update for this federation
     if settings.sends_exact_sums and client.settings.min_rows is not None:

@@ -287,7 +287,7 @@ class LocalFederation:
         is_answered = exists(self._store, upload) or exists(self._store, receipt)
         if is_answered or not exists(state, str(keys.Unmasked(name, round_))):
             return
-        # The client unmasked in this same run, where it sent no update.
+        # If this run asked the client to unmask, the client finished the round here, and there is no update to copy.
         if exists(self._store, str(keys.UnmaskRequest(name, client, round_))):
             return
         bind_settings(state, client, self._settings)

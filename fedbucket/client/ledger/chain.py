@@ -237,6 +237,7 @@ class Chain:
     def reserves_both_totals(self, settings_sha256: str) -> bool:
         """Return whether a study reserved the sum of its training and evaluation costs, and not only the larger."""
         reservation = self.reservations.get(settings_sha256)
+        # Such a reservation marks no round as `held_out`, so the costs of all its rounds add up.
         return reservation is not None and not any(rounds.held_out for rounds in reservation.rounds)
 
     def reserved_charges(self) -> list[Charge]:

@@ -56,7 +56,7 @@ class Entries:
         last_seen: the folders of all ledgers, by prefix, as this process last saw them; None before the first listing.
         rewrites: how often an object in `last_seen` was later found changed or missing.
         headers: the header of each release that was read, by its key and version.
-        newest_releases: the newest release of each federation and study that this process has seen, by its folder.
+        newest_releases: the header of the newest release that this process has seen, by its study's folder.
         copied_settings: the facts from each charged study's copied settings, by settings digest. The value is None for
             a stand-alone federation, which has no copy.
         free_studies: the studies that cannot have cost any budget, with the rounds that were uploaded to them.

@@ -64,7 +64,7 @@ def _reveal_shares(party: Party, dealt: Dealt, absent_clients: Sequence[str]) ->
     shares = _split_bytes(row, SHARE_BYTES)
     commitments = _split_bytes(dealt.commitments, HASH_BYTES)
 
-    own_number = roster.index(party.client) + 1
+    own_number = roster.index(party.client) + 1  # clients are numbered from 1
     dealer_number = roster.index(dealt.client) + 1
     for secret_number, share in enumerate(shares):
         if secret_number == dealer_number:

@@ -1,6 +1,7 @@
 """`Connection`, which `fedbucket.connect` returns: it gives a user's script the global models and uploads its updates.
 
-Every upload goes through `client.rounds`, which clips, adds noise, charges the ledger and masks as it does for a task.
+Every upload goes through the module `fedbucket.client.rounds`. That module clips the update, adds noise, charges the
+ledger and applies the masks, as it does for a task's update.
 """
 
 import logging

@@ -5,8 +5,9 @@ It first records a round's updates in `rounds/R/pruned.json`, create-only, and r
 interruption. At a client, it removes the releases of closed rounds, after recording that in the privacy ledger,
 and the checkpoints and embeddings of ended federations, which are derived from rows without noise.
 
-This module is separate from the event handlers, so that the deployed functions remove nothing. Elsewhere,
-`fedbucket doctor` removes its own test objects, and a local run removes files that a power failure truncated.
+This module is separate from the event handlers, so that the deployed functions remove none of these files. Elsewhere,
+a member deletes the masking keys of ended studies, `fedbucket doctor` removes its own test objects, and a local run
+removes files that a power failure truncated.
 """
 
 import logging

@@ -61,6 +61,7 @@ class ExactNewton(Newton):
         fit = AdditiveState(state)
         has_all_rows = total.coverage == 1  # `coverage` is the share of all declared rows in this total
         if has_all_rows and _has_loss_increased(fit, loss):
+            # `accepted_weights` are the weights before the last step. "fit.average" holds the weights to publish.
             halfway = (fit.weights + fit.accepted_weights) / 2
             return {"fit.weights": halfway, "fit.average": fit.accepted_weights}
 

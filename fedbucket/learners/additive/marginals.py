@@ -53,7 +53,7 @@ class Marginals:
         return {"model.knots": knots, "model.mass": mass, "model.ranges": ranges}
 
     def sum_rows(self, state: State, rows: Columns) -> Floats:
-        """Return the weighted count of rows at each node.
+        """Return the count of rows at each node, multiplied by the weight of the node's column.
 
         A row between two knots is split between them by linear interpolation. Before noise, the counts therefore give
         the exact mean of any feature that is linear between the knots.

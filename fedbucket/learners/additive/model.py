@@ -208,7 +208,7 @@ class AdditiveModel:
         return predict_values(self.table, scores, rows)
 
     def importance(self, term: Term) -> float:
-        """Return the standard deviation of a column's effect over the training rows, averaged over the outputs."""
+        """Return the standard deviation of a column's effect over the training rows (root mean square over outputs)."""
         shares = term.shares(self.mass)
         effects = self.effects[term.nodes]
         variances = shares @ (effects - shares @ effects) ** 2

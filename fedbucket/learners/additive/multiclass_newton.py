@@ -66,7 +66,8 @@ class MulticlassNewton(NoisyNewton):
         gradient = self._penalize(fit, gradient, threshold=1.0)
         gradient -= gradient.mean(axis=1, keepdims=True)  # a shift of all logits changes no probability
 
-        # Take back the overshoot, and interpolate the gradient at that point.
+        # The last step subtracted `fit.velocity` from the weights. Add back the part that overshot, and interpolate
+        # the gradient at that point.
         kept_share, rates = _search_line(fit, gradient, noise_sd)
         weights = fit.weights + (1 - kept_share) * fit.velocity
         gradient = kept_share * gradient + (1 - kept_share) * fit.previous_gradient

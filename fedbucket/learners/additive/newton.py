@@ -22,8 +22,10 @@ CONVERGED = 0.005
 
 _ZERO_FEATURE = 1e-9  # a feature is inactive if its magnitude is at most this at every node
 _PSEUDO_COUNT = 0.5  # added to the rows of each class
-_TAIL_SDS = 3  # each tail of the target is clipped: this many rows per standard deviation of noise
-_TAIL_LIMITS = (0.001, 0.25)  # the share of the rows in such a tail
+# The target's tails are clipped before its mean and scale are estimated. The number of rows in each clipped tail is
+# this factor times the standard deviation of a count's noise.
+_TAIL_SDS = 3
+_TAIL_LIMITS = (0.001, 0.25)  # the smallest and the largest share of the rows in such a tail
 
 
 class Newton(ABC):

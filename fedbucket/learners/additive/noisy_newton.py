@@ -38,7 +38,7 @@ _BINARY_CAP_PER_ODDS = 15
 _MEAN_SQUARE_FACTOR = 1.6  # the target mean square, per cube root of the noise per row
 _MEAN_SQUARE_LIMITS = (0.08, 0.6)
 _AMOUNT_CLIPPING = 0.7  # lowers that target under the log link, so that fewer residuals are clipped
-_RATIO_LIMITS = (0.3, 3)  # for the measured mean square over its target
+_RATIO_LIMITS = (0.3, 3)  # the limits of the measured mean square divided by its target
 _THRESHOLD_RATE = 0.7
 _SMALLEST_THRESHOLD = 0.01
 

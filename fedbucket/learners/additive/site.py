@@ -44,6 +44,7 @@ class AdditiveSite(SumSite):
         return personalize_additive(self._read_federated(data), self.own_models)
 
     def refit_personalized(self, data: bytes) -> Personalized:
+        # Unlike `personalize`, this also fits the held-out rows.
         from fedbucket.learners.additive.personalization import personalize_additive
 
         rows, persons = self.read_training_rows(with_held_out=True)

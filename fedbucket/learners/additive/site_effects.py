@@ -111,7 +111,7 @@ class SiteEffects:
         """Return the row-weighted mean of the sites' offsets, and each site's `SITE_TENSOR`, in the target's unit.
 
         Args:
-            corrections: shape (sites, outputs): what the pair rounds have added to the sites' offsets.
+            corrections: shape (sites, outputs): what fitting the pairwise interactions has added to the sites' offsets.
         """
         fit = AdditiveState(state)
         rows = np.where(fit.site_rounds > 0, fit.site_rows, 0.0)

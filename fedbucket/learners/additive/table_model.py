@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 _ASSUMED_DISTINCT_VALUES = 100  # the assumed distinct values of a numeric column, as for an age in years
 _FEW_COMBINATIONS = 10_000  # below this many combinations of input values, many rows probably have identical inputs
 _NONE_HELD_OUT = "no rows were held out, because the inputs have too few combinations (table.holdout)"
-# Notices that no site was chosen. They concern the loaded model's predictions, and are not results of the study.
+# The codes of the notices that predictions are for the average site. These notices are not results of the study.
 _AVERAGE_SITE_CODES = ("average-site", "mean-intercept")
 _SIGNIFICANT_SITE_EFFECT = 6.0  # in standard errors; this is strict because those errors are underestimated
 _LARGE_SITE_EFFECT = 0.4  # in log-odds, or in standard deviations of the target

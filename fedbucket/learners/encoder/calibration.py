@@ -46,8 +46,8 @@ def initial_state(classes: int) -> State:
 def sum_rows(risks: Floats, targets: NDArray[Any], weights: Floats) -> Floats:
     """Return the rows' weighted sum for a calibration round, shape (1 + 2·classes,).
 
-    The first element is the confidence gap: the largest probability, minus 1 if that class is the true one. Each
-    class's residual follows, and then its slope: the residual's derivative with respect to that class's bias.
+    The first element is the confidence gap: the largest probability, minus 1 if that class is the true one. The
+    residuals of all classes follow, and then their slopes: each residual's derivative with respect to its class's bias.
 
     Args:
         risks: the predicted class probabilities, shape (n, classes).

@@ -1,8 +1,9 @@
 """The two rounds that evaluate a regression's predictions. `error_figures` estimates r² from their totals.
 
 A row's *error* is its target minus its prediction, and its *deviation* is its target minus a centre. The caller
-standardises both, by a centre and a scale of its choice. The first round finds a limit that covers nearly all errors
-and deviations. The second round clips them to that limit, adds them up, and counts the clipped rows.
+chooses that centre and a scale, and standardises the targets and predictions with them. The first round finds a limit
+that covers nearly all errors and deviations. The second round clips them to that limit, adds them up, and counts the
+clipped rows.
 """
 
 from dataclasses import dataclass

@@ -67,8 +67,8 @@ class NeuralSite(Site[Module]):
             system_uniforms,
             access.cache,
             load=lambda *_: kind.load_task(),
-            keeps=access.kept_bytes,
-            tells=access.is_deployed,
+            keeps=access.kept_bytes,  # the size limit for a data set that is cached between rounds
+            tells=access.is_deployed,  # whether to log warnings about the data before the first training
             ranks=access.ranks if self.uses_ranks else None,
         )
 

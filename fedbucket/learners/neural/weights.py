@@ -32,7 +32,7 @@ with warnings.catch_warnings(action="ignore", category=UserWarning):
 
 
 def list_floating(module: Module) -> dict[str, torch.Tensor]:
-    """Return the floating parameters that are trained, and all floating buffers, by name."""
+    """Return the floating-point tensors of `state_dict()` that are not frozen, by name. This includes buffers."""
     base = list_frozen(module)
     return {
         name: tensor for name, tensor in module.state_dict().items() if tensor.is_floating_point() and name not in base

@@ -88,7 +88,7 @@ class TableModel:
         """The class of a binary target whose probability is reported as the risk; None for any other target."""
         if len(self.table.classes) != 2:
             return None
-        if self.table.is_regression:
+        if self.table.is_regression:  # a GLM or survival model, such as a logistic regression
             return self.table.positive_class
         return self.table.classes[1]
 

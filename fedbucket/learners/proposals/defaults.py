@@ -23,9 +23,12 @@ TARGET_SETTINGS = ("link", "exposure_column", "never_negative", "solver")
 def choose_epsilon(model: str, source_model: str | None = None, inherited: float | None = None) -> float:
     """Return the default ε of a study.
 
-    A study that is derived from a draft or an earlier study inherits its ε, if both fit a model. A "counts" study takes
-    the smaller of the inherited ε and its own default. Any other study takes its own default if it, or its source, is
-    a *report*: a study that fits no model.
+    Each kind of model has its own default. If the new study is derived from a source (a draft or an earlier study), the
+    first of these rules that applies decides:
+
+    - A "counts" study takes the smaller of the source's ε and its own default.
+    - If the new study or its source is a *report*, which trains no model, the new study takes its own default.
+    - Otherwise, the new study takes the source's ε.
 
     Args:
         source_model, inherited: the `table.model` and the ε of the draft or the earlier study.

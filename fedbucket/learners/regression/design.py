@@ -192,6 +192,7 @@ class Design:
     def required_columns(self) -> list[str]:
         """The columns whose values can make `complete_rows` leave out a row."""
         table = self.table
+        # An input is required unless its setting `missing` says how to handle a missing value.
         inputs = [name for name, column in self.inputs.items() if getattr(column, "missing", None) is None]
         logarithms = self.inputs.keys() - table.columns.keys()
         columns = {self.source(name) for name in [*inputs, *logarithms]}
@@ -213,6 +214,7 @@ class Design:
         if self.table.survival is not None:
             keep &= rows.values[self.table.survival.time] >= 0
             group = self.table.survival.group
+            # A study with only survival curves leaves out the rows whose group is not a listed level.
             if group and not self.inputs:
                 keep &= rows.values[group] < len(getattr(self.table.columns[group], "levels", ()))
         if self.table.family == "poisson":

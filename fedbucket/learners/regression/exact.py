@@ -305,7 +305,7 @@ class ExactLearner(SumLearner):
         if self._withholds_aliased:
             updates["model.withheld"] = self._withhold(fit, aliased, counts)
             aliased &= updates["model.withheld"] == Withheld.GIVEN
-        elif self._design.sites and not has_aliased_slope:  # a site that contributed no rows has no intercept
+        elif self._design.sites and not has_aliased_slope:  # the intercept of a site without rows is unknown
             updates["model.withheld"] = np.where(aliased, float(Withheld.NOT_ESTIMABLE), float(Withheld.GIVEN))
             aliased = np.zeros_like(aliased)
         if self._goodness_size:

@@ -178,7 +178,10 @@ class RegressionModel:
         return np.where(self.design.lacks_logarithm(parsed)[:, None], np.nan, self._apply_inverse_link(linear, parsed))
 
     def split_linear(self, row: Parsed) -> dict[tuple[str, ...], float]:
-        """Return the terms of one row's linear predictor, without the intercept, keyed by the columns they read."""
+        """Return the terms of one row's linear predictor, without the intercept, keyed by the columns they read.
+
+        Terms that read the same columns are added up. The site's effect has the empty key.
+        """
         design = self.design
         parts = defaultdict[tuple[str, ...], float](float)
         term_values = design.matrix(self.state, self._add_site_column(row))[0]  # the matrix has a single row

@@ -21,7 +21,8 @@ class Names:
 
     Example:
         names = Names(settings)
-        f"{names.with_unit('age')} of {names.nouns}"  # "Age, years of patients"
+        names.with_unit("age")  # "Age, years"
+        names.nouns  # "patients"
     """
 
     settings: FederationSettings

@@ -132,7 +132,7 @@ class BaselineTable(Document):
         rows = []
         for line in self.lines:
             notes = []
-            if not line.column and not self.all_rows:
+            if not line.column and not self.all_rows:  # the line without a column holds the groups' sizes
                 notes.append(FOUR_FIFTHS)
             if counting:
                 notes.append(counting)
@@ -180,7 +180,7 @@ class BaselineTable(Document):
         """Drop the empty groups. The group of unlisted values is dropped unless `has_rows` holds for it."""
         indices = []
         for index, (group, cell) in enumerate(zip(self.groups, self.lines[0].cells, strict=True)):
-            if index == 0 or self._shows_group(group, cell.estimate):
+            if index == 0 or self._shows_group(group, cell.estimate):  # the first group is the total, and always stays
                 indices.append(index)
 
         def select(by_group: tuple[Any, ...]) -> tuple[Any, ...]:

@@ -38,6 +38,7 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
         margin_points["in groups of equal size"] = margin_points["overall"] * group_factor
     if table.per_site:
         fewest_rows = min(entry.examples for entry in settings.client)
+        # One site's count has 1 / √sites of the noise in a count over all sites.
         site_margin = 100 * group_factor * count_margin / math.sqrt(len(settings.client)) / fewest_rows
         margin_points["at the smallest site"] = site_margin
 

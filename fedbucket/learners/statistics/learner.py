@@ -94,7 +94,7 @@ class StatisticsLearner(HistogramLearner):
         return {"statistics.counts": counts, "statistics.noise_sd": noise_sd, "statistics.groups": groups}
 
     def mean_limits(self, state: State) -> dict[str, tuple[float, float]]:
-        """Return, for each numeric column, the centre and radius of the interval to which its mean clips values."""
+        """Return, for each numeric column, the centre and radius of the clipping interval for its mean."""
         limits = {}
         for (name, column), edges in zip(self._numeric.items(), StatisticsState(state).edges, strict=True):
             low = float(edges.min())

@@ -13,8 +13,9 @@ from fedbucket.protocol.settings.tables.models import SECTIONS
 def add_missing_levels(table: Mapping[str, Any]) -> dict[str, Any]:
     """Return the unvalidated content of a `[table]` with "" as the last level of each category that lacks it.
 
-    Only exact studies do this, because in a private study the extra count would add noise. The outcome, and any column
-    with inclusion criteria, keep their agreed levels.
+    Only exact studies do this, because in a private study the extra count would add noise. These columns keep their
+    agreed levels: an outcome that the study uses, any column with inclusion criteria, and a grouping column that
+    already has `MAX_GROUPS` levels.
     """
     columns = table.get("columns")
     if not isinstance(columns, dict):

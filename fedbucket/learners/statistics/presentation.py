@@ -124,6 +124,7 @@ def present_statistics(settings: FederationSettings, summary: Mapping[str, Any])
 
 def _read_sizes(baseline: BaselineTable) -> tuple[Estimate, dict[str, Estimate]]:
     """Return the number of all rows, and each group's size by its level."""
+    # The table's first line has the sizes: first that of all rows, and then that of each group.
     total, *sizes = (cell.estimate or estimate_from_sd(0.0, 0.0) for cell in baseline.lines[0].cells)
     levels = [group.removeprefix(f"{baseline.by}: ") for group in baseline.groups[1:]]
     return total, dict(zip(levels, sizes, strict=True))
@@ -250,6 +251,7 @@ def _list_bins(name: str, column: Mapping[str, Any], baseline: BaselineTable, no
     if noise_sd and name == baseline.by:
         return sizes
     if noise_sd and column["kind"] == "category":
+        # The first cell covers all groups. A count is never withheld, so `or total` only narrows the type.
         return {line.level: line.cells[0].estimate or total for line in baseline.lines if line.column == name}
 
     values = np.array(list(column["counts"].values()))

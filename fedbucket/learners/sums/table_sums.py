@@ -97,6 +97,7 @@ class _PartSum:
 
     def __call__(self, part: Split) -> Floats:
         kind = sum_kind_of(self.settings)
+        # Label the rows with their site and with facts about its whole table, if this kind of model needs them.
         training = kind.mark_block(kind.mark_rows(part.training, self.client), self.summary)
         if self.uses_held_out:
             held_out = part.held_out

@@ -24,7 +24,7 @@ from fedbucket.tables.rows.columns import Columns
 from fedbucket.tables.rows.encoding import Floats
 
 PIECE_SCALE = 0.5  # the value of an interval's indicator beside the whitened inputs, whose norm is about 1
-GRAM_SHARE = 0.7  # the Gram matrix's share of the first round
+GRAM_SHARE = 0.7  # the Gram matrix's share of the first round's budget
 TOTAL_SHARE = 0.1  # the share of each of that round's three totals
 CAPS = (1e-4, 4.0)  # the limits of `WeightedState.cap`, which the parent chooses
 _MAX_MAGNITUDE = 1e12  # limits the parent's whitening and coefficients

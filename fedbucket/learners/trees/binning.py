@@ -88,7 +88,7 @@ class BinFinder:
         self.zoom_size = len(self._columns) * self._zoom_cells
 
     def initial_state(self) -> State:
-        """Return the tensors before the first round. A span has its two ends and its number of cells."""
+        """Return the tensors before the first round. Each span is stored as (start, end, number of cells)."""
         return {
             "bins.spans": np.zeros((len(self._columns), _SPANS, 3)),
             "model.cuts": np.full((self._numeric_inputs, self._cuts_per_column), LARGEST),

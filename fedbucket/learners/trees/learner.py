@@ -41,7 +41,7 @@ class TreesLearner(SumLearner):
         SettingsError: the table or the study is too large.
     """
 
-    adds_up = True
+    adds_up = True  # the sums over separate blocks of rows add up to the sum over the whole table
 
     def __init__(self, study: StudyParameters) -> None:
         super().__init__(study)
@@ -151,6 +151,7 @@ class TreesLearner(SumLearner):
         if not len(class_counts):
             return np.zeros(1)
         logits = np.log(np.maximum(class_counts, 0) + 0.5)  # half a row keeps the logit of an empty class finite
+        # Two classes share one score, the log odds. More classes have one centred logit each.
         if len(class_counts) == 2:
             return round_increments(logits[1:] - logits[0])
         return round_increments(logits - logits.mean())

@@ -238,7 +238,7 @@ def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[LeafSplit], 
     A forest stores increments, so a leaf's whole value becomes the increment of the last split on the path to it.
     """
     shape = (max(len(trees), 1), SPLITS)
-    words = count_words(bins)
+    words = count_words(bins)  # how many packed numbers a split needs to store the side of each bin, one bit per bin
     columns = np.full(shape, UNUSED, np.intp)
     leaves = np.zeros(shape, np.intp)
     sides = np.zeros((*shape, words), np.uint64)
@@ -250,7 +250,7 @@ def _build_forest(bins: tuple[int, ...], trees: Sequence[tuple[list[LeafSplit], 
             leaves[tree, split] = leaf
             sides[tree, split] = pack_sides(_pad_sides(goes_right, bins[column]), words)
             last_splits[leaf] = (split, 0)
-            last_splits[split + 1] = (split, 1)
+            last_splits[split + 1] = (split, 1)  # the right side of split s becomes the new leaf s + 1
         for leaf, (split, side) in last_splits.items():
             increments[tree, split, side] = values[leaf]
         if not splits:

@@ -19,7 +19,7 @@ from fedbucket.tables.rows.encoding import Floats
 L2_PENALTY = 3.0  # the ridge penalty on a leaf's value, in units of curvature
 
 _SPLITS_BY_LEVEL = (1, 2, 4, 6, 6, 6, 6)  # the maximum number of leaves that each pass splits
-_COLUMN_SHARE = 0.5  # each level of a tree may split on this random share of the inputs
+_COLUMN_SHARE = 0.5  # each pass of splits chooses among this random share of the inputs
 _MIN_COLUMNS = 3
 _MAX_COLUMNS = 32
 # Shrinks the effects by which a category's levels are sorted, so that rare levels do not end up at either extreme.

@@ -21,7 +21,7 @@ SIZE = 2 * (len(_FIXED_EDGES) + _LOCATED_EDGES + 1)  # one histogram for each ou
 
 
 def count_finely(located: Floats, risks: Floats, outcomes: NDArray[np.intp], weights: Floats) -> Floats:
-    """Return a histogram of the risks for each outcome.
+    """Return the histograms of the risks for outcome 0 and outcome 1, concatenated to shape (SIZE,).
 
     The bins combine the fixed edges with a subdivision of `located`, the edges that the study's first round has placed.
     """

@@ -199,6 +199,7 @@ class SurvivalSums(OutcomeSums):
                 cumulative[-1:],
             ]
             slopes = survival * np.concatenate(log_slopes)
+            # A risk is reported only if the survivors clearly exceed the noise. Widen the error for that selection.
             selection_factor = find_selection_factor(float(survivors.min()) / noise_sd)
             noise_error = selection_factor * noise_sd * float(np.linalg.norm(slopes))
             # The order of the events and censorings within an interval is unknown.

@@ -139,7 +139,8 @@ def _estimate_mean(
         squares: the sum of the squares of the terms in `total`, or a bound on it.
         excess: how much clipping may have removed from a clipped row's term. The callers allow for errors of twice the
             limit: clipping lowers such an error by 2 − 1 = 1, and its square by 4 − 1 = 3.
-        widest: the mean is withheld if its interval is wider. This is infinite for a mean that is pooled over sites.
+        widest: the largest interval width, in units of the limit, at which the mean is reported. The mean signed error
+            has no such maximum, because the sites' estimates of it are pooled later.
     """
     rows = moments.rows.value
     clipped = moments.clipped_rows

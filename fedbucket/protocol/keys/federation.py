@@ -192,7 +192,7 @@ FederationKey = (
 
 
 def everything(federation: str) -> str:
-    """The prefix of all objects of a federation; for a study, of its whole consortium."""
+    """The prefix of all objects of a federation; for a consortium's study, the prefix of the whole consortium."""
     return f"{consortium_of(federation) or federation}/"
 
 

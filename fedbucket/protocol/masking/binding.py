@@ -19,8 +19,8 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from fedbucket.protocol.masking.numbers import SECRET_BYTES
 
 _PROTOCOL = b"fedbucket/1 secagg"
-# A faster form of `_encode_fields` for a commitment. It packs the length of the first field, that field (the arguments
-# `secret` and `place` of `Binding.commitment`, two bytes each), and the length of the value that follows.
+# `Binding.commitment` encodes two fields as `_encode_fields` would, but faster: the pair (secret, place) and the value.
+# This header holds four 16-bit integers: the pair's length in bytes, `secret`, `place`, and the value's length.
 _COMMITMENT_HEADER = struct.Struct(">4H")
 _SECRET_AND_PLACE_BYTES = 4
 _SEAL_KEY_BYTES = 32

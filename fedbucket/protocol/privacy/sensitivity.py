@@ -72,7 +72,7 @@ def output_perturbation_sensitivity(
     - the loss is β-smooth, with β = `smoothness`: its gradient is Lipschitz with constant β;
     - every step takes all examples, and divides by the declared number n.
 
-    For softmax regression L = √2 and β = ½ if ‖x‖ ≤ 1, where a bias counts as one more input of 1.
+    For softmax regression on rows with ‖x‖ ≤ 1, L = √2 and β = ½ without a bias. With a bias, L = 2 and β = 1.
 
     Raises:
         ValueError: η > 2/β, or a number is out of its range.

@@ -32,7 +32,7 @@ class FileColumn(Document):
 
 
 class FileFormat(Document):
-    """How a site's table is written. What is undeclared follows from the header or the cell, never from other rows."""
+    """The format of a site's file. Omitted settings are inferred from the header or the cell, never from other rows."""
 
     encoding: Text | None = None
     separator: Annotated[str, Field(pattern=r'^[^"\r\n]$')] | None = None

@@ -294,7 +294,7 @@ class CloudStore(ABC):
     def _stat_version(self, key: str, version: str | None) -> ObjectInfo:
         """Return an object's metadata; raises VersionMismatch if it no longer has `version`."""
         info = self.stat(key)
-        # A version from an S3 listing is only the part before the colon of the full version, so that part matches too.
+        # S3's full version has the form "A:B", but a listing gives only "A". Accept both forms.
         if version is not None and not f"{info.version}:".startswith(f"{version}:"):
             raise VersionMismatch(f"{key} in {self.url}: expected version {version}, found {info.version}")
         return info

@@ -19,7 +19,7 @@ _MAX_CHARACTER = chr(0x10FFFF)  # sorts after every character of a key
 
 @cache
 def open_url(url: str, bucket: str, prefix: str, identity: None) -> "MemoryStore":
-    """Return the bucket of this process at `url`."""
+    """Return this process's in-memory bucket for `url`, which is created on first use."""
     return MemoryStore(time.time, url)  # noqa: TID251 - the store's clock
 
 

@@ -18,7 +18,7 @@ def describe_standing(standing: Standing) -> str:
 
 
 def list_exceptions(decisions: Sequence[Standing], missing: Sequence[str] = ()) -> list[str]:
-    """Return a phrase for each group of clients that are not taking part, such as "approval expired: lyon".
+    """Return a phrase for each group of clients that miss some or all rounds, such as "approval expired: lyon".
 
     Args:
         missing: the clients whose withdrawal or absence caused the study to be abandoned.

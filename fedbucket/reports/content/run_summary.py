@@ -123,7 +123,7 @@ class RunSummary(_Section):
     # The outcome.
     warning: str | None = None
     exit_status: int | None = None
-    never_averaged: _Object = {}  # by client, how its last round ended
+    never_averaged: _Object = {}  # for each client that no round averaged, the cause in its last round
     fitted: bool | None = None
 
     # Only in a summary from a bucket.
@@ -191,7 +191,7 @@ class RunSummary(_Section):
 
     @property
     def has_custom_task(self) -> bool:
-        """Whether `task` is the path of a Python file or a folder. For a built-in task, it is this summary's path."""
+        """Whether `task` names a Python file or a folder. A run of a built-in task stores "summary.json" there."""
         return self.task is not None and self.task.endswith((".py", "/"))
 
     def parse_settings(self, source: str = "summary.json") -> FederationSettings:

@@ -53,6 +53,8 @@ def add_study_notices(settings: FederationSettings, found: Sequence[Notice]) -> 
 def list_launch_notices(settings: FederationSettings, with_terms: bool) -> list[Notice]:
     """Return the notices that a local run prints before it starts.
 
+    Notices of the severity "danger", such as a lack of differential privacy, are left out even with `with_terms`.
+
     Args:
         with_terms: also include the notices on the study's protection, which otherwise come only with the result.
     """

@@ -38,7 +38,7 @@ _MAX_LINE_LENGTH = 36
 
 def write_document(result: StudyResult, title: str) -> bytes:
     """Return the document as the content of a .docx file."""
-    result = result.as_released()  # prefers the publishable answer to the exact one
+    result = result.as_released()  # leads with the publishable answer; any exact answer follows as context
     tables = list(result.list_tables())
     if result.flow:
         tables.append(result.flow.table)

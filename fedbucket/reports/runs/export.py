@@ -73,7 +73,7 @@ def to_svg(recorded: Recorded, folder: Path) -> list[Path]:
 
 
 def to_json(recorded: Recorded, folder: Path) -> None:
-    """Write run.json, with the same content as the CSV files."""
+    """Write run.json, with the run's identity, parameters, metrics, privacy costs and results."""
     settings = read_settings(recorded.summary)
     fields = kind_of(settings).result_fields if settings else ()
     content = {

@@ -123,7 +123,7 @@ def _audit_round(
         claimed=epsilon(mechanism.events, privacy.delta),
         confidence=confidence,
         found=audited_epsilon(with_canary, without_canary, privacy.delta, confidence_per_bound),
-        trained=audit(play, _RELEASES, privacy.delta, confidence_per_bound),
+        trained=audit(play, _RELEASES, privacy.delta, confidence_per_bound),  # the bound from the neighbouring sums
         trainings=_RELEASES,
         if_masks_fail=epsilon_without_masks(mechanism.events, privacy.delta),
         round=(round_, mechanism.planned.kind),

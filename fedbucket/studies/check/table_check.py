@@ -61,6 +61,7 @@ def check_table(
         return findings
 
     usable_rows = site.count_summed_rows()
+    # Count unusable held-out rows under `trained`, because `trained` minus `usable_rows` is reported as left out.
     unusable_held_out = site.count_unusable_held_out()
     counts = {"trained": checked.trained + unusable_held_out, "held_out": checked.held_out - unusable_held_out}
     findings = replace(

@@ -375,7 +375,7 @@ def _format_federation(
     Args:
         examples: each client's declared size.
         protection: the text of the `[privacy]` section and, if it is used, of `[secure_aggregation]`.
-        public_keys: each client's masking key; empty without secure aggregation.
+        public_keys: each client's public masking key; empty without secure aggregation.
     """
     table = proposal.table
     if public_keys:

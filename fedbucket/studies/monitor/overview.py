@@ -70,7 +70,7 @@ class StudyOverview:
         table: the name by which a study asks for an offered table.
         own_table: in a member's overview, the local name of the table that the study uses; None if none is offered.
         table_warning: in a member's overview, how the table has changed since its approval, and what to do.
-        terms_warning: the number of warnings about the settings, in words; None once the study has results.
+        terms_warning: a phrase such as "2 warnings on its terms" (its settings); None once the study has results.
     """
 
     federation: str

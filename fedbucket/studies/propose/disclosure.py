@@ -9,7 +9,7 @@ from fedbucket.wording import format_compact
 
 
 def list_public_facts(settings: FederationSettings) -> list[str]:
-    """Return one line for each fact that the settings reveal about the tables; no lines if `table.version` is 1."""
+    """Return lines on the columns, the inclusion criteria and, last, the sites' sizes; none if `table.version` is 1."""
     if settings.table is None or settings.table.version == 1:
         return []
     return [escape_invisible(line) for line in _describe_facts(settings)]

@@ -89,7 +89,8 @@ def _weaker_guarantee(before: Guarantee, after: Guarantee | None, accepted_epsil
         return
     is_narrower = _UNITS.index(after.unit) < _UNITS.index(before.unit)
     is_weaker_adjacency = (before.adjacency, after.adjacency) == ("replace-one", "add-or-remove")
-    # Replace-one does not hide whether a unit is present, so neither adjacency implies the other at the same ε.
+    # The opposite change, to replace-one, also counts as weaker, because replace-one does not hide whether a row or
+    # a person is present. It does not count for the unit "client", since the list of sites is public anyway.
     is_other_adjacency = is_weaker_adjacency or (before.adjacency != after.adjacency and after.unit != "client")
     has_larger_loss = after.epsilon > accepted_epsilon or after.delta > before.delta
     if has_larger_loss or is_narrower or is_other_adjacency:

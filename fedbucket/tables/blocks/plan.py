@@ -15,7 +15,7 @@ from fedbucket.protocol.settings import Category, Table
 from fedbucket.tables.rows.columns import Split, read_split
 
 # A record stores a row as 64-bit words: the four fields at these indices, then the bits of the parsed cells from
-# `FIRST_CELL` on, and then the `text_code` of each category.
+# `FIRST_CELL` on. If `RowPlan.holds_out_by_content` is true, the `text_code` of each category follows.
 STATUS = 0  # whether the row is used, or why it is left out; see `left_out.find_statuses`
 IS_HELD_OUT = 1
 PERSON = 2  # from the study's column `table.person`

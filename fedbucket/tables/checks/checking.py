@@ -272,7 +272,7 @@ def _count_invalid_cells(
     """Count the missing, outside and unreadable cells, and add the unrecognised texts to `strays`.
 
     Args:
-        possible: the range that the column's role allows, which replaces its agreed range.
+        possible: the range that the column's role allows, which replaces its plausible or agreed range.
         counts_negatives: count negative numbers as "negative" instead of "outside". They then cannot make the table
             fail the check.
     """

@@ -52,8 +52,8 @@ _MIN_LONG_SERIAL = 1000  # serial numbers that do not count from 1 are expected 
 _FIRST_YEAR = 1850
 _LAST_YEAR = 2100
 _EVEN_DISPERSION = 0.25  # values repeat evenly if the variance of their repeats is below this share of the mean
-# See `_determine_an_attribute`: the minimum share of distinct identifiers at which an attribute changes back to a value
-# that it had before.
+# With the rows sorted by identifier, an attribute must return to an earlier value in at least this share of the steps
+# from one identifier to the next (see `_determine_an_attribute`).
 _MIN_RETURN_SHARE = 0.25
 
 Codes = NDArray[np.integer]  # a column of the first block, with each cell encoded as the index of its distinct value

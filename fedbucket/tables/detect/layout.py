@@ -26,7 +26,11 @@ _MAX_FOOTER_LINES = 3
 
 
 def detect_header(source: Source, agreed: Sequence[str] = ()) -> Source:
-    """Return the source with its sheet, title lines and row names declared. Existing declarations are kept."""
+    """Return the source with its sheet, title lines and row names declared. Existing declarations are kept.
+
+    Args:
+        agreed: the study's column names, by which a workbook's sheet is chosen.
+    """
     first_shard = list_shards(Path(source))[0]
     declared = source.declared
     kind = detect_kind(first_shard)
@@ -126,7 +130,10 @@ def _count_filled(row: list[str]) -> int:
 
 
 def _start_with_row_names(rows: list[list[str]], width: int) -> bool:
-    """Return whether the cell that the header lacks is a unique first cell in each row, and not an empty last one."""
+    """Return whether rows that are one cell wider than the header start with a row name.
+
+    Row names must be unique. If every row ends with an empty cell, a trailing separator explains the width instead.
+    """
     if len(rows) <= 2 or any(len(row) != width for row in rows):
         return False
     first_cells = {row[0] for row in rows}

@@ -1,6 +1,7 @@
 """Parse one cell as a number, a date or a category, independently of all other cells.
 
-These are the rules of older studies, with `[table] version = 1`. `normalising.py` has the rules of version 2.
+Older studies, with `[table] version = 1`, read their rows by these rules. Proposing a schema also uses them.
+`normalising.py` has the rules of version 2.
 """
 
 import math

@@ -41,11 +41,11 @@ ROW_NUMBER = "is an identifier: it counts the rows"
 MANY_CODES = "different values, more than a category has by default"
 _MAX_INTEGER_CLASSES = 10  # a target with at most this many distinct integers is a category
 _DATE_EXAMPLES = 200  # distinct texts of each file on which a shared date format is tried
-# Integers that never repeat are taken for row numbers if random integers in the same range would have this many repeats
-# on average. The probability that such random integers have no repeat is only e⁻²⁰.
+# Random integers repeat by chance. If this many repeats are expected and a column has none, it is taken for row
+# numbers: by chance, that has a probability of only e⁻²⁰.
 _UNLIKELY_REPEATS = 20
-# The range of row numbers with gaps is assumed to be at most this many times the number of rows. Among random integers
-# in such a range, one in 200 would still be a repeat.
+# Row numbers may have gaps, but n of them are assumed to span at most 100·n. Of n random integers in that span, one in
+# 200 would repeat an earlier one, so counting repeats still tells them from row numbers.
 _MAX_SPAN_PER_ROW = 100
 _MIN_PHONE_NUMBER = 10**8
 _MAX_UNNAMED_COUNT = 10_000  # larger values are a count only if the column's name says what is counted

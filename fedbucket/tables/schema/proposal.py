@@ -68,8 +68,8 @@ class SchemaProposal:
         persons: the counts of persons, if a column identifies them.
         without_rows: the sites that have no usable row.
         notices: further warnings and remarks for the user.
-        codes: for each input that the user named and that is a category of more than `MAX_LEVELS` values, its levels,
-            the most frequent first.
+        codes: by input, its levels with the most frequent first. This covers only the categories that the user named
+            and that have more than `MAX_LEVELS` values.
         surplus_levels: for each input, the number of frequent levels left out because it has more than `MAX_LEVELS`.
         is_count: whether the target's few small integers are treated as a numeric count instead of as classes.
         has_rare_event: whether the event was chosen for being the rarer class.

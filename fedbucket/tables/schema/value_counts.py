@@ -27,8 +27,8 @@ MIN_PERSONS = 20  # a level is published only if at least this many persons have
 # The maximum number of identifiers that are recorded per text and block. It exceeds `MIN_PERSONS`, because several
 # spellings of an identifier can be one person.
 _SAMPLED_IDENTIFIERS = 4 * MIN_PERSONS
-# A pattern, such as "all values differ", needs more than this many values. It is also the minimum number of persons in
-# each of a target's two largest classes.
+# A column needs more than this many values before a pattern in them, such as "all values differ", counts as evidence.
+# This is also the minimum number of persons in each of a target's two largest classes.
 MIN_EVIDENCE = 5
 _DATE_FORMATS = ("%d.%m.%Y", "%d/%m/%Y", "%m/%d/%Y", "%Y/%m/%d", "%d-%m-%Y")
 _TIME_FORMATS = ("%d.%m.%Y %H:%M", "%d.%m.%Y %H:%M:%S", "%m/%d/%Y %H:%M", "%m/%d/%Y %H:%M:%S")

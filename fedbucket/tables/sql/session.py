@@ -88,7 +88,7 @@ def read_warnings(connection: Connection) -> list[str]:
     if connection.dialect.name not in MYSQL_DIALECTS:
         return []
     listed = connection.exec_driver_sql("SHOW WARNINGS").all()
-    messages = {code: message for _, code, message in reversed(listed)}
+    messages = {code: message for _, code, message in reversed(listed)}  # reversed, so that the first one wins
     incomplete = messages.keys() & _INCOMPLETE
     if incomplete:
         message = messages[incomplete.pop()]

@@ -1,4 +1,4 @@
-"""A command whose help groups its options under headings, and ends with examples."""
+"""A command whose help shows examples, and then its options grouped under headings."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -189,6 +189,8 @@ def _prepare(consortium: _Consortium, source: DraftSource, name: str) -> Prepare
         **_keep_sizes(source, members, included),
         **_read_other_settings(),
     }
+    # Turn secure aggregation off if this study cannot use it. That is unnecessary if the draft marks it as optional,
+    # because a conflict then turns it off automatically.
     keeps_default_masking = can_mask(len(included), form.is_per_site) or are_masks_optional(source.draft, changed=())
 
     study_request = StudyRequest(

@@ -40,7 +40,7 @@ class StudyRow:
 
     @property
     def has_warning(self) -> bool:
-        """Whether the study has warnings. The first of `notes` then gives their number."""
+        """Whether the study's terms or findings have a warning. The page then highlights the first of `notes`."""
         if self.details.study.terms_warning:
             return True
         findings = self.details.findings

@@ -1,4 +1,6 @@
-"""The differential privacy mechanisms. Each has one module and one row in `MECHANISMS`.
+"""The differential privacy mechanisms, each in its own module.
+
+`MECHANISMS` lists those for trained weights. Rounds in which sites upload sums always use `bounded_sum`.
 
 `mechanism_of` needs neither torch nor SciPy, so that a parent can report the noise level before a federation starts.
 """

@@ -116,6 +116,7 @@ def denoise_magnitudes(total: Total) -> Floats:
     if windows.max() > _CLEAR_WINDOW_SDS * math.sqrt(_WINDOW_BINS) * noise_sd:
         in_fullest_window = np.abs(np.arange(len(counts)) - windows.argmax()) <= _WINDOW_BINS // 2
         is_occupied |= is_plausible & in_fullest_window
+    # Extend the occupied bins to their plausible neighbours, by one bin per iteration.
     for _ in range(_WINDOW_BINS):
         has_occupied_neighbour = np.convolve(is_occupied, np.ones(3), "same") > 0
         is_occupied |= is_plausible & has_occupied_neighbour

@@ -32,7 +32,7 @@ _VARIANCE_FLOOR = 0.04  # the share of the total variance that is added
 _LEVEL_CAUTION = 0.2  # scales that floor for the intercepts
 
 _PRIOR_RIDGE = 1.0  # the ridge penalty for the sampling error
-_NOISE_RIDGE = 0.5  # the further penalty per variance of the noise
+_NOISE_RIDGE = 0.5  # the further penalty, as a multiple of the noise's variance
 _AMPLE_SLOPE = 2500.0  # the penalty rises if the total slope is below this, as with a rare outcome
 
 
@@ -141,7 +141,7 @@ class PairFit:
         is_absent = [site in absent for site in self._study.sites]
         total_rows = max(rows.sum(), 1e-12)  # the floor prevents a division by 0
         shares = np.where(is_absent, 0.0, rows) / total_rows
-        return np.append(shares, 0.0)
+        return np.append(shares, 0.0)  # the last level is for rows without a site, and there are none
 
     def _precondition(
         self, state: State, gradient: Floats, spectra: list[tuple[Floats, Floats]], length: float, penalty: float

@@ -20,7 +20,8 @@ _TYPICAL_DEVIATIONS = 0.15  # that size for a regression, in standard deviations
 _GAIN_MARGIN = 2.0  # standard deviations that are subtracted from each gain
 _TINY = 1e-100  # keeps a divisor above 0
 
-# The pair rounds also correct each column's own curve. The squared scale of the curve's features has two parts.
+# The rounds that fit interactions also correct each column's main effect, its *curve*. The features of a curve are
+# multiplied by a scale, whose square is the sum of two parts with these weights.
 _PAIRED_CURVE = 0.12  # multiplies the sum of the squared scales of the pairs that include the column
 _ANY_CURVE = 0.1  # is divided equally among all columns
 
@@ -76,8 +77,11 @@ def _estimate_gains(
 ) -> tuple[Floats, Floats]:
     """Return each pair's estimated decrease in loss, and its standard deviation if there is no interaction.
 
-    Both have shape (inputs, inputs). The curvature assumes independent columns. Each direction is weighted by how
-    clearly an effect of the size `typical_weight` would stand out from sampling error and noise.
+    Both have shape (inputs, inputs). The loss's curvature is estimated as if the columns were independent.
+
+    Each column's features are first decorrelated. A *direction* of a pair is the product of one such feature from each
+    of its two columns. Each direction is weighted by how clearly an effect of the size `typical_weight` would stand out
+    from sampling error and noise.
     """
     # Rotate the gradient into the eigenbasis of each column's features.
     variances = np.zeros(len(sums.owners))
@@ -85,7 +89,8 @@ def _estimate_gains(
     for index, term in enumerate(sums.terms):
         in_term = sums.owners == index  # `owners` has the index of each feature's input
         basis = fit.screening_basis[:, : count_features(term, SCREENED)]
-        eigenvalues, eigenvectors = decompose(term, basis, fit.mass)  # `mass`: the estimated rows at each node
+        # `mass` is the estimated number of rows at each knot of a numeric column, or in each level of a category.
+        eigenvalues, eigenvectors = decompose(term, basis, fit.mass)
         variances[in_term] = eigenvalues
         rotation[np.ix_(in_term, in_term)] = eigenvectors
     gradient = np.zeros(sums.is_screened.shape)

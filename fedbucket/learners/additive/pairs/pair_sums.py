@@ -109,6 +109,7 @@ class PairSums:
             features.append(position.interpolate(basis[term.nodes, :width]))
         candidates = np.triu(fit.candidates > 0, 1)  # shape (inputs, inputs)
         squares_by_input = _square_lengths(features)  # shape (n, inputs)
+        # A pair's squared length is the product of its inputs' squared lengths. Sum it over the candidate pairs.
         squared_lengths = ((squares_by_input @ candidates) * squares_by_input).sum(axis=1)
         lengths = np.sqrt(1e-12 + squared_lengths)  # above 0, because the residuals are divided by it
 
@@ -176,6 +177,7 @@ def _differentiate(
         risks = class_probabilities(scores[:, None])[:, 1]
         bound = np.maximum(risks, 1 - risks)  # does not depend on the class, so risks stay calibrated
         outcomes = (targets == 1).astype(np.float64)
+        # The slope is risks × (1 − risks) / bound, which equals 1 − bound. Doubling scales it to 0…1.
         return (outcomes - risks) / bound, 2 * (1 - bound)
 
     threshold = clipping * np.clip(PairState(state).threshold, SMALLEST_BOUND, LARGEST_RESIDUAL)

@@ -30,7 +30,7 @@ from fedbucket.protocol.records import Metrics
 
 _MIN_BATCH = 16
 _MAX_BATCH = 1024
-# These numbers of tensor elements per batch limit the batch size.
+# The batch size is chosen so that a batch has about this many input or output elements.
 _INPUT_ELEMENTS = 2**16  # small, because a hidden layer may have a hundred times as many elements as the input
 _OUTPUT_ELEMENTS = 2**22  # needed because a language model has far more outputs than inputs
 

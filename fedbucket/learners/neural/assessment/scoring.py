@@ -44,7 +44,7 @@ def score(task: Task, module: Module, dataset: Dataset[Any], device: str = "cpu"
 
 
 def score_output(task: Task, dataset: Dataset[Any], output: Floats) -> Scores:
-    """Score `output` with the task's own metrics(). It holds another kind of model's predictions for `dataset`."""
+    """Score another kind of model's predictions for `dataset`, given as `output`, with the task's own metrics()."""
     return _score_with_own_metrics(task, dataset, torch.from_numpy(output), _join_targets(task, dataset))
 
 

@@ -174,7 +174,7 @@ def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | No
 
 def _remove_single_rows(task: Task, source: Path, folder: Path) -> Moved:
     """Remove single rows in turn, and return the most serious effect on the others."""
-    write, order = open_table_extract(source)
+    write, order = open_table_extract(source)  # `order` lists the extract's rows, in the order in which to remove them
     splits = _load_if_repeatable(task, write, folder, source.name)
     if splits is None:
         return None

@@ -46,7 +46,8 @@ def _update_version(content: dict[str, Any], section: dict[str, Any], changed: C
     """Set the model section's version, and the rounds that it needs, unless the user has set them."""
     is_private = not is_exact(content)
     version = choose_version(section.get("family"), is_private)
-    # Upgrade an inherited version 2. An explicit version 1 is kept.
+    # Version 2 is the usual method, but a private linear or Poisson regression gets a newer one. Upgrade a version 2
+    # that the draft inherited, unless the user has set it. Any other stated version is kept.
     if section.get("version") == 2 and "table.glm.version" not in changed:
         section["version"] = version
     if "version" not in section:

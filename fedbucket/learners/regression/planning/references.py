@@ -47,6 +47,7 @@ def choose_references(table: Table, rows: Columns | None = None, ordered: Collec
 
 
 def _choose_level(sizes: Mapping[str, int], is_ordered: bool) -> str:
+    """Return the natural reference level, or else the first level. If it is too rare, return the most frequent one."""
     levels = list(sizes)
     largest = max(sizes, key=lambda level: sizes[level])
     natural = find_baseline(levels)

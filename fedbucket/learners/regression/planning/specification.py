@@ -121,6 +121,7 @@ def specify_table(
     content["per_site"] = asked.per_site
     if asked.per_site:
         content["method"] = NEWEST_METHOD
+        # One site's terms may be collinear. This version then omits their estimates, instead of failing.
         section["version"] = WITHHOLDING_VERSION
     content[content["model"]] = section
 

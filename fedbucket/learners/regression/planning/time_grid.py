@@ -95,7 +95,10 @@ def check_horizon(times: Floats, horizon: float | None) -> None:
 
 
 def warn_of_event_times(settings: FederationSettings) -> Iterator[Notice]:
-    """Warn that curves without noise may reveal event times, if the grid is fine by request or for so few rows."""
+    """Warn that curves without noise may reveal event times.
+
+    This applies if the user asked for a fine grid, or if a fine grid has fewer than ten declared rows per step.
+    """
     table = settings.table
     if table is None or table.survival is None or settings.guarantee is not None:
         return

@@ -217,6 +217,7 @@ class ClippedLearner(SumLearner):
             return self._newton.choose_caps(state, full_total, self.study.noise_at(share), is_late)
 
         if stage == "step":
+            # Move towards the solution, and then rescale the scores so that outliers are not clipped.
             updates = self._newton.approach(state, full_total, int(fit.fitted_rounds))
             updates |= self._newton.squeeze({**state, **updates})
             updates |= publish_point(self._sums, state, ClippedState(updates).point)

@@ -293,7 +293,7 @@ class ClippedNewton:
 
         information = (1 - prior) * fit.late_information / rounds + prior * fit.scale.rows * np.eye(size)
         eigenvalues, eigenvectors = np.linalg.eigh(information)
-        floor = fit.caps.information * sd * np.sqrt(size / 2)  # half of the noise's largest eigenvalue
+        floor = fit.caps.information * sd * np.sqrt(size / 2)  # half of the noise matrix's largest eigenvalue
         floored_eigenvalues = np.maximum(eigenvalues, floor)
         inverse = (eigenvectors / floored_eigenvalues) @ eigenvectors.T
         step = self._limit_step(fit, fit.whitening, inverse @ fit.late_score / rounds)

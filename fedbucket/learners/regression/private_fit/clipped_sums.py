@@ -165,8 +165,8 @@ class ClippedSums:
     def sum_histogram(self, state: State, rows: Columns, is_late: bool = False) -> Floats:
         """Return the counts of whitened score norms. A unit adds 1 to at most one bin.
 
-        With `allows_for_tail`, the last histogram counts all clipped units in its last bin. Together they can stand out
-        from the noise, which they would not if they were spread over many bins.
+        `is_late` marks the fit's last histogram. With `allows_for_tail`, that histogram counts all clipped units in its
+        last bin. Together they can stand out from the noise, which they would not if they were spread over many bins.
         """
         evaluated = self._evaluate(state, rows)
         norms = np.sqrt(_squared_norms(evaluated.scores()))

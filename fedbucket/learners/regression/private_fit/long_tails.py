@@ -74,6 +74,7 @@ class _FittedResponse:
 
     @property
     def _norm_per_residual(self) -> float:
+        """The whitened score norm of a typical row whose residual is 1."""
         return float(np.sqrt(self.sums.parameters / self._variance))
 
     @cached_property
@@ -132,6 +133,7 @@ class LongTail(_FittedResponse):
         The result is in multiples of `threshold`. It is 0 for a numeric term.
         """
         design = self.sums.design
+        # A *balanced* indicator is standardised as if all levels were equally frequent (`Design.balanced_matrix`).
         jumps = np.where(design.has_number, 0.0, np.diag(design.from_balanced()))[1:]
         whitened_jumps = ClippedState(self.state).whitening[:, :-1] * jumps  # shape (parameters, slopes)
         # A jump is the change in a balanced term when its indicator goes from 0 to 1. For a level with a share p of the

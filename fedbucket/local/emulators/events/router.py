@@ -190,6 +190,7 @@ class Router:
                 self._changed.notify_all()
 
     def _call_function(self, delivery: Delivery[_Posted]) -> tuple[int, Failed | None]:
+        """Return the function's HTTP status and any failure. `Chaos` may inject a failure before or after the call."""
         if delivery.failing == "before":
             return 0, "raised"
         posted = delivery.event
@@ -230,7 +231,8 @@ class Router:
                 elif put_back:
                     self._queue.post(posted, now)
                 elif wait is not None and failed == "nobody" and posted.subscription.pulled:
-                    self._queue.postpone(delivery, now + wait)  # a stopped host uses up no attempt
+                    # "nobody" means a refused connection. A stopped host fetches no message, so no attempt is counted.
+                    self._queue.postpone(delivery, now + wait)
                 elif wait is not None:
                     self._queue.retry(delivery, now, wait)
 

@@ -198,7 +198,7 @@ def command(
 
     has_table_options = any([others, site_column, target, task, person, include, labels, units, noun])
     has_privacy_option = bool(epsilon or no_privacy)
-    # --deployed takes no privacy option, so that combination also gets the error that asks for --from.
+    # --deployed (`cards`) takes neither --epsilon nor --no-privacy. Giving either raises the error below.
     has_privacy_for_cards = cards is not None and has_privacy_option
     needs_tables = has_table_options or has_privacy_for_cards or not choice.is_default
     if first is None and needs_tables:
