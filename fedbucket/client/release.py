@@ -94,7 +94,10 @@ def compute_release(
     account = _open_account(client, settings, round_)
     # `has_external_weights` is true in the user's own training loop. Only that loop trains an external study, and only
     # fedbucket's own processes train all other studies.
-    is_trainer = settings.is_external == client.has_external_weights
+    if settings.is_external:
+        is_trainer = client.has_external_weights
+    else:
+        is_trainer = not client.has_external_weights
     began_earlier = False  # whether an older version of fedbucket has already sent an update for this federation
     if settings.sends_exact_sums and client.settings.min_rows is not None:
         began_earlier = has_begun_earlier(client.state, client.settings.dataset, settings.name)

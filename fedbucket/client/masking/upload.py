@@ -31,7 +31,7 @@ from fedbucket.protocol.settings import FederationSettings
 from fedbucket.protocol.sums import SUM
 from fedbucket.protocol.weights import layout
 
-_BLOCK_ELEMENTS = 2**16  # elements: 512 KiB of float64, which stay in a core's second-level cache
+_BLOCK_ELEMENTS = 2**16  # 512 KiB of float64, which stay in a core's second-level cache
 
 
 def masked_file(

@@ -47,6 +47,7 @@ def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
     noise_sd = math.hypot(counted.error, others.error)
     if rows < 0.5 or rows <= MIN_CLARITY * noise_sd:
         return None
+    # A share is reported only if its noisy divisor is large enough. Widen the interval to allow for that selection.
     selection_factor = find_selection_factor(rows / noise_sd) if noise_sd else 1.0
     hits_variance = (selection_factor * counted.error) ** 2
     rows_variance = (selection_factor * noise_sd) ** 2

@@ -140,7 +140,7 @@ def gutter_width(names: Sequence[str], least: int = 40) -> int:
 
 
 def spread_labels(positions: Sequence[float], gap: float) -> list[float]:
-    """Move label positions apart until neighbours are `gap` apart."""
+    """Push labels apart, aiming for at least `gap` between neighbours. A large cluster may remain closer."""
     order = sorted(range(len(positions)), key=lambda index: positions[index])
     placed = list(positions)
     for _ in range(_SPREAD_PASSES):

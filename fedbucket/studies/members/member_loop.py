@@ -126,7 +126,9 @@ class MemberLoop:
 
     def _send_offers(self, consortium: str) -> int:
         """Send the offers that `fedbucket offer` could not send. The parent bucket is used only when they change."""
-        if self._member.membership(consortium).tables or consortium not in self._sent_offers:
+        offers_tables = bool(self._member.membership(consortium).tables)
+        is_first_check = consortium not in self._sent_offers  # a member without tables may have a retraction to send
+        if offers_tables or is_first_check:
             offers = list_own_offers(self._member, consortium)
             if offers != self._sent_offers.get(consortium):
                 send_offers(self._member, consortium)

@@ -35,7 +35,8 @@ class ParsedCells(Sequence[str]):
         values: numbers, or dates as ordinal days, with NaN for a missing or unreadable cell. For a category, the index
             of each cell's level, or `len(levels)` if the cell matches no level.
         missing: which cells are empty or a missing-value code.
-        keys: the distinct normalised texts of a category or an identifier.
+        keys: the normalised form of each distinct text of a category or an identifier. A key repeats if several
+            texts, such as "A1" and "a1", have the same normalised form.
         key_indices: each cell's index among `keys`.
     """
 

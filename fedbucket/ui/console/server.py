@@ -18,7 +18,7 @@ from fedbucket.ui.console.guard import Guard
 from fedbucket.ui.console.pages import REQUEST_LIMIT
 
 _LOOPBACK = "127.0.0.1"
-_TICK_SECONDS = 0.2  # seconds within which the server notices that it should stop
+_TICK_SECONDS = 0.2  # how often the server checks whether it should stop
 
 
 @dataclass(frozen=True)

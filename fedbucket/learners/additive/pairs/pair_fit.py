@@ -170,5 +170,6 @@ class PairFit:
             curvature = estimate_curvature(curve_scales[index] ** 2 * variances)
             parts.curves[index] = directions @ (parts.curves[index] @ directions / curvature)
 
+        # `LEVEL` is the scale of the intercepts' feature.
         parts.levels[:] /= estimate_curvature(LEVEL**2 * length * self._row_shares_by_level(state), _LEVEL_CAUTION)
         return parts.join()

@@ -323,6 +323,7 @@ class ClippedGradients:
                 y = as_batch(y)
                 output = call_with_parameters(self._model, frozen | tapped | untapped, x)
                 loss = self._loss(output, y)
+            # If the tapped layers did not each run once, `_compute_gradients` retries without taps, so do not fail yet.
             if not loss.requires_grad and all(taps.calls[name] == 1 for name in zeros):
                 raise UnsupportedModel("the loss has no gradient in any weight: look for detach(), argmax() or no_grad")
             return loss, taps

@@ -315,6 +315,7 @@ def _adjust_for_site(
         return table, []
     inseparable = site_adjustment.find_inseparable_inputs(table, sites)
     cannot_check = request.site_effects and len(sites) == 1  # one file cannot show what is constant within sites
+    # `WITHHOLDING_VERSION` gives no estimate for an inseparable input, instead of failing.
     if (inseparable or cannot_check) and is_required and not request.private:
         table = change_section(table, version=WITHHOLDING_VERSION)
     if not inseparable:
@@ -346,15 +347,17 @@ def _set_grid(table: Table, grid: Sequence[float], request: RegressionSpecificat
     Args:
         is_chosen: whether the grid comes from the user or from a schema, and was not derived from the data.
     """
-    asks_for_fine_grid = request.steps is not None or (is_chosen and time_grid.is_fine(grid))
-    is_fine = not request.private and asks_for_fine_grid
+    # The setting `fine_grid` does not change the grid. It makes reviews warn that a step may hold very few events.
+    may_have_sparse_steps = request.steps is not None or (is_chosen and time_grid.is_fine(grid))
+    needs_warning = not request.private and may_have_sparse_steps
     grid = time_grid.add_horizon(grid, request.horizon, request.steps)
-    return change_section(table, grid=grid, horizon=request.horizon, fine_grid=is_fine)
+    return change_section(table, grid=grid, horizon=request.horizon, fine_grid=needs_warning)
 
 
 def _find_unit(table: Table, requested_unit: str | None) -> str | None:
     assert table.survival is not None, "only a survival model has a time"
     time = table.survival.time
+    # If no unit is given, look for one in the column's name, such as "os_months".
     return time_grid.find_time_unit(requested_unit or getattr(table.columns[time], "unit", None) or time)
 
 
