@@ -172,6 +172,7 @@ def _explain_last_void(store: Store, settings: FederationSettings, round_: int, 
     if settings.secure_aggregation is None or round_ == 0:
         return None
     summary = read_summary(store, settings.name, round_ - 1)
+    # Stopping a federation voids its last round, which is no failure of secure aggregation.
     if summary is None or summary.void_because is None or finished in DISCARDING:
         return None
     return VOID_REASONS[summary.void_because]
@@ -204,6 +205,7 @@ def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str
     causes = {client: last_endings[client] for client in sorted(never_averaged) if client in last_endings}
 
     asked_clients = set(settings.roster)
+    # A client may never have been asked: no round sampled it, or a consortium's study started without it.
     if settings.round.sample or settings.study:
         never_asked = never_averaged - causes.keys()
         asked_clients -= never_asked

@@ -277,6 +277,7 @@ def _finish(parent: Parent, settings: FederationSettings, final_model: WeightFil
 def _log_ending(finished: Finished) -> None:
     """Log the structured event that triggers the alert for the end of a federation."""
     fields = {"event_type": "federation_ended"} | finished.model_dump(include={"federation", "round", "reason"})
+    # A federation that ends at model 0 has completed no round.
     if finished.reason in {"void", "abandoned"} or not finished.round:
         level = logging.WARNING
     else:
@@ -397,6 +398,7 @@ def _choose_cohort(
 
     cohort = close(settings, round_, asked, receipts, age, event_id)
     has_no_updates_to_average = cohort is None or cohort.void
+    # Only a consortium's study can be abandoned. A round that closes with updates is averaged first.
     if settings.study is not None and has_no_updates_to_average:
         overdue_clients: Sequence[str] = ()
         if cohort is not None and age >= settings.longest_wait:

@@ -157,6 +157,7 @@ def decide_opening(
 
 def _has_too_few_rounds(settings: FederationSettings, round_limits: list[int | None]) -> bool:
     """Return whether the clients have approved too few rounds for a model. A limit of None approves all rounds."""
+    # Without any limit, the only possible obstacle is too few clients, which the callers check.
     return any(round_limits) and not can_give_model(settings, round_limits)
 
 

@@ -160,6 +160,7 @@ def locate_images(
     objects = list_objects(store, name)
     is_single_object = any(info.key == name for info in objects.values())
     is_collection = any(is_image_name(path) or path in MANIFESTS for path in objects)
+    # An empty prefix counts as a collection without images.
     holds_other_data = bool(objects) and not is_collection
     if is_single_object or holds_other_data:
         return client_source(folder, settings, cache)

@@ -175,6 +175,7 @@ def _epsilon_objections(
     unmasked_note = if_masks_fail(epsilon_if_masks_fail(settings), guarantee.in_words)
     request = f"privacy.epsilon is {guarantee.epsilon:g} ({guarantee.in_words}){unmasked_note}"
     epsilon = guarantee.epsilon_at(delta)
+    # Sampled rounds have no closed formula for ε at another δ, so the accountant must compute it.
     if settings.samples_rounds and delta != guarantee.delta:
         epsilon = compute_sampled_epsilon(settings, delta)
     if epsilon is None:

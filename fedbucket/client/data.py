@@ -187,6 +187,7 @@ def mirror(
 def list_copies(data: str, cache: Path, identities: Sequence[Identity] = ()) -> list[Path]:
     """Return the folders in `cache` that hold copies of `data`."""
     location = in_bucket(data)
+    # An empty cache holds no copies, so the bucket need not be opened.
     if location is None or not any(cache.glob("*")):
         return []
     bucket, name = location

@@ -183,6 +183,7 @@ def sweep_federation(
     newest = client.models.find_newest(parent, federation)
     if newest is None:
         return None
+    # Only a client with a key for secure aggregation can unmask, so other clients skip the look-up.
     if agreement.key is not None and is_asked_to_unmask(client, parent, federation, newest):
         return unmask(client, federation, newest)
     if has_answered(client, parent, federation, newest):

@@ -252,6 +252,7 @@ def _precompute_epsilons(settings: FederationSettings, clients: Mapping[str, Cli
 def _create_executor(
     federation: FederationFolder, run: RunFolder, tasks: Functions | None, own_process: bool
 ) -> Executor:
+    # Worker processes can share neither a run in memory nor tasks that are given as Python functions.
     if run.is_lasting and tasks is None:
         return Pool(federation, run)
     if own_process and federation.kind.needs_torch:

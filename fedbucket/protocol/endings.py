@@ -123,6 +123,7 @@ class RunOutcome:
                 "No metric of the last model is a finite number: it has diverged (use a smaller learning rate), or "
                 "the metrics have no value on these test rows."
             )
+        # If void rounds ended the run, the description of its ending already reports them.
         if self.void_at_last and self.reason != "void":
             if self.void_at_last > 1:
                 subject = f"last {self.void_at_last} rounds were"

@@ -155,6 +155,7 @@ class ProbeResponder:
         urls = [self.home.url, *shuffled_urls]
         deadline = self.clock() + _TIME_LIMIT
         for num_checked, url in enumerate(urls):
+            # The party's own bucket comes first, and is checked regardless of the time limit.
             if num_checked > 0 and self.clock() > deadline:
                 message = (
                     f"not checked: {len(urls) - num_checked} of {len(urls)} buckets, because the time limit of "

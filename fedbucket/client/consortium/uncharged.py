@@ -226,6 +226,7 @@ def _make_uncharged_record(
     """Return the record of a study that no ledger covers; None if it cannot have cost anything."""
     decision = _read_own_decision(client, parent, study)
     digest = decision.settings_sha256 if decision else settings.sha256
+    # Trust settings without DP, unless the client has signed a decision on different settings.
     if settings.guarantee is None and digest == settings.sha256:
         return None
 

@@ -117,6 +117,7 @@ def _timer_variables(record: Record, existing: Mapping[str, Any], placement: Dep
         timer_region = _validate_option("--timer-region", placement.timer_region, *_GOOGLE_REGION)
         warn_of_timer_region(timer_region)
         return {"timer_region": timer_region}
+    # No check is needed if the timers already have a region of their own, or if the region is unchanged.
     is_already_checked = existing.get("timer_region") or placement.region == existing.get("region")
     if record.cloud == "gcp" and placement.region and not is_already_checked:
         require_scheduler(placement.region)

@@ -218,6 +218,7 @@ class Connection:
             answer = rounds.train(submitting_client, self.study, number, model_sha256)
             if answer is not None and answer.withdrawn:
                 raise BudgetExceeded(self._describe_withdrawal(number))
+            # An answer without a new release repeats an earlier update, and does not hold these weights.
             if answer is not None and new_releases:
                 self._submitted_round = number
                 spending = describe_spending(client, self.settings, after_update=True)

@@ -88,7 +88,7 @@ def _refuse_stale_file(
     names_other_round = names_study and metadata.get("round") not in (None, str(fetched.round))
     if names_other_round:
         evidence = "its metadata name another round"
-    elif len(records) > 1 and _is_older(path, records[-1]):
+    elif len(records) > 1 and _is_older(path, records[-1]):  # a leftover file needs an earlier fetch
         evidence = "it is older than the last fetch"
     else:
         return

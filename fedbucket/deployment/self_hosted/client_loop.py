@@ -291,6 +291,7 @@ class Participation:
         """
         if name in self._failed:
             return self._client
+        # No earlier attempt can still be running if there is no other process, or if it recorded its failure.
         if self._is_sole_process or has_failed(self._client.state, name, round_):
             return replace(self._client, time_limit=0)
         return self._client

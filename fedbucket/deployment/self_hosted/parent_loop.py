@@ -151,6 +151,7 @@ def _is_done(store: Store, until: str | None, all_finished: bool) -> bool:
     if until is not None:
         name = find_study(store, until)
         return name is not None and exists(store, str(keys.Finished(name)))
+    # A bucket with a consortium is never done, because another study may be proposed.
     return all_finished and not any(list_member_lists(store, folder) for folder in store.folders())
 
 

@@ -72,6 +72,7 @@ class HeartbeatSender:
             client: the member's id; None for the parent.
             now: seconds since 1970.
         """
+        # The elapsed time is negative if the clock was set back, which must not suspend the heartbeats.
         if consortium in self._last_sent and 0 <= now - self._last_sent[consortium] < INTERVAL:
             return
         try:

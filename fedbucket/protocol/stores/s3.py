@@ -148,6 +148,7 @@ class S3Store(CloudStore):
             condition["IfMatch"] = f'"{etag}"'
         response = self._client.get_object(Bucket=self._bucket, Key=name, Range=byte_range, **condition)
         with response["Body"] as body:
+            # IfMatch compares only the ETag. In a version of the form "ETAG:VERSION_ID", the id must match too.
             if version is not None and ":" in version and version != _version(response):
                 raise VersionMismatch(f"{self._key(name)} in {self.url}: replaced by another object of the same ETag")
             yield Ranged(response.get("ContentRange", ""), body)

@@ -58,6 +58,7 @@ def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dic
 
     finished = None
     is_running_study = study is not None and not study.finished
+    # If the study finished after its status was read, `newest` may be stale, so still report it as running.
     if keys.Finished(federation) in objects and not is_running_study:
         key = str(keys.Finished(federation))
         finished = Finished.from_bytes(store.read(key), key)

@@ -25,6 +25,7 @@ def list_exceptions(decisions: Sequence[Standing], missing: Sequence[str] = ()) 
     """
     groups: dict[str, list[str]] = {}
     for standing in decisions:
+        # `rounds` is set if the client has approved only a limited number of rounds.
         if standing.state != "approved" or standing.rounds is not None:
             groups.setdefault(describe_standing(standing), []).append(standing.client)
         elif standing.client in missing:

@@ -65,6 +65,7 @@ def find_table_model(place: str, federation: str | None = None, settings: Path |
 def _find_run_name(path: Path) -> str | None:
     """Return the run's name (the federation's name) if `path` is a federation.toml or its folder; otherwise None."""
     file = path if path.is_file() else path / "federation.toml"
+    # A folder with a summary.json is itself a run's folder.
     if not file.is_file() or (path / "summary.json").exists():
         return None
     return str(read_toml(file).get("name", path))
@@ -120,6 +121,7 @@ def read_file_model(path: Path, described: Path | None = None) -> TableModel:
     is_run_summary = isinstance(content, dict) and "settings" in content
     if not is_run_summary:  # a federation.json
         initial_model = path.with_name("000000.safetensors")
+        # Without model 0 to compare with, assume that training has changed the weights.
         has_moved = not initial_model.is_file() or weights_differ(_open_file(initial_model), _open_file(path))
         settings = FederationSettings.from_bytes(described.read_bytes(), str(described))
         return _build_model(data, str(path), settings, has_moved)
@@ -165,6 +167,7 @@ def _build_model(data: bytes, source: str, settings: FederationSettings | None, 
     file = replace(file, has_moved=has_moved and not is_initial_model)
     model = kind_named(file.table.model).load(file, source)
     model = replace(model, federation=metadata.get("federation"))
+    # A file that names no round gives no sign of being unfinished.
     if FINAL in metadata or "round" not in metadata:
         return model
     unfinished = f"This is model {metadata['round']} of the study and not its final model."

@@ -100,6 +100,7 @@ def run_local_checks(member: Member, folder: Path, settings: FederationSettings)
         details += preflight.describe()
         notices += _list_task_notices(preflight)
     weights = _count_proposed_weights(member, settings)
+    # Counting runs the task's code, so it needs a task that has passed the preflight.
     if weights is None and preflight and preflight.outcome == "passed":
         weights = _count_task_weights(settings, task_path)
     return replace(
@@ -192,6 +193,7 @@ def _check_data(
         source = client_source(folder, client, cache)
         size = judge_size(source, settings, client)
         site = None
+        # A model that is fitted from sums needs no task file.
         if task_path is not None or settings.uses_sums:
             site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=key), task_path)
         judge = judge_table if settings.guarantee else assess

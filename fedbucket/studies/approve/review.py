@@ -100,6 +100,7 @@ class Review:
     @property
     def needs_budget(self) -> bool:
         """Whether the study protects a unit for which nobody has granted a budget."""
+        # If the member offers no table for the study, a budget would not help.
         return self.settings.guarantee is not None and self.payment is None and self.table.current is not None
 
     @property
@@ -243,8 +244,8 @@ def _plan_payment(
     """
     client = select_table(member.client.settings, settings)
     guarantee = settings.guarantee
-    is_other = guarantee is not None and not is_same_unit(client.budget, guarantee)
-    if other_epsilon is not None and not is_other:
+    is_other_unit = guarantee is not None and not is_same_unit(client.budget, guarantee)
+    if other_epsilon is not None and not is_other_unit:
         if guarantee:
             reason = "is paid from the [budget] of client.toml"
         else:
@@ -263,7 +264,7 @@ def _plan_payment(
     is_new = dataset not in grants and not any(member.state.list(keys.ledger(dataset)))
     ledger = None if is_new else Ledger(member.state, dataset)
     cost = estimate_cost(ledger, budget, member.id, settings)
-    return Payment(dataset, budget, cost, is_other, is_new)
+    return Payment(dataset, budget, cost, is_other_unit, is_new)
 
 
 def _check_terms(

@@ -256,6 +256,7 @@ def _describe_fit(review: Review) -> SummaryLine:
         return SummaryLine("Not checked:", " they cannot be read from here.", tone="warn")
     if checks.preflight == "refused":
         return SummaryLine("No:", " the task failed its trial on them.", tone="warn")
+    # Data without a schema stay "unchecked", but they fit if the task has passed its trial on them.
     if checks.data == "unchecked" and checks.preflight != "passed":
         return SummaryLine("Not checked:", " the task could not be tried here.", tone="warn")
     warnings = list_warning_texts(checks.notices)

@@ -142,6 +142,7 @@ def _is_used_elsewhere(settings: ClientSettings, name: str, use: tuple[str, str 
         return False
     if any(other_use != use for other_use in _list_uses(settings, name)):
         return True
+    # Stand-alone federations, whose agreements name a parent, read the default table.
     if name == DEFAULT_TABLE and any(agreement.parent for agreement in settings.agreement):
         return True
 

@@ -107,6 +107,7 @@ def _weaker_masks(earlier: FederationSettings, derived: FederationSettings) -> I
     if before is not None and after is not None:
         if after.colluding < before.colluding:
             yield f"secure aggregation tolerates {after.colluding} colluding sites instead of {before.colluding}"
+        # With shared noise, fewer honest sites each add more noise, so their sum keeps its guarantee.
         if not derived.shares_noise and count_honest_clients(derived) < count_honest_clients(earlier):
             yield (
                 f"the coordinator may see a sum of only {count_honest_clients(derived)} honest sites "

@@ -98,6 +98,7 @@ def choose_quorum(content: Mapping[str, Any], source: str, quorums: Quorums, *, 
             except SettingsError as error:
                 refusal = error
     is_too_small = len(content["client"]) < MIN_MASKED_CLIENTS
+    # A study with too few members gets a clearer error below.
     if refusal is not None and masked and not is_too_small:
         raise refusal
 

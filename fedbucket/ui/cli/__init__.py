@@ -135,6 +135,7 @@ class Commands(click.Group):
         """Resolve the next word as click does, but suggest the nearest commands for an unknown one."""
         name = args[0]
         is_unknown = not name.startswith("-") and name not in self.list_commands(context)
+        # click sets `resilient_parsing` during shell completion, which must not fail.
         if is_unknown and not context.resilient_parsing:
             message = f"No such command {name!r}."
             suggestions = [f"`fedbucket {command}`" for command in find_nearest_commands(self._prefix, name)]

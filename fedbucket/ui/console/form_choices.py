@@ -182,6 +182,7 @@ def split_criterion(criterion: Criterion) -> list[tuple[str, str]]:
     """Return an inclusion criterion as rows of the form, such as [(">=", "18"), ("<", "65")]."""
     if criterion.one_of is None:
         return [(_SIGNS[name], str(bound).removesuffix(".0")) for name, bound in criterion.bounds.items()]
+    # An empty level would look like a blank field, so it takes the quoted form below.
     if len(criterion.one_of) == 1 and criterion.one_of[0]:
         return [("=", criterion.one_of[0])]
     line = io.StringIO()

@@ -270,6 +270,7 @@ class StudyForm:
         assert isinstance(column, Category), "only a category has events"
         first, second = column.levels
         position = list(self.source.schema.columns).index(name)
+        # Unless the schema or the form names a reference, the first level is the reference and the second the event.
         is_default = level == second and column.reference is None and not self._read(f"reference-{position}")
         other_level = first if level == second else second
         references = [] if is_default else [f"{name}={other_level}"]

@@ -189,6 +189,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
 
         notices = (self.result_ or self.model_).notices
         has_noisy_ranges = any(notice.code == "excess-noise" for notice in notices)
+        # Excess noise can make the learned ranges wrong, so they are then no reason to refuse the input.
         if not self.allow_out_of_range and not has_noisy_ranges:
             check.refuse_mismatch("X", "set_params(allow_out_of_range=True)")
         notes = check.list_notes()
@@ -204,6 +205,7 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
             yield self.model_, np.ones(rows, bool)
             return
         labels = np.asarray(sites, object).astype(str)
+        # A single name has no dimensions, and applies to all rows.
         if labels.ndim and labels.size != rows:
             raise UnusableInput(f"sites: expected one name, or one for each of {count(rows, 'row')}, got {labels.size}")
         names = np.broadcast_to(labels.ravel(), rows)
@@ -424,6 +426,7 @@ def _name_classes(classes: NDArray[Any]) -> list[str]:
     texts = [str(label) for label in classes]
     keys = {level_key(text) for text in texts} - {""}
     is_plain = len(keys) == len(texts) and all(re.fullmatch(r"[\w -]+", text) for text in texts)
+    # Spellings of a Boolean are never merged in a column with only two levels.
     may_have_synonyms = len(texts) != 2 and bool(keys & {"yes", "true"})
     if is_plain and not may_have_synonyms:
         return texts

@@ -55,6 +55,7 @@ def command(
         terraform_cards = {card.member.id: check_client_card(card) for card in verified_cards if card.cloud is not None}
         parent, consortium, root = cloud_parent.find_root(parent, consortium, deployment)
         store = open_store(parent)
+        # Default to the first card's consortium, if that exists in this bucket.
         if consortium is None and verified_cards and list_member_lists(store, verified_cards[0].consortium):
             consortium = verified_cards[0].consortium
         current = find_consortium(store, consortium)

@@ -160,6 +160,7 @@ def _check_table(
     if can_try_task and task is not None and task_needs_torch(task):
         require_extra("client")
     site = None
+    # A model that is fitted from sums has no task to load, so its site is always opened.
     if can_try_task or task is None:
         site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=holdout_key), task)
     findings = check_table(fitness, client, settings, site, size_warning)
