@@ -85,6 +85,7 @@ def _compute_effect(model: AdditiveModel, term: Term, is_closed: bool) -> Effect
         included = model.table.included_levels(term.name)
         at = tuple(term.column.levels[index] for index in included)
         values = effects[included]
+        # An inclusion criterion on the column leaves out every row with an unlisted value.
         has_others = not is_closed and term.name not in model.table.include
     else:
         points = _central_knots(model, term)

@@ -239,6 +239,7 @@ def fit_sum(
     capped_curvatures = np.minimum(curvatures * lengths / cap, 1.0)
     curvature = design.curvature(weights * capped_curvatures / lengths**2)
 
+    # A `statistic_weight` of 0 means that the solver does not use the statistic.
     if has_classes and layout.statistic_weight:
         losses = _softmax_derivatives(design.scores(fit.average_weights), targets).loss
         statistics = np.minimum(losses / LARGEST_LOG_LOSS, 1.0)

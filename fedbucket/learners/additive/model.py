@@ -162,6 +162,7 @@ class AdditiveModel:
         for (first_index, second_index), weights in zip(columns, stored.pair_weights, strict=True):
             first = self.terms[first_index]
             second = self.terms[second_index]
+            # An offset is the exposure column. Its effect is fixed, so it takes part in no interaction.
             if weights.any() and not first.is_offset and not second.is_offset:
                 pairs.append(Pair(first, second, basis[first.nodes] @ weights, basis[second.nodes]))
         return pairs

@@ -189,6 +189,7 @@ def dump_initial_model(task: ArrayTask, settings: FederationSettings, given: Wei
     weights = task.initial_weights(settings.train.seed)
     if given is not None:
         numbered = {f"arr_{index}": name for index, name in enumerate(weights)}
+        # If the task itself uses the numbered names, match by name, because its order may differ.
         if given.keys() == numbered.keys() and given.keys() != weights.keys():
             given = {name: given[number] for number, name in numbered.items()}
         problem = f"the given weights are not those of initial_weights() in {task.path}"

@@ -78,6 +78,7 @@ class ArrayTraining:
         if list_non_finite(after):
             log.warning("%s: train() returned weights that are not finite: look for NaN in the data", self._client.id)
 
+        # Differential privacy and secure aggregation need the change in the weights. Other studies send the weights.
         if assignment.mechanism is None and settings.secure_aggregation is None:
             return Learned({}, metrics, weights=select_floating(after))
         with np.errstate(all="ignore"):  # the mechanism replaces a difference that is not finite by 0

@@ -130,7 +130,7 @@ class Embedder:
             content = _read_content(self._encoder, cell, base)
         except UnreadableInput:
             return self._nan_embedding, False
-        if stamp is not None and not isinstance(base, Path):
+        if stamp is not None and not isinstance(base, Path):  # an image from a bucket
             return self.add_downloaded(stamp, content), True
 
         digest = _digest_content(content)

@@ -251,7 +251,7 @@ class Task:
 
     def _refuse_other_than_pairs(self, dataset: Any, call: str) -> None:
         """Raise TaskError unless the first example is a pair of numeric values."""
-        if not len(dataset) or self.has_own_collate:
+        if not len(dataset) or self.has_own_collate:  # a custom collate() may accept examples of any form
             return
         with self.blamed(call):
             example = dataset[0]

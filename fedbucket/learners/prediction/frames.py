@@ -68,6 +68,7 @@ def open_as_file(table: Any, argument: str) -> Iterator[str | Path]:
 
 def _select_columns(table: Table, frame: Any) -> dict[str, Any]:
     """Return the values of each of the model's inputs, from a pandas frame, an Arrow stream or a mapping."""
+    # A pandas frame can be an Arrow stream too. It has `keys`, and is handled by the next branch.
     if not hasattr(frame, "keys") and hasattr(frame, "__arrow_c_stream__") and hasattr(frame, "schema"):
         import pyarrow
 

@@ -27,7 +27,7 @@ def refuse_formula(field: str, text: str, names: Collection[str]) -> None:
     """Raise RequestError for `field` if `text` looks like a formula or a spline, and is not a column's name."""
     if match_name(text, names) in names:
         return
-    if _SPLINE.search(text) and "~" not in text:
+    if _SPLINE.search(text) and "~" not in text:  # with "~", the text is a whole formula
         raise RequestError(field, f"{text!r} is no column, and {NO_SPLINES}")
     if _FORMULA.search(text):
         raise RequestError(field, f"{text!r} is no column, and {NO_FORMULA}")

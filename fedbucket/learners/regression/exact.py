@@ -232,6 +232,7 @@ class ExactLearner(SumLearner):
             return [rows]
         has_own_intercept = SITE in rows.values and self._table.family != "gaussian"
         is_constant = not responses.any() or (self._table.family == "binomial" and responses.all())
+        # `rows` may be only one block of the table. The marker shows that the outcome varies in the whole table.
         if has_own_intercept and is_constant and OUTCOME_VARIES not in rows.values:
             return []
         return rows.chunks()
@@ -239,6 +240,7 @@ class ExactLearner(SumLearner):
     def _sum_goodness(self, state: State, rows: Columns, response: Floats, log_likelihood: float) -> Floats:
         """Return the log-likelihood, the deviance and Pearson's χ². The last two are 0 where they are not measured."""
         fit = ExactState(state)
+        # A Cox model has no family, version 1 measures no goodness, and the first round has no coefficients yet.
         if self._table.family is None or not self._goodness_size or not fit.fitted_rounds:
             return np.array([log_likelihood, 0.0, 0.0])
         linear = self._design.matrix(state, rows.values) @ fit.coefficients

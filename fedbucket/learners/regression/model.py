@@ -145,7 +145,7 @@ class RegressionModel:
             log_likelihood = -rows / 2 * (math.log(2 * math.pi * deviance / max(rows, 1)) + 1)
 
         aic = None
-        if has_all_terms and not self.table.regression.ridge:
+        if has_all_terms and not self.table.regression.ridge:  # AIC needs the unpenalised maximum likelihood
             aic = 2 * (parameters - log_likelihood)
         if self.table.survival:
             return Goodness(log_likelihood, deviance=None, aic=aic, dispersion=None)

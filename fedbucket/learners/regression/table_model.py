@@ -131,7 +131,7 @@ class RegressionTableModel(TableModel):
         if client not in self.predictor.design.sites:
             client = make_id(str(client))
         is_known = client in self.predictor.design.sites
-        if not is_known and self.predictor.site is None:
+        if not is_known and self.predictor.site is None:  # the model already predicts for the average site
             return self
 
         notices = [notice for notice in self.notices if notice != _MEAN_SITE_NOTICE]

@@ -131,6 +131,7 @@ def can_occur(settings: FederationSettings, fate: str, count: Estimate) -> bool:
         "unpredicted": count.value > 0,
         "without_outcome": settings.table.outcome is not None,
         "excluded": bool(settings.table.include),
+        # A study that protects persons does not count the rows without an identifier.
         "without_person": settings.table.person is not None and not settings.protects_persons,
     }.get(fate, True)
 

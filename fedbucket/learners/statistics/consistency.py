@@ -85,7 +85,7 @@ def reconcile_counts(
     z_scores = values / np.array([[count.rows.error for count in level] for level in counts])
     is_present = z_scores.max(axis=1) > threshold
     is_used = np.ones(len(counts), np.bool_)
-    if residual is not None and len(counts) > 1:
+    if residual is not None and len(counts) > 1:  # a column's only level must take all its rows
         is_used[residual] = is_present[residual] or z_scores[residual, 0] > Z
     values = _project_table(values, np.array([size.value for size in sizes]), is_used)
 

@@ -14,6 +14,7 @@ A difference is None if neither group varies.
 
 def find_compared_groups(baseline: BaselineTable) -> list[int]:
     """Return the indices of the two groups to compare; [] unless the table is exact and has two named groups."""
+    # In a table by site, the first group has a site's name instead of "all".
     if not baseline.exact or baseline.by is None or baseline.groups[0] != "all":
         return []
     unnamed = (*UNNAMED, "(missing)")

@@ -140,6 +140,7 @@ class _TaskImporter(MetaPathFinder, Loader):
         top = _top_level(name)
         if top not in self._top_level_names or top == "fedbucket" or top in sys.builtin_module_names:
             return False
+        # A main module with another file name than task.py must not hide an installed library of that name.
         is_main_module = top == self.main and f"{top}.py" == MAIN_MODULE
         if is_main_module or self._find_file(top) is not None:
             return True

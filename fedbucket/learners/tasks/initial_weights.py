@@ -71,7 +71,7 @@ def refuse_other_base(given: Path, model: bytes) -> None:
     """Raise TaskError if the weight file `given` and the weight file `model` record different frozen weights."""
     expected = read_base(model)
     actual = read_base(given.read_bytes())
-    if actual and actual != expected:
+    if actual and actual != expected:  # a file that records no base cannot be checked
         raise TaskError(
             f"{given} was trained on another base: SHA-256 {actual[BASE][:16]}…, the task's model() freezes "
             f"{expected.get(BASE, 'nothing')[:16]}…"

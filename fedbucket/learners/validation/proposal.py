@@ -235,6 +235,7 @@ def _check_files(sites: Sites, table: Table, model: TableModel | None) -> dict[s
     total = sum(counts.rows for counts in counts_by_file)
     complete = sum(counts.complete for counts in counts_by_file)
     has_fitting_file = any(counts.rows > 0 and counts.complete >= counts.rows / 2 for counts in counts_by_file)
+    # `complete < total` keeps files without any rows from causing this error.
     if model is None and complete < total and not has_fitting_file:
         expected = "a risk from 0 to 1" if table.classes else "a predicted value"
         raise TaskError(

@@ -219,6 +219,7 @@ def _describe_lost_levels(checked: Checked, table: Table, name: str, column: Cat
     else:
         lost_rows = _count_frequent(strays)
 
+    # With an inclusion criterion on the column, rows with other values are left out on purpose.
     loses_most = 2 * lost_rows > present and name not in table.include
     if loses_most or counts.outside == present:
         return f"most values, such as {examples}, are not among {list(column.levels[:8])}: {advice}"
@@ -263,6 +264,7 @@ def _loses_many_rows(checked: Checked, table: Table, name: str) -> bool:
         return counts.is_mostly_unfit(checked.rows) and invalid >= FREQUENT
     if name != table.outcome:
         present = checked.rows - counts.missing
+        # With an inclusion criterion on the column, rows with other values are left out on purpose.
         return 2 * _count_frequent(strays) > present and name not in table.include
 
     class_sizes = [checked.classes[column.levels[index]] for index in table.included_levels(name)]

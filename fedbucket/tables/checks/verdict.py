@@ -141,6 +141,7 @@ def _is_spelled_otherwise(checked: Checked, table: Table, name: str) -> bool:
         return False
     is_frequent = [rows >= FREQUENT for rows in checked.levels[name]]
     if name != table.outcome:
+        # With an inclusion criterion on the column, rows with other values are left out on purpose.
         return not any(is_frequent) and name not in table.include
     if table.survival is not None:  # an unknown event code is never harmless
         return True

@@ -132,6 +132,7 @@ def _detect_decimal(detection: Detection, names: Sequence[str]) -> None:
         elif separator == ";":  # without a declared mark, a file with semicolons has its 1,234 read as 1.234
             detection.declare(None, decimal=".")
 
+    # Commas between the cells are a clue too: such a file usually has decimal points.
     has_no_clue = is_undeclared and not proving_columns and separator != ","
     for name, evidence in evidence_by_column.items():
         _resolve_ambiguous_numbers(detection, name, evidence, original, has_no_clue=has_no_clue)
@@ -266,7 +267,7 @@ def _day_of_month(text: str, form: str) -> int:
 
 def _detect_encoding(detection: Detection, table: Table) -> None:
     """Propose a code page under which more of the agreed names and levels appear than under Windows-1252."""
-    if detection.declared.encoding or not detection.survey.separator:
+    if detection.declared.encoding or not detection.survey.separator:  # only a text file has a separator
         return
     matches = dict.fromkeys(_ENCODINGS, 0)
     for text, expected_keys in _list_unmatched_texts(detection, table):

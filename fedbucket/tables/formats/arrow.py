@@ -136,6 +136,7 @@ def split_lines(text: str, separator: str, quoting: bool, width: int, places: Se
 
     Returns None unless each line is a well-formed row of exactly `width` cells.
     """
+    # Arrow needs an ASCII separator, and would drop a byte order mark at the start of the first cell.
     if not separator.isascii() or "\0" in text or text.startswith("\ufeff"):
         return None
     data = text.encode(errors="replace")

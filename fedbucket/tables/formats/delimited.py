@@ -227,6 +227,8 @@ class _RowSplitter:
 
     def split(self, text: str, places: Sequence[int]) -> list[RawColumn]:
         """Return the columns at the positions `places`. Arrow splits the chunk if it can, because it is faster."""
+        # Arrow skips blank lines, which are empty cells in a table of one column. It also cannot finish a pending row,
+        # which started in the previous chunk.
         if self._width > 1 and not self._pending and find_spec("pyarrow"):
             from fedbucket.tables.formats.arrow import split_lines
 

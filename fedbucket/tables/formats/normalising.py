@@ -77,7 +77,7 @@ _MONTHS = _index_months()
 
 def tidy_text(cell: str) -> str:
     """Return a cell in Unicode form NFC, with plain dashes and single spaces."""
-    if not cell.isascii() or "\0" in cell:
+    if not cell.isascii() or "\0" in cell:  # NUL is the only ASCII character that the next line changes
         cell = unicodedata.normalize("NFC", cell).translate(_PUNCTUATION)
     return " ".join(cell.split())
 
@@ -240,7 +240,7 @@ def _arrange_date(parts: re.Match[str], form: str | None) -> date | None:
         order = "ymd"
     elif first in _MONTHS:
         order = "mdy"
-    elif second in _MONTHS and (declared_order != "ymd" or len(third) == 4):
+    elif second in _MONTHS and (declared_order != "ymd" or len(third) == 4):  # a four-digit last part is the year
         order = "dmy"
     elif len(declared_order) == len("dmy"):
         order = declared_order

@@ -349,6 +349,7 @@ def _canonical_texts(column: Numeric | Category | Date, cells: Sequence[str]) ->
 def _are_canonical_numbers(texts: Sequence[str]) -> bool:
     """Return whether all texts are already canonical. One regex match is faster than formatting every number."""
     lines = "\n".join(texts) + "\n"
+    # The count rules out a text with its own line break, which would match as two numbers.
     return lines.count("\n") == len(texts) and _SHORTEST_FORMS.fullmatch(lines) is not None
 
 

@@ -104,7 +104,7 @@ def _parse_levels(column: Category, operator: str, text: str) -> tuple[str, ...]
     if operator not in ("=", "!=", "in", "not in"):
         raise ValueError("the column is a category: expected =, !=, in or not in")
     entries = [text]
-    if operator.endswith("in") and text not in column.levels:
+    if operator.endswith("in") and text not in column.levels:  # a level's own name may contain a comma
         entries = _split_list(text)
     named_levels = []
     for entry in entries:

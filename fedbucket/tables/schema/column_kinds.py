@@ -246,6 +246,7 @@ def _is_row_number(counts: ValueCounts, files: int, sampled_from: int) -> bool:
     span = max(values) - min(values) + 1
     expected_repeats = len(values) ** 2 / (2 * span)  # among random integers, as in the birthday problem
     is_improbably_unique = max(counts.words.values()) == 1 and expected_repeats >= _UNLIKELY_REPEATS
+    # A sample of row numbers has gaps, but spans at most the `sampled_from` rows of the whole table.
     return span == len(set(values)) or span <= sampled_from or is_improbably_unique
 
 

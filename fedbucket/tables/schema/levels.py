@@ -47,6 +47,7 @@ def find_event(levels: Sequence[str]) -> str | None:
 
     # A few names are clear enough to decide alone, even if the other level's name is unknown.
     cases = [level for level in levels if _simplify(level) in ("case", "cases", "dead", "death", "died", "deceased")]
+    # But if both levels name events, such as "dead" and "relapsed", neither is chosen.
     if len(cases) == 1 and not all(_EVENTS.fullmatch(_simplify(level)) for level in levels):
         return cases[0]
     controls = [level for level in levels if _simplify(level) in ("control", "controls", "censored", "healthy")]

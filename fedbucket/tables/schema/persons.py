@@ -70,6 +70,7 @@ def holds_identifiers(column: str, values: Sequence[str]) -> bool:
         return False
     if names_person(column):
         return len(values) >= _MIN_PERSONS
+    # These endings are weak evidence: a "number" may be a count, and a "key" a category's code.
     has_identifier_name = is_identifier_name(column) and not column.lower().endswith(("number", "nummer", "key"))
     return len(values) >= _MIN_CODES and (has_identifier_name or _are_codes(values))
 
@@ -124,6 +125,7 @@ def _are_persons(sites: Sites, persons: Persons) -> bool:
     """
     if persons.count < _MIN_PERSONS:
         return False
+    # With `_MIN_PERSONS` values per file on average, some file has that many, so no file needs to be read again.
     if persons.rows < _LEVEL_ROWS * persons.count or persons.count >= _MIN_PERSONS * len(sites.files):
         return True
     return any(count_persons([file], persons.column).count >= _MIN_PERSONS for file in sites.sources)
@@ -187,6 +189,7 @@ def _looks_like_person_ids(column: str, values: Sequence[str]) -> bool:
 def _are_codes(values: Sequence[str]) -> bool:
     """Return whether all values are codes with the same letters. Diagnosis codes and dates are not."""
     sample = values[:_SAMPLED_VALUES]
+    # A text that starts with a digit may be a date, such as 01-Jan-2026.
     if not all(_CODE.fullmatch(text) and not re.match(r"\d", text) for text in sample):
         return False
     return len({re.sub(r"\d+", "", text) for text in sample}) == 1

@@ -99,6 +99,7 @@ class Sites:
 
     def names_site(self, name: str) -> bool:
         """Return whether a column names the site: it is constant within each file, and differs between all files."""
+        # In files of a single row, every column is constant.
         if len(self.files) < 2 or all(detection.survey.rows <= 1 for detection in self.detections):
             return False
         levels_by_file = [set(map(level_key, texts)) for texts in self.values(name)]
@@ -329,6 +330,7 @@ def _standardise_numbers(detection: Detection, name: str) -> dict[str, str]:
     standard = dict.fromkeys(detection.survey.values[name], "")
     for text in detection.survey.present(name):
         value = parse_number(text, mark)
+        # Plain digits stay as they are, because a float would lose leading zeros and round a long identifier.
         standard[text] = text if math.isnan(value) or text.isdigit() else repr(value)
     return standard
 

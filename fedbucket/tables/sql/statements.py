@@ -171,6 +171,7 @@ def _find_writes(words: Sequence[_Word], query_keywords: set[str], backend: str)
             open_withs.discard(word.depth + 1)
         elif is_name:
             continue
+        # ORDER BY also shows that the main statement has started, as in `WITH … (SELECT …) ORDER BY …`.
         elif word.text in query_keywords or word.text == "ORDER BY":
             open_withs.discard(word.depth)
         elif word.text == "INTO" and backend != "duckdb":  # DuckDB has UNPIVOT … INTO, and no SELECT … INTO
@@ -235,6 +236,7 @@ def _locate_statements(words: Sequence[_Word], start: int) -> Iterator[int]:
 def _list_quoted_queries(words: Sequence[_Word]) -> Iterator[str]:
     """Yield the SQL that DuckDB's query() would run; raises FedbucketError unless it is one plain string."""
     for index, (word, following) in enumerate(pairwise(words)):
+        # After AS or ")", `query(…)` is a table's alias with its column names, and not a call.
         if word.text.strip('"') != "QUERY" or following.text != "(" or word.previous in ("AS", ")"):
             continue
         arguments = []
@@ -256,6 +258,7 @@ def _list_quoted_queries(words: Sequence[_Word]) -> Iterator[str]:
 
 def _find_tsql_statements(words: Sequence[_Word]) -> list[_Word]:
     """Return the words that start a further statement in SQL Server."""
+    # After "@" or "#", a word names a variable or a temporary table.
     keywords = [word for word in words if _TSQL_STATEMENTS.fullmatch(word.text) and word.previous not in ("@", "#")]
     selects = [word for word in words if word.text == "SELECT" and word.depth == 0]
     further_selects = [word for word in selects[1:] if word.previous not in _SET_OPERATORS]

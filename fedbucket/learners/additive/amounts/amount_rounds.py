@@ -97,6 +97,7 @@ class AmountRounds:
         One clipping threshold for all sites would clip mainly the sites with large amounts, and so lower their effects.
         """
         effects = AdditiveModel.from_state(self._study.table, state).site_effects
+        # A study without noise needs no rescaling, because it clips only extreme residuals.
         if client is None or client not in effects or not self._study.noise_sd:
             return state
         factors = {site: math.exp(np.clip(effect[0], *_SITE_EFFECT_LIMITS)) for site, effect in effects.items()}

@@ -62,7 +62,7 @@ def _replace_empty_table(dataset: Dataset[Any]) -> NoExamples | None:
     if tensors is None or len(tensors) != 2:
         return None
     inputs, targets = tensors
-    if len(inputs) == 0 and inputs.is_floating_point():
+    if len(inputs) == 0 and inputs.is_floating_point():  # the placeholder is NaN, which integers cannot hold
         return NoExamples(inputs, targets)
     return None
 

@@ -91,6 +91,7 @@ def check_order(task: Task, dataset: Dataset[Any], settings: FederationSettings,
     Run this before the model sees any real row. A real row could set a global variable once, after which the order no
     longer matters and the check would pass.
     """
+    # Skip "mps", because training itself refuses example-level privacy on that device.
     if settings.guarantee is None or settings.guarantee.unit != "example" or device == "mps":
         return
     if _depends_on_order(_Trial.of(task, dataset, settings, device)):
@@ -214,7 +215,7 @@ def _check_shapes(trial: _Trial) -> tuple[str, ...]:
     inputs, targets = map(ungroup_rows, trial.synthetic_row)
     row = Batch(inputs, targets, rows=1)
     is_per_example = guarantee is not None and guarantee.unit == "example"
-    if is_per_example and trial.device != "mps":
+    if is_per_example and trial.device != "mps":  # training itself refuses example-level privacy on "mps"
         with task.blamed("training"):
             _raise_programming_error(PathChooser(general, own_model).find_constant_error(trial.synthetic_row))
     can_stack = has_only_tensors((inputs, targets)) and all(tensor.ndim > 0 for tensor in list_tensors(row))

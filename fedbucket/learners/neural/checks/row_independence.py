@@ -157,6 +157,7 @@ def _moves_split(task: Task, source: Path, folder: Path, size: int) -> bool | No
     reduced_train, reduced_held_out = _load(task, write, folder / "fewer" / source.name, removed)
     new_train = reduced_train - train
     new_held_out = reduced_held_out - held_out
+    # A task that ignores the requested split returns the same rows for both.
     has_two_splits = held_out and train and held_out != train
     if has_two_splits:
         moved_to_training = new_train & held_out

@@ -71,7 +71,7 @@ def check_synthetic_rows(task: Task, module: Module, like: Batch, per_example: b
     output = None
     with watch_frozen(task, module), suppress(Exception):  # a model need not accept made-up values
         output = call_model(module, inputs)
-    has_custom_loss = task.has_own_loss or isinstance(output, dict)
+    has_custom_loss = task.has_own_loss or isinstance(output, dict)  # a dict may hold the model's own loss
     if output is None or not per_example or not has_custom_loss:
         return
     for binary in (True, False):

@@ -25,8 +25,8 @@ def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int |
     With a custom collate(), row shapes often differ. Rows of different blocks may then share a forward and backward
     pass, unless the client has set `micro_batch`.
     """
-    shapes_may_differ = task.has_own_collate and micro_batch is None
-    if shapes_may_differ:
+    shares_passes = task.has_own_collate and micro_batch is None
+    if shares_passes:
         block = _COLLATED_BLOCK
     else:
         block = micro_batch or DEFAULT_MICRO_BATCH
@@ -39,7 +39,7 @@ def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int |
         row = load_row(task, dataset, index)
         return to_device((row.inputs, row.targets), device)
 
-    return LazyRows(size, load, block, shares_passes=shapes_may_differ, is_common=is_common_length)
+    return LazyRows(size, load, block, shares_passes=shares_passes, is_common=is_common_length)
 
 
 def stack_examples(task: Task, dataset: Dataset[Any]) -> tuple[Any, Any]:

@@ -139,6 +139,7 @@ def _write_and_compare(task: Task, adapted: Adapted, folder: Path) -> bool:
 
 def _suggest_remedy(adapted: Adapted) -> str:
     method = getattr(adapted.config, "init_lora_weights", True)
+    # Unlike "gaussian", most named methods derive the adapter from the base's weights or from data.
     if isinstance(method, str) and method != "gaussian":
         return f'PEFT must repeat init_lora_weights="{method}" exactly when it loads an adapter: use True or "pissa"'
     return "Build the same base in every call of model(), and change the adapter only through its config"

@@ -61,7 +61,7 @@ def _is_plain_self_attention(call: SimpleNamespace) -> bool:
         return False
     if call.need_weights or call.add_zero_attn or call.use_separate_proj_weight:
         return False
-    if call.is_causal and call.attn_mask is None:
+    if call.is_causal and call.attn_mask is None:  # an invalid call: let PyTorch raise its own error
         return False
     if any(option is not None for option in (call.bias_k, call.bias_v, call.static_k, call.static_v)):
         return False

@@ -138,6 +138,7 @@ class PathChooser:
         Such a bag cannot be padded, so its size varies between examples, and every size counts as rare.
         """
         bag, targets = row
+        # Without `_is_common`, every length counts as common, even that of a bag.
         if self._is_common is None or not isinstance(bag, Tensor) or not bag.is_floating_point():
             return False
         if bag.ndim != 3 or bag.shape[1] <= _SHORT_AXIS:  # a bag has the shape (1, vectors, width)

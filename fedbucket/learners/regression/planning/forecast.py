@@ -164,7 +164,7 @@ def _list_remedies(settings: FederationSettings, fit: PlannedFit, unit: str) -> 
 
     clients = len(settings.client)
     could_share_more_noise = settings.secure_aggregation is None or settings.round.quorum < clients
-    if clients > 2 and could_share_more_noise:
+    if clients > 2 and could_share_more_noise:  # with two sites, each could subtract its own part from the sum
         yield "secure aggregation with all sites required"
     if fit.sums.slopes > 1:
         yield "fewer terms"

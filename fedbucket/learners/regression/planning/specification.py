@@ -194,7 +194,7 @@ def _select_inputs(
         inputs = {name for name in request.inputs if name}
     else:
         inputs = columns.keys() - outcomes
-    if inputs and request.group:
+    if inputs and request.group:  # without inputs, the group only divides the survival curves
         inputs.add(request.group)
     sources = {source_column(name, {*columns, *ignored}) for name in inputs}
     _require_inputs("inputs", sorted(sources), columns, ignored)
