@@ -81,7 +81,9 @@ def run_parent(
     sleep: Callable[[float], None] = time.sleep,
     until: str | None = None,
 ) -> bool:
-    """Poll until every federation has finished, or once; return whether the last poll had no failure.
+    """Poll until every federation has finished, or only once.
+
+    Return True when the awaited federations have finished. Otherwise, with `once`, return whether nothing failed.
 
     A federation that is blocked by a permanent error is reported and does not stop the others. A bucket with a
     consortium is polled without end, for further studies, or until the study `until` has finished.

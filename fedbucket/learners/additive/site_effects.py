@@ -66,6 +66,7 @@ class SiteEffects:
 
         The rows that the absent sites have declared are divided equally among those sites.
         """
+        # Noise can make a count negative, so each count is raised to at least half the noise's standard deviation.
         rows = np.maximum(total.values[-self.count :], total.noise_sd / 2) / math.sqrt(_COUNT_SHARE)
         # `coverage` is the share of the declared rows that the answering sites hold.
         rows[self.find_absent(total)] = (1 - total.coverage) * self._study.rows / max(len(total.absent), 1)
@@ -93,7 +94,10 @@ class SiteEffects:
         is_private = self._study.noise_sd > 0
         curvature_per_row = 1.0
         if is_private:
+            # The features are the constant (index 0), the input columns' features, and then the sites. Scale the input
+            # columns' block up to all sites' rows. The loop below adds the absent rows to the constant and the sites.
             curvature[:, 1:first_site, 1:first_site] /= total.coverage
+            # A private sum scales each row's features to norm 1. `feature_norm` is their typical norm before that.
             curvature_per_row = 1 / fit.feature_norm**2
 
         for site_index in np.flatnonzero(self.find_absent(total)):
@@ -105,7 +109,10 @@ class SiteEffects:
 
         if not is_private:
             return replace(total, values=layout.pack(gradient, statistic, curvature))
-        return Total(layout.pack(gradient, statistic / total.coverage, curvature), total.noise_sd / total.coverage)
+        # The solver divides a total by its coverage. Report full coverage, so that the gradient stays unscaled, and
+        # scale up the statistic and the noise here instead.
+        values = layout.pack(gradient, statistic / total.coverage, curvature)
+        return Total(values, total.noise_sd / total.coverage, coverage=1.0)
 
     def publish(self, state: State, corrections: Floats) -> tuple[Floats, State]:
         """Return the row-weighted mean of the sites' offsets, and each site's `SITE_TENSOR`, in the target's unit.
@@ -146,6 +153,7 @@ class SiteEffects:
         else:
             slope = 1.0
             variance = min(fit.threshold / 2, 1.0) ** 2  # takes half the clipping threshold as a typical residual
+        # The noise in a site's sum of residuals, after undoing the scaling of the residuals and the features.
         noise_sd = self._study.noise_sd * fit.threshold * fit.feature_norm / _INDICATOR_SCALE
         rows = np.maximum(rows, 1.0)
         gradient_sds = np.sqrt(rows * variance + noise_sd**2)

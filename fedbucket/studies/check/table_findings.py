@@ -30,6 +30,7 @@ class TableFindings:
     """The findings on a client's table. They have no noise, so they must stay with the client.
 
     Attributes:
+        fitness: how well the table matches the schema. Its own `checked` has the counts as they were read.
         checked: the table's counts. A held-out row that the evaluation cannot use is counted as a training row.
         usable_rows: how many rows enter a sum; None if they were not counted.
         cells: the groups of rows that an exact study sums over. All rows come first, then the groups by rising size.

@@ -43,7 +43,8 @@ def new_federation(
         sampling_probability: the share of the examples in each private step; None for the default.
 
     Raises:
-        SettingsError: the folder exists, its name cannot be a federation's, or the template cannot be private.
+        SettingsError: the folder exists, its name is not a valid federation name, `epsilon` is too small, or the
+            template does not support differential privacy.
     """
     from fedbucket.studies.create.protection import generate_keys, write_keys  # these import this module
     from fedbucket.studies.create.task_privacy import protect_task

@@ -66,7 +66,7 @@ class Reading:
             member.client,
             state=self.view(member.state, ""),
             open_parent=open_parent,
-            known_entries=None,
+            known_entries=None,  # drop the cached ledger entries, so that the ledger is read from the snapshot
         )
         cached_member = replace(member, client=client, approvals=self.view(member.approvals, ""))
         _snapshot_uploads(cached_member)

@@ -106,7 +106,7 @@ def completes_upload(content_range: str, there: int, size: int) -> bool:
         there: the number of bytes received before this chunk.
         size: the number of new bytes in this chunk.
     """
-    if not content_range or content_range.endswith("-*/*"):
+    if not content_range or content_range.endswith("-*/*"):  # "bytes N-*/*" sends all the remaining bytes
         return True
     _, _, total = content_range.rpartition("/")
     return total.isdecimal() and there + size >= int(total)
