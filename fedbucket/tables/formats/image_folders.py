@@ -1,9 +1,10 @@
 """A folder of images as a table: one row per file, with its path and the name of its top folder as the class."""
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+from fedbucket.protocol.errors import TaskError
 from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.progress import Advance
 from fedbucket.tables.formats.raw import BLOCK_ROWS, RawColumn, RawTable
@@ -22,11 +23,25 @@ def is_image_name(name: str) -> bool:
 
 
 def find_images(folder: Path) -> Iterator[str]:
-    """Yield the relative path of each image below a folder. Hidden files and folders are left out."""
-    for parent, folders, files in os.walk(folder, followlinks=True):
+    """Yield the relative path of each image below a folder. Hidden files and folders are left out.
+
+    Raises:
+        TaskError: a folder cannot be read.
+    """
+    return _walk_images(folder, _refuse_unreadable)
+
+
+def _refuse_unreadable(error: OSError) -> None:
+    raise TaskError(
+        f"{error.filename}: cannot read this folder ({error.strerror}): make it readable, or move it out of the data"
+    ) from error
+
+
+def _walk_images(folder: Path, on_error: Callable[[OSError], None]) -> Iterator[str]:
+    for parent, folders, files in os.walk(folder, onerror=on_error, followlinks=True):
         here = Path(parent)
         ancestors = {path.resolve() for path in (here, *here.parents)}  # a link to one of these would be a cycle
-        visible_folders = [name for name in folders if not name.startswith((".", "__MACOSX"))]
+        visible_folders = [name for name in folders if not name.startswith((".", "__MACOSX", "lost+found"))]
         folders[:] = [name for name in visible_folders if (here / name).resolve() not in ancestors]
         for name in files:
             if not name.startswith(".") and is_image_name(name):
@@ -34,8 +49,13 @@ def find_images(folder: Path) -> Iterator[str]:
 
 
 def has_images(folder: Path) -> bool:
-    """Return whether there is an image below a folder."""
-    return next(find_images(folder), None) is not None
+    """Return whether there is an image below a folder; raises TaskError if an unreadable folder leaves that open."""
+    errors: list[OSError] = []
+    if any(_walk_images(folder, errors.append)):
+        return True
+    if errors:
+        _refuse_unreadable(errors[0])
+    return False
 
 
 def find_manifest(folder: Path) -> Path | None:
