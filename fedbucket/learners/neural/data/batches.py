@@ -31,7 +31,7 @@ def _index_batches(
 
 
 def in_memory(dataset: Dataset[Any]) -> tuple[Tensor, ...] | None:
-    """Return the tensors of a data set that is held in memory, each of shape (n, …); None for any other data set."""
+    """Return the tensors of a data set, each of shape (n, …); None unless its rows are in memory and of one shape."""
     if type(dataset) is Subset:
         tensors = in_memory(dataset.dataset)
         if tensors is None:
@@ -43,9 +43,26 @@ def in_memory(dataset: Dataset[Any]) -> tuple[Tensor, ...] | None:
     if type(dataset) is ConcatDataset:
         parts = [in_memory(part) for part in dataset.datasets]
         loaded_parts = [part for part in parts if part is not None]
-        if len(loaded_parts) == len(parts):
-            return tuple(map(torch.cat, zip(*loaded_parts, strict=True)))
-        return None
-    if type(dataset).__getitem__ is not TensorDataset.__getitem__:  # a subclass may augment its rows
+        if len(loaded_parts) < len(parts):
+            return None
+        columns = list(zip(*loaded_parts, strict=True))
+        if not all(map(_can_concatenate, columns)):
+            return None
+        return tuple(map(torch.cat, columns))
+    if not holds_only_tensors(dataset):
         return None
     return cast(TensorDataset, dataset).tensors
+
+
+def holds_only_tensors(dataset: Dataset[Any]) -> bool:
+    """Return whether all rows come from a `TensorDataset`. Only types decide this, and never the rows' shapes."""
+    if type(dataset) is Subset:
+        return holds_only_tensors(dataset.dataset)
+    if type(dataset) is ConcatDataset:
+        return all(map(holds_only_tensors, dataset.datasets))
+    return type(dataset).__getitem__ is TensorDataset.__getitem__  # a subclass may augment its rows
+
+
+def _can_concatenate(tensors: Sequence[Tensor]) -> bool:
+    row_shapes = {tensor.shape[1:] for tensor in tensors if tensor.shape != (0,)}  # `torch.cat` skips an empty vector
+    return len(row_shapes) <= 1

@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import DataLoader, Dataset, default_collate
 
-from fedbucket.learners.neural.data.batches import batches, in_memory
+from fedbucket.learners.neural.data.batches import batches, holds_only_tensors, in_memory
 from fedbucket.learners.neural.data.structures import (
     call_model,
     describe_layout,
@@ -25,6 +25,7 @@ from fedbucket.learners.neural.data.structures import (
     to_device,
 )
 from fedbucket.learners.neural.task import Task
+from fedbucket.protocol.errors import TaskError
 
 
 class Batch(NamedTuple):
@@ -40,6 +41,22 @@ def tensors_of_task(task: Task, dataset: Dataset[Any]) -> tuple[Tensor, ...] | N
     if task.has_own_collate:
         return None
     return in_memory(dataset)
+
+
+def stacks_private_rows(task: Task, dataset: Dataset[Any]) -> bool:
+    """Return whether example-level privacy stacks all rows at once, instead of loading each on demand.
+
+    Raises:
+        TaskError: tensors in memory differ in shape. Loading them on demand would let one row decide the others' path.
+    """
+    if task.has_own_collate or not holds_only_tensors(dataset):
+        return False
+    if in_memory(dataset) is None:
+        raise TaskError(
+            f"{task.path}: under example-level privacy, expected rows of one shape in all parts of a ConcatDataset: "
+            "pad them to a fixed shape, or let data() return a Dataset class of your own"
+        )
+    return True
 
 
 def load_batches(task: Task, dataset: Dataset[Any], **options: Any) -> Iterable[list[Batch]]:

@@ -16,7 +16,7 @@ from torch.nn import Module
 from torch.utils.data import Dataset
 
 from fedbucket.learners.neural.assessment.evaluation import refuse_empty_split
-from fedbucket.learners.neural.data.collation import tensors_of_task
+from fedbucket.learners.neural.data.collation import stacks_private_rows
 from fedbucket.learners.neural.data.row_loading import lazy_rows, stack_examples
 from fedbucket.learners.neural.data.structures import (
     RowGroup,
@@ -76,7 +76,7 @@ def count_correct(
     def is_vectorised(row: Row) -> bool:
         return chooser.passes("accuracy", partial(_try_vectorised, general), row)
 
-    if tensors_of_task(task, dataset) is not None:
+    if stacks_private_rows(task, dataset):
         inputs, targets = to_device(stack_examples(task, dataset), device)
         if is_vectorised((inputs[:1], targets[:1])):
             return _count_in_slots(task, general, inputs, targets, slots)

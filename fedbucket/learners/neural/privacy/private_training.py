@@ -23,7 +23,7 @@ from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 from fedbucket.client.privacy.mechanisms.ornstein_uhlenbeck import OrnsteinUhlenbeckMechanism
 from fedbucket.client.privacy.noise import NoiseSource
 from fedbucket.client.privacy.secret_slots import draw_round_slots
-from fedbucket.learners.neural.data.collation import tensors_of_task
+from fedbucket.learners.neural.data.collation import stacks_private_rows
 from fedbucket.learners.neural.data.object_graph import PLAIN_TYPES, walk_objects
 from fedbucket.learners.neural.data.structures import describe_layout, join_rows, list_leaves, list_tensors
 from fedbucket.learners.neural.generators import keep_generators
@@ -98,7 +98,7 @@ def private_rows(
     task: Task, dataset: Dataset[Any], device: str, micro_batch: int | None
 ) -> tuple[Tensor | LazyRows, Tensor | None]:
     """Return the inputs and targets of `Examples`. Rows are stacked only if they are already in memory."""
-    if tensors_of_task(task, dataset) is None:
+    if not stacks_private_rows(task, dataset):
         return lazy_rows(task, dataset, device, micro_batch), None
     inputs, targets = stack_examples(task, dataset)
     return inputs.to(device), targets.to(device)

@@ -1,5 +1,6 @@
 """Batches sliced from memory equal those that `DataLoader` collates row by row."""
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -7,6 +8,9 @@ import torch
 from torch.utils.data import BatchSampler, ConcatDataset, DataLoader, Dataset, RandomSampler, Subset, TensorDataset
 
 from fedbucket.learners.neural.data.batches import batches, in_memory
+from fedbucket.learners.neural.data.collation import load_batches
+from fedbucket.learners.neural.privacy.private_training import private_rows
+from fedbucket.protocol.errors import TaskError
 
 ROWS = TensorDataset(torch.randn(103, 5), torch.arange(103) % 3)
 
@@ -56,3 +60,12 @@ def test_the_next_epoch_is_in_the_order_of_a_plain_loader():
 
 def test_augmented_rows_are_not_sliced_from_memory():
     assert in_memory(Augmented(*ROWS.tensors)) is None
+
+
+def test_mixed_shapes_are_loaded_by_row_except_under_example_privacy():
+    task = SimpleNamespace(path="task.py", has_own_collate=False, split_example=lambda example, _: example)
+    mixed = ConcatDataset([ROWS, TensorDataset(torch.zeros(2, 7), torch.arange(2))])
+    (parts,) = load_batches(task, mixed, batch_size=200)
+    assert [part.inputs.shape for part in parts] == [(103, 5), (2, 7)]
+    with pytest.raises(TaskError, match="rows of one shape"):
+        private_rows(task, Subset(mixed, range(104)), "cpu", micro_batch=None)
