@@ -5,7 +5,7 @@ A setting's *path* is its dotted name, such as "privacy.epsilon".
 
 import json
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
 from fedbucket.protocol.settings import FederationSettings, Table, flatten_settings
@@ -95,13 +95,19 @@ def describe_changes(
     parts.update(_describe_columns(earlier.table, later.table))
     changes = [SettingChange(sentence) for sentence in parts.values()]
 
-    part_prefixes = tuple(f"{part}." for part in parts)
     for path, (old, new) in find_changes(earlier, later).items():
-        if path in parts or path.startswith(part_prefixes):
+        if _belongs_to_part(path, parts):
             continue
         sentence = f"{_name_setting(path)} {_describe_value_change(old, new, longest)}"
         changes.append(SettingChange(sentence, setting=f"{path}: {_as_json(old)} → {_as_json(new)}"))
     return changes
+
+
+def _belongs_to_part(path: str, parts: Collection[str]) -> bool:
+    if path.startswith("table.columns."):  # a column's name may contain dots, so a prefix could match another column
+        column_path, _, _ = path.rpartition(".")
+        return column_path in parts
+    return any(path == part or path.startswith(f"{part}.") for part in parts)
 
 
 def _describe_parties_and_protection(

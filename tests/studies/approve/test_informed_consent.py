@@ -191,3 +191,11 @@ def test_after_a_survival_study_a_member_evaluates_and_predicts(tmp_path):
     assert "without noise" in text(run("client", "evaluate", grove.file("alder")))
     predicted = run("predict", tmp_path / "alder/models/grove.first", tmp_path / "alder/rows.csv")
     assert len(predicted.stdout.splitlines()) == 401  # a header and 400 rows
+
+
+@pytest.mark.parametrize(("added", "changed"), [("age", "age.group"), ("age.unit", "age")])
+def test_added_column_hides_no_change_to_another(added, changed):
+    earlier = table_settings(table=schema({changed: NUMERIC}))
+    later = table_settings(table=schema({added: NUMERIC, changed: NUMERIC | {"unit": "years"}}))
+    settings = [change.setting for change in describe_changes(earlier, later)]
+    assert settings == [None, f'table.columns.{changed}.unit: unset → "years"']
