@@ -74,7 +74,8 @@ def propose_target(file: Path, name: str, counts: ValueCounts, task: str | None 
             "target", f"{file}: expected a target with two values or more, {name!r} has {content}: name another"
         )
     number_range = find_number_range(counts)
-    is_continuous = distinct > _MAX_INTEGER_CLASSES or any(cell_to_number(text) % 1 for text in counts.words)
+    numbers = [number for number in map(cell_to_number, counts.words) if not math.isnan(number)]
+    is_continuous = len(numbers) > _MAX_INTEGER_CLASSES or any(number % 1 for number in numbers)
     is_regression = task == "regression" or (task is None and is_continuous)
     if number_range and is_regression:
         return {"kind": "numeric", "range": number_range}

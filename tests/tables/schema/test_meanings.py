@@ -170,3 +170,8 @@ def test_one_doubt_about_a_column_does_not_hide_another(tmp_path):
     doubt = draft_trial(tmp_path / "study", files, GLM, Scope()).proposal.doubtful["ward"]
     assert "most of its values at east" in doubt
     assert "most of its values at west" in doubt
+
+
+def test_stray_texts_leave_a_binary_target_a_category(draft):
+    outcomes = np.repeat(["0", "1", "pending"], [400, 197, 3])
+    assert draft(PredictionRequest(), Scope("y"), y=outcomes).settings.table.classes == ("0", "1")
