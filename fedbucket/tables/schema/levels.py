@@ -61,7 +61,10 @@ def find_baseline(levels: Sequence[str]) -> str | None:
     event = find_event(levels)
     if event is not None:
         first, second = levels
-        return second if event == first else first
+        other = second if event == first else first
+        if _negates(other, event) and _BASELINES.fullmatch(_simplify(event)):  # as in "standard" and "non-standard"
+            return event
+        return other
     for level in levels:
         if _BASELINES.fullmatch(_simplify(level)):
             return level
