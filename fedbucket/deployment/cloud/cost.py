@@ -163,7 +163,8 @@ class Item:
 
     Attributes:
         of: the period, which is "a round" or "an idle month".
-        payer: the parent, or all clients together; in an idle month, one client.
+        payer: the parent, or all clients together; in an idle month, one client. If the clients use both
+            clouds, "other client" is one in the second cloud.
         what: the resource that is billed, such as "requests".
         count: the billed quantity, with its unit.
     """
@@ -188,6 +189,12 @@ def list_left_out(found: Recorded, job: Job | None) -> tuple[str, ...]:
     return f"a round's computing time{waiting}, usually most of its cost: estimate that from a local run", *LEFT_OUT
 
 
+def find_client_clouds(records: Recorded, otherwise: CloudName) -> dict[str, CloudName]:
+    """Return the cloud of each client's inbox, or `otherwise` if its URL names none."""
+    roster = records.fields.settings["client"]
+    return {entry["id"]: cloud_of(entry.get("inbox") or "", otherwise) for entry in roster}
+
+
 def estimate_round(
     found: Recorded, prices: Prices, parent: CloudName, clients: CloudName, run: str, job: Job | None = None
 ) -> Iterator[Item]:
@@ -205,9 +212,7 @@ def estimate_round(
         raise SettingsError(run, ["has no counts of its rounds: `fedbucket cost` needs at least one round that closed"])
 
     settings = found.fields.settings  # not validated, so that the runs of every release can be priced
-    clouds = {}
-    for entry in settings["client"]:
-        clouds[entry["id"]] = cloud_of(entry.get("inbox") or "", otherwise=clients)
+    clouds = find_client_clouds(found, otherwise=clients)
     is_private = settings.get("privacy", {}).get("mechanism", "none") != "none"
     is_masked = settings.get("secure_aggregation") is not None
     total = _CostTotals(prices, parent, clouds, REQUESTS[is_private, is_masked], timed=is_timed(found), job=job)

@@ -210,3 +210,13 @@ def test_bucket_bill_states_that_compute_is_omitted(run):
 
 def test_thousands_are_printed_without_an_exponent(run: Path, prices: Path) -> None:
     assert "8,000 GiB-seconds" in command_output("cost", run, "--prices", prices)
+
+
+def test_idle_month_follows_the_inboxes(run, prices):
+    in_azure = 4464 * (0.0000065 + 0.0000005 + 4 * 0.000026) + 0.70
+    in_both_clouds = command_output("cost", run, "--prices", prices)
+    assert "each site in gcp: 1.0000" in in_both_clouds
+    assert f"each site in azure: {in_azure:.4f}" in in_both_clouds
+    summary = run / "summary.json"
+    summary.write_text(summary.read_text().replace("gs://alder", "az://alder/inbox"))
+    assert f"each site: {in_azure:.4f}" in command_output("cost", run, "--prices", prices)

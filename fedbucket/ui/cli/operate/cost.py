@@ -1,8 +1,8 @@
 """`fedbucket cost`."""
 
 import json
-from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import click
@@ -16,6 +16,7 @@ from fedbucket.deployment.cloud.cost import (
     cloud_of,
     estimate_idle_month,
     estimate_round,
+    find_client_clouds,
     list_left_out,
 )
 from fedbucket.protocol.settings import read_settings_file
@@ -79,19 +80,26 @@ def command(
         records = read_recorded_run(run, federation)
         price_list = read_settings_file(Prices, prices)
         parent_cloud = cloud_of(run, parent)
-        costs = [
-            *estimate_round(records, price_list, parent_cloud, clients, run, container_job),
-            *estimate_idle_month(price_list, parent_cloud, clients, container_job),
-        ]
+        costs = list(estimate_round(records, price_list, parent_cloud, clients, run, container_job))
+        site_clouds = set(find_client_clouds(records, otherwise=clients).values())
+        first_cloud = next(iter(site_clouds)) if len(site_clouds) == 1 else clients
+        costs += estimate_idle_month(price_list, parent_cloud, first_cloud, container_job)
+        payers = dict(_PAYERS)
+        if len(site_clouds) > 1:
+            (other_cloud,) = site_clouds - {first_cloud}
+            other_costs = estimate_idle_month(price_list, parent_cloud, other_cloud, container_job)
+            costs += [replace(cost, payer="other client") for cost in other_costs if cost.payer == "client"]
+            payers["client"] = f"each site in {first_cloud}"
+            payers["other client"] = f"each site in {other_cloud}"
         left_out = list_left_out(records, container_job)
         if as_json:
             content = {"prices": price_list.date, "items": [asdict(cost) for cost in costs], "left_out": left_out}
             click.echo(json.dumps(content, indent=2))
         else:
-            click.echo("\n".join(_format_bill(costs, price_list.date, left_out)))
+            click.echo("\n".join(_format_bill(costs, payers, price_list.date, left_out)))
 
 
-def _format_bill(costs: Sequence[Item], date: str, left_out: Sequence[str]) -> Iterator[str]:
+def _format_bill(costs: Sequence[Item], payers: Mapping[str, str], date: str, left_out: Sequence[str]) -> Iterator[str]:
     """Yield a total for each period and payer, followed by its costs, and finally the costs that are not counted."""
     groups: dict[tuple[str, str], list[Item]] = {}
     for cost in costs:
@@ -100,7 +108,7 @@ def _format_bill(costs: Sequence[Item], date: str, left_out: Sequence[str]) -> I
     yield f"US dollars, by prices of {date}"
     for (period, payer), group in groups.items():
         total = sum(cost.dollars for cost in group)
-        yield f"{period}, {_PAYERS[payer]}: {total:.4f}"
+        yield f"{period}, {payers[payer]}: {total:.4f}"
         for cost in group:
             yield f"  {cost.dollars:>9.4f}  {cost.what}: {cost.count}"
     yield f"not counted: {'; '.join(left_out)}"
