@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from fedbucket.extras import require_extra
+from fedbucket.protocol.endings import AS_INTENDED, FAILED
 from fedbucket.protocol.privacy.statement import SCRATCH_LEDGERS
 from fedbucket.protocol.settings import FederationSettings, read_federation
 from fedbucket.reports.content.compared import compare
@@ -115,14 +116,14 @@ def command(
             announce=None if seeds else partial(_print_results, as_json=as_json, verbose=verbose),
         )
         folders = []
-        exit_status = 0
+        statuses = []
         for run_out, run_changes in _plan_runs(out, changes, seeds):
             folder, summary = start(out=run_out, changes=run_changes)
             folders.append(folder)
-            exit_status = max(exit_status, parse_run_summary(summary).exit_status or 0)
+            statuses.append(parse_run_summary(summary).exit_status or AS_INTENDED)
         if seeds:
             click.echo(_compare_seeds(folders, read_federation(federation, changes), as_json))
-        raise SystemExit(exit_status)
+        raise SystemExit(FAILED if FAILED in statuses else max(statuses))
 
 
 def _plan_runs(

@@ -42,3 +42,12 @@ def test_seeds_report_their_spread(clinic: Path, run_cli: RunCli) -> None:
     low, high = (f"{100 * value:.1f} %" for value in sorted(accuracies))
     assert f"({low} to {high})" in output
     assert "Over 2 seeds: accuracy" in output
+
+
+@pytest.mark.parametrize(("statuses", "expected"), [((1, 4), 1), ((4, 0), 4)])
+@pytest.mark.usefixtures("clinic")
+def test_seeds_exit_with_the_worst_status(run_cli, monkeypatch, statuses, expected):
+    runs = [(None, {"exit_status": status}) for status in statuses]
+    monkeypatch.setattr("fedbucket.local.run.run_federation", lambda *_, **__: runs.pop())
+    monkeypatch.setattr("fedbucket.ui.cli.study.run._compare_seeds", lambda *_: "compared")
+    assert "compared" in run_cli("run", "clinic/federation.toml", "--seeds", 2, status=expected)
