@@ -86,8 +86,8 @@ def format_estimate(estimate: Estimate, interval_name: str = "") -> str:
     return _format_with_decimals(estimate, decimals_for(high - low, 2), interval_name)
 
 
-def format_ratio(estimate: Estimate, interval_name: str = "") -> str:
-    """Format a ratio, an AUC or a similar score with its interval.
+def decimals_for_ratio(estimate: Estimate) -> int:
+    """Return the decimals of a ratio, an AUC or a similar score.
 
     The default is two decimals. A small value or a narrow interval gets more, and a value from 10 on gets fewer.
     """
@@ -99,6 +99,13 @@ def format_ratio(estimate: Estimate, interval_name: str = "") -> str:
         decimals = decimals_for(high, 2)
     if high > low:
         decimals = max(decimals, decimals_for((high - low) / 2))
+    return decimals
+
+
+def format_ratio(estimate: Estimate, interval_name: str = "") -> str:
+    """Format a ratio, an AUC or a similar score with its interval."""
+    low, high = estimate.ends
+    decimals = decimals_for_ratio(estimate)
 
     def write(number: float) -> str:
         if low > 0 and number < 10.0**-decimals:  # a positive ratio must not print as 0

@@ -16,9 +16,12 @@ from fedbucket.learners.results.pooling import Pooled
 from fedbucket.learners.results.rounding import (
     NOT_GIVEN,
     WITHHELD,
+    decimals_for,
+    decimals_for_ratio,
     describe_count,
     format_count,
     format_estimate,
+    format_number,
     format_percent,
     format_ratio,
     format_share,
@@ -314,9 +317,11 @@ def _format(name: str, estimate: Estimate, interval_name: str = "") -> str:
 def _format_extremes(name: str, lowest: Estimate, highest: Estimate) -> tuple[str, str]:
     """Format two estimates without their intervals, so that rounding does not reverse their order."""
     if name in _RATIOS:
-        low, _, _ = format_ratio(lowest).partition(" ")
-        high, _, _ = format_ratio(highest).partition(" ")
-        return low, high
+        decimals = max(decimals_for_ratio(lowest), decimals_for_ratio(highest))
+        lower_bound, _ = lowest.ends
+        if lower_bound > 0:  # a positive ratio must not print as 0
+            decimals = max(decimals, decimals_for(lowest.value))
+        return format_number(lowest.value, decimals), format_number(highest.value, decimals)
     return format_significant(lowest.value, 2), format_significant(highest.value, 2)
 
 
