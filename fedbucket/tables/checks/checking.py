@@ -39,6 +39,7 @@ class CheckedColumn(Document):
     Attributes:
         far_outside: the cells outside the range even after it is widened to powers of ten, or for dates to decades.
         negative: the number of negative values in the target, if the model never predicts a negative value.
+        implausible: if the column's role sets a range, the cells within it that lie outside the `plausible` range.
     """
 
     missing: int = 0
@@ -46,6 +47,7 @@ class CheckedColumn(Document):
     unreadable: int = 0
     far_outside: int = Field(0, exclude=True)
     negative: int = Field(0, exclude=True)
+    implausible: int = Field(0, exclude=True)
 
     def is_mostly_unfit(self, rows: int) -> bool:
         """Return whether most non-missing cells are outside or unreadable, in a table of `rows` rows."""
@@ -296,6 +298,10 @@ def _count_invalid_cells(
         counts["outside"] = int(((numbers < low) | (numbers > high)).sum())
         wide_low, wide_high = _widen_range(column, low, high)
         counts["far_outside"] = int(((numbers < wide_low) | (numbers > wide_high)).sum())
+        if possible and isinstance(column, Numeric) and column.plausible:
+            allowed = numbers[(numbers >= low) & (numbers <= high)]
+            least, most = column.plausible
+            counts["implausible"] = int(((allowed < least) | (allowed > most)).sum())
     if is_stray.any() and len(strays) < _MAX_STRAYS:
         raw = cells.raw if isinstance(cells, ParsedCells) else RawColumn(cells)
         stray_texts = raw.take(np.flatnonzero(is_stray)).texts()

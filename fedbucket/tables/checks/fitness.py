@@ -85,7 +85,7 @@ def assess(source: str | Path, table: Table, is_private: bool = False, *, holdou
     for name, loss in (losses | refused).items():
         if name in detection.ambiguous or declared.column(name).accept:
             continue
-        text = f"{name!r}: {loss} in {column_heading(name)}, or `accept = true` to use it as it is"
+        text = _format_loss(name, loss)
         if name in refused:
             problems.append(text)
         else:
@@ -163,6 +163,24 @@ def refuse_unfit(source: str | Path, table: Table) -> None:
     problems = assess(source, table).problems
     if problems:
         raise TaskError(escape_invisible("\n  ".join([f"{source} does not fit the agreed table:", *problems])))
+
+
+def list_implausible(checked: Checked, table: Table, declared: FileFormat) -> Iterator[str]:
+    """Yield a problem for each survival time, exposure, count or risk that is mostly outside its `plausible` range.
+
+    This is only for `fedbucket check`. The coordinator chooses the range, so it must not see the result.
+    """
+    for name, counts in checked.columns.items():
+        column = table.columns[name]
+        if not isinstance(column, Numeric) or declared.column(name).accept:
+            continue
+        present = checked.rows - counts.missing
+        if 2 * counts.implausible > present:
+            yield _format_loss(name, _describe_unfit(column, unreadable=""))
+
+
+def _format_loss(name: str, loss: str) -> str:
+    return f"{name!r}: {loss} in {column_heading(name)}, or `accept = true` to use it as it is"
 
 
 def list_losses(checked: Checked, table: Table) -> Iterator[tuple[str, str]]:

@@ -2,6 +2,7 @@
 
 import shutil
 import sys
+from dataclasses import replace
 from pathlib import Path
 from textwrap import indent
 from typing import Any
@@ -33,10 +34,10 @@ from fedbucket.reports.runs.folder import find_client_files
 from fedbucket.studies.check.agreed_settings import find_agreed_settings, find_task_file
 from fedbucket.studies.check.preflight import run_preflight
 from fedbucket.studies.check.table_check import check_table, describe_findings, describe_verdict
-from fedbucket.tables.checks.fitness import assess
+from fedbucket.tables.checks.fitness import assess, list_implausible
 from fedbucket.tables.detect.file_section import format_declaration, place_headings, update_declaration
 from fedbucket.tables.formats.progress import show_reading
-from fedbucket.tables.formats.sources import Source
+from fedbucket.tables.formats.sources import Source, declaration_of
 from fedbucket.ui.cli.naming import study_option
 from fedbucket.ui.cli.terminal import FILE, format_readable_json, plain_errors
 from fedbucket.wording import join_first_few
@@ -153,6 +154,8 @@ def _check_table(
         source = Source.of(source, fitness.proposed)
         fitness = assess(source, settings.table, is_private, holdout_key=holdout_key)
         client = read_client(path).with_table(client.table_name)
+    implausible = list_implausible(fitness.checked, settings.table, declaration_of(source))
+    fitness = replace(fitness, problems=[*fitness.problems, *implausible])
 
     task = find_task_file(folder, client, settings)
     has_training_rows = fitness.checked.trained > 0

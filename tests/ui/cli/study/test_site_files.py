@@ -14,6 +14,8 @@ import pytest
 from click.testing import CliRunner
 
 from fedbucket.protocol.settings import read_client, read_federation
+from fedbucket.tables.checks.fitness import assess
+from fedbucket.tables.checks.verdict import judge_table
 from fedbucket.ui.cli import main
 
 CLIENT = Path("study/clients/north.toml")
@@ -165,3 +167,17 @@ def test_control_characters_from_files_are_escaped():
     client = Path("my studies") / CLIENT
     assert tomllib.loads(client.read_text(encoding="utf-8"))["data"].endswith(name)
     assert "\x1b" not in printed + cli("check", client).output
+
+
+@pytest.mark.parametrize("remedy", ["factor = 0.1", "accept = true"])
+def test_implausible_times_fail_only_the_local_check(remedy):
+    file = write()
+    cli("new", "study", "--time", "weight", "--event", "outcome=dead", "--from", file)
+    settings = Path("study/federation.toml")
+    settings.write_text(settings.read_text().replace("weight = {", "weight = { plausible = [0, 10],"))
+    assert "'weight': most values lie outside 0 to 10" in cli("check", CLIENT, status=1).output
+    table = read_federation(settings).table
+    assert judge_table(file, table).problems == []
+    assert assess(file, table).problems == []
+    append(CLIENT, f"[file.columns.weight]\n{remedy}\n")
+    assert "problem" not in cli("check", CLIENT).output
