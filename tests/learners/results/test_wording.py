@@ -240,3 +240,10 @@ def test_stage_zero_is_the_reference_beside_roman_stages(rows):
     rows[450:].to_csv("b.csv", index=False)
     result = fit(*GLM, "--input", "stage", "--no-site-effects")
     assert [row.label for row in result.exhibits[0].rows if "1 (reference)" in row.cells] == ["stage 0"]
+
+
+@pytest.mark.lengthy
+def test_headline_range_counts_withheld_levels(rows):
+    rows[450:].assign(ward="west").to_csv("b.csv", index=False)  # this level cannot be separated from its site
+    result = fit(*GLM, "--input", "ward", "--main-input", "ward", "--reference", "ward=east", "--site-effects")
+    assert "one more level withheld" in plain(result.answer)

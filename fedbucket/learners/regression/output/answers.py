@@ -95,6 +95,9 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
         first = f"{terms.format_effect(effects[lowest], CI)} for {terms.level(lowest[0])}"
         last = f"{terms.format_effect(effects[highest])} for {terms.level(highest[0])}"
         before = f"Against {subject} = {terms.reference(main)}, the {terms.measure}s for {outcome} ranged "
+        withheld = len(terms.main_effects(main)) - len(effects)
+        if withheld:
+            adjusted = f", with {count(withheld, 'more level')} withheld{adjusted}"
         return Answer(before, f"from {first} to {last}", adjusted)
 
     (term,) = terms_by_effect
