@@ -51,7 +51,21 @@ def _describe_column(column: Numeric | Category | Date) -> str:
         text += f" from {low} to {high}"
     if column.missing is not None:
         text += ", with missing values"
+    if isinstance(column, Numeric):
+        text += "".join(f"; {fact}" for fact in _list_typical_values(column))
     return text
+
+
+def _list_typical_values(column: Numeric) -> Iterator[str]:
+    if column.missing not in (None, "column"):
+        yield f"missing values count as {column.missing}"
+    if column.plausible:
+        low, high = column.plausible
+        yield f"plausible from {low} to {high}"
+    if column.centre is not None:
+        yield f"centre {column.centre}"
+    if column.scale is not None:
+        yield f"scale {column.scale}"
 
 
 def _quote_labels(column: Numeric | Category | Date) -> str:

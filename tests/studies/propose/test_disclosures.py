@@ -57,3 +57,12 @@ def test_public_facts_include_the_survival_grid():
     table = schema({"days": {"kind": "numeric"}}, model="survival", survival=survival)
     facts = list_public_facts(table_settings(rounds=1, quorum=3, table=table))
     assert "the time grid of 'days': 30, 182.5" in facts
+
+
+@pytest.mark.parametrize("fact", ["plausible from 0.5 to 9.5", "centre 0", "scale 2.5", "count as 1.5"])
+def test_public_facts_include_typical_values(fact):
+    dose = {"kind": "numeric", "plausible": [0.5, 9.5], "centre": 0, "scale": 2.5, "missing": 1.5}
+    settings = table_settings(
+        quorum=3, table=schema({"dose": dose}, model="glm", glm={"version": 2, "family": "binomial"}), rounds=12
+    )
+    assert fact in list_public_facts(settings)[0]
