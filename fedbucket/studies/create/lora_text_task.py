@@ -2,8 +2,8 @@
 
     pip install transformers peft
 
-ENCODER is fetched from Hugging Face once (91 MB, Apache 2.0). It may be any other encoder there, or the folder of one.
-All clients need the same encoder, and fedbucket refuses one that differs.
+ENCODER is fetched from Hugging Face once (91 MB, Apache 2.0). It may be another BERT- or RoBERTa-like encoder there, or
+the folder of one. All clients need the same encoder, and fedbucket refuses one that differs.
 
 LoRA adds B·A to a layer's weights. FREEZE_A keeps A at its random initial value (FFA-LoRA, Sun et al., ICLR 2024).
 Averaging the clients' B is then the same as averaging their B·A, and updates are half as large. Without FREEZE_A, A and
