@@ -83,7 +83,10 @@ class PrivateLearner(SumLearner):
         else:
             curves = []
         rest = 1 - sum(planned.share for planned in (*ranges, *curves))
-        fits = [SumRound(FIT, sum(parts.sizes(self._sums.parameters)), rest * sum(parts)) for parts in self._budgets]
+        fits = []
+        for shares in self._budgets:
+            size = sum(shares.sizes(self._sums.parameters))
+            fits.append(SumRound(FIT, size, rest * sum(shares)))
         gram = SumRound("gram", packed_size(self._terms) + _TOTALS, rest * _GRAM_ROUND_SHARE)
         return (*ranges, gram, *fits, *curves)
 
@@ -143,6 +146,7 @@ class PrivateLearner(SumLearner):
         return {**fitted, **self._derive_model(fitted), "model.fitted_rounds": state["model.fitted_rounds"] + 1}
 
     def _shares_of_round(self, round_: int) -> RoundShares:
+        """Return the shares of a fitting round's parts, rescaled so that they add up to 1."""
         budget = self._budgets[round_ - self._first_fit]
         return RoundShares(*(share / sum(budget) for share in budget))
 
@@ -169,7 +173,7 @@ class PrivateLearner(SumLearner):
         eigenvalues, eigenvectors = np.linalg.eigh(gram)
         noise_norm = _spectral_norm(total.noise_sd / np.sqrt(GRAM_SHARE), self._terms)
         eigenvalues = _denoise(eigenvalues, noise_norm) + 1e-9 * rows
-        variances = eigenvalues * self._sums.typical_norm**2 / rows
+        variances = eigenvalues * self._sums.typical_norm**2 / rows  # clients divide each row by `typical_norm`
         whitening = eigenvectors / np.sqrt(variances * self._terms) @ eigenvectors.T
 
         intercept, mean = self._fit_intercept(state, response, max(exposure, noise_sd, 1e-9), rows, noise_sd)
@@ -266,7 +270,7 @@ class PrivateLearner(SumLearner):
         """
         cap = WeightedState(state).cap
         size = self._sums.parameters
-        measured = cap * unpack_symmetric(packed, size)
+        measured = cap * unpack_symmetric(packed, size)  # clients divide the information by the cap
         noise_norm = _spectral_norm(cap * noise_sd, size)
         eigenvalues, eigenvectors = np.linalg.eigh(measured)
         if not is_late:
@@ -297,7 +301,11 @@ class PrivateLearner(SumLearner):
     ) -> dict[str, Floats]:
         """Return the covariance and the status. A last step far beyond its noise shows that the fit has not settled."""
         fit = WeightedState(state)
-        eigenvalues, eigenvectors = np.linalg.eigh(meat * fit.cap / self._sums.least_bound / fit.late_coverage)
+        # Clients multiply the meat by least_bound / cap, so that each row adds a norm of at most 1. Undo that.
+        unscaled_meat = meat * fit.cap / self._sums.least_bound
+        # If clients were absent, the score was extrapolated from a share of the rows, which raises its variance.
+        sampling_covariance = unscaled_meat / fit.late_coverage
+        eigenvalues, eigenvectors = np.linalg.eigh(sampling_covariance)
         noise_variance = fit.late_noise_variance / fit.late_rounds**2
         score_covariance = eigenvectors * (np.maximum(eigenvalues, 0) + noise_variance) @ eigenvectors.T
         bread = fit.whitening @ inverse[: self._terms]  # shape (terms, parameters)

@@ -85,7 +85,8 @@ class TreesLearner(SumLearner):
             rows = split.held_out if planned.held_out else split.training
             return self.sum_rows(round_, state, rows)
 
-        # Limit the parent's step count: this round's upload has no room for the histograms of a later step.
+        # `state` comes from the parent, and could claim more steps than there have been fitting rounds. Limit the
+        # count, because this round's upload has no room for the histograms of a later step.
         step = min(count_steps(self.schedule, state), round_ - BINNING_ROUNDS)
         sums = StepSums(self.study.table, self.schedule, state, step)
         # The sum has a loss summary of the training rows, one of the held-out rows, and then the histograms.

@@ -2,8 +2,8 @@
 
 A file has three parts: 8 bytes with the header's length (little endian), the header, and the tensor data (little
 endian, row-major). The header is JSON: name → {dtype, shape, data_offsets}, and `__metadata__`, which maps strings to
-strings. The tensors must be contiguous from the first byte of the data to the end of the file. The format itself
-(https://huggingface.co/docs/safetensors) is less strict.
+strings. The tensors must be contiguous from the first byte of the data to the end of the file. The format is
+described at https://huggingface.co/docs/safetensors.
 """
 
 import json

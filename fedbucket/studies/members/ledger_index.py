@@ -16,7 +16,13 @@ from fedbucket.protocol.documents import Document, sha256
 
 
 class IndexedLedger(Document):
-    """Where a data set's ledger is, and the client.toml that uses it."""
+    """Where a data set's ledger is, and the client.toml that uses it.
+
+    Attributes:
+        client: the path of the client.toml.
+        state: the location of the private state that holds the ledger.
+        dataset: the data set's name in that private state.
+    """
 
     client: str
     state: str

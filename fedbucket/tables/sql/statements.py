@@ -197,7 +197,8 @@ def _find_refused_calls(words: Sequence[_Word]) -> Iterator[_Word]:
     """Yield the calls of `_REFUSED_FUNCTIONS`, and of functions whose names are written with escapes, as U&"…"."""
     for word, following in pairwise(words):
         # Some versions of SQLGlot split U&"…" into several tokens.
-        is_escaped = (word.previous + word.text).startswith('&"') or word.text.startswith('U&"')
+        follows_ampersand = (word.previous + word.text).startswith('&"')  # the tokens U, & and "…"
+        is_escaped = follows_ampersand or word.text.startswith('U&"')
         is_refused = is_escaped or word.text.strip('"`') in _REFUSED_FUNCTIONS
         if is_refused and following.text in ("(", "UESCAPE"):
             yield word

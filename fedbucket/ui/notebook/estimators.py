@@ -132,7 +132,8 @@ class _FederatedEstimator(BaseEstimator):  # type: ignore[misc]
         if reserved_names:
             name = reserved_names[0]
             raise UnusableInput(f"options: leave out {name!r}, because the estimator or fit() sets it")
-        is_prediction = request_named(self.model) is request_named(None)  # the default kind of study is a prediction
+        prediction_request_class = request_named(None)  # the default kind of study is a prediction
+        is_prediction = request_named(self.model) is prediction_request_class
         if is_prediction and "inputs" not in arguments:
             column_by_input = dict(zip(inputs, frame.columns, strict=True))
             usable_inputs = [name for name in inputs if not _identifies_site(frame[column_by_input[name]], sites)]
@@ -380,6 +381,7 @@ class FederatedRegressor(RegressorMixin, _FederatedEstimator):  # type: ignore[m
 
 
 def _refuse_arguments(arguments: Mapping[str, Any]) -> None:
+    """Raise TypeError for the first of fit()'s unknown arguments, and suggest an alternative if there is one."""
     for name in arguments:
         try:
             refuse_unsupported("fit", name)
