@@ -47,6 +47,7 @@ def weights(settings: FederationSettings, members: Sequence[StoredUpdate], moved
     spread = max(0.0, sum_of_squares - count * moved**2)  # Σ_k ‖u_k − ū‖²
     total_variance = 0.0
     if count > 1:
+        # Σ_k (τ²/n_k + s_k²), by the equation in the module's docstring.
         total_variance = spread / (max(1, elements) * (1 - 1 / count))
     estimate = max(0.0, (total_variance - _sum(noise_variances)) / _sum(inverse_sizes))
     estimate = min(estimate, _MAX_HETEROGENEITY)

@@ -119,7 +119,7 @@ def _to_fixed_point(
             values = np.empty(0)
         for first in range(0, len(values), _BLOCK_ELEMENTS):  # in blocks, to avoid model-sized temporaries
             block = values[first : first + _BLOCK_ELEMENTS]
-            steps = np.floor(block * (scale / fixed_point.step) + 0.5)
+            steps = np.floor(block * (scale / fixed_point.step) + 0.5)  # round to the nearest step
             if not np.abs(steps).max() < largest:  # a NaN fails every comparison
                 raise TaskError(f"tensor {name!r}: training produced weights that are not finite or too large")
             offset = start + first

@@ -118,8 +118,9 @@ def epsilon_of_repeated(
     step_counts = Counter[tuple[float, float]]()  # by sampling probability and noise multiplier
     for event, times in repeated:
         if isinstance(event, GaussianRelease):
-            mus += [1 / event.noise_multiplier] * times
+            mus += [1 / event.noise_multiplier] * times  # each release has μ = 1/z
         elif event.sampling_probability == 1:
+            # Without sampling, each step is a Gaussian release, and their μ² add up.
             mus += [math.sqrt(event.steps) / event.noise_multiplier] * times
         else:
             step_counts[event.sampling_probability, event.noise_multiplier] += event.steps * times
@@ -130,6 +131,7 @@ def epsilon_of_repeated(
     steps_taken = tuple((rate, multiplier, steps) for (rate, multiplier), steps in sorted(step_counts.items()))
     interval = choose_coarse_interval(mu, steps_taken) if is_coarse else None
     if mu > _LARGEST_MU:
+        # Basic composition: the Gaussian and the sampled releases each get half of δ, and their ε add up.
         return gaussian_epsilon(mu, delta / 2) + pld_epsilon(0.0, steps_taken, delta / 2, interval)
     return pld_epsilon(mu, steps_taken, delta, interval)
 

@@ -49,6 +49,7 @@ def clip_l2(difference: Mapping[str, NDArray[Any]], clip_norm: float) -> Clipped
     norm = peak * relative_norm
     if norm > target:
         for array in arrays.values():
+            # Scale by target / norm in two steps, because `norm` itself may have overflowed.
             array /= peak
             array *= target / relative_norm
     return Clipped(arrays, norm, finite=True)

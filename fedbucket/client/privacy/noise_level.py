@@ -63,6 +63,7 @@ def estimate_noise_level(settings: FederationSettings, dimension: int) -> NoiseL
         signal = bound  # the same for every client
 
     sampling_factor = len(settings.client) / settings.asked  # K/N: all clients, divided by the clients per round
+    # The norm of the noise in the weighted mean. Averaging only N clients multiplies its variance by about K/N.
     noise = math.sqrt(sampling_factor * dimension * weighted_variance) / total_weight
     return NoiseLevel(noise, signal * settings.guarantee.round_share)
 

@@ -67,6 +67,8 @@ def step(state: State, total: Total, rows: float) -> State:
     current = HeadState(state)
     gap = total.values[0] / _GAP_WEIGHT
     variance = max(current.log_scale_variance, _DRIFT_VARIANCE)
+    # A Kalman update. gap / gap_slope measures the error in the factor's logarithm, and the same divisors convert the
+    # total's noise to that unit.
     gap_slope = _CONFIDENCE_SLOPE * rows
     measurement_variance = (total.noise_sd / _GAP_WEIGHT / gap_slope) ** 2
     gain = variance / (variance + measurement_variance)
@@ -87,6 +89,7 @@ def _compute_bias_steps(total: Total) -> Floats:
     slopes = np.maximum(slope_sums / _SLOPE_WEIGHT, 0) + total.noise_sd / _SLOPE_WEIGHT + 1
     residual_variances = (total.noise_sd / _RESIDUAL_WEIGHT) ** 2 + slopes  # privacy noise, and sampling variance
     centred_residuals = residuals - residuals.mean()
+    # The Newton step, residual / slope, times the Kalman gain for a measurement of variance residual_variance / slope².
     damped_steps = centred_residuals * slopes / (slopes**2 + residual_variances / _BIAS_VARIANCE)
     # All biases move at once, and lowering one class raises the others. Without this factor, the steps would overshoot.
     steps: Floats = damped_steps * (classes - 1) / classes

@@ -78,8 +78,9 @@ class Head:
     def features(self, embeddings: Floats) -> Floats:
         """Return the whitened embeddings and the constant feature, shape (n, width + 1), with norms of at most 1."""
         rows = self.centred(embeddings)
+        # Shorten each row's component along each direction by that direction's share in `damping`.
         removed = to_grid(rows @ self.directions * self.damping) @ self.directions.T
-        whitened = math.sqrt(1 - INTERCEPT**2) * normalize(rows - removed)
+        whitened = math.sqrt(1 - INTERCEPT**2) * normalize(rows - removed)  # the factor leaves room for the constant
         return to_grid(np.column_stack([whitened, np.full(len(rows), INTERCEPT)]))
 
     def probabilities(self, embeddings: Floats) -> Floats:

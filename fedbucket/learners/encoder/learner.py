@@ -199,8 +199,9 @@ class HeadLearner(SumLearner):
 
         sums = total.values[:-1]
         squared_norm = max(float(sums @ sums), 1e-12)  # the floor prevents a division by 0
+        # Noise alone is expected to add noise_sd² per element to the squared norm.
         signal_share = max(0.0, 1 - len(sums) * total.noise_sd**2 / squared_norm)
-        centre = signal_share * sums / _EMBEDDING_WEIGHT / rows
+        centre = signal_share * sums / _EMBEDDING_WEIGHT / rows  # undo the clients' weight, average, and shrink
         return {"model.centre": centre, "fit.rows": np.array([rows])}
 
     def _whiten(self, total: Total, rows: float) -> State:
@@ -209,8 +210,10 @@ class HeadLearner(SumLearner):
         eigenvalues = eigenvalues[-self._rank :]
         vectors = vectors[:, -self._rank :]  # shape (width, rank): those with the largest eigenvalues
         noise_edge = total.noise_sd * math.sqrt(2 * self._width)  # the largest eigenvalue of noise alone
+        # Subtract the noise in quadrature. An eigenvalue below the noise's edge has no signal.
         signal = np.sqrt(np.maximum(eigenvalues, noise_edge) ** 2 - noise_edge**2)
         ridge = _NOISE_RIDGE * noise_edge + _ROW_RIDGE * rows / self._width
+        # Each direction keeps the share √(ridge / (ridge + signal)), so one without signal is left as it is.
         damping = 1 - 1 / np.sqrt(1 + signal / ridge)
 
         # Libraries differ in the signs of eigenvectors, so make each vector's largest element positive.
@@ -222,7 +225,9 @@ class HeadLearner(SumLearner):
         # One round's noise has the standard deviation noise_sd·√(rounds / fit_share). Summing the noise of all rounds
         # multiplies that by √rounds.
         noise = math.hypot(self.study.noise_sd, _SAMPLING_NOISE) * self.study.rounds / math.sqrt(self._fit_share)
+        # Momentum multiplies each gradient's total effect by 1 / (1 − momentum).
         noise_term = noise / (_SCORE_NOISE * (1 - _MOMENTUM))
+        # A smooth minimum of two limits on the rate: 1 / noise_term, and `_LARGEST_STEP` / rows.
         rate = 1 / (noise_term + rows / _LARGEST_STEP)
         if self._is_exact:
             misfits, counts = total.values[self._weight_count :].reshape(2, -1)

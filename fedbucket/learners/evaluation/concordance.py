@@ -36,5 +36,6 @@ def count_concordant(risks: Floats, times: Floats, events: NDArray[Any]) -> tupl
         pairs[row] += len(wins)
     if not pairs.any():
         return 0.0, 0.0, 0.0
+    # Each row's concordant pairs, minus the number that the overall concordance predicts for it.
     influences = concordant - concordant.sum() / pairs.sum() * pairs
     return float(concordant.sum() / 2), float(pairs.sum() / 2), float(np.square(influences).sum())

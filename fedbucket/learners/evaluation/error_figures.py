@@ -69,6 +69,7 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
     # r² = 1 − residual sum of squares / total sum of squares. The delta method gives the noise in the divisor.
     mean = deviations / rows
     total_squares = squared_deviations - deviations * mean
+    # Each sum's noise, times the derivative of `total_squares` with respect to that sum, apart from its sign.
     noise_terms = [rows_sd * mean**2, deviations_sd * (2 * mean), squared_deviations_sd]
     total_squares_variance = float(np.square(noise_terms).sum())
     sums = np.array([residual_squares, total_squares])
@@ -80,6 +81,7 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
         clipping_sensitivity = max(abs(1 - residual_squares / total_squares), _MIN_CLIPPING_SENSITIVITY)
     else:
         clipping_sensitivity = 1.0
+    # Each clipped row has lost an unknown part of its square, and the noise may hide further clipped rows.
     clipping_sd = _LOST_SQUARE_SD * clipping_sensitivity * math.hypot(clipped_rows, clipped_rows_sd)
     sampling_sd = 2 * residual_squares / math.sqrt(rows)  # the ratio's relative sampling error is taken to be 2 / √rows
     dividend_error = estimate_from_sd(0.0, math.hypot(sampling_sd, clipping_sd))

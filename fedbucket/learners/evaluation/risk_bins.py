@@ -102,7 +102,7 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, most: in
     cell_edges = np.linspace(GRID[0] - 1, GRID[-1] + 1, _CELLS_PER_BIN * (len(GRID) + 1) + 1)
     cell_middles = (cell_edges[1:] + cell_edges[:-1]) / 2
     pooled = counts.sum(axis=(0, 1))
-    pooled_sd = noise_sd * math.sqrt(2 * len(counts))
+    pooled_sd = noise_sd * math.sqrt(2 * len(counts))  # a pooled count adds up two noised counts per output
 
     # Spread each bin's denoised count over its cells, in the shape of a fitted normal distribution.
     smooth = _fit_normal(cell_middles, pooled, pooled_sd).reshape(-1, _CELLS_PER_BIN)
@@ -115,7 +115,7 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, most: in
 
     # The rarer outcome limits the precision. n rows with a share p of positives are worth 4·n·p·(1 − p) balanced rows.
     balanced_rows = 4 * positives.sum() * (1 - positives.sum() / rows.sum())
-    rows_per_noise = balanced_rows / len(counts) / max(later_noise_sd, _TINY)
+    rows_per_noise = balanced_rows / len(counts) / max(later_noise_sd, _TINY)  # for one output
     bins = int(np.clip(round(_BINS_FACTOR * rows_per_noise ** (1 / 3)), _MIN_BINS, most + 1))
     edge_logits = np.interp(np.arange(1, bins) / bins, np.append(0.0, balanced_cdf), cell_edges)
     return expit(edge_logits)

@@ -110,6 +110,7 @@ def _estimate_mean_auc(total: RiskCounts, largest_error: float) -> Estimate | st
     if is_visible.sum() <= len(is_visible) / 2:
         return TOO_FEW
     aucs, variances, binning_sds = np.array([_estimate_auc(counts, total) for counts in total.counts[is_visible]]).T
+    # The outputs' random errors are treated as independent, but their binning errors may all have the same sign.
     mean_error = math.hypot(math.sqrt(variances.sum()), binning_sds.sum()) / len(aucs)
     mean = estimate_from_sd(float(aucs.mean()), mean_error).within(0, 1)
 
@@ -117,6 +118,7 @@ def _estimate_mean_auc(total: RiskCounts, largest_error: float) -> Estimate | st
     if total.noise_sd:
         hidden_share = 1 - is_visible.mean()
     low, high = mean.ends
+    # The hidden classes count with an AUC of 0 at the lower end, and of 1 at the upper end.
     widened = estimate_from_bounds(mean.value, (1 - hidden_share) * low, (1 - hidden_share) * high + hidden_share)
     error = max(mean.error, widened.error)
     if error <= largest_error:
@@ -128,6 +130,7 @@ def _estimate_auc(counts: Floats, total: RiskCounts) -> tuple[float, float, floa
     """Return the AUC of counts of shape (2, bins), its variance by the delta method, and its error from binning."""
     rows_by_outcome = counts.sum(axis=1, keepdims=True)
     negatives, positives = counts / rows_by_outcome
+    # For each bin, the shares of positives ranked above it and of negatives ranked below it. Its own rows count half.
     positives_above = 1 - np.cumsum(positives) + positives / 2
     negatives_below = np.cumsum(negatives) - negatives / 2
     binned_auc = float(positives @ negatives_below)

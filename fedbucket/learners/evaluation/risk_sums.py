@@ -139,7 +139,7 @@ class RiskSums:
             return updates
 
         on_grid = counts[..., : len(GRID) + 1]  # the first round's bins, without the padding
-        second_noise_sd = noise_sd * math.sqrt(SHARES[0] / SHARES[1])
+        second_noise_sd = noise_sd * math.sqrt(SHARES[0] / SHARES[1])  # noise is proportional to 1 / √(budget share)
         edges = place_edges(on_grid, noise_sd, second_noise_sd, self._edges)
         reach = max(self._least_reach, _find_reach(on_grid, noise_sd, RiskBins(edges)))
         return updates | {"evaluation.edges": pad(edges, self._edges), "evaluation.reach": np.array([reach])}

@@ -84,6 +84,7 @@ def auc(scores: Floats, positive: NDArray[np.bool_]) -> float | None:
 def score_outputs(outputs: Floats, targets: NDArray[Any]) -> Scores:
     """Return the metrics on all rows and, for a jackknife, the metrics without each of 20 groups of rows."""
     rows = len(targets)
+    # The fractional part of each multiple of the golden ratio picks a row's group.
     groups = (np.arange(rows) * _GOLDEN_RATIO % 1 * _JACKKNIFE_GROUPS).astype(int)
     left_out = np.unique(groups) if rows > 1 else ()
     partial = tuple(measure(outputs[groups != group], targets[groups != group]) for group in left_out)

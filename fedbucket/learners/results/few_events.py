@@ -113,6 +113,7 @@ def approximate_event_ratio(observed: Estimate, expected: Estimate, rows: float)
     log_error = math.sqrt(_find_dispersion(events, rows) / events)
     if observed.error:
         _, events_high = _find_count_limits(events, observed.error, rows)
+        # Convert the distance to the upper limit, on the log scale, to a standard error.
         log_error = max(log_error, math.log(events_high / events) / Z)
     ratio = events / expected.value
     expected_low, expected_high = expected.ends
@@ -131,6 +132,8 @@ def widen_auc(auc: Estimate, events: float, others: float) -> Estimate:
     if min(events, others) >= _FEW_EVENTS_FOR_AUC:
         return auc
     areas = np.linspace(0, 1, 2001)  # candidate values of the true AUC, in steps of 0.0005
+    # The variance of Hanley and McNeil (1982) at each candidate. In the terms for pairs that share a row, Newcombe
+    # replaces both group sizes by their mean.
     covariance_terms = ((events + others) / 2 - 1) * ((1 - areas) / (2 - areas) + areas / (1 + areas))
     variances = areas * (1 - areas) * (1 + covariance_terms) / (events * others)
     is_compatible = np.square(areas - auc.value) <= Z**2 * variances
@@ -143,6 +146,7 @@ def _find_count_limits(events: float, noise_sd: float, rows: float) -> tuple[flo
     if not noise_sd and events < FEW_EVENTS:
         return find_poisson_limits(events)
     dispersion = _find_dispersion(events, rows)
+    # The limits are the roots in m of (events − m)² = Z² (dispersion·m + noise_sd²).
     centre = events + Z**2 * dispersion / 2
     half_width = Z * math.sqrt(dispersion * events + (Z * dispersion / 2) ** 2 + noise_sd**2)
     return max(centre - half_width, 0.0), centre + half_width
@@ -162,6 +166,7 @@ def _find_gamma_quantile(shape: float, probability: float) -> float:
     divisors = shape + np.arange(1, _SERIES_TERMS)
     for _ in range(_BISECTIONS):
         middle = (low + high) / 2
+        # With a = shape, CDF(x) = xᵃ·e⁻ˣ / Γ(a + 1) · (1 + x/(a + 1) + x²/((a + 1)(a + 2)) + …).
         first_term = math.exp(shape * math.log(middle) - middle - math.lgamma(shape + 1))
         cdf = first_term * (1 + np.cumprod(middle / divisors).sum())
         if cdf < probability:

@@ -109,7 +109,7 @@ def estimate_ratio(
     if added:
         variance += added.error**2
     if sampled:
-        variance += float((centred**2 * np.maximum(counts, 0)).sum())
+        variance += float((centred**2 * np.maximum(counts, 0)).sum())  # Poisson: a count's variance is its mean
     covariance = float(np.sum(centred * below * variances))
 
     # Its ends solve quadratic_coefficient·s² + 2·covariance·s − variance = 0.

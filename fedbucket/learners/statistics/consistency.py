@@ -40,6 +40,7 @@ def estimate_count(histogram: Floats, bins: Sequence[int], noise_sd: float, size
     bin_share = len(bins) / len(histogram) if noise_sd else 0.0  # an exact count needs no adjustment
     # The count is deviation + bin_share × size, a weighted sum of two independent terms.
     terms = np.array([raw_count - bin_share * float(histogram.sum()), size.value])
+    # Subtracting the bins' share of the histogram's total removes that share of their noise variance.
     variances = np.array([noise_sd**2 * len(bins) * (1 - bin_share), size.error**2])
     weights = np.array([1.0, bin_share])
     share = None

@@ -88,6 +88,7 @@ class HistogramLearner(SumLearner):
 
     def noise_sd(self, state: State, members: list[int]) -> float:
         """Return the standard deviation of the noise in a count over the groups with these indices."""
+        # The stored noise is that of a count over all groups. Each group contributes an equal part of its variance.
         return StatisticsState(state).noise_sd * math.sqrt(len(members) / len(self.groups))
 
     def _split_by_group(self, rows: Columns) -> list[Columns]:

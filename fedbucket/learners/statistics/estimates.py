@@ -81,6 +81,7 @@ class Counting:
         """The noised count above which the name of a learned level may be shown."""
         if self.guarantee is None:
             return -math.inf
+        # A level with exactly `MIN_PERSONS` persons passes with probability δ / columns; see the module's docstring.
         return MIN_PERSONS + self.error * NormalDist().inv_cdf(1 - self.guarantee.delta / len(self.table.columns))
 
     @cached_property

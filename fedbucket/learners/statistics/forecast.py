@@ -44,6 +44,7 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
 
     is_wide = max(margin_points.values()) > _WIDE_POINTS
     if by is not None:
+        # A small group has the same noise as any other group, but its count is divided by fewer rows.
         small_group_margin = margin_points["overall"] / math.sqrt(len(learner.groups)) / _SMALL_GROUP
         margin_points["in a group with a tenth of the rows"] = small_group_margin
         is_wide |= small_group_margin > 2 * _WIDE_POINTS

@@ -117,6 +117,7 @@ def from_grid(grid: Floats, counts: Floats, noise_sd: float, rows: int) -> Distr
     is_neighbour = np.convolve(is_occupied & ~is_zero, np.ones(3), "same") > 0
     has_mass = is_occupied | is_neighbour
 
+    # Discount the counts of doubtful bins. The floor keeps some mass in a bin whose noised count is negative.
     mass = np.where(has_mass, np.sqrt(occupancy) * np.maximum(counts, noise_sd / 2), 0.0)
     first, last = np.flatnonzero(has_mass)[[0, -1]]
     edges = grid[first : last + 2]
@@ -189,6 +190,7 @@ def _likelihood_ratios(counts: Floats, noise_sd: float, rows: int) -> Floats:
     sds = np.hypot(noise_sd, sizes * math.log(sizes[1] / sizes[0]))  # widened to cover the gaps between the sizes
     z_if_empty = np.clip(counts / noise_sd, -10, 10)[:, None]  # beyond these limits, the answer is certain
     z_if_occupied = (z_if_empty * noise_sd - sizes) / sds  # shape (bins, sizes)
+    # The ratio of two normal densities at the count: N(size, sd²) if occupied, over N(0, noise_sd²) if empty.
     ratios_by_size = noise_sd / sds * np.exp((z_if_empty**2 - z_if_occupied**2) / 2)
     return np.asarray(ratios_by_size.mean(axis=1))
 
@@ -217,6 +219,7 @@ def _positive_normal_mean(centre: float) -> float:
     """Return the mean of N(centre, 1) truncated to the positive numbers."""
     if centre < -20:  # the exact formula loses its digits to cancellation here, so use the asymptote
         return -1 / centre
+    # centre + φ(centre) / Φ(centre), with the standard normal density φ and distribution function Φ.
     return centre + math.sqrt(2 / math.pi) * math.exp(-centre * centre / 2) / math.erfc(-centre / math.sqrt(2))
 
 

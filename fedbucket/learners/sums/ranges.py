@@ -30,6 +30,7 @@ _POWERS = range(-12, 19)  # the powers of ten in the first grid
 _MAX_EDGES = 2 * 3 * len(_POWERS) + 2  # enough for the finest grid: both signs, and three edges per decade
 _MIN_BINS = 4  # in each histogram after the first
 _MAX_BINS = 32
+# The first grid, plus the most cells that each round can add: one per cut, and those outside the cuts.
 _MAX_CELLS = _MAX_EDGES + RANGE_ROUNDS * (_MAX_BINS + 1 + MAX_NEW_CELLS)
 _ROWS_PER_NOISE = 4  # the intended size of a bin, in standard deviations of noise
 _FINE_GRID_ROWS_PER_NOISE = 20  # above this many rows per SD of noise, the first grid has three bins per decade
@@ -65,6 +66,7 @@ class RangeFinder:
         self.shares = (grid_share, *[refinement_share] * refinements)
 
         largest_scale = self._scales.max(initial=1.0)
+        # Undoing a column's scale also multiplies its noise, so the noisiest column decides how fine the bins are.
         self._has_fine_grid = study.rows > _FINE_GRID_ROWS_PER_NOISE * largest_scale * study.noise_at(grid_share)
         rows_per_bin = _ROWS_PER_NOISE * largest_scale * study.noise_at(refinement_share) + 1
         self._bins = int(np.clip(study.rows / rows_per_bin, _MIN_BINS, _MAX_BINS))

@@ -85,6 +85,7 @@ class FlowCountingLearner(SumLearner):
         """Set the weights that bound a row's contribution, as the module's docstring derives them."""
         used_share = 0.0
         if counts_used:
+            # With the weight √share, the count's noise is about noise_sd / √share. Solve for the intended noise.
             needed_share = (self.study.noise_sd / (_USED_PRECISION * self.study.rows)) ** 2
             used_share = float(np.clip(needed_share, *_USED_SHARE_LIMITS))
         self._count_weights[FATES.index("used")] = math.sqrt(used_share)

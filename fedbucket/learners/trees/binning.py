@@ -150,7 +150,7 @@ class BinFinder:
             groups = np.array_split(occupied, min(_SPANS, len(occupied)))
             shares = np.sqrt([counts[group].sum() for group in groups])
             spans[: len(groups), :2] = [(self._grid[group[0]], self._grid[group[-1] + 1]) for group in groups]
-            spare_cells = self._zoom_cells - len(groups) - 1
+            spare_cells = self._zoom_cells - len(groups) - 1  # each span gets one cell in any case
             spans[: len(groups), 2] = 1 + np.floor(spare_cells * shares / shares.sum())
         return spans
 

@@ -121,6 +121,7 @@ def fit_boosting(
     if table.has_log_link:  # trees that stop early predict too small a total
         shift = find_balancing_shift(model.outputs(rows.values), rows.values[table.target])
         model = replace(model, centre=centre + shift)
+    # Take the exposures out of the scores, and undo the standardisation of the target.
     return model, model.centre + scale * (best_scores - offsets[validation_rows])
 
 

@@ -154,6 +154,7 @@ def _find_splits(
         column_bins = slice(start, start + bins)
         curvatures = histogram[_CURVATURE]
         if binned.is_category[column]:
+            # A level's effect is a shrunken Newton step on the residuals that the whole node's step would leave.
             expected_residuals = curvatures * totals[_FIRST_RESIDUAL] / (totals[_CURVATURE] + L2_PENALTY)
             level_effects = (histogram[_FIRST_RESIDUAL] - expected_residuals) / (curvatures + _LEVEL_PENALTY)
             order = level_effects.argsort(axis=1)  # shape (nodes, bins): each node has its own order

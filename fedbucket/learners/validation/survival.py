@@ -120,7 +120,7 @@ class SurvivalSums(OutcomeSums):
         cells, offsets, pairs = np.split(total.values, part_ends)
         counts = (cells / _COUNTS_WEIGHT).reshape(self._shape)
         noise_sd = total.noise_sd / _COUNTS_WEIGHT
-        group_offsets = self._radii * offsets / _RISKS_WEIGHT
+        group_offsets = self._radii * offsets / _RISKS_WEIGHT  # undo the scaling and the weight of `measure`
 
         observed = self._estimate_risk(counts.sum(axis=0), noise_sd * math.sqrt(len(counts)))
         # The mean prediction is (Σ group's middle × group's rows + Σ offsets) / all rows.
@@ -216,11 +216,13 @@ def _count_effective_rows(events: Floats, at_risk: Floats) -> float:
     therefore averaged with a prior in which events are equally likely at all times.
     """
     survivals = np.cumprod(1 - events / at_risk)
+    # at_risk / survival so far is the sample that censoring leaves in an interval. The prior is its harmonic mean.
     prior_rows = 1 / float(np.mean(np.append(1.0, survivals[:-1]) / at_risk))
     event_count = float(events.sum())
     greenwood = float((events / (at_risk * (at_risk - events))).sum())
     if event_count < 0.5:
         return prior_rows
+    # Solve S(1 − S) / rows = S²·greenwood for the rows, where S is the survival at the horizon.
     observed_rows = float((1 - survivals[-1]) / (survivals[-1] * greenwood))
     return (event_count * observed_rows + _PRIOR_EVENTS * prior_rows) / (event_count + _PRIOR_EVENTS)
 

@@ -178,6 +178,7 @@ def _allow_for_skew(mean: Figure) -> Figure:
         return mean
     low, high = mean.ends
     relative_margin = min((high - mean.value) / mean.value, 2.0)
+    # exp(margin) alone would give a log-normal upper end. The term with `_SKEW` widens mainly the uncertain means.
     return estimate_from_bounds(mean.value, low, mean.value * math.exp(relative_margin * (1 + _SKEW * relative_margin)))
 
 

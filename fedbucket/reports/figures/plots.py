@@ -181,7 +181,7 @@ def _draw_footer(plot: LinePlot, x_axis: FittedAxis, top: int, left: int) -> lis
         return []
     parts = [text(plot.footer_title, x=TITLE_INSET - left, y=top, class_="name strong")]
     for index, (name, cells) in enumerate(plot.footer):
-        y = top + _LINE_HEIGHT * (2 * index + 1)
+        y = top + _LINE_HEIGHT * (2 * index + 1)  # after the title, each series takes two lines
         cells_y = y + _LINE_HEIGHT - 3  # a little closer to their own series' name than to the next
         row = [text(shorten_name(name, _LONGEST_LEGEND), x=TITLE_INSET - left, y=y, class_="key")]
         for column, (x_value, cell) in enumerate(cells):
@@ -217,7 +217,7 @@ def _draw_dots(plot: DotPlot) -> Chart:
         parts.append(text(tag("title", label), short_label, x=-10, y=middle + TEXT_DROP, class_="name end"))
         for index, mark in enumerate(row):
             if mark is not None:
-                y = middle + _SERIES_GAP * (index - (len(row) - 1) / 2)
+                y = middle + _SERIES_GAP * (index - (len(row) - 1) / 2)  # centre the series on the row's middle
                 if plot.has_bars:
                     shapes = [_draw_bar(mark, axis, y)]
                 else:

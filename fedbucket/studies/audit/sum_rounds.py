@@ -142,7 +142,7 @@ def _release(mechanism: SumMechanism, values: Floats, normals: NoiseSource) -> F
     for client in range(mechanism.event.shared_by):
         client_sum = values if client == 0 else np.zeros(len(values))  # the other clients add only their noise
         share, _ = mechanism.release_share({SUM: client_sum}, normals)
-        fixed_point_total += np.floor(share[SUM] / step + 0.5)
+        fixed_point_total += np.floor(share[SUM] / step + 0.5)  # round to the nearest step, as a client does
     return step * fixed_point_total
 
 

@@ -115,6 +115,6 @@ def has_dominant_outliers(by_site: Sequence[Counter[float]]) -> bool:
     if not positive:
         return False
     total = sum(value * rows for value, rows in positive.items())
-    threshold = _OUTLIER_FACTOR * total / positive.total()
+    threshold = _OUTLIER_FACTOR * total / positive.total()  # a multiple of the mean positive amount
     outlying = sum(value * rows for value, rows in positive.items() if value > threshold)
     return outlying > _OUTLIER_SHARE * total

@@ -116,6 +116,8 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
 
     def noise_sd(self, dimension: int) -> float:
         process = self._calibrate_process(dimension)
+        # The debias factor scales the whole release, including its noise. If h clients share the noise, each adds 1/h
+        # of its variance.
         return self._debias_factor(process, dimension) * process.debiased_sd / math.sqrt(self.event.shared_by)
 
     @property

@@ -151,8 +151,9 @@ class _FineTuner:
                 if isfinite(norm) and norm > 0:
                     max_distance = max(max_distance, float(torch.dist(weights, start)))
                     squared_gradient_sum += norm**2
+                    # DoG's step size: the largest distance so far, over the root of the summed squared gradients.
                     weights.sub_(gradient, alpha=max_distance / sqrt(squared_gradient_sum))
-                average.lerp_(weights, (1 + _AVERAGING) / (step + _AVERAGING))
+                average.lerp_(weights, (1 + _AVERAGING) / (step + _AVERAGING))  # recent steps weigh more
             yield average
 
     def loss(self, weights: Tensor, rows: Indices) -> float:

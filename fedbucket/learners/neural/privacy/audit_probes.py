@@ -131,7 +131,7 @@ class _StatefulModel(nn.Module):
         self.buffer = nn.Buffer(torch.ones(1), persistent=False)
 
     def forward(self, inputs: Tensor) -> Tensor:
-        sign = self.attribute * self.buffer * self.weight.detach()
+        sign = self.attribute * self.buffer * self.weight.detach()  # `_remember` negates at most one of these
         if inputs.sum() > 0:
             self._remember()
         # The output is always 0, so only its gradient carries the sign.
