@@ -117,6 +117,7 @@ def rank_knots(knots: Floats, mass: Floats) -> Floats:
     spread = np.sqrt(rows_between * widths)
     if not spread.sum() > 0:
         return np.zeros(len(knots))
+    # Mix each interval's share of the rows with its share of `spread`, which favours wide, sparse intervals.
     increments = (1 - _SPREAD_WEIGHT) * rows_between / rows_between.sum() + _SPREAD_WEIGHT * spread / spread.sum()
     return np.append(0.0, np.cumsum(increments))
 

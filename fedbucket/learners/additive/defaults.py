@@ -78,6 +78,7 @@ def _divide_without_pairs(study: StudyParameters) -> BudgetShares:
     if not numeric_columns:
         return BudgetShares(ranges=0.0, marginals=least, fit=1 - least)
 
+    # The numeric columns share a row's norm, so the noise in each column's counts grows with √columns.
     needed_share = _PREPARATION_PER_NOISE * math.sqrt(numeric_columns) * study.noise_sd / study.rows
     preparation = min(max(needed_share, least), most)
     # The marginal counts get half of that share, falling to a fifth if all columns need a range.

@@ -61,6 +61,7 @@ def _choose_points(model: AdditiveModel, term: Term) -> np.ndarray:
         return np.sort(by_frequency[:_HEAT_MAP_LEVELS])
 
     central = _central_knots(model, term)
+    # Divide the rows into equal groups, and take the middle of each group.
     rows_below = mass.sum() * (np.arange(_HEAT_MAP_QUANTILES) + 0.5) / _HEAT_MAP_QUANTILES
     quantile_nodes = np.searchsorted(np.cumsum(mass), rows_below)
     points = np.unique(term.knots(model.knots)[quantile_nodes])
@@ -109,7 +110,7 @@ def _central_knots(model: AdditiveModel, term: Term) -> Floats:
     """
     knots = term.knots(model.knots)
     mass = np.maximum(model.mass[term.nodes][:KNOTS], 1e-9)  # above 0, so that the ranks increase strictly
-    ranks = (np.cumsum(mass) - mass / 2) / mass.sum()
+    ranks = (np.cumsum(mass) - mass / 2) / mass.sum()  # half of a knot's own rows count as below it
     doubtful_share = np.clip(_DOUBTFUL_ROWS / mass.sum(), _TAIL_SHARE, _MAX_DOUBTFUL_SHARE)
     outer_low, outer_high = np.interp([_TAIL_SHARE, 1 - _TAIL_SHARE], ranks, knots)
     sure_low, sure_high = np.interp([doubtful_share, 1 - doubtful_share], ranks, knots)

@@ -79,6 +79,7 @@ class ExactNewton(Newton):
 
         next_weights, _ = _solve(curvature, gradient, fit.weights, penalties)
         penalized_gradient = gradient + penalties[:, None] * fit.weights
+        # On a quadratic loss, a Newton step gains half of what the gradient alone predicts.
         predicted_decrease = (penalized_gradient * (fit.weights - next_weights)).sum() / 2
         return {
             "fit.weights": next_weights,
@@ -94,7 +95,7 @@ class ExactNewton(Newton):
         variance = 1.0
         if not self.study.table.classes:
             residual_freedom = max(fit.rows - freedom.sum(), fit.rows / 10)
-            variance = 2 * loss / residual_freedom
+            variance = 2 * loss / residual_freedom  # the loss is half the squared error, or half the deviance
         if self.study.table.has_log_link:  # the deviance understates the variance of a long tail
             variance *= Amounts.from_state(fit.tensors).dispersion
         return max(variance, _MIN_RESIDUAL_VARIANCE)
@@ -106,6 +107,8 @@ class ExactNewton(Newton):
         degrees = np.bincount(groups, freedom[1:])
 
         kinds = np.arange(len(squares)) % 2  # 0 for a trend, 1 for bends
+        # A variance is a sum of squares per degree of freedom. Each kind's variance is shrunk towards the prior, which
+        # counts as one degree, and each group's variance is shrunk towards that of its kind.
         kind_squares = np.bincount(kinds, squares) + _PRIOR_VARIANCE * residual_variance
         kind_variances = kind_squares / (np.bincount(kinds, degrees) + 1)
         group_variances = (squares + _POOLED_DEGREES * kind_variances[kinds]) / (degrees + _POOLED_DEGREES)
@@ -141,6 +144,7 @@ def _solve(curvature: Floats, gradient: Floats, weights: Floats, penalties: Floa
         inverse = _invert(matrix, penalties + _JITTER)
         penalized_gradient = gradient[:, output] + penalties * weights[:, output]
         next_weights[:, output] = weights[:, output] - inverse @ penalized_gradient
+        # The diagonal of inverse·curvature: 1 if the data alone determine a weight, and 0 if its penalty does.
         freedom += np.clip(1 - penalties * np.diagonal(inverse), 0, 1)
     return next_weights, freedom
 

@@ -56,7 +56,7 @@ class FitLayout:
 
     @property
     def size(self) -> int:
-        """The number of elements."""
+        """The number of elements: the gradient, one statistic, and the upper triangle of each matrix."""
         return self.features * self.outputs + 1 + self.matrices * self.features * (self.features + 1) // 2
 
     def pack(self, gradient: Floats, statistic: float, curvature: Floats) -> Floats:
@@ -126,6 +126,7 @@ class NodeDesign:
             if position.is_at_nodes:
                 squares += diagonal.take(position.lower)
                 continue
+            # A row's features are a·u + b·v, for those of two nodes u and v. The square is a²‖u‖² + b²‖v‖² + 2ab·uᵀv.
             upper_weight = position.fraction
             lower_weight = 1 - position.fraction
             with_next_node = np.append(gram.diagonal(1), 0)  # the dot product of adjacent nodes' features
@@ -232,7 +233,8 @@ def fit_sum(
     bounds = derivatives.bound[:, None]
     gradient = design.gradient(weights * derivatives.residuals / (lengths * bounds))
 
-    # A row's curvature also has a norm of at most 1, because ‖x·xᵀ‖ = length².
+    # Like its gradient, a row's curvature is divided by its length and, in a classifier, by its bound. As ‖x·xᵀ‖ is
+    # length², that leaves the norm `curvatures * lengths`, which is sent in units of the cap and limited to 1.
     cap = max(fit.curvature_cap, SMALLEST_BOUND)
     if has_classes:
         curvatures = curvatures / bounds
@@ -296,6 +298,7 @@ def _huber_derivatives(scores: Floats, targets: Floats, state: State) -> _Deriva
     threshold = _read_threshold(state)
     errors = scores - standardize(targets, state)[:, None]  # shape (n, 1)
     residuals = np.clip(errors, -threshold, threshold)
+    # Huber's loss: error²/2 up to the threshold, and threshold·(|error| − threshold/2) beyond it.
     loss = np.minimum(residuals * (errors - residuals / 2), LARGEST_RESIDUAL**2)[:, 0]
     return _Derivatives(loss, residuals, curvatures=np.ones_like(errors), bound=np.full(len(errors), threshold))
 

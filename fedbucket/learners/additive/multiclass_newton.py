@@ -49,6 +49,7 @@ class MulticlassNewton(NoisyNewton):
         if total.coverage < 1:  # losses over different sets of sites cannot be compared
             return {}
         _, statistic, _ = layout.unpack(total.values)
+        # The clients divided each row's loss by its cap. `unpack` divided the statistic, and its noise, by its weight.
         to_mean_loss = LARGEST_LOG_LOSS / AdditiveState(state).rows
         loss_and_sd = to_mean_loss * np.array([statistic, total.noise_sd / layout.statistic_weight])
         return {_LOSSES: np.vstack([state[_LOSSES][1:], loss_and_sd])}

@@ -135,6 +135,10 @@ class NoisyNewton(Newton):
         }
 
     def _choose_penalty(self, fit: AdditiveState, threshold: float) -> float:
+        """Return the ridge penalty, a heuristic in which threshold² stands for the residual variance.
+
+        It grows with the study's noise, and with the norm of the features, which magnifies the noise in the weights.
+        """
         ridge = _PRIOR_RIDGE + _RIDGE[self.study.table.task] * self.study.noise_sd
         penalty = fit.feature_norm * threshold**2 * ridge
         if self.study.table.has_log_link:  # only rows with a positive target come near the threshold
@@ -171,6 +175,8 @@ class NoisyNewton(Newton):
         step[active] = eigenvectors @ (eigenvectors.T @ gradient / scales)
 
         newton_decrement = (gradient * step[active]).sum()
+        # The gradient's noise has the variance (threshold·noise_sd)². On average, each direction adds that variance,
+        # divided by its curvature, to the decrement.
         noise_allowance = _PROGRESS_FACTOR * (threshold * noise_sd) ** 2 * (1 / scales).sum()
         excess = max(0.0, float(newton_decrement - noise_allowance))
         # A Newton step is predicted to lower the loss by half of `newton_decrement`. The clients divided each row by
@@ -187,6 +193,7 @@ class NoisyNewton(Newton):
         releases = 1.0 if self.study.table.classes else fit.curvature_releases + 1
         floor_factor = min(_MAX_FLOOR_FACTOR, 1 + _FLOOR_GROWTH[self.study.table.task] * self._noise_per_row(fit))
         spectral_norm_per_sd = np.sqrt(2 * fit.active.sum() / releases)  # for the symmetric matrix of averaged noise
+        # The clients sent the curvature in units of `cap`, so both the matrix and its noise are multiplied by it.
         floor = floor_factor * cap * noise_sd * spectral_norm_per_sd
         return {
             "fit.curvature": fit.curvature + (cap * curvature - fit.curvature) / releases,
@@ -214,4 +221,5 @@ class NoisyNewton(Newton):
         return target
 
     def _noise_per_row(self, fit: AdditiveState) -> float:
+        """Return the typical norm of the noise in one output's gradient, per row, if it spent the whole budget."""
         return self.study.noise_sd * math.sqrt(fit.active.sum()) / fit.rows

@@ -127,4 +127,5 @@ def _weigh_scores(scores: Floats, measure: Callable[[Floats], tuple[float, Float
     bounds = [(0.0, np.inf)] * models + [(-np.inf, np.inf)] * outputs
     solution = minimize(objective, prior, jac=True, method="L-BFGS-B", bounds=bounds)
     weights, shift = np.split(solution.x, [models])
+    # The weights were fitted on centred scores, so the intercept must subtract the models' weighted means.
     return weights, base_score + shift - weights @ means

@@ -59,6 +59,7 @@ class SiteEffects:
     def append_counts(self, marginals: Floats, rows: Columns) -> Floats:
         """Append each site's row count to the sum of the marginal round."""
         counts = np.bincount(rows.values[SITE], rows.weights, self.count + 1)[:-1]
+        # The squares of the two factors add up to 1, so a row still adds a norm of at most 1.
         return np.append(math.sqrt(1 - _COUNT_SHARE) * marginals, math.sqrt(_COUNT_SHARE) * counts)
 
     def take_counts(self, total: Total) -> tuple[State, Total]:
@@ -66,6 +67,7 @@ class SiteEffects:
 
         The rows that the absent sites have declared are divided equally among those sites.
         """
+        # `append_counts` scaled each part by the square root of its share, which is undone here.
         # Noise can make a count negative, so each count is raised to at least half the noise's standard deviation.
         rows = np.maximum(total.values[-self.count :], total.noise_sd / 2) / math.sqrt(_COUNT_SHARE)
         # `coverage` is the share of the declared rows that the answering sites hold.
@@ -156,6 +158,7 @@ class SiteEffects:
         # The noise in a site's sum of residuals, after undoing the scaling of the residuals and the features.
         noise_sd = self._study.noise_sd * fit.threshold * fit.feature_norm / _INDICATOR_SCALE
         rows = np.maximum(rows, 1.0)
+        # That sum varies by sampling and by noise. Its derivative with respect to the site's effect is rows × slope.
         gradient_sds = np.sqrt(rows * variance + noise_sd**2)
         return np.asarray(gradient_sds / (rows * slope))[:, None]
 

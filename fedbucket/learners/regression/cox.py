@@ -69,6 +69,7 @@ def partial_likelihood(
     scores = expected_means - expected_events * matrix
     group_means = sum_ties(means) / ties[:, None]
     scores[event_rows] += matrix[event_rows] - group_means[group]
+    # Each event adds the inputs' covariance in its risk set: the hazard-weighted mean of xxᵀ, minus x̄x̄ᵀ.
     information = matrix.T @ (expected_events * matrix) - means.T @ means
     return PartialLikelihood(log_likelihood, information, scores)
 

@@ -402,6 +402,7 @@ class ExactLearner(SumLearner):
         if sums.meat is not None:
             factor = 1.0
             if self._table.person and not self._table.survival:
+                # The first ratio corrects for few clusters, and the second for the fitted parameters.
                 factor = persons / max(persons - 1, 1) * (rows - 1) / (rows - parameters)
             return np.asarray(factor * inverse @ sums.meat @ inverse)
         if self._table.family == "gaussian":

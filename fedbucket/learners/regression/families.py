@@ -80,6 +80,7 @@ def sum_goodness(family: Family, response: Floats, linear: Floats) -> Floats:
     likelihood = log_likelihood(family, response, linear)
     variances = np.maximum(variance_of(family, mean), _MIN_VARIANCE)
     pearson = (np.square(response - mean) / variances).sum()
+    # The deviance is twice the gap to a perfect (saturated) fit, whose `log_likelihood` is 0 except for counts.
     if family != "poisson":
         return np.array([likelihood, -2 * likelihood, pearson])
     counts, repeats = np.unique(response[response > 0], return_counts=True)

@@ -117,7 +117,7 @@ class LifeTable:
         points = list[SurvivalPoint]()
         cumulative_hazard = 0.0
         gradient = np.zeros(len(counts))  # the derivative of the cumulative hazard with respect to each count
-        count_variances = np.maximum(counts, 0) + noise_sd**2
+        count_variances = np.maximum(counts, 0) + noise_sd**2  # a Poisson count's variance, plus the noise
         cells = np.arange(len(counts))
         for interval, time in enumerate(self.grid[1:].tolist()):
             is_later_event = (cells > interval) & (cells < intervals)
@@ -126,6 +126,7 @@ class LifeTable:
             is_at_risk = survives | (cells == interval)
             at_risk = counts[is_at_risk].sum()
             survivors = counts[survives].sum()
+            # Each cell has independent noise, so the noise in `at_risk` grows with the square root of their number.
             if at_risk <= max(_NO_ROWS, _SIGNIFICANT_SDS * noise_sd * np.sqrt(is_at_risk.sum())):
                 break
             if survivors <= _NO_ROWS:

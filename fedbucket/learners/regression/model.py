@@ -142,6 +142,7 @@ class RegressionModel:
             deviance = pearson = deviance * self.tensors.target_scale**2
             if not 0 < deviance < math.inf:
                 return None
+            # The normal log-likelihood at the fitted variance, deviance / rows. The squared residuals give the final 1.
             log_likelihood = -rows / 2 * (math.log(2 * math.pi * deviance / max(rows, 1)) + 1)
 
         aic = None

@@ -133,6 +133,7 @@ def _next_edges(counts: Floats, noise_sd: float) -> Floats:
     balanced_cdf = np.append(0.0, np.cumsum(positives / positives.sum() + negatives / negatives.sum())) / 2
 
     second_round_sd = noise_sd * math.sqrt(SHARES[0] / SHARES[1])  # SHARES has each round's share of the budget
+    # Every output counted each row once. The unit is three SDs of noise, plus 1 to keep the ratio finite without noise.
     rows_per_noise = rows.sum() / outputs / (3 * second_round_sd + 1)
     bins = int(np.clip(math.sqrt(rows_per_noise), _MIN_BINS, _EDGE_COUNT + 1))
     edge_logits = np.interp(np.arange(1, bins) / bins, balanced_cdf, limits)

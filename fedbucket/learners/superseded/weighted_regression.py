@@ -165,6 +165,7 @@ class PrivateLearner(SumLearner):
 
     def _initialize_fit(self, state: State, total: Total) -> State:
         """Return the whitening that gives rows a norm of about 1, and the fit of the intercept alone."""
+        # Clients scale each part of the sum by the square root of its share, so undo that.
         gram = unpack_symmetric(total.values[:-_TOTALS], self._terms) / np.sqrt(GRAM_SHARE)
         counted_rows, response, exposure = total.values[-_TOTALS:] / np.sqrt(TOTAL_SHARE)
         noise_sd = total.noise_sd / np.sqrt(TOTAL_SHARE)
@@ -174,6 +175,7 @@ class PrivateLearner(SumLearner):
         noise_norm = _spectral_norm(total.noise_sd / np.sqrt(GRAM_SHARE), self._terms)
         eigenvalues = _denoise(eigenvalues, noise_norm) + 1e-9 * rows
         variances = eigenvalues * self._sums.typical_norm**2 / rows  # clients divide each row by `typical_norm`
+        # Give each direction the mean square 1 / terms, so that a row's squares add up to about 1.
         whitening = eigenvectors / np.sqrt(variances * self._terms) @ eigenvectors.T
 
         intercept, mean = self._fit_intercept(state, response, max(exposure, noise_sd, 1e-9), rows, noise_sd)
@@ -210,6 +212,7 @@ class PrivateLearner(SumLearner):
         mean = np.clip(np.array([response / rows]), margin, 1 - margin) * largest_response
         if self._table.family == "binomial":
             return float(families.link_of("binomial", mean)[0]), mean
+        # The rate is the total response, mean × rows, per exposure. Clients sent exposures in `exposure_unit`s.
         return float(np.log(mean[0] * rows / exposure / self._sums.exposure_unit(state))), mean
 
     def _fit(self, round_: int, state: State, total: Total) -> State:
@@ -260,6 +263,7 @@ class PrivateLearner(SumLearner):
         """Shrink an early step by the share of the score that is noise (James–Stein), and cap its length."""
         noise_share = len(score) * score_sd**2 / max(float(score @ score), 1e-300)
         step = step * max(_MIN_GAIN, 1 - noise_share)
+        # A whitened term has the mean square 1 / terms, so this is the typical change in a row's linear predictor.
         length = float(np.linalg.norm(step) / np.sqrt(self._terms))
         return step / max(1.0, length / _LONGEST_STEP)
 
@@ -291,6 +295,8 @@ class PrivateLearner(SumLearner):
         ridge = self._table.regression.ridge
         if fit.verdict != FitStatus.CONVERGED:
             ridge += _RIDGE * self.study.noise_sd
+        # An interval's weight changes its log hazard by PIECE_SCALE × weight, and the ridge applies to that change. The
+        # 1 keeps a ridge even with little noise. The terms' block is overwritten below.
         penalty = np.eye(self._sums.parameters) * _PIECE_RIDGE * PIECE_SCALE**2 * (1 + self.study.noise_sd)
         slopes = fit.whitening[1:]  # maps the whitened weights to all coefficients except the intercept
         penalty[: self._terms, : self._terms] = ridge * slopes.T @ slopes
@@ -306,12 +312,13 @@ class PrivateLearner(SumLearner):
         # If clients were absent, the score was extrapolated from a share of the rows, which raises its variance.
         sampling_covariance = unscaled_meat / fit.late_coverage
         eigenvalues, eigenvectors = np.linalg.eigh(sampling_covariance)
-        noise_variance = fit.late_noise_variance / fit.late_rounds**2
+        noise_variance = fit.late_noise_variance / fit.late_rounds**2  # of the mean of the late scores
         score_covariance = eigenvectors * (np.maximum(eigenvalues, 0) + noise_variance) @ eigenvectors.T
         bread = fit.whitening @ inverse[: self._terms]  # shape (terms, parameters)
         covariance = bread @ score_covariance @ bread.T
 
         last_step = np.abs(fit.whitening @ step[: self._terms])
+        # Allow each coefficient one standard error, plus six standard deviations of this round's noise in its step.
         allowed_step = np.sqrt(np.diag(covariance)) + 6 * score_sd * np.linalg.norm(bread, axis=1)
         status = fit.verdict
         if status == FitStatus.CONVERGED:
@@ -324,11 +331,14 @@ class PrivateLearner(SumLearner):
     def _estimate_blur(self, fit: WeightedState, inverse: Floats) -> float:
         """Return the root mean square of the noise in the linear predictors."""
         inverse_norm = np.linalg.norm(inverse[: self._terms, : self._terms])
+        # The mean late score has noise of SD √late_noise_variance / late_rounds. `inverse_norm` converts that to the
+        # norm of the noise in the weights, and 1 / √terms is the typical size of a whitened term.
         blur = np.sqrt(fit.late_noise_variance / self._terms) / fit.late_rounds * inverse_norm
         # Also estimate the blur from the total count, which noise is less likely to overstate than the information.
         if self._table.family == "poisson":
             _, largest_response = self._sums.response_range
             signal = max(fit.counts.responses / largest_response, 1e-9)
+            # This takes the information to be signal / terms in every direction.
             blur = max(blur, np.sqrt(fit.late_noise_variance) / fit.late_rounds * self._terms / signal)
         return float(blur)
 
@@ -357,6 +367,7 @@ def _denoise(eigenvalues: Floats, noise_norm: float) -> Floats:
     they share the remaining trace equally.
     """
     is_clear = eigenvalues > noise_norm
+    # Noise moves a large eigenvalue λ to about λ + noise_norm² / (4λ). Solve that for λ.
     debiased = (eigenvalues + np.sqrt(np.maximum(eigenvalues**2 - noise_norm**2, 0))) / 2
     clear_eigenvalues = np.where(is_clear, debiased, 0.0)
     mean_of_others = (eigenvalues.sum() - clear_eigenvalues.sum()) / max(np.count_nonzero(~is_clear), 1)

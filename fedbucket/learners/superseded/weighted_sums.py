@@ -138,6 +138,7 @@ class PrivateSums(BoundedResponses):
         bounds = np.maximum(bounds, max_variances * squared_norms / cap)
         piece_scores = PIECE_SCALE * residuals[:, : self.pieces]
         scores = np.column_stack([inputs * residuals.sum(axis=1, keepdims=True), piece_scores]) / bounds[:, None]
+        # The information has the score's weight, and is sent in units of the cap, so that a row's trace is at most 1.
         information = variances * (rows.weights / bounds / cap)[:, None]
 
         sums = []
@@ -146,11 +147,13 @@ class PrivateSums(BoundedResponses):
         if parts.information:
             sums.append(np.sqrt(parts.information) * pack_symmetric(self._outer_sum(inputs, information)))
         if parts.meat:
+            # The meat has the weight 1 / bound twice. No bound is below `least_bound`, so the trace stays at most 1.
             meat = information * (self.least_bound / bounds)[:, None]
             sums.append(np.sqrt(parts.meat) * pack_symmetric(self._outer_sum(inputs, meat)))
         if parts.dispersion:
             squared_scores = np.square(_norms(scores))
             expected_squares = np.minimum(variances.sum(axis=1) * squared_norms / np.square(bounds), 1)
+            # A row adds at most 1 to each of the two sums, so dividing by √2 bounds its norm by 1.
             dispersion = np.array([rows.weights @ squared_scores, rows.weights @ expected_squares]) / np.sqrt(2)
             sums.append(np.sqrt(parts.dispersion) * dispersion)
         return np.concatenate(sums)
@@ -187,6 +190,8 @@ class PrivateSums(BoundedResponses):
         events = np.where(last_piece == np.arange(self.pieces), self.response(rows)[:, None], 0.0)
         full_hazards = rates * (widths / ends[-1])  # of a row that survives the whole grid
         max_variances = full_hazards.sum(axis=1)
+        # The score has two parts. The terms are multiplied by the total residual, which lies between −max_variances
+        # and 1. The intervals' indicators are multiplied by at most one event, minus at most the full hazards.
         bounds = np.hypot(np.maximum(max_variances, 1) * norms, PIECE_SCALE * np.hypot(1, _norms(full_hazards)))
         return events - expected, expected, max_variances, bounds
 

@@ -83,6 +83,7 @@ class AmountEvaluationSums:
         mean = fit.mean_amount
         if not self._study.is_private:
             return LARGEST_CAP * mean
+        # The clients scale the observed total by `PART_WEIGHT` and the largest of `WEIGHTS`. Undo both for its noise.
         noise_sd = self._study.noise_at(SHARES[-1]) / (PART_WEIGHT * WEIGHTS.max())
         held_out_rows = fit.rows / (HELD_OUT - 1)  # one row in `HELD_OUT` is held out, and the others train
         rows_per_noise = held_out_rows / noise_sd

@@ -119,6 +119,7 @@ class AmountRounds:
     def step_level(self, index: int, state: State, total: Total) -> State:
         """Return the tensors that level round `index` changes. Its factor also applies to sites that did not answer."""
         fit = AmountState(state)
+        # `sum_level` divided each sum by its cap and multiplied it by its weight. Undo both.
         residual_total, predicted_total = fit.level_caps * total.extrapolated.values / _WEIGHTS
         predicted_total = max(predicted_total, _MIN_PREDICTED * fit.rows * fit.mean_amount)
         factor = float(np.clip(1 + residual_total / predicted_total, *_FACTOR_LIMITS))
@@ -141,6 +142,7 @@ class AmountRounds:
             return np.full(len(_WEIGHTS), LARGEST_CAP * mean)
         rows_per_noise = fit.rows / self._study.noise_at(planned.share)
         residual_cap = Amounts.from_state(state).choose_cap(mean, rows_per_noise, _NOISE_LIMITS)
+        # A cap of mean × share × rows_per_noise gives noise of that share of the total amount, ignoring `_WEIGHTS`.
         prediction_cap = mean * max(min(_NOISE_LIMITS) * rows_per_noise, _PREDICTION_CAP)
         return np.array([residual_cap, min(residual_cap, prediction_cap)])
 

@@ -90,6 +90,7 @@ class Amounts(NamedTuple):
         """
 
         def find_cap(noise: float) -> float:
+            # The noise's share of the total is cap / (mean × rows_per_noise). Solve that for the cap.
             return mean * min(max(noise * rows_per_noise, _SMALLEST_CAP), LARGEST_CAP)
 
         def estimate_error(noise: float) -> float:
@@ -113,6 +114,7 @@ def denoise_magnitudes(total: Total) -> Floats:
     windows = np.convolve(counts, np.ones(_WINDOW_BINS), "same")
     is_occupied = counts > _CLEAR_BIN_SDS * noise_sd
     is_plausible = counts > _CLEAR_NEIGHBOUR_SDS * noise_sd
+    # A window adds up independent bins, so its noise is √bins times that of one bin.
     if windows.max() > _CLEAR_WINDOW_SDS * math.sqrt(_WINDOW_BINS) * noise_sd:
         in_fullest_window = np.abs(np.arange(len(counts)) - windows.argmax()) <= _WINDOW_BINS // 2
         is_occupied |= is_plausible & in_fullest_window
@@ -162,4 +164,5 @@ def _find_log_quantile(counts: Floats, share: float) -> float:
     rank = share * cumulative[-1]
     index = int(np.searchsorted(cumulative, rank))
     share_above = (cumulative[index] - rank) / counts[index]
+    # On the log scale, a bin has the width log 2. Go half a width up to its edge, and `share_above` of a width back.
     return float(math.log(CENTRES[index]) + math.log(2) * (0.5 - share_above))

@@ -125,6 +125,7 @@ class PairFit:
         return self.sums.scale(state, self.sums.split(PairState(state).average_iterate))
 
     def _choose_penalty(self, fit: PairState) -> float:
+        """Return the ridge penalty per unit of feature norm: one term for the sampling error, and one for the noise."""
         noise_variance = self._study.noise_at(self._fitting_share) ** 2
         scarcity = max(1.0, _AMPLE_SLOPE / fit.total_slope)
         if self._study.table.classes:
@@ -155,6 +156,9 @@ class PairFit:
         slope = PairState(state).total_slope
 
         def estimate_curvature(variances: Floats, caution: float = 1.0) -> Floats:
+            # The clients divide each row by its length, so independent features would give slope × variance / length.
+            # The floor is a share of the total variance, about length², divided in the same way. The ridge adds its own
+            # curvature, `penalty`, and counting it twice shortens the step.
             return slope * (_OVERLAP_FACTOR * variances / length + caution * _VARIANCE_FLOOR * length) + 2 * penalty
 
         parts = self.sums.split(gradient.copy())
@@ -170,6 +174,7 @@ class PairFit:
             curvature = estimate_curvature(curve_scales[index] ** 2 * variances)
             parts.curves[index] = directions @ (parts.curves[index] @ directions / curvature)
 
-        # `LEVEL` is the scale of the intercepts' feature.
+        # `LEVEL` is the scale of the intercepts' feature. The clients do not divide that feature by a row's length, so
+        # the factor `length` cancels the division in `estimate_curvature`.
         parts.levels[:] /= estimate_curvature(LEVEL**2 * length * self._row_shares_by_level(state), _LEVEL_CAUTION)
         return parts.join()

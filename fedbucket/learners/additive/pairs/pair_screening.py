@@ -35,6 +35,7 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     total = total.extrapolated  # scaled up to the rows of all clients
     fit = PairState(state)
     # The total ends with two sums that must be positive: the squared residuals and the residuals' slopes.
+    # The clients scaled each by the square root of its half of `STATISTICS_SHARE`.
     floor = max(2 * total.noise_sd, 1e-9)
     residual_squares, relative_slope = np.maximum(total.values[-2:], floor) / math.sqrt(STATISTICS_SHARE / 2)
     # The clients scaled each row's slope to 0…1. Undo that scaling.
@@ -102,12 +103,15 @@ def _estimate_gains(
     mean_squared_length = max(product_variances.sum(), 1e-12)
     row_scale = math.sqrt((1 - STATISTICS_SHARE) / mean_squared_length)
     curvature = row_scale * slope * product_variances
-    # The gradient's variance if there is no interaction.
+    # The gradient's variance if there is no interaction: the sampling variance plus the privacy noise.
     null_variance = row_scale**2 * residual_squares * (product_variances + 1e-6) + total.noise_sd**2
+    # A Newton step gains in proportion to gradient² / curvature. A weight is 1 / curvature, times the share of the
+    # gradient's variance that a typical effect would cause. That effect's gradient is typical_weight × curvature.
     weights = typical_weight**2 * curvature / ((typical_weight * curvature) ** 2 + null_variance)
 
     # Add up the directions of each pair of columns.
     membership = np.eye(len(sums.terms))[sums.owners]
     gains = membership.T @ (weights * (gradient**2 - null_variance)) @ membership
+    # Without an interaction, a normal gradient's square has the mean `null_variance` and the variance 2·null_variance².
     gain_sds = np.sqrt(2 * membership.T @ (weights * null_variance) ** 2 @ membership)
     return gains, gain_sds

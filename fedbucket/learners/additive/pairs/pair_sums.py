@@ -119,6 +119,7 @@ class PairSums:
         is_candidate = candidates[np.ix_(self.owners, self.owners)]
         gradient = np.where(is_candidate, products, 0.0)[self.is_screened]
         statistics = np.array([rows.weights @ residuals**2, rows.weights @ slopes])
+        # The squared factors of the gradient and the two statistics add up to 1, which bounds a row's norm by 1.
         return np.append(math.sqrt(1 - STATISTICS_SHARE) * gradient, math.sqrt(STATISTICS_SHARE / 2) * statistics)
 
     def fit(self, state: State, rows: Columns, positions: list[Position], scores: Floats) -> Floats:
@@ -155,6 +156,7 @@ class PairSums:
         """Return the norm of each row's fitted features. `squares` has each input's squared norm, shape (n, inputs)."""
         pair_scales, curve_scales = self.read_scales(state)
         first, second = read_pairs(state, len(self.terms)).T
+        # The squared norm has a floor, the columns' own features, and the pairs, whose inputs' squared norms multiply.
         products = squares[:, first] * squares[:, second]
         return np.asarray(np.sqrt(_LENGTH_FLOOR**2 + squares @ curve_scales**2 + products @ pair_scales**2))
 

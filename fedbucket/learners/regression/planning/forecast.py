@@ -61,6 +61,8 @@ class PlannedFit:
             return False
         if self.sums.design.table.family == "gaussian":
             return True
+        # Apply the fit's two limits: on a level's standard error, and on the noise in a linear predictor, which adds
+        # up the independent noise of all coefficients.
         error = _LEVEL_ERROR_FACTOR * math.hypot(self._noise_error, self._sampling_error)
         return error < LARGEST_ERROR and self._noise_error * math.sqrt(parameters) < LARGEST_NOISE
 

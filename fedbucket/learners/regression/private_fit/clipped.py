@@ -73,6 +73,7 @@ def noise_in_cases(study: StudyParameters) -> float:
     share_per_total = fit_share(study.table) * _TOTALS_SHARE / _TOTALS_PARTS
     noise_per_total = study.noise_at(share_per_total)
     # A survival model adds up one noised total per interval of its grid (`pieces`). Other models have a single total.
+    # The sites divide each response by `largest_response`, so undoing that also multiplies the noise.
     return float(sums.largest_response * np.sqrt(sums.pieces) * noise_per_total)
 
 

@@ -64,9 +64,11 @@ def conclude(sums: ClippedSums, state: State, solution: Solution) -> dict[str, F
     bread = to_terms @ solution.bread  # shape (terms, parameters): maps a whitened score to a step in the terms
     eigenvalues, eigenvectors = np.linalg.eigh(solution.meat)  # the meat is the covariance of the whitened score
     sampling = bread @ (eigenvectors * np.maximum(eigenvalues, 0)) @ (bread @ eigenvectors).T
+    # A few clipped rows can bias a numeric term unnoticed, so its variance from the noise is doubled.
     numeric_inflation = np.where(np.outer(design.has_number, design.has_number), 2, 1)
     noise = bread @ solution.noise @ bread.T * numeric_inflation
     step = to_terms @ solution.step
+    # Half the square of the last step allows for incomplete convergence.
     covariance = standardise @ (sampling + noise + np.outer(step, step) / 2) @ standardise.T
     withheld = _judge_terms(design, covariance, standardise @ step, standardise @ bread, solution.unmeasured)
 
@@ -120,6 +122,7 @@ def _has_clipped_events(design: Design, fit: ClippedState, bread: Floats, to_ter
     A level is also marked if its reference level has that few events. The whitened score of such an event is about
     √(rows × the term's model-based variance).
     """
+    # bread·whitening applies the inverse information, which is the model-based covariance of the parameters.
     variances = np.diag(bread @ fit.whitening @ to_terms.T)
     is_level = ~design.has_number
     is_level[0] = False  # the intercept
@@ -180,6 +183,7 @@ def _shrink(sums: ClippedSums, solution: Solution, slope_indices: NDArray[np.int
     marginal_covariance = error_covariance + prior_variance * np.eye(len(slope_indices))
 
     point = solution.point.copy()
+    # Under a normal prior with mean 0, an estimate loses the share of its variance that is due to error.
     change = -error_covariance @ np.linalg.pinv(marginal_covariance, hermitian=True) @ point[slope_indices]
     point[slope_indices] += change
     point[sums.slopes :] -= solution.means[slope_indices] @ change

@@ -161,6 +161,7 @@ class ClippedNewton:
             intercepts = np.log(mean / (1 - mean))
             variances = rows * mean * (1 - mean)
         else:
+            # A Poisson count's variance equals its mean. The sites divided the counts by `largest_response`.
             variances = np.maximum(sums.largest_response * np.maximum(responses, sd / 2), _TINY)
             intercepts = np.log(variances / np.maximum(exposures, sd))
 
@@ -202,6 +203,7 @@ class ClippedNewton:
         size = self.sums.parameters
         if self.sums.design.table.family not in ("binomial", None):  # None is a survival model
             return False
+        # A linear predictor adds up the independent errors of `size` coefficients.
         predictor_noise = expected_error(size, rows, variance, self.noise_sd) * np.sqrt(size)
         return bool(predictor_noise > LARGEST_NOISE)
 
@@ -212,9 +214,10 @@ class ClippedNewton:
         moments = self._unpack(state, total)
         gain = min(1, 3 / (index + 2))  # 1, 1, 3/4, 3/5, …: later steps are shorter
 
+        # Compare the noise's largest eigenvalue, sd·√(2·parameters) in units of the cap, with the expected one, `rows`.
+        relative_noise = fit.caps.information * total.noise_sd * np.sqrt(2 * self.sums.parameters) / rows
         # Shrink the measured information towards the expected identity. Then correct the whitening by the inverse
         # square root of the shrunk matrix.
-        relative_noise = fit.caps.information * total.noise_sd * np.sqrt(2 * self.sums.parameters) / rows
         weight = gain / (1 + relative_noise**2)
         eigenvalues, eigenvectors = np.linalg.eigh(moments.information / rows)
         floor = max(relative_noise * weight / 2, _MIN_EIGENVALUE)
@@ -224,6 +227,8 @@ class ClippedNewton:
 
         # In whitened coordinates, the Newton step is score / rows.
         score = correction @ moments.score
+        # The noise was added in units of the cap, and has since been unsqueezed and corrected. Its expected squared
+        # norm shows how much of the score is signal, and the step is shrunk to that share (James–Stein).
         noise_transform = correction @ np.linalg.inv(fit.squeeze)
         squared_noise = (fit.caps.score * total.noise_sd) ** 2 * np.square(noise_transform).sum()
         squared_score = max(score @ score, 1e-300)  # the floor prevents a division by 0
@@ -241,12 +246,15 @@ class ClippedNewton:
             max_factor = _LARGEST_SQUEEZE
         else:
             usual_reach = _USUAL_REACH
+            # The score's noise is cap × noise_sd. Dividing by `rows` gives a whitened step, and dividing by √variance
+            # gives that step's change in a linear predictor. Undoing a squeeze multiplies this noise by its factor.
             predictor_noise = fit.caps.score * self.noise_sd / (rows * np.sqrt(variance))
             max_factor = np.clip(_LARGEST_SQUEEZE_NOISE / predictor_noise, 1, _LARGEST_SQUEEZE)
 
         directions = fit.whitening[:, : self.sums.slopes]  # shape (parameters, slopes)
         lengths = np.linalg.norm(directions, axis=0)
-        # `reach` is how far out each term's outliers lie.
+        # `reach` is how far out each term's outliers lie. The whitening also divides by the responses' √variance, so
+        # lengths × √variance converts the reach to standard deviations of the term, given the other terms.
         factors = np.clip(fit.reach * lengths * np.sqrt(variance) / usual_reach, 1, max_factor)
         # For one unit direction u with the factor f, (I + (f² − 1)·uuᵀ)^(−1/2) divides the component along u by f.
         stretched = directions / lengths * np.sqrt(np.square(factors) - 1)
@@ -317,6 +325,7 @@ class ClippedNewton:
             bread=fit.whitening.T @ inverse,
             unmeasured=eigenvectors[:, eigenvalues < floor],
             meat=meat,
+            # The noise was added to squeezed scores, in units of the cap.
             noise=(fit.caps.score * sd) ** 2 * unsqueeze @ unsqueeze.T,
             unseen=clipped_tail_covariance,
             means=term_sums[:slopes] / term_sums[slopes:].sum(),
@@ -329,16 +338,19 @@ class ClippedNewton:
         size = self.sums.parameters
         family = self.sums.design.table.family
         if self.is_too_noisy(state):
+            # A row with a rare event has a residual near 1, and so a whitened score norm of about √(size / variance).
             return float(_SHRUNK_THRESHOLD * np.sqrt(size / variance))
 
         largest_norm, squared_norms = _read_histogram(histogram)
         min_dispersion = 0.0 if family == "gaussian" else 1.0
+        # At a dispersion of 1, a unit's whitened score has a mean square of about 1 per parameter.
         dispersion = max(squared_norms / rows / size, min_dispersion)
         if family in ("binomial", None):  # events may be too few for the histogram to show
             largest_norm = max(largest_norm, _expected_tail(size, rows, variance))
 
         margin = LATE_MARGIN if is_late else _EARLY_MARGIN
         tolerated_noise = _CHEAP_NOISE if is_late else _CHEAP_NOISE / 2
+        # In each direction, the score has the sampling error √(dispersion × rows) and the noise threshold × next_sd.
         affordable_threshold = tolerated_noise * np.sqrt(dispersion * rows) / next_sd
         return float(np.clip(affordable_threshold, margin * largest_norm, _LARGEST_MARGIN * largest_norm))
 
@@ -350,6 +362,7 @@ class ClippedNewton:
         # A higher cap scales down fewer units' information, but adds noise in proportion. At the affordable cap, the
         # noise would be half of the information. Beyond a generous cap, only part of the affordable increase is taken,
         # so that the noise still vanishes as ε grows. A typical unit's information has the trace `size`.
+        # The noise's largest eigenvalue is about cap × next_sd × √(2·size), and the information's is about `rows`.
         affordable_cap = rows / (2 * next_sd * np.sqrt(2 * size))
         smallest_cap = 2 * size
         generous_cap = 8 * size
@@ -409,6 +422,8 @@ class ClippedNewton:
             is_slope = np.arange(size) < self.sums.slopes
             penalty = penalty + np.diag(np.where(is_slope, ridge, 0.0))
 
+        # The sites divided each sum by its cap, and squeezed the scores in the score and the meat. Undo both. The
+        # penalty's gradient and curvature are whitened to match those sums.
         unsqueeze = np.linalg.inv(fit.squeeze)
         score = fit.caps.score * unsqueeze @ score_sum - fit.whitening @ penalty @ fit.point
         regularisation = fit.whitening @ (self._damping + penalty) @ fit.whitening.T
@@ -420,6 +435,7 @@ class ClippedNewton:
 
     def _limit_step(self, fit: ClippedState, whitening: Floats, whitened_step: Floats) -> Floats:
         """Return a step in the parameters that changes the linear predictors by at most about 1."""
+        # The information weights each row by its variance, so a whitened term has a typical size of 1 / √variance.
         length = float(np.linalg.norm(whitened_step) / np.sqrt(fit.scale.variance))
         step = whitening.T @ whitened_step / max(1.0, length)
         slopes, pieces = np.split(step, [self.sums.slopes])
@@ -437,6 +453,8 @@ def expected_error(parameters: int, rows: float, variance: float, noise_sd: floa
     This assumes rare events, and an input that is standardised, uncorrelated with the others and free of outliers.
     """
     threshold = LATE_MARGIN * _expected_tail(parameters, rows, variance)
+    # The late rounds' mean score has the noise threshold × noise_sd / √MEASUREMENTS_SHARE. Dividing by `rows` gives a
+    # whitened step, and dividing by √variance undoes the whitening.
     return threshold * noise_sd / math.sqrt(MEASUREMENTS_SHARE * variance) / rows
 
 

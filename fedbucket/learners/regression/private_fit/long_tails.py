@@ -90,6 +90,7 @@ class _FittedResponse:
     @property
     def _distance_from_middle(self) -> float:
         """How far a Gaussian response's mean is from the middle of its range, which is −1 to 1."""
+        # Dividing by the variance leaves the terms' means, and the model's prediction at those is the mean response.
         mean = float(self._intercept_information @ ClippedState(self.state).point / self._variance)
         return min(abs(mean), 1 - 1e-6)  # below 1, because `_largest_residual` divides by 1 minus this distance
 
@@ -167,9 +168,11 @@ class LongTail(_FittedResponse):
         """
         if self._has_collapsed:
             return self._distance_to_bound
+        # The clipped norms are unknown. Assume a multiple of the threshold, and a larger one if many units are clipped.
         clipped_ratio = max(self.clipped / (_MANY_CLIPPED * self.noise_sd), 1)
         clipped_norm = _CLIPPED_NORM * self._early_threshold * np.square(clipped_ratio)
         all_squares = float(self.squares + self._clearly_clipped * np.square(clipped_norm))
+        # At a dispersion of 1, a unit's whitened score has a mean square of about 1 per parameter.
         dispersion = all_squares / self.rows / self.sums.parameters
 
         by_variance = float(_TAIL_DEVIATIONS * np.sqrt(dispersion * self._variance))
@@ -193,8 +196,10 @@ def estimate_unseen(sums: ClippedSums, state: State, meat: Floats, noise_sd: flo
 def _estimate_outliers(sums: ClippedSums, state: State, noise_sd: float) -> Floats:
     """Return the meat that clipping removes from outliers too few to show in the noise, spread over all directions."""
     threshold = ClippedState(state).caps.score
+    # An outlier loses the part of its score norm that the meat does not count in full.
     at_bound = np.maximum(_FittedResponse(sums, state).norm_at_bound - _FULLY_COUNTED * threshold, 0)
     moderate = np.minimum(at_bound, _MODERATE_EXCESS * threshold)
+    # For both kinds of outlier, multiply the number of hidden rows, which grows with the noise, by the squared loss.
     squares = noise_sd * (_ROWS_AT_BOUND * np.square(at_bound) + _MODERATE_OUTLIERS * np.square(moderate))
     return np.asarray(squares / sums.parameters * np.eye(sums.parameters))
 
@@ -208,9 +213,11 @@ def _estimate_level_tails(state: State, meat: Floats, noise_sd: float) -> Floats
     excess = fit.excess
     directions = fit.whitening[:, : len(excess)]  # shape (parameters, slopes)
     directions = directions / np.linalg.norm(directions, axis=0)
+    # Noise may hide `_UNSEEN_ROWS` × noise_sd rows of a level, each of which loses `excess` times the threshold.
     below_noise = np.square(_UNSEEN_ROWS * fit.caps.score * noise_sd * excess)
     level_meats = np.diag(directions.T @ meat @ directions)
     surplus = np.maximum(level_meats - np.trace(meat) / len(meat), 0)
+    # The surplus counts only as far as the level is clipped: not at all without an excess, and fully from 1 on.
     variances = below_noise + _UNSEEN_SURPLUS * np.minimum(excess, 1) * surplus
     return np.asarray((directions * variances) @ directions.T)
 

@@ -75,5 +75,6 @@ def _extrapolate(counts: Floats, noise_sd: float, beyond: float) -> float:
     log_widths = np.log(TAIL_EDGES[clear + 1] / TAIL_EDGES[clear])
     pareto_indices = np.clip(np.log(least_fall) / log_widths, *_PARETO_INDEX_LIMITS)
     tail_rows = counts[clear] + next_counts
+    # In a Pareto tail, tail_rows × (edge / x)^index rows exceed x. Solve for the x that `beyond` rows exceed.
     reaches = TAIL_EDGES[clear] * np.maximum(tail_rows / beyond, 1) ** (1 / pareto_indices)
     return float(reaches.max(initial=0.0))
