@@ -74,6 +74,6 @@ class StudyResult:
         return tuple(list_warning_texts(self.notices))
 
     def list_tables(self, with_details: bool = False) -> Iterator[Table]:
-        """Yield the tables among the exhibits, and then those among the details."""
+        """Yield the tables among the exhibits and then, if `with_details` is set, those among the details."""
         exhibits = (*self.exhibits, *self.details) if with_details else self.exhibits
         yield from (exhibit for exhibit in exhibits if isinstance(exhibit, Table))

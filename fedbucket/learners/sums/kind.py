@@ -263,7 +263,7 @@ class SumKind(ModelKind):
         return list_columns(self.settings, self.list_required_columns())
 
     def list_required_columns(self) -> list[str]:
-        """Return the columns that `usable_rows` reads."""
+        """Return the columns without which `usable_rows` drops a row; by default, the encoder's input, if any."""
         return self.table.embedded
 
     def read_model(self, store: Store, round_: int) -> TableModel:
@@ -305,12 +305,14 @@ class SumKind(ModelKind):
     def summarize_block(self, rows: Columns) -> Floats:
         """Return counts over one block of a large table. Their total over all blocks is passed to `mark_block`.
 
-        A sum without noise can then depend on the site's whole table, although it is computed one block at a time.
+        A large table is summed one block of rows at a time, but a fit without noise may need a fact about the whole
+        table. For example, a regression with site effects must know whether the site's outcome varies. This method
+        counts the outcomes, and `mark_block` attaches the answer to each block. By default, nothing is counted.
         """
         return np.zeros(0)
 
     def mark_block(self, rows: Columns, summary: Floats) -> Columns:
-        """Annotate a block's training rows, given the site's total of `summarize_block` as `summary`."""
+        """Attach facts about the whole table to a block's training rows. `summary` totals `summarize_block`."""
         return rows
 
     def localize(self, model: Predictor, client: str) -> Predictor:
@@ -318,9 +320,12 @@ class SumKind(ModelKind):
         return model
 
     def list_splits(self) -> list[SplitBy]:
-        """Return the groupings by which the sums are broken down. A client's `min_rows` applies to each group."""
-        numbers = list_numbers(self.table.features) if self.has_model else []
-        return [SplitBy((), is_term=True, number=name) for name in numbers]
+        """Return the groupings by which the sums are broken down. A client's `min_rows` applies to each group.
+
+        By default, each numeric or date input of a model defines one group: the rows that have a value in that column.
+        """
+        numeric_inputs = list_numbers(self.table.features) if self.has_model else []
+        return [SplitBy(columns=(), is_term=True, number=name) for name in numeric_inputs]
 
     def count_summed_rows(self, rows: Columns) -> int:
         """Return how many of the rows enter a sum."""
@@ -337,7 +342,7 @@ class SumKind(ModelKind):
         return SumSite
 
     def load_task(self) -> None:
-        """Raise TaskError for a custom task: the model is built in."""
+        """Load nothing, because the model is built in; raises TaskError if a custom task was given."""
         if self.task is not None and self.task not in BUILT_IN.values():
             task_name = str(self.task) if isinstance(self.task, Path) else "the given functions"
             raise task_mismatch(self.settings, task_name)

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from fedbucket.protocol.errors import NotFound
 from fedbucket.protocol.stores.protocol import READ_LIMIT, ObjectInfo, Readable, Store, Writer
 
-SMALL_OBJECT = 2**20  # bytes that take about as long to download as one more request
+SMALL_OBJECT = 2**20  # bytes; downloading this much takes about as long as one extra request
 _HEAD_BYTES = 2**14  # bytes cached from the start of a larger object: enough for the header of about 150 tensors
 _CAPACITY_BYTES = 16 * 2**20  # a small share of the memory of the smallest cloud function
 _ENTRY_OVERHEAD = 512  # bytes for an entry's key and bookkeeping

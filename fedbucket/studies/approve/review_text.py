@@ -198,7 +198,7 @@ def _describe_parties(review: Review, brief: bool) -> Iterator[str]:
 
 
 def _describe_working_files(review: Review) -> list[str]:
-    """Return a sentence on when the member deletes its embeddings or checkpoints; none if the study has neither."""
+    """Return a sentence on deleting the member's embeddings or checkpoints; an empty list if it has neither."""
     table = review.settings.table
     has_embeddings = table is not None and table.encoder is not None
     if review.settings.uses_sums and not has_embeddings:

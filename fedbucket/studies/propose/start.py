@@ -57,6 +57,8 @@ def first_table_model(settings: FederationSettings) -> bytes:
 def describe_noise_level(settings: FederationSettings, model: bytes) -> str | None:
     """Describe the noise level before any budget is spent; return None if it is unknown.
 
+    For a model that is fitted from sums, describe the plan of its rounds instead.
+
     Raises:
         PrivacyError: the privacy mechanism cannot release a model with this many weights under these settings.
         SettingsError: stop.tolerance is below the change that noise alone causes in the model.

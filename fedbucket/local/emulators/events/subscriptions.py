@@ -142,7 +142,7 @@ class StorageQueue:
             return self.poll
         if attempt >= int(self._settings.get("maxDequeueCount", 5)):
             return None
-        if failed == "lost":
+        if failed == "lost":  # the function never responded
             return self.lease
         return _parse_duration(self._settings.get("visibilityTimeout", "0:0:0")) * SCALE
 
