@@ -48,4 +48,4 @@ def _inbox_permissions(inbox: Store, tickets: str) -> Iterator[Permission]:
     yield Permission(inbox, "list", tickets)
     yield Permission(inbox, "create in", tickets)
     yield Permission(inbox, "delete from", tickets, granted=False)
-    yield Permission(inbox, "list", "", granted=False)
+    yield Permission(inbox, "list", "", granted=False)  # "": the whole bucket

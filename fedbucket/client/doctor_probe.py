@@ -77,7 +77,7 @@ def _permissions(client: Client) -> Iterator[Permission]:
 
     if client.settings.approvals is not None:
         approvals = open_store(client.settings.approvals, client.settings.identity)
-        yield Permission(approvals, "list", "")
+        yield Permission(approvals, "list", "")  # "": the bucket's top level
         yield Permission(approvals, "create in", "", granted=False)
     if client.settings.masking_keys is not None:
         masking_keys = open_state(client.settings.masking_keys, client.settings.identity)
@@ -139,7 +139,7 @@ def check_final_deletion(masking_keys: Store) -> Iterator[Finding]:
     """
     if not isinstance(masking_keys, CloudStore):
         return
-    probe = keys.probe("", "final-deletion")
+    probe = keys.probe("", "final-deletion")  # "": at the bucket's top level
     try:
         with suppress(AlreadyExists):
             masking_keys.create(probe, b"")

@@ -59,7 +59,8 @@ class ModelKind(ABC):
         keeps_full_quorum: with secure aggregation, `fedbucket new` writes a quorum of all sites. If this is True,
             `fedbucket start` does not lower that quorum.
         result_fields: the fields of summary.json that `export --to json` copies.
-        init_file: the name of a file beside federation.toml whose content is embedded in global model 0.
+        init_file: the name of a file beside federation.toml whose content is embedded in global model 0, such as
+            the model that a validation study validates.
     """
 
     needs_torch: ClassVar[bool] = False
@@ -112,7 +113,10 @@ class ModelKind(ABC):
         return None
 
     def extract_init(self, model: bytes) -> bytes | None:
-        """Return the content of the `init_file` that a global model carries; None if it carries none."""
+        """Return the content of the `init_file` that a global model carries; None if it carries none.
+
+        For example, a validation study returns the file of the model that it validates.
+        """
         return None
 
     @abstractmethod
@@ -127,7 +131,10 @@ class ModelKind(ABC):
         """
 
     def find_problem(self, store: Store, round_: int) -> str | None:
-        """Return why global model `round_` is unusable although it was fitted; None if it is usable."""
+        """Return why global model `round_` is unusable although it was fitted; None if it is usable.
+
+        For example, a logistic regression is unusable if an input separates the outcomes.
+        """
         return None
 
     def read_results(self, store: Store, round_: int) -> dict[str, Any]:

@@ -126,7 +126,10 @@ class Site(ABC, Generic[Model]):
         return None
 
     def list_model_notices(self) -> list[Notice]:
-        """Return the preflight's notices on how privacy may spoil the model. They do not depend on data values."""
+        """Return the preflight's notices on how privacy may spoil the model. They do not depend on data values.
+
+        For example, a neural network may keep running means that private training discards.
+        """
         return []
 
     def count_unusable_held_out(self) -> int:
@@ -142,7 +145,10 @@ class Site(ABC, Generic[Model]):
         return None
 
     def list_input_warnings(self) -> list[Notice]:
-        """Warn if the model suits the inputs poorly. The warnings depend on private data, and stay at the site."""
+        """Warn if the model suits the inputs poorly. The warnings depend on private data, and stay at the site.
+
+        For example, many of the site's texts may be in a script that the encoder does not know.
+        """
         return []
 
     def load_pretrained(self) -> None:
@@ -150,6 +156,8 @@ class Site(ABC, Generic[Model]):
 
     def list_missing_requirements(self) -> list[str]:
         """List the requirements of a round that this machine does not meet, apart from the data and the task.
+
+        For example, an encoder model needs its libraries and its pretrained files.
 
         Raises:
             TaskError: a required file is present, but is not the agreed file.

@@ -233,7 +233,7 @@ class LocalFederation:
             job = self._pool.submit("evaluate", round_ + 1)
             self._evaluation_jobs[job] = round_
         else:
-            self._close_round(round_, {})
+            self._close_round(round_, {})  # {}: no metrics
 
     def _close_round(self, round_: int, metrics: Metrics) -> None:
         self._journal.close(round_, metrics)
@@ -262,13 +262,13 @@ class LocalFederation:
         except ExceptionGroup as error:
             self._record_timer_result("the coordinator", "; ".join(map(str, error.exceptions)))
         else:
-            self._record_timer_result("the coordinator", None)
+            self._record_timer_result("the coordinator", None)  # None: no error
         newest = self._parent.models.find_newest(self._store, self._settings.name) or 0
         asked = set(participants(self._store, self._settings, newest))
         for client in self._settings.roster:
             if self._is_awaited(client, newest, takes_part=client in asked):
                 self._repeat_masked_upload(client, newest)
-                job = self._pool.submit("answer", client, None)
+                job = self._pool.submit("answer", client, None)  # None: no event, so the client runs its sweep
                 self._client_jobs[job] = client
 
     def _repeat_masked_upload(self, client: str, round_: int) -> None:
@@ -332,7 +332,7 @@ class LocalFederation:
             return
         if outcome.error is not None:
             raise RunStopped(outcome.error)
-        self._journal.span(round_, "evaluate", None, outcome.started, outcome.ended)
+        self._journal.span(round_, "evaluate", None, outcome.started, outcome.ended)  # None: not a client's step
         self._close_round(round_, outcome.value)
 
     def _on_client_done(self, future: Future[JobResult]) -> None:

@@ -195,7 +195,7 @@ class LocalSites:
         if self._test_source is not None:
             jobs[""] = partial(score, self._first_site, self._test_source)
         if self.kind.holds_out_rows:
-            jobs |= {client: partial(score, self._site(client), None) for client in clients}
+            jobs |= {client: partial(score, self._site(client), None) for client in clients}  # None: no test set
         by_set = {}
         for name, job in jobs.items():
             try:

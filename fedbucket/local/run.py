@@ -150,7 +150,7 @@ def _sharing_accountant_cache(run: RunFolder) -> Iterator[None]:
     try:
         yield
     finally:
-        share_accountant_cache(None)
+        share_accountant_cache(None)  # stop sharing
 
 
 @contextmanager

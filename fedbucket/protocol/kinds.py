@@ -31,7 +31,10 @@ class Kind(Protocol):
         """Return whether global model `round_` has learned anything."""
 
     def find_problem(self, store: Store, round_: int) -> str | None:
-        """Return why global model `round_` is unusable although it was fitted; None if it is usable."""
+        """Return why global model `round_` is unusable although it was fitted; None if it is usable.
+
+        For example, a logistic regression is unusable if an input separates the outcomes.
+        """
 
 
 def find_kind(settings: FederationSettings) -> Kind:

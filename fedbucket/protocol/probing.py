@@ -138,7 +138,7 @@ class ProbeResponder:
     def examine(self, name: str) -> Iterator[Finding]:
         """Yield the result of each permission test and check. Probe objects are created under `name`."""
         home_permissions = [
-            Permission(self.home, "list", ""),
+            Permission(self.home, "list", ""),  # "": the bucket's top level
             Permission(self.home, "create in", ""),
             Permission(self.home, "delete from", "", granted=False),
         ]
@@ -176,7 +176,7 @@ class ProbeResponder:
         next timer call from repeating them instead of sweeping.
         """
         try:
-            if exists(self.home, keys.probe("", name)):
+            if exists(self.home, keys.probe("", name)):  # "": at the bucket's top level
                 with suppress(AlreadyExists):
                     marker_key = keys.probe("", f"{name}-{trigger}-begun")
                     self.home.create(marker_key, b"")
@@ -245,7 +245,7 @@ def read_alerts_flag(environment: Mapping[str, str]) -> bool | None:
 
 def answer_key(name: str, trigger: Trigger) -> str:
     """Return the key of the answer to a probe, in the party's own bucket."""
-    return keys.probe("", f"{name}-{trigger}")
+    return keys.probe("", f"{name}-{trigger}")  # "": at the bucket's top level
 
 
 @contextmanager

@@ -295,7 +295,7 @@ def clean_up(member: Member) -> bool:
         Whether a key or a reservation is left.
     """
     has_key = False
-    for key, info in list_keys(member.masking_keys, "", keys.MaskingKey).items():
+    for key, info in list_keys(member.masking_keys, "", keys.MaskingKey).items():  # "": the whole bucket
         if has_ended(member, key.federation):
             member.masking_keys.remove(info.key)
         else:

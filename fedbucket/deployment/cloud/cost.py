@@ -275,6 +275,7 @@ class _CostTotals:
         parent_requests = {
             kind: self._requests.round[kind] + len(answered) * self._requests.answer[kind] for kind in ROUND
         }
+        # The unit is "", because requests are a plain count.
         self._add_item("parent", "requests", "", sum(parent_requests.values()), parent_prices.requests(parent_requests))
         own_requests = self._requests.own
         for client in answered:

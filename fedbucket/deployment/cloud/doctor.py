@@ -173,7 +173,7 @@ def _check_deployed(home: Store) -> None:
 
 def examine(visit: Visit, announce: Callable[[str], None]) -> Iterator[Finding]:
     """Probe the functions, and yield the findings of all checks."""
-    visit.home.create(keys.probe("", visit.probe), b"")
+    visit.home.create(keys.probe("", visit.probe), b"")  # "": at the bucket's top level
     for store, prefix in visit.wakes:
         if prefix:  # otherwise the top-level probe above already triggers the event
             store.create(keys.probe(prefix, visit.probe), b"")
@@ -214,7 +214,7 @@ def _check_identity(visit: Visit) -> Iterator[Finding]:
 
 def _check_clocks(visit: Visit) -> Iterator[Finding]:
     """Compare the clocks of this machine and of each function with the bucket's clock."""
-    now = visit.home.stat(keys.probe("", visit.probe)).now
+    now = visit.home.stat(keys.probe("", visit.probe)).now  # "": at the bucket's top level
     offsets = {"this machine": time.time() - now}
     for trigger, answer in visit.answers.items():
         stored_at = visit.home.stat(answer_key(visit.probe, trigger)).created
@@ -233,7 +233,7 @@ def _check_versioning(visit: Visit) -> Iterator[Finding]:
     check = f"versioning in {visit.home.url}"
     todo = visit.look("versions")
     try:
-        protection = visit.home.protection(keys.probe("", visit.probe))
+        protection = visit.home.protection(keys.probe("", visit.probe))  # "": at the bucket's top level
     except AccessDenied as error:
         yield Finding(check=check, sound=None, came=f"not checked: {error}", todo="ask the bucket's owner to check it")
         return

@@ -216,7 +216,7 @@ def _build_handlers(
         sweep=lambda _: rounds.sweep(timer_client, observe),
         responder=responder,
     )
-    return _with_clean_up(handlers, partial(delete_unused_copies, client, None, data))
+    return _with_clean_up(handlers, partial(delete_unused_copies, client, None, data))  # None: not in a consortium
 
 
 def _with_clean_up(handlers: Side, clean_up: Callable[[], None]) -> Side:

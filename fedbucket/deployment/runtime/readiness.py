@@ -50,6 +50,7 @@ def _check_table(
 ) -> None:
     """Locate the table, and raise if it lacks a column that the study reads or exceeds the size limits."""
     if table.encoder is not None and table.encoder.reads == "image":
+        # With None as its store, the cache keeps the digests in memory only.
         source = locate_images(folder, client, cache, DigestCache(None, settings.name), after_download=lambda *_: None)
         if Path(source).is_dir() and find_manifest(Path(source)) is None:
             return  # there is no header, and each file is a row

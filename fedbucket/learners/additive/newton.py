@@ -56,10 +56,16 @@ class Newton(ABC):
 
     @abstractmethod
     def own_state(self, start: State) -> State:
-        """Return this solver's additional initial tensors, given the common ones in `start`."""
+        """Return this solver's additional initial tensors, given the common ones in `start`.
+
+        For example, `NoisyNewton` adds its estimate of the curvature, `fit.curvature`.
+        """
 
     def record_loss(self, layout: FitLayout, state: State, total: Total) -> State:
-        """Return the tensors that track the model's loss, from a total that is not yet adjusted for absent sites."""
+        """Return the tensors that track the model's loss, from a total that is not yet adjusted for absent sites.
+
+        For example, `MulticlassNewton` keeps each round's mean loss and the standard deviation of its noise.
+        """
         return {}
 
     def start(self, state: State, noise_sds: Floats) -> State:

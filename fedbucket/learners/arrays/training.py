@@ -80,7 +80,7 @@ class ArrayTraining:
 
         # Differential privacy and secure aggregation need the change in the weights. Other studies send the weights.
         if assignment.mechanism is None and settings.secure_aggregation is None:
-            return Learned({}, metrics, weights=select_floating(after))
+            return Learned({}, metrics, weights=select_floating(after))  # {}: no difference
         with np.errstate(all="ignore"):  # the mechanism replaces a difference that is not finite by 0
             difference = {
                 name: np.asarray(np.subtract(array, before[name], dtype=np.float64))

@@ -113,7 +113,7 @@ def _build_model(files: Mapping[str, bytes]) -> Any:
     architecture: Any = transformers.MODEL_MAPPING[type(config)]
     with _quiet():
         model, loading_info = architecture.from_pretrained(
-            None,
+            None,  # no name or path to load from: the configuration and weights follow
             config=config,
             state_dict=load_safetensors(files[WEIGHTS]),
             dtype=torch.float32,

@@ -73,7 +73,7 @@ class EncoderSite(SumSite):
                 f"left out: {count(len(unreadable), 'image')}, such as {path!r}, which {reason}. "
                 "`fedbucket check` lists all unreadable images"
             )
-        return PreflightResult(notes, {}, frozen=None)
+        return PreflightResult(notes, {}, frozen=None)  # {}: no tensor shapes
 
     def count_unusable_held_out(self) -> int:
         cells = self._read_split().held_out.values[self._encoder.column]

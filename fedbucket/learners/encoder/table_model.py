@@ -82,7 +82,7 @@ class EncoderTableModel(TableModel):
         return self.order_outputs(outputs)
 
     def decide(self, outputs: Floats) -> NDArray[Any]:
-        return np.where(np.isnan(outputs[:, 0]), "", super().decide(outputs))
+        return np.where(np.isnan(outputs[:, 0]), "", super().decide(outputs))  # a row without outputs gets no class
 
 
 def load_head(file: TableModelFile, source: str) -> EncoderTableModel:

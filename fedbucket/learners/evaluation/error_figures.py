@@ -48,7 +48,7 @@ def evaluate_errors(total: ErrorMoments, scale: float = 1.0, largest_error: floa
     rows = total.rows
     clipped_share = divide_sums(total.clipped_rows, rows)
     if clipped_share is None or rows.value < _MIN_ROWS:
-        return gather_metrics({}, rows)
+        return gather_metrics({}, rows)  # {}: all metrics are withheld
     if clipped_share.value > _MAX_CLIPPED_SHARE:
         return gather_metrics({}, rows).model_copy(update={"withheld": CLIPPED})
     evaluation = gather_metrics({"r2": _estimate_r2(total, largest_error)}, rows)

@@ -104,7 +104,7 @@ def _check_mean(parts: Iterable[tuple[Floats, Floats, Floats]]) -> Miscalibratio
     is_ratio_large = lowest_target >= 0 and not is_ratio_near_one
     is_large = is_ratio_large or gap > _NOTABLE_DEVIATIONS * _pool_deviations(target_moments)
     if is_large and gap > _SIGNIFICANT_Z * standard_error:
-        return Miscalibration(None, predicted, observed)
+        return Miscalibration(None, predicted, observed)  # None: a numeric target has no class
     return None
 
 

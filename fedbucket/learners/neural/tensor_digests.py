@@ -47,7 +47,7 @@ def describe_unsupported(tensor: Tensor) -> str | None:
 def digest_of(base: Mapping[str, Tensor]) -> str:
     """Return the hexadecimal SHA-256 of a weight file that holds only `base`, with bfloat16 stored as float32."""
     shapes = {name: (_STORED_AS[tensor.dtype], tuple(tensor.shape)) for name, tensor in base.items()}
-    digest = hashlib.sha256(layout.encode_header(shapes, {}))
+    digest = hashlib.sha256(layout.encode_header(shapes, {}))  # {}: no metadata
     for name in layout.file_order(shapes):
         stored_as, _ = shapes[name]
         for piece in _split_into_pieces(base[name]):

@@ -56,6 +56,7 @@ def to_onnx(model: TableModel, declared: FileFormat | None = None) -> bytes:
 
     exported = helper.make_model(
         helper.make_graph(graph.nodes, f"{table.model} model", inputs, outputs, graph.constants),
+        # The domain "" holds ONNX's standard operators.
         opset_imports=[helper.make_opsetid("", _OPSET), helper.make_opsetid("ai.onnx.ml", graph.ml_opset)],
         ir_version=_IR_VERSIONS[graph.ml_opset],
         producer_name="fedbucket",

@@ -205,7 +205,10 @@ class TableModel:
         raise TaskError(f'an encoder needs table.model = "encoder", got "{self.table.model}"')
 
     def prepare_scoring(self, path: str | Path, keep: Sequence[str]) -> tuple["TableModel", str | Path, Sequence[str]]:
-        """Return the model, the source and the columns to copy, for scoring `path`. A subclass may adapt all three."""
+        """Return the model, the source and the columns to copy, for scoring `path`. A subclass may adapt all three.
+
+        For example, an encoder model that scores a folder of images also copies each image's path to the output.
+        """
         return self, path, keep
 
     def add_onnx_scores(self, graph: "Graph", parsed: dict[str, str]) -> str:

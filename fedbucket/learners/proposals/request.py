@@ -74,7 +74,8 @@ class ModelRequest:
         title: the heading of its options in a command's help.
         options: the options that it adds to `fedbucket new`.
         study_options: the options that it adds to `fedbucket start`.
-        examples: example options for the help of `new`, by their description.
+        examples: example options for the help of `new`, by their description, such as
+            {"Classify texts": "--text note --target diagnosis"}.
         reads_images: whether a site's data may be a folder of images.
     """
 
@@ -101,7 +102,10 @@ class ModelRequest:
 
     @property
     def names_outcome(self) -> bool:
-        """Whether the request itself says which column is the outcome, so that none is guessed."""
+        """Whether the request itself says which column is the outcome, so that none is guessed.
+
+        For example, a survival request does so with `--event died=yes`.
+        """
         return False
 
     @property
@@ -129,7 +133,10 @@ class ModelRequest:
         raise RequestError("model", "this kind of study is proposed from data files, not from a schema")
 
     def adapt_to_roster(self, table: Table, examples: Mapping[str, int], is_private: bool) -> Table:
-        """Return the table adapted to the clients. `examples` has each client's declared rows."""
+        """Return the table adapted to the clients. `examples` has each client's declared rows.
+
+        For example, a regression with site effects lists the clients' ids in `site_effects`.
+        """
         return table
 
     def count_rounds(self, table: Table, is_private: bool) -> int:
@@ -138,7 +145,10 @@ class ModelRequest:
 
     @property
     def files(self) -> dict[str, bytes]:
-        """The contents of the files to write beside federation.toml, by name."""
+        """The contents of the files to write beside federation.toml, by name.
+
+        For example, a validation study writes the model to validate as "validated.safetensors".
+        """
         return {}
 
     def expect_event_rate(self, proposal: SchemaProposal) -> float | None:
@@ -161,6 +171,8 @@ class ModelRequest:
     def complete_draft(cls, content: dict[str, Any], examples: Mapping[str, Any], changed: Collection[str]) -> None:
         """Add this kind's defaults to `content`, the unvalidated settings of a consortium's study, in place.
 
+        For example, a baseline table without noise gives each category a level for its missing values.
+
         Args:
             examples: the number of rows that each client declares.
             changed: the paths of the settings that the user has set.
@@ -181,5 +193,8 @@ class ModelRequest:
 
     @classmethod
     def needs_all_clients(cls, content: Mapping[str, Any]) -> bool:
-        """Return whether a study with these unvalidated settings should have every client in its quorum."""
+        """Return whether a study with these unvalidated settings should have every client in its quorum.
+
+        For example, a regression without noise should, so that it equals a fit on the pooled rows of all sites.
+        """
         return False

@@ -120,7 +120,7 @@ class RegressionTableModel(TableModel):
 
     def at_horizon(self, horizon: float, own_rows: Any = None) -> TableModel:
         if own_rows is None or not self.needs_own_rows:
-            return self.with_baseline(horizon, None)
+            return self.with_baseline(horizon, None)  # None: without a site's rows
         with open_as_file(own_rows, "own_rows") as path:
             return self.with_baseline(horizon, read_split(path, self.table).training)
 

@@ -115,7 +115,7 @@ def _list_lines(
     sizes = []
     for groups in parts:
         sizes.append(reconcile_sizes([group.size for group in groups], unlisted_group, threshold))
-    lines = [_make_line("", "count", list(chain(*sizes)))]
+    lines = [_make_line("", "count", list(chain(*sizes)))]  # "": the group sizes belong to no column
 
     for name, column in study.table.columns.items():
         if not isinstance(column, Category):

@@ -65,7 +65,7 @@ def present_counts(settings: FederationSettings, summary: Mapping[str, Any]) -> 
     table = _tabulate_eligible(eligible, summary, names)
     return StudyResult(
         "Count",
-        Answer("", total, after),
+        Answer("", total, after),  # "": no text before the emphasised total
         exhibits=(table,),
         methods=methods,
         last_stage="Eligible",

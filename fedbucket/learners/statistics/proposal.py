@@ -34,7 +34,7 @@ class StatisticsRequest(ModelRequest):
     study_options: ClassVar[Sequence[Option]] = (
         Option(
             "--statistics",
-            None,
+            None,  # sets no field: the flag only selects the kind of study
             f"Describe the table's columns, at ε = {STATISTICS_EPSILON:g}.",
             type=bool,
             selects="statistics",

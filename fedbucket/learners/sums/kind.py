@@ -107,7 +107,10 @@ class SumKind(ModelKind):
 
     @classmethod
     def usable_rows(cls, table: Table, rows: Columns) -> Columns:
-        """Return the rows that the fit uses. The decision on a row must depend only on that row's values."""
+        """Return the rows that the fit uses. The decision on a row must depend only on that row's values.
+
+        For example, a regression uses only complete rows.
+        """
         return rows
 
     @classmethod
@@ -299,7 +302,10 @@ class SumKind(ModelKind):
         return self.read_predictor(self.table, state)
 
     def mark_rows(self, rows: Columns, client: str) -> Columns:
-        """Label training rows with their client, if the model's sums depend on the site."""
+        """Label training rows with their client, if the model's sums depend on the site.
+
+        For example, a regression with site effects must know which site's effect applies to the rows.
+        """
         return rows
 
     def summarize_block(self, rows: Columns) -> Floats:
@@ -312,11 +318,17 @@ class SumKind(ModelKind):
         return np.zeros(0)
 
     def mark_block(self, rows: Columns, summary: Floats) -> Columns:
-        """Attach facts about the whole table to a block's training rows. `summary` totals `summarize_block`."""
+        """Attach facts about the whole table to a block's training rows. `summary` totals `summarize_block`.
+
+        For example, a regression marks the rows with `OUTCOME_VARIES` if the site has both zero and non-zero responses.
+        """
         return rows
 
     def localize(self, model: Predictor, client: str) -> Predictor:
-        """Return the model that predicts for a client's own rows."""
+        """Return the model that predicts for a client's own rows.
+
+        For example, an additive model with site effects applies that client's effect.
+        """
         return model
 
     def list_splits(self) -> list[SplitBy]:

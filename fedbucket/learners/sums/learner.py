@@ -91,7 +91,8 @@ class SumLearner(ABC):
         adds_up: whether a table can be summed block by block, as a table larger than memory requires. That is, adding
             `row_sum` over the blocks and applying `finish_sum` gives the `row_sum` of the whole table, provided that no
             person's rows are spread over several blocks.
-        needs_all_rows: the reason to show if `adds_up` is false.
+        needs_all_rows: the reason to show if `adds_up` is false. For example, the risk sets of an exact Cox model do
+            not add up over blocks.
     """
 
     adds_up = False
@@ -123,11 +124,17 @@ class SumLearner(ABC):
         """Return the tensors that a round changes. `total` is None for a void round."""
 
     def for_site(self, client: str) -> "SumLearner":
-        """Return the learner that `client` uses. Override this if a sum depends on which site computes it."""
+        """Return the learner that `client` uses. Override this if a sum depends on which site computes it.
+
+        For example, the additive learner remembers the client, to apply that site's effect.
+        """
         return self
 
     def select_scored(self, state: State, rows: Columns) -> Columns:
-        """Return the rows that the state's model can score. The decision on a row depends only on that row."""
+        """Return the rows that the state's model can score. The decision on a row depends only on that row.
+
+        For example, a validation drops a row if the model would take the logarithm of a negative input.
+        """
         return rows
 
     def row_sum(self, round_: int, state: State, split: Split) -> Floats:
@@ -147,7 +154,10 @@ class SumLearner(ABC):
         return total * ROW_NORM
 
     def finish_sum(self, round_: int, total: Floats) -> Floats:
-        """Return a client's sum, given the total of `row_sum` over its blocks."""
+        """Return a client's sum, given the total of `row_sum` over its blocks.
+
+        For example, an exact regression stores each number as several digits, and propagates their carries here.
+        """
         return total
 
     def _sum_finite_rows(self, round_: int, state: State, rows: Columns) -> Floats:
@@ -176,7 +186,10 @@ class SumLearner(ABC):
         return first_sum + second_sum
 
     def divide(self, rows: Columns) -> Iterator[Columns]:
-        """Yield the chunks in which `sum_rows` gets the rows."""
+        """Yield the chunks in which `sum_rows` gets the rows.
+
+        For example, a count without noise takes all rows as one chunk, so that no person is counted twice.
+        """
         return rows.chunks()
 
     def advance(self, round_: int, state: State, total: Total | None) -> State:

@@ -18,7 +18,7 @@ class ReportKind(SumKind):
     """A study whose last round gives its results. Nothing is predicted.
 
     Attributes:
-        result_name: a plural noun for the study's results, used in errors.
+        result_name: a plural noun for the study's results, used in errors, such as "descriptive statistics".
     """
 
     result_name: ClassVar[str]

@@ -88,7 +88,7 @@ class LazyTensors(Mapping[str, NDArray[Any]]):
                     tensors[name] = header.tensors[stored_name]
                     self.tied[name] = stored_name
         for name, tensor in tensors.items():
-            numpy_dtype = layout.decode(tensor.dtype, b"").dtype
+            numpy_dtype = layout.decode(tensor.dtype, b"").dtype  # decode no data, only to learn the dtype
             self.outline[name] = _outline(tensor.shape, numpy_dtype)
             self._readers[name] = partial(self._read_tensor, tensor, header.data_begin)
 

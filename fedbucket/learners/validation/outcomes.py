@@ -99,12 +99,19 @@ class OutcomeSums(ABC):
         return np.zeros(0)
 
     def read_location(self, state: State, total: Total) -> State:
-        """Return the tensors that the locating round's total changes."""
+        """Return the tensors that the locating round's total changes.
+
+        For example, `ClassSums` places the bins of the risks, and `ValueSums` sets the limit at which errors are
+        clipped.
+        """
         return {}
 
     @abstractmethod
     def measure(self, state: State, predictions: Floats, rows: Columns) -> Floats:
-        """Return the sum of the last round."""
+        """Return the sum of the last round.
+
+        For example, `ValueSums` sums the clipped prediction errors.
+        """
 
     @abstractmethod
     def report(self, state: State, total: Total) -> Findings:

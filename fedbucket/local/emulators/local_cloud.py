@@ -127,7 +127,7 @@ class LocalCloud:
         if not federation.settings.is_external:
             with Pool(federation, run) as pool:
                 results.write_rounds(federation, run, pool, self._started_at)
-                return write_results(federation, run, pool, Progress(None, 0), emulated)
+                return write_results(federation, run, pool, Progress(None, 0), emulated)  # None: print no progress
 
         # Read the emulated bucket, because the local copy lacks the objects' creation times.
         content, lines = read_bucket(open_store(self.parent_bucket), federation.settings.name)

@@ -97,7 +97,7 @@ def parse_log_line(text: str) -> Iterator[dict[str, Any]]:
 
 def copy_objects(source: Store, target: Store) -> None:
     """Copy the objects that `target` lacks, except misnamed uploads, whose keys may not be valid file paths."""
-    present = {info.key for info in target.list("")}
+    present = {info.key for info in target.list("")}  # "": the whole bucket
     buffer = memoryview(bytearray(_BUFFER_BYTES))
     for info in source.list(""):
         if info.key in present or keys.is_unknown_upload(info.key):

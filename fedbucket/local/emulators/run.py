@@ -122,6 +122,7 @@ def _compare_with_local(folder: FederationFolder, run: RunFolder, model: bytes, 
     embedded.path.mkdir()
     progress.note("running the study again without emulators, to compare the models")
     with lock_run(embedded), Pool(folder, embedded) as pool:
+        # With None as its stream, `Progress` prints nothing.
         LocalFederation(folder, embedded, pool, Queue(chaos=None), Progress(None, 0)).run(model)
     lines = read_rounds(embedded.rounds)
     is_same_model = results.final_model(run) == results.final_model(embedded)

@@ -50,7 +50,7 @@ class BucketRecorder:
     def _show(self, key: keys.Key | None) -> None:
         match key:
             case keys.Model(_, round_) if round_ > 0:
-                self._progress.evaluated(round_ - 1, {})
+                self._progress.evaluated(round_ - 1, {})  # {}: no metrics
             case keys.Receipt(_, round_, client):
                 self._answers[round_].add(client)
                 self._progress.answered(round_, self._answers[round_], self._list_participants(round_))

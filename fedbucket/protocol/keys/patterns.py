@@ -50,7 +50,7 @@ def _resolve(pattern: str, fields: dict[str, Any]) -> tuple[str, dict[str, Any]]
 class BaseKey:
     """A key. Subclasses are dataclasses whose fields fill `pattern`, and `str()` gives the key's text."""
 
-    pattern: ClassVar[str]
+    pattern: ClassVar[str]  # such as "{federation}/checkpoints/{round:06d}/{number:04d}.safetensors"
 
     def __str__(self) -> str:
         fields = vars(self)

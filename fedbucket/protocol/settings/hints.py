@@ -95,6 +95,7 @@ def _suggest_name(schema: Mapping[str, Any], path: Path) -> str | None:
     similar_names = get_close_matches(name, valid_names, n=1)
     if similar_names:
         return f'did you mean "{similar_names[0]}"?'
+    # The path () is the top level of the file.
     sections = [section for section in _list_valid_names(schema, ()) if name in _list_valid_names(schema, (section,))]
     if sections:
         return f'did you mean "{name}" in [{sections[0]}]?'

@@ -100,7 +100,7 @@ class AzureStore(CloudStore):
 
     def __init__(self, account: str, container: str, prefix: str = "", identity: _Identity | None = None) -> None:
         super().__init__(f"az://{account}/{container}", prefix)
-        client = self._call("", lambda: _connect(account, _credential(identity)), StoreError)
+        client = self._call("", lambda: _connect(account, _credential(identity)), StoreError)  # "": no object key
         self._container = client.get_container_client(container)
         self._pipeline = _make_pipeline(self._container.credential)
 
@@ -205,13 +205,13 @@ class AzureStore(CloudStore):
             if response.status_code >= HTTPStatus.BAD_REQUEST:
                 raise HttpResponseError(response=response)
 
-        self._retry("", clear)
+        self._retry("", clear)  # "": no object key
 
     def caller(self) -> str:
         credential = self._container.credential
         if not hasattr(credential, "get_token"):
             return "whoever has the account's key"
-        token = self._call("", lambda: credential.get_token(_SCOPE).token, StoreError)
+        token = self._call("", lambda: credential.get_token(_SCOPE).token, StoreError)  # "": no object key
         payload = token.split(".")[1]  # a JWT is header.payload.signature
         padding = "=" * (-len(payload) % 4)  # base64 needs a multiple of four characters, and a JWT omits the padding
         claims = json.loads(base64.urlsafe_b64decode(payload + padding))

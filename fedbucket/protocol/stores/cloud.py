@@ -136,7 +136,10 @@ class CloudStore(ABC):
 
     @abstractmethod
     def _protection(self, name: str) -> Protection:
-        """Read the bucket's protection against loss. `name` is a newly created object."""
+        """Read the bucket's protection against loss. `name` is a newly created object.
+
+        For example, `S3Store` reads whether versioning is enabled.
+        """
 
     def _overwrite(self, name: str, file: BinaryIO, size: int) -> None:
         raise StoreError(f"{self.url}: this store cannot replace an object: write a local file, and upload it")
@@ -159,7 +162,7 @@ class CloudStore(ABC):
         Args:
             key: a newly created object, because Azure reveals versioning only on such an object.
         """
-        return self._retry("", partial(self._protection, self._name(key)))
+        return self._retry("", partial(self._protection, self._name(key)))  # "": an error names only the bucket
 
     def find_missing_trigger(self, key: str) -> str | None:
         """Return why a new object at `key` would trigger no cloud function.

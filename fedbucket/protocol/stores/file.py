@@ -73,7 +73,7 @@ class FileStore:
             return file.read()
 
     def stat(self, key: str) -> ObjectInfo:
-        with self._open(key, None) as file:
+        with self._open(key, None) as file:  # None: any version
             return self._info(key, _read_settled_status(partial(os.fstat, file.fileno())))
 
     def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:

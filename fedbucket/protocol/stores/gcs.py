@@ -53,7 +53,7 @@ class GcsStore(CloudStore):
 
     def __init__(self, bucket: str, prefix: str = "", identity: AzureInGoogle | None = None) -> None:
         super().__init__(f"gs://{bucket}", prefix)
-        self._client: Any = self._call("", lambda: connect(identity), StoreError)
+        self._client: Any = self._call("", lambda: connect(identity), StoreError)  # "": no object key
         self._bucket = self._client.bucket(bucket)
         self._http = self._client._http  # the SDK hides response headers, and we need `Date`
         stream_uploads(self._http)
@@ -143,7 +143,7 @@ class GcsStore(CloudStore):
         return type(credentials).__name__
 
     def find_missing_trigger(self, key: str) -> str | None:
-        notifications = self._retry("", lambda: list(self._bucket.list_notifications(**_NO_RETRY)))
+        notifications = self._retry("", lambda: list(self._bucket.list_notifications(**_NO_RETRY)))  # "": no object key
         topics = set()
         for notification in notifications:
             if self._name(key).startswith(notification.blob_name_prefix or ""):

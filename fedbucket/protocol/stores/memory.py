@@ -63,7 +63,7 @@ class MemoryStore:
         return stored.data
 
     def stat(self, key: str) -> ObjectInfo:
-        stored = self._get(key, None)
+        stored = self._get(key, None)  # None: any version
         return ObjectInfo(key, len(stored.data), stored.version, stored.created, self._clock())
 
     def read_into(self, key: str, offset: int, buffer: memoryview, version: str | None = None) -> None:

@@ -67,7 +67,7 @@ class S3Store(CloudStore):
     def __init__(self, bucket: str, prefix: str = "") -> None:
         super().__init__(f"s3://{bucket}", prefix)
         self._bucket = bucket
-        self._client: Any = self._call("", _connect, StoreError)
+        self._client: Any = self._call("", _connect, StoreError)  # "": no object key
         # A second client, for large bodies. urllib3 sends each block of a body under the connect timeout, so this
         # client has a longer one.
         self._uploader: Any = _connect(_SETTINGS.merge(Config(connect_timeout=READ)))

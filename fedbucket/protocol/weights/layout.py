@@ -127,7 +127,7 @@ def read_layout(
     elif length <= _MAX_CACHED_HEADER:
         metadata, tensors = _parse_short_header(header)
     else:
-        metadata, tensors = _parse_header(header, {})
+        metadata, tensors = _parse_header(header, {})  # {}: an empty cache of parsed tensors
 
     data_begin = _LENGTH_BYTES + length
     _check_contiguous(tensors.values(), size - data_begin)
@@ -259,7 +259,7 @@ def fits(dtype: str, value: float) -> bool:
 
 @lru_cache(maxsize=64)  # a model's header is read several times for each client
 def _parse_short_header(header: bytes) -> tuple[Mapping[str, str], Mapping[str, Tensor]]:
-    metadata, tensors = _parse_header(header, {})
+    metadata, tensors = _parse_header(header, {})  # {}: an empty cache of parsed tensors
     return MappingProxyType(metadata), MappingProxyType(tensors)
 
 

@@ -47,7 +47,7 @@ _NOISE_REMEDY = "Train fewer weights, or tune {section}.learning_rate and privac
 def present_comparison(run: RunFacts, summary: Mapping[str, Any]) -> StudyResult:
     """Return the report's content on the models' metrics: on the common test set, at each site, and by round."""
     if run.rounds and not run.trained:  # an untrained model's metrics are meaningless
-        return StudyResult("")
+        return StudyResult("")  # no title and no content
     fields = parse_run_summary(summary)
     metrics = list_site_metrics(run)
     site_tables = [tabulate_sites(run, name) for name in metrics]

@@ -30,7 +30,7 @@ class RunBucket(FileStore):
             booted: the machine's boot time, in seconds since 1970. If the run has written an object since then,
                 there has been no power failure since its last write, and nothing is checked.
         """
-        objects = sorted(self.list(""), key=lambda info: info.created)
+        objects = sorted(self.list(""), key=lambda info: info.created)  # "": the whole bucket
         if objects and objects[-1].created < booted:
             for info in dropwhile(self._is_intact, objects):
                 self.remove(info.key)

@@ -61,7 +61,7 @@ def _format_file(records: Recorded, run: str, federation: str | None, suffix: st
 
         model = find_table_model(run, federation)
         model.require_fitted(records.run.name)
-        return to_onnx(model, None)
+        return to_onnx(model, None)  # None: without a site's `[file]` section
     raise RequestError("path", f"expected .docx, .html, .safetensors, .onnx, or a folder for CSV and SVG, got {suffix}")
 
 

@@ -171,7 +171,8 @@ class RunFolder:
     def check_capacity(self, size: int) -> None:
         """Check that the buckets can hold `size` bytes.
 
-        This is a hook for subclasses. A run on disk needs no check, because it loses no data if the disk fills up.
+        For example, `MemoryRun` raises RunStopped if `size` exceeds this machine's memory.
+        A run on disk needs no check, because it loses no data if the disk fills up.
         """
 
     @property

@@ -120,7 +120,7 @@ def summarize_review(review: Review) -> ReviewSummary:
 
 def name_kind(settings: FederationSettings) -> str:
     """Return the title of a study's result, such as "Odds ratios"."""
-    return kind_of(settings).present({}).title
+    return kind_of(settings).present({}).title  # {}: the title needs no results
 
 
 def shorten(text: str, most_words: int) -> str:
@@ -137,7 +137,7 @@ def _describe_question(settings: FederationSettings) -> SummaryLine:
     question = full_stop(kind_of(settings).describe().model)
     table = settings.table
     if table is None:
-        return SummaryLine("", question, ("The code decides what is read.",))
+        return SummaryLine("", question, ("The code decides what is read.",))  # "": no emphasised start
     notes = list(_name_columns(table))
     if table.include:
         notes.append(f"Only rows where {describe_criteria(table.include)}.")

@@ -224,7 +224,7 @@ class _NeighbouringData:
 
     def _train_without_noise(self, present: bool) -> NDArray[np.float64]:
         settings = self._mechanism.settings
-        model = layout.dump(self._model, {})
+        model = layout.dump(self._model, {})  # {}: no metadata
         agreement = client_settings(self._mechanism, self._client).agreement[0]
         full_batch = self._mechanism.whole_step
         assignment = Assignment(agreement, settings, round=0, model=model, mechanism=full_batch, saves=NO_CHECKPOINTS)

@@ -128,7 +128,7 @@ def _detect_decimal(detection: Detection, names: Sequence[str]) -> None:
     is_undeclared = original.decimal is None and original.thousands is None
     if is_undeclared and proving_columns:
         if proving_columns[","] > proving_columns["."]:
-            detection.declare(None, decimal=",")
+            detection.declare(None, decimal=",")  # None: for the whole file
         elif separator == ";":  # without a declared mark, a file with semicolons has its 1,234 read as 1.234
             detection.declare(None, decimal=".")
 
@@ -240,7 +240,7 @@ def _detect_dates(detection: Detection, agreed: Mapping[str, str | None], is_agr
 def _need_no_format(texts: Mapping[str, int]) -> bool:
     """Return whether all texts are dates that need no format. Dotted dates may need one, to put the month first."""
     cells = sum(texts.values())
-    if cells == 0 or count_dates(texts, None) != cells:
+    if cells == 0 or count_dates(texts, None) != cells:  # None: without a format
         return False
     has_dotted_date = any(text[:1].isdigit() and "." in text[:3] for text in texts)
     return not has_dotted_date
@@ -277,7 +277,7 @@ def _detect_encoding(detection: Detection, table: Table) -> None:
                 matches[encoding] += 1
     best = max(_ENCODINGS, key=lambda encoding: matches[encoding])
     if matches[best]:
-        detection.declare(None, encoding=best)
+        detection.declare(None, encoding=best)  # None: for the whole file
         detection.is_needed = True
 
 

@@ -63,7 +63,7 @@ class ArrowText(ArrowColumn):
         if values is None:
             decimal_marks = ".,".replace(thousands, "")
             is_plain = compute.match_substring_regex(cells, f"^-?[0-9]+([{decimal_marks}][0-9]+)?$")
-            plain = compute.if_else(is_plain, cells, None)
+            plain = compute.if_else(is_plain, cells, None)  # the other cells become null
             if "," in decimal_marks:
                 plain = compute.replace_substring(plain, ",", ".")
             values = _to_floats(plain)

@@ -217,7 +217,7 @@ def _parse_levels(raw: RawColumn, column: Category, renamed: Mapping[str, str], 
     """Match each cell with an agreed level, after applying the site's `renamed` levels and missing-value `codes`."""
     index_by_text, index_by_key = index_levels(column.levels)
     unlisted = len(column.levels)  # the index of every text that matches no level
-    replacement_by_key = dict.fromkeys(codes - {""}, "")
+    replacement_by_key = dict.fromkeys(codes - {""}, "")  # a missing-value code becomes an empty cell
     replacement_by_key |= {level_key(text): level for text, level in renamed.items()}
 
     texts, indices = raw.distinct()

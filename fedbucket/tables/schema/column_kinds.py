@@ -199,6 +199,7 @@ def find_shared_format(sites: Sites, name: str) -> dict[str, str]:
     for iso_by_text in sites.standardise(name, is_target=False):
         examples += [(text, iso) for text, iso in islice(iso_by_text.items(), _DATE_EXAMPLES) if iso]
     for date_format in FORMATS:
+        # The format None reads ISO dates.
         if all(cell_to_day(text, date_format) == cell_to_day(iso, None) for text, iso in examples):
             return {"format": date_format} if date_format else {}
     return {}

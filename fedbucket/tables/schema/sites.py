@@ -327,7 +327,7 @@ def _holds_dates(detection: Detection, name: str) -> bool:
 
 def _standardise_numbers(detection: Detection, name: str) -> dict[str, str]:
     mark = thousands_mark(detection.declared, name, detection.survey.separator)
-    standard = dict.fromkeys(detection.survey.values[name], "")
+    standard = dict.fromkeys(detection.survey.values[name], "")  # "" stands for a missing value
     for text in detection.survey.present(name):
         value = parse_number(text, mark)
         # Plain digits stay as they are, because a float would lose leading zeros and round a long identifier.
@@ -336,7 +336,7 @@ def _standardise_numbers(detection: Detection, name: str) -> dict[str, str]:
 
 
 def _standardise_dates(detection: Detection, name: str) -> dict[str, str]:
-    standard = dict.fromkeys(detection.survey.values[name], "")
+    standard = dict.fromkeys(detection.survey.values[name], "")  # "" stands for a missing value
     for text in detection.survey.present(name):
         day = parse_day(text, detection.date_format(name))
         if math.isnan(day):

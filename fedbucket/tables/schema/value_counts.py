@@ -192,7 +192,7 @@ def find_number_range(counts: ValueCounts) -> list[float] | None:
 
 def propose_date(counts: ValueCounts) -> dict[str, Any] | None:
     """Return the settings of a column of ISO dates; None for any other column."""
-    days = _find_range({text: cell_to_day(text, None) for text in counts.words}, counts)
+    days = _find_range({text: cell_to_day(text, None) for text in counts.words}, counts)  # None: the ISO format
     if days:
         return {"kind": "date", "range": [date.fromordinal(int(end)).isoformat() for end in days]}
     return None

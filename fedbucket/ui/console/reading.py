@@ -64,7 +64,7 @@ class Reading:
 
         client = replace(
             member.client,
-            state=self.view(member.state, ""),
+            state=self.view(member.state, ""),  # "": list the whole bucket only once
             open_parent=open_parent,
             known_entries=None,  # drop the cached ledger entries, so that the ledger is read from the snapshot
         )

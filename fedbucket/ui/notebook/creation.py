@@ -105,7 +105,7 @@ def new(
         study.run().result.estimates.frame()
     """
     model_options: dict[str, Any] = {key: value for key, value in options.items() if value is not None}
-    with wrap_user_errors("tables"), naming_arguments({}):
+    with wrap_user_errors("tables"), naming_arguments({}):  # {}: no model-specific options to rename
         _check_plain_arguments({"site": site, "target": target, "model": model, "person": person, "name": name}, task)
         request_class = choose_request_class(model, model_options)
         columns = _list_texts("inputs", inputs)

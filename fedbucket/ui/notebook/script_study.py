@@ -96,7 +96,7 @@ def new_from_model(
 def _add_model(request: ExternalRequest, model: Any, name: str) -> ExternalRequest:
     """Return the request with the model's weights and, for a PyTorch module, its untrained and tied tensors."""
     if not callable(model):
-        return replace(request, weights=layout.dump(flatten_tree(model), {}))
+        return replace(request, weights=layout.dump(flatten_tree(model), {}))  # {}: no metadata
     initial = describe_module(model, draft_settings(name, request))
     # Batch statistics are recognised by their names, so only the other untrained tensors must be declared.
     undetected = set(initial.untrained) - list_statistics(initial.untrained)

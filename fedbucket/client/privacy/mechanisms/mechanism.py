@@ -69,7 +69,10 @@ class Mechanism(ABC):
 
     @property
     def events(self) -> tuple[PrivacyEvent, ...]:
-        """All privacy events of one round."""
+        """All privacy events of one round.
+
+        For example, the Ornstein-Uhlenbeck mechanism has a second event if it also shares a noised metric.
+        """
         return (self.event,)
 
     @property

@@ -67,7 +67,7 @@ def save_adapter(
             with task.blamed("saving the base"):
                 save_base(build_trained_base(task, adapted), scratch, folder)
         if other_weights:
-            (scratch / OTHER_WEIGHTS).write_bytes(layout.dump(arrays_of(other_weights), {}))
+            (scratch / OTHER_WEIGHTS).write_bytes(layout.dump(arrays_of(other_weights), {}))  # {}: no metadata
         (folder / OTHER_WEIGHTS).unlink(missing_ok=True)
         _move_files(scratch, folder, personalized_for)
     return list(other_weights)

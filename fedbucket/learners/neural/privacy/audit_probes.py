@@ -72,6 +72,7 @@ def make_probes(rows: int, count: int, seed: int) -> Iterator[Probe]:
     """
     generator = torch.Generator().manual_seed(seed)
     for number in range(count):
+        # The shape () draws a single number.
         tokens, width, hidden = (int(torch.randint(5, 40, (), generator=generator)) for _ in range(3))
         distinct_rows = torch.randn(_DISTINCT_ROWS, tokens, width, generator=generator)
         first_layer = nn.Linear(width, hidden)

@@ -97,7 +97,7 @@ def _try_vectorised(general: GeneralPath, row: Row) -> bool:
     states_before = describe_numpy_and_python()
     with torch.no_grad():
         trial_batch = fill_slots(inputs, np.array([0, PADDING_SLOT]))  # the row and one empty slot
-        _score_pass(general, Taps({}), trial_batch)
+        _score_pass(general, Taps({}), trial_batch)  # {}: no parameter is watched
     return not general.has_own_generators and describe_numpy_and_python() == states_before
 
 

@@ -52,6 +52,7 @@ def _count_associations(terms: TermTable) -> Answer:
     reported = [effect for effect in effects if effect is not None]
     outcome = describe_outcome(terms.design.table, terms.names)
     if not reported:
+        # The sentence opens with its emphasised part, so the text before that is "".
         return Answer("", f"No {terms.measure} can be given", f" for {outcome}.")
     intervals = [effect.ends for effect in reported]
     significant = sum(not low <= no_effect <= high for low, high in intervals)
@@ -85,6 +86,7 @@ def _describe_main_effect(terms: TermTable, main: str) -> Answer:
         if effect is not None:
             effects[term] = effect
     if not effects:
+        # The sentence opens with its emphasised part, so the text before that is "".
         return Answer("", f"No {terms.measure} can be given", f" for {subject}.")
 
     adjusted = _describe_adjustment(terms, len(design.inputs) - 1)

@@ -248,7 +248,7 @@ def find_median(points: Sequence[CurvePoint]) -> MedianSurvival:
             return MedianSurvival(previous_time + share * (point.time - previous_time), low, high)
         previous_time = point.time
         previous_survival = point.survival
-    return MedianSurvival(None, low, high)
+    return MedianSurvival(None, low, high)  # the curve ends before it reaches the median
 
 
 def _format_median(median: MedianSurvival) -> str:

@@ -59,7 +59,7 @@ def object_finalized(resource: Mapping[str, Any]) -> Notification:
         "publish_time": published,
     }
     body = {"message": message, "subscription": "projects/emulator/subscriptions/objects"}
-    (created,) = from_gcs({}, body)
+    (created,) = from_gcs({}, body)  # {}: no HTTP headers
     return Notification({"Content-Type": "application/json"}, body, created)
 
 
@@ -88,7 +88,7 @@ def blob_created(logged: Mapping[str, Any]) -> dict[str, Any]:
 def event_grid(event: Mapping[str, Any]) -> Notification:
     """Wrap an Event Grid event as a notification."""
     (created,) = from_event_grid(event)
-    return Notification({}, event, created)
+    return Notification({}, event, created)  # {}: no HTTP headers
 
 
 def queue_message(event: Mapping[str, Any], copy: int, dequeue_count: int) -> dict[str, Any]:

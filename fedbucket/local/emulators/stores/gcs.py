@@ -185,7 +185,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         received = self.storage.get_resumable_byte_count(session)
         if self.command == "DELETE":
             self.storage.resumable.pop(session, None)
-            self._respond(_HTTP_CANCELLED, {})
+            self._respond(_HTTP_CANCELLED, {})  # {}: the JSON body
         elif session in self.storage.finished:
             self._respond(200, self.storage.finished[session])
         elif session not in self.storage.resumable:
@@ -207,7 +207,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         is_repeated = bool(body) and end <= received
         if has_gap or is_repeated:
             headers = {"Range": f"bytes=0-{received - 1}"} if received else {}
-            self._respond(_RESUME_INCOMPLETE, {}, headers)
+            self._respond(_RESUME_INCOMPLETE, {}, headers)  # {}: the JSON body
             return
         if completes_upload(content_range, received, end - received):
             error_status = self._check_upload_end(session, end)
