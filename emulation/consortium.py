@@ -176,7 +176,7 @@ def run_consortium(out: Path, studies: Mapping[str, str] = STUDIES, subject: Sub
         hosts = []
         for party in ("parent", *MEMBERS):
             hosts += _deploy(root, party, cloud_variables, router, running, encoders=subject.encoders)
-        for client in MEMBERS:  # wait until its functions have copied its offer of births to the parent's bucket
+        for client in MEMBERS:  # wait until its functions have copied its offer of the table "births" to the parent
             _wait_for(PARENT, str(keys.Offer("cardio", client, "births", number=0)), root)
 
         drafted_studies = {study: options for study, options in studies.items() if "--from" not in options}

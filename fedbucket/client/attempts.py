@@ -75,7 +75,7 @@ def attempting(state: Store, federation: str, round_: int, time_limit: float) ->
             try:
                 _append_marker(state, federation, round_, failed=None)
             except StoreError as error:
-                log.warning("%s: round %d: could not record the start of this attempt: %s", federation, round_, error)
+                log.warning("%s: round %d: could not record that training still runs: %s", federation, round_, error)
 
     renewal_thread = Thread(target=renew, daemon=True)
     if time_limit:
@@ -96,7 +96,7 @@ def attempting(state: Store, federation: str, round_: int, time_limit: float) ->
 
 
 def is_attempt_running(state: Store, federation: str, round_: int, time_limit: float) -> bool:
-    """Return whether training may still be running: it started or saved within `time_limit` seconds.
+    """Return whether training may still be running: a marker or checkpoint is younger than `time_limit` seconds.
 
     Training does not count as running if its process saved a checkpoint and shut down on request. If an attempt and a
     checkpoint have the same timestamp, the attempt counts as newer.

@@ -57,6 +57,7 @@ class Simulator(Executor):
         gc.freeze()  # otherwise each collection would scan all imports and all clients' settings
 
     def fit(self, model: int, base: int = 0) -> None:
+        """Limit the processes to what fits into memory, given the bytes of a global model and of its frozen base."""
         if self._forkable_run is not None:
             self._processes = count_fitting_workers(self._processes, model, base)
 
@@ -76,7 +77,7 @@ class Simulator(Executor):
             return
         jobs = self._jobs
         self._jobs = []
-        self._forkable_run.created.clear()
+        self._forkable_run.created.clear()  # empty the log of new bucket objects, which only forks read
         own_jobs, *other_jobs = self._divide(jobs)
         forks: list[Fork] = []
         try:

@@ -17,7 +17,7 @@ MIN_MASKED_CLIENTS = 3  # with only two clients, each could subtract its own upd
 ADDITIONS: Mapping[str, Any] = {"pairs": "auto", "site_effects": True}
 """The settings of `[table]` that only the default (additive) model reads, with their values in a new study."""
 TARGET_SETTINGS = ("link", "exposure_column", "never_negative", "solver")
-"""The settings of `[table]` that describe one target. They are dropped when the target or the model changes."""
+"""The settings of `[table]` that are chosen for one target. Most are dropped when the target or the model changes."""
 
 
 def choose_epsilon(model: str, source_model: str | None = None, inherited: float | None = None) -> float:

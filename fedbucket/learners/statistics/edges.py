@@ -12,7 +12,7 @@ from fedbucket.protocol.settings import Date, Numeric
 from fedbucket.tables.rows.encoding import Floats, range_ends
 
 BINS = 10
-EQUAL_EDGES = 2 * BINS + 3  # an upper bound on the number of edges that `round_edges` returns
+EQUAL_EDGES = 2 * BINS + 3  # an upper bound on the number of edges that `round_edges` returns for `BINS` bins
 NARROW = 0.02  # a bin narrower than this share of the widest one is taken to hold one repeated value
 
 

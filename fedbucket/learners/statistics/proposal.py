@@ -74,7 +74,7 @@ class StatisticsRequest(ModelRequest):
         if not scope.is_private and not self.only_counts:
             table = build_table(add_missing_levels(table.model_dump(mode="json")), fields={"by": "by"})
         if scope.target is None:  # the target is only a placeholder, and excludes no rows
-            proposal = replace(proposal, rare=(), unknown=0)
+            proposal = replace(proposal, rare=(), unknown=0)  # report no rare classes and no rows without a target
         return replace(proposal, table=table)
 
     def propose_from_schema(self, schema: Table, scope: Scope) -> Table:

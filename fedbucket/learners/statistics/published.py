@@ -45,7 +45,8 @@ def read_statistics(store: Store, kind: SumKind, round_: int, table: Table | Non
     if absences is None:
         clients = starting_clients(store, settings)
     else:
-        # `missed` counts the rounds that each client missed, by their purpose.
+        # Keep the clients that missed no round that determines the result. Such rounds are recorded as "fitting",
+        # even in a study that fits no model.
         clients = [client for client in settings.roster if "fitting" not in absences.missed.get(client, {})]
 
     by_site = None

@@ -208,7 +208,7 @@ def _drop_unused(content: dict[str, Any], request: StudyRequest) -> None:
 
     unused = _list_unused_settings(find_sum_model(content), table.get("holdout"))
     if "table.target" in request.changes:  # also drop the settings that were chosen for the earlier target
-        unused |= set(TARGET_SETTINGS) - {"solver"}
+        unused |= set(TARGET_SETTINGS) - {"solver"}  # `solver` is a version of the algorithm, and suits any target
         unused |= {"event_first", "outcome_required"}
     for name in unused:
         if f"table.{name}" not in request.changes:
@@ -218,11 +218,12 @@ def _drop_unused(content: dict[str, Any], request: StudyRequest) -> None:
 def _list_unused_settings(model: str | None, holdout: object) -> set[str]:
     """Return the settings of `[table]` that a model does not read. `model` is None unless it is fitted from sums."""
     unused: set[str] = set()
-    if model != DEFAULT_MODEL:
-        unused.update(TARGET_SETTINGS)
-        if model not in REPORTS and model not in REGRESSIONS:
-            unused.discard("never_negative")
+    if model != DEFAULT_MODEL:  # drop the settings that are specific to the default (additive) model
         unused.update(ADDITIONS)
+        unused.update(set(TARGET_SETTINGS) - {"never_negative"})
+    # `never_negative` puts a floor of 0 on predictions. Other predictive models, such as trees, keep it too.
+    if model in REPORTS or model in REGRESSIONS:
+        unused.add("never_negative")
 
     # Only descriptive studies read `outcome_required`. Other studies drop it, because fedbucket 0.2.0 refuses it.
     # A study with holdout = "secret" needs 0.3.0 anyway, so it keeps the setting for derived studies to inherit.

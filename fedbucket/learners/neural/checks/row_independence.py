@@ -89,8 +89,10 @@ def refuse_dependent_rows(task: Task, source: str) -> str | None:
 
 
 def _describe(task: Task, source: str, effect: Moved) -> Notice | None:
+    if effect == "split":
+        return POSITIONAL_SPLIT
     if effect != "values":
-        return POSITIONAL_SPLIT if effect == "split" else None
+        return None
     return Notice(
         "dependent-rows",
         f"{task.path}: removing one row from {source} changes the values of other rows that data() gives.",
@@ -186,7 +188,7 @@ def _remove_single_rows(task: Task, source: Path, folder: Path) -> Moved:
     for row in order[:_TRIES]:
         reduced_train, _ = _load(task, write, folder / str(row) / source.name, [int(row)])
         new_rows = reduced_train - train
-        unknown_rows = new_rows - held_out
+        unknown_rows = new_rows - held_out  # rows that were in neither split before
         # A few unknown rows may just have been hidden before. A changed mean alters more than half of all rows.
         are_most_new = new_rows.total() > reduced_train.total() / 2
         could_have_been_hidden = has_hidden_rows and not are_most_new
