@@ -35,7 +35,7 @@ from fedbucket.client.privacy.mechanisms.dp_sgd import DpSgdMechanism
 EXAMPLE = Example(Path(str(cnn.__file__)).parent, cnn.dealt)
 EPSILON = 8.0
 WITHIN = 0.02  # the tolerated difference from the Opacus federation's mean accuracy
-WAYS = ("fedbucket", "Opacus in the clients", "Opacus on pooled data")
+WAYS = ("fedbucket", "Opacus at the sites", "Opacus on pooled data")
 
 
 def work(seed: int) -> dict[str, list[float]]:
