@@ -30,6 +30,7 @@ from fedbucket.ui.notebook.study import warn_caller, warn_of
 from fedbucket.wording import count, join_first_few, make_id
 
 _HOW_TO_PASS_SITES = "sites=. In cross-validation, enable metadata routing and score with fedbucket.SiteScorer"
+_BOOLEAN_SPELLINGS = {"yes", "y", "true", "t", "1", "no", "n", "false", "f", "0"}
 _RESERVED_ARGUMENTS = {"epsilon", "privacy", "model", "task", "target", "site", "sites"}
 
 
@@ -428,8 +429,9 @@ def _name_classes(classes: NDArray[Any]) -> list[str]:
     texts = [str(label) for label in classes]
     keys = {level_key(text) for text in texts} - {""}
     is_plain = len(keys) == len(texts) and all(re.fullmatch(r"[\w -]+", text) for text in texts)
+    looks_boolean = "yes" in keys or "true" in keys or keys <= _BOOLEAN_SPELLINGS
     # Spellings of a Boolean are never merged in a column with only two levels.
-    may_have_synonyms = len(texts) != 2 and bool(keys & {"yes", "true"})
+    may_have_synonyms = len(texts) != 2 and looks_boolean
     if is_plain and not may_have_synonyms:
         return texts
     return [f"class {index}" for index in range(len(texts))]

@@ -42,6 +42,14 @@ def test_labels_keep_their_type_and_their_probabilities(frame, labels):
     assert probabilities == pytest.approx(reference.predict_proba(with_sites), abs=1e-3)
 
 
+@pytest.mark.parametrize("labels", [["0", "1", "no"], ["0", "f", "t"]])
+def test_three_spellings_of_a_boolean_stay_three_classes(frame, labels):
+    age_thirds = np.digitize(frame.age, frame.age.quantile([1 / 3, 2 / 3]))
+    y = np.array(labels)[age_thirds]
+    model = FederatedClassifier(privacy=False, n_sites=2).fit(frame[INPUTS], y)
+    assert model.score(frame[INPUTS], y) > 0.8
+
+
 @pytest.mark.parametrize("is_routed", [False, True])
 def test_cross_validation_passes_the_sites_through_a_pipeline(frame, is_routed):
     pipeline = make_pipeline(
