@@ -1,6 +1,6 @@
 """How a federation ends: the reasons and exit statuses that the terminal, the report and `summary.json` share."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -168,3 +168,10 @@ def _list_clients(clients: Sequence[str]) -> str:
     if len(clients) > _MAX_NAMED:
         names += f" and {len(clients) - _MAX_NAMED} more"
     return names
+
+
+def worst_status(statuses: Collection[int]) -> int:
+    """Return one exit status for several runs. `FAILED` is the worst, although its number is not the largest."""
+    if FAILED in statuses:
+        return FAILED
+    return max(statuses, default=AS_INTENDED)

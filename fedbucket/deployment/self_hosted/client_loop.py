@@ -29,7 +29,7 @@ from fedbucket.deployment.self_hosted.retention import erase_working_files
 from fedbucket.learners.kinds import kind_of
 from fedbucket.protocol import keys
 from fedbucket.protocol.documents import find
-from fedbucket.protocol.endings import AS_INTENDED, FAILED, NOT_AVERAGED, PAUSED, describe_run_end
+from fedbucket.protocol.endings import AS_INTENDED, FAILED, NOT_AVERAGED, PAUSED, describe_run_end, worst_status
 from fedbucket.protocol.errors import (
     ConsentRefused,
     FedbucketError,
@@ -331,7 +331,7 @@ class Participation:
         log.info("%s: %s", name, describe_run_end(finished.round, finished.reason), extra={"fields": fields})
         if outcome.warning:
             log.error("%s: %s", name, outcome.warning)
-        self._outcome_status = max(self._outcome_status, outcome.exit_status)
+        self._outcome_status = worst_status([self._outcome_status, outcome.exit_status])
 
     def _report_idle_once(self, parent: Store, name: str, newest: int | None) -> None:
         """Log why the client is idle: no model yet, a stop request, another machine's answer or an external trainer."""

@@ -15,7 +15,7 @@ from fedbucket.deployment.self_hosted.polling import Pacing
 from fedbucket.extras import wrap_user_errors
 from fedbucket.protocol import keys
 from fedbucket.protocol.consortium.records import list_member_lists, list_studies
-from fedbucket.protocol.endings import AS_INTENDED, RunOutcome, describe_run_end
+from fedbucket.protocol.endings import AS_INTENDED, RunOutcome, describe_run_end, worst_status
 from fedbucket.protocol.errors import FedbucketError, SettingsError, StoreUnavailable, VersionMismatch
 from fedbucket.protocol.public import final_reason, list_federations, newest_model, open_model, read_settings
 from fedbucket.protocol.stores import Store, exists
@@ -108,7 +108,9 @@ def run_parent(
             is_clean = False
         else:
             strays.run_if_due(unfinished)
-            _report_failures(unfinished)
+            if not is_done:
+                _raise_if_all_blocked(unfinished)
+            _log_failures(unfinished)
             is_clean = not any(unfinished.values())
             if is_done:
                 return True
@@ -178,13 +180,13 @@ def report_outcomes(store: Store, finished_before: Collection[str]) -> int:
 
 def report_federations(store: Store, names: Collection[str]) -> int:
     """Log what went wrong in these finished federations, and return the worst exit status."""
-    worst = AS_INTENDED
+    statuses = []
     for name in names:
         outcome = inspection.status(store, name).outcome
         if outcome and outcome.exit_status != AS_INTENDED:
             log.error("%s: %s", name, _describe_failure(outcome))
-            worst = max(worst, outcome.exit_status)
-    return worst
+            statuses.append(outcome.exit_status)
+    return worst_status(statuses)
 
 
 def _describe_failure(outcome: RunOutcome) -> str:
@@ -282,8 +284,7 @@ def _is_blocked(failures: list[Failure]) -> bool:
     return any(failure.is_permanent for failure in failures)
 
 
-def _report_failures(unfinished: dict[str, list[Failure]]) -> None:
-    """Log each failure, or raise FedbucketError if no federation can advance."""
+def _raise_if_all_blocked(unfinished: dict[str, list[Failure]]) -> None:
     if unfinished and all(map(_is_blocked, unfinished.values())):
         lines = []
         for name, failures in unfinished.items():
@@ -291,6 +292,8 @@ def _report_failures(unfinished: dict[str, list[Failure]]) -> None:
         lines.append("Retrying cannot fix this. Fix the cause, and run the command again to resume.")
         raise FedbucketError("\n".join(lines))
 
+
+def _log_failures(unfinished: dict[str, list[Failure]]) -> None:
     for name, failures in unfinished.items():
         for failure in failures:
             if failure.is_permanent:

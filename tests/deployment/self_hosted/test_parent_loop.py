@@ -2,11 +2,12 @@
 
 import sys
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
-from fedbucket.aggregator import rounds
-from fedbucket.deployment.self_hosted.parent_loop import run_parent
+from fedbucket.aggregator import inspection, rounds
+from fedbucket.deployment.self_hosted.parent_loop import report_federations, run_parent
 from fedbucket.protocol import keys
 from fedbucket.protocol.errors import AccessDenied, CohortUnreadable, FedbucketError, StoreUnavailable
 from tests.support.federations.federation import Federation
@@ -61,12 +62,17 @@ def test_a_client_that_locks_its_inbox_cannot_stop_the_parent(caplog):
     assert "gs://alder: 403" in caplog.text
 
 
-def test_blocked_federation_does_not_stop_the_others(monkeypatch, caplog):
+@pytest.fixture
+def federation(monkeypatch):
+    """The federation "orchard", in a bucket whose other federation, "meadow", is blocked."""
     federation = Federation().start()
     model = federation.parent_bucket.read(str(keys.Model("orchard", 0)))
     rounds.start(federation.parent_bucket, federation.settings.model_copy(update={"name": "meadow"}), model)
     fail_aggregation(monkeypatch, CohortUnreadable("update 7 is gone"), only="meadow")
+    return federation
 
+
+def test_blocked_federation_does_not_stop_the_others(federation, caplog):
     def finish_orchard(_):
         federation.parent_bucket.create(str(keys.Finished("orchard")), b"")
 
@@ -74,3 +80,21 @@ def test_blocked_federation_does_not_stop_the_others(monkeypatch, caplog):
         run_parent(federation.parent, once=False, every=1, sleep=finish_orchard)
     assert "meadow: CohortUnreadable" in caplog.text
     assert list(federation.inboxes["alder"].list("orchard/"))
+
+
+def test_until_succeeds_although_another_study_is_blocked(federation, caplog):
+    federation.parent_bucket.create(str(keys.Finished("orchard")), b"")
+    assert run_parent(federation.parent, once=False, every=1, sleep=interrupt, until="orchard")
+    assert "meadow: CohortUnreadable" in caplog.text
+
+
+@pytest.mark.parametrize(("statuses", "expected"), [((1, 4), 1), ((4, 1), 1), ((0, 4), 4), ((0, 0), 0)])
+def test_a_failed_study_decides_the_exit_status(statuses, expected, monkeypatch):
+    status_by_name = dict(zip(["orchard", "meadow"], statuses, strict=True))
+
+    def read_status(store, name):
+        outcome = SimpleNamespace(exit_status=status_by_name[name], rounds=3, warning="A warning.")
+        return SimpleNamespace(outcome=outcome)
+
+    monkeypatch.setattr(inspection, "status", read_status)
+    assert report_federations(None, status_by_name) == expected

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from fedbucket.extras import require_extra
-from fedbucket.protocol.endings import AS_INTENDED, FAILED
+from fedbucket.protocol.endings import AS_INTENDED, worst_status
 from fedbucket.protocol.privacy.statement import SCRATCH_LEDGERS
 from fedbucket.protocol.settings import FederationSettings, read_federation
 from fedbucket.reports.content.compared import compare
@@ -123,7 +123,7 @@ def command(
             statuses.append(parse_run_summary(summary).exit_status or AS_INTENDED)
         if seeds:
             click.echo(_compare_seeds(folders, read_federation(federation, changes), as_json))
-        raise SystemExit(FAILED if FAILED in statuses else max(statuses))
+        raise SystemExit(worst_status(statuses))
 
 
 def _plan_runs(
