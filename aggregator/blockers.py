@@ -89,6 +89,7 @@ def _holdup_in_open_round(store: Store, settings: FederationSettings, status: St
     if status.stopping:
         return _Holdup(parent_due=_read_age(store, keys.Stop(settings.name)))
 
+    # A "late" client is past the deadline and has still uploaded nothing.
     unanswered = [answer.client for answer in status.answers if answer.state in {"waiting", "late"}]
     departed = []
     if settings.study:

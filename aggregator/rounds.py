@@ -277,6 +277,7 @@ def _finish(parent: Parent, settings: FederationSettings, final_model: WeightFil
 def _log_ending(finished: Finished) -> None:
     """Log the structured event that triggers the alert for the end of a federation."""
     fields = {"event_type": "federation_ended"} | finished.model_dump(include={"federation", "round", "reason"})
+    # "void" means three void rounds in a row, and "abandoned" that too few clients remained for a quorum.
     # A federation that ends at model 0 has completed no round.
     if finished.reason in {"void", "abandoned"} or not finished.round:
         level = logging.WARNING

@@ -332,6 +332,7 @@ def main(out: Path) -> None:
         f"{len(outcome.refused_requests)} requests to the coordinator's cloud. "
         f"Masking keys left: {outcome.masking_keys_left}."
     )
+    # A study that has run all its rounds ends with the reason "rounds".
     is_complete = all(finished.reason == "rounds" for finished in outcome.endings.values())
     if not is_complete or outcome.refused_requests or outcome.masking_keys_left:
         raise SystemExit(1)

@@ -178,7 +178,7 @@ class LocalFederation:
     def _deliver(self, delivery: Delivery[ObjectCreated]) -> None:
         event = delivery.event
         failing = self._queue.failure(delivery)
-        if failing == "before":
+        if failing == "before":  # an injected failure comes "before" or "after" the handler runs
             self._queue.retry(delivery, time.monotonic())
         elif event.bucket == _PARENT:
             self._run_parent_step(delivery, fails_afterwards=failing == "after")
@@ -346,7 +346,7 @@ class LocalFederation:
             self._retry(trigger, "its worker process died")
         elif outcome.error is not None:
             self._retry(trigger, outcome.error)
-        elif trigger.failing == "after":
+        elif trigger.failing == "after":  # an injected failure after the handler has run
             self._queue.retry(trigger, time.monotonic())
 
     def _process_outcome(self, outcome: JobResult) -> None:

@@ -93,7 +93,8 @@ def read_task_files(task: Path) -> TaskFiles:
         importer, content = pending.pop()
         for module in _list_imports(importer, content):
             for name in _find_module(folder, module):
-                if name not in others and not (folder / name).samefile(main):
+                is_collected = name in others or (folder / name).samefile(main)
+                if not is_collected:
                     others[name] = (folder / name).read_bytes()
                     pending.append((name, others[name]))
     return TaskFiles(main, code, others)

@@ -101,7 +101,8 @@ def compare_ledger(client: Client, membership: Membership, *, in_round: bool = F
             return
     recorded = _read_ledgers(client)  # after the listing, so that a concurrent upload's charge is seen
     for study, uploaded in uploads.items():
-        if not recorded.covers(study, uploaded) and not exists(client.state, str(keys.Uncharged(study))):
+        is_accounted_for = recorded.covers(study, uploaded) or exists(client.state, str(keys.Uncharged(study)))
+        if not is_accounted_for:
             _record_if_uncharged(client, parent, recorded, study, uploaded)
 
 

@@ -41,7 +41,8 @@ def check_cohort(party: Party, request: UnmaskRequest, own_body: str | None) -> 
     members = [member.client for member in request.members]
     bodies = {member.client: member.body_sha256 for member in request.members}
     problem = None
-    if members != sorted(set(members)) or not set(members) <= set(settings.roster):
+    is_valid_list = members == sorted(set(members)) and set(members) <= set(settings.roster)
+    if not is_valid_list:
         problem = "it must list only sites of the roster, each once and in order"
     elif len(members) < settings.round.quorum:
         problem = f"it has {len(members)} members, and the quorum is {settings.round.quorum}"

@@ -75,6 +75,7 @@ class Root:
     def check_fits(self, record: Record) -> None:
         """Raise SettingsError if the folder holds anything but a root for the same cloud, side and consortium."""
         existing = self.read_record(record.side)
+        # The user may add backend.tf and override.tf to a root, so these two do not indicate another configuration.
         other_files = {path.name for path in self.folder.glob("*.tf*")} - {"backend.tf", "override.tf"}
         if existing is None:
             if other_files or (self.folder / _RECORD).exists():

@@ -209,7 +209,8 @@ def _poll(parent: Parent, cache: _PollCache) -> dict[str, list[Failure]]:
     for name in names:
         failures = _sweep_federation(parent, name)
         newest = parent.models.find_newest(store, name)
-        if name not in cache.newest or cache.newest[name] != newest:
+        is_already_logged = name in cache.newest and cache.newest[name] == newest
+        if not is_already_logged:
             log.info("%s: %s", name, _describe_progress(name, newest))
         cache.newest[name] = newest
         if not failures and exists(store, str(keys.Finished(name))):

@@ -131,7 +131,8 @@ class LogFollower:
             severity = record.get("severity")
             message = str(record.get("message"))
             is_ours = str(record.get("logger")).startswith("fedbucket")
-            if not is_ours or severity not in {"WARNING", "ERROR"} or _REJECTION in message:
+            is_reportable = is_ours and severity in {"WARNING", "ERROR"} and _REJECTION not in message
+            if not is_reportable:
                 continue
             sender = "the coordinator" if party == "parent" else party
             line = f"{str(severity).lower()} from {sender}: {message}"

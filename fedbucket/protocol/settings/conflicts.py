@@ -113,7 +113,8 @@ def _study_conflicts(settings: FederationSettings) -> Iterator[str]:
         yield "client.key: the members of a consortium create their keys for each study: leave it out"
     if settings.uses_sums and settings.study.task_sha256:
         yield "study.task_sha256: this table model is built in and runs no task code: leave it out"
-    if settings.table is None and not settings.study.task_sha256 and not settings.is_external:
+    lacks_task = settings.table is None and not settings.study.task_sha256
+    if lacks_task and not settings.is_external:  # in an external study, the sites run their own training loops
         yield "study.task_sha256: is missing: a study without a [table] needs a task"
 
 

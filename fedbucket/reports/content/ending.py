@@ -23,7 +23,7 @@ def ending(run: RunFacts) -> str:
         if done:
             return f"Not finished: {rounds} so far"
         return "Not finished: no round has closed yet"
-    if run.finished == "rounds":
+    if run.finished == "rounds":  # the study ran all its rounds
         if done == 1:
             return "Finished: its one round is done"
         return f"Finished: all {done} rounds are done"

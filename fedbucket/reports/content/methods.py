@@ -101,6 +101,7 @@ def _list_contributors(run: RunFacts, row_flow: Mapping[str, Any]) -> list[str]:
 
     A site is left out if the released figures show that it had no rows, or that it missed every fitting round.
     """
+    # "fitting" marks the rounds that determine the result, even in a study that fits no model.
     fitting_rounds = as_mapping(row_flow.get("rounds")).get("fitting")
     idle = set(row_flow.get("empty_sites") or ())
     for site, missed_rounds in as_mapping(row_flow.get("missing_sites")).items():

@@ -155,7 +155,8 @@ def _list_flow_notices(row_flow: Mapping[str, Any]) -> Iterator[Notice]:
 
 def _qualify_guarantee(privacy: Privacy, notices: Sequence[Notice]) -> Privacy:
     """Return the guarantee, marked as not holding if any notice has the severity "danger"."""
-    if not privacy.is_private or all(notice.severity != "danger" for notice in notices):
+    is_guarantee_broken = privacy.is_private and any(notice.severity == "danger" for notice in notices)
+    if not is_guarantee_broken:
         return privacy
     reason = "because the task does not process each row independently"
     return replace(
@@ -199,7 +200,8 @@ def _choose_answer(run: RunFacts, findings: StudyResult, comparison: StudyResult
 def _list_comparison_context(run: RunFacts, findings: StudyResult, comparison: StudyResult) -> Iterator[str]:
     """Yield the comparison's sentences that follow the report's answer, or the reason why nothing was measured."""
     was_measured = findings.exhibits or findings.answer or comparison.answer
-    if run.trained and not run.is_unfitted and not was_measured:
+    has_fitted_model = run.trained and not run.is_unfitted
+    if has_fitted_model and not was_measured:
         if run.bucket_only:
             yield "The coordinator’s bucket holds no test set."
         else:

@@ -237,7 +237,7 @@ def _describe_rows(findings: TableFindings) -> Iterator[str]:
         yield f"{persons} persons to train on ({findings.declared} declared), up to {most_rows} rows each"
         yield f"ε = {guarantee.epsilon:g} covers all rows of a person together ({guarantee.in_words})"
         return
-    if not findings.as_declared and findings.usable_rows != 0:
+    if not findings.as_declared and findings.usable_rows != 0:  # `usable_rows` is None if they were not counted
         advice = "any new declaration is public: round it, and count before the inclusion criteria"
         yield f"{findings.declared} rows are declared, but there are {checked.trained} to train on: {advice}"
     if not findings.summed_persons:  # with a person column, there is no need to guess which rows belong together

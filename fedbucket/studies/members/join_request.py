@@ -58,7 +58,8 @@ def require_fit(draft: Draft, fitness: Fitness) -> None:
     problems = fitness.problems or [f"{name!r} is missing" for name in fitness.checked.missing_columns]
     if not problems:
         return
-    if not draft.path.exists() or draft.table not in read_client(draft.path).list_tables():
+    is_table_saved = draft.path.exists() and draft.table in read_client(draft.path).list_tables()
+    if not is_table_saved:
         draft.write()
     remedy = f"the data do not fit the invitation's schema. Fix them or {draft.path}, and rerun. No card was written"
     # `draft.own` is the client's settings with the draft's table selected.

@@ -118,7 +118,8 @@ def draft_client(path: Path, client: str | None, data: str | None) -> Draft:
 
 def locate_data(draft: Draft, data: str) -> str:
     """Return the value of the setting `data`. A relative path is rewritten to start at the draft's folder."""
-    if not in_bucket(data) and Path(data).exists() and not Path(data).is_absolute():
+    is_local_path = not in_bucket(data) and Path(data).exists()
+    if is_local_path and not Path(data).is_absolute():
         return os.path.relpath(Path(data).resolve(), draft.folder)
     return data
 

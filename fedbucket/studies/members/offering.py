@@ -228,7 +228,8 @@ def _check_ledger(member: Member, draft: Draft, is_disjoint: bool) -> None:
             raise LedgerError(f"another table has the ledger {dataset!r}: name the new ledger with --dataset")
         return
     declared_ledgers = {table.dataset for table in member.client.settings.list_tables().values()}
-    if dataset not in declared_ledgers and not joining.has_ledger(member.state, dataset):
+    is_known_ledger = dataset in declared_ledgers or joining.has_ledger(member.state, dataset)
+    if not is_known_ledger:
         raise LedgerError(
             f"there is no ledger {dataset!r}. Add --new-ledger only if none of this table's persons is, or will "
             "be, in your other tables. Nothing was changed"

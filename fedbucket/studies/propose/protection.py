@@ -65,7 +65,8 @@ def _has_site_effects(settings: FederationSettings) -> bool:
 
 def _reveals_sites(earlier: FederationSettings, derived: FederationSettings) -> bool:
     """Return whether the derived study adds site effects, and so reveals per-site figures despite its masks."""
-    if not derived.secure_aggregation or not _has_site_effects(derived) or _has_site_effects(earlier):
+    may_reveal_sites = derived.secure_aggregation and _has_site_effects(derived) and not _has_site_effects(earlier)
+    if not may_reveal_sites:
         return False
     table = earlier.table
     if table is not None and table.per_site and table.model in REGRESSIONS:

@@ -186,7 +186,8 @@ def _complete_table(content: dict[str, Any], changes: Mapping[str, Any]) -> None
         return
     table = content["table"]
     methods = choose_methods(table["model"], table.get("version", 1))
-    if "holdout" not in methods and "table.holdout" not in changes:
+    keeps_holdout = "holdout" in methods or "table.holdout" in changes  # it applies to this study, or was requested
+    if not keeps_holdout:
         table.pop("holdout", None)
     for name, method in methods.items():
         table.setdefault(name, method)  # a draft may name an earlier method, for members that run 0.2.0

@@ -57,7 +57,8 @@ def start() -> str:
     """Show the form for the earlier study with the most columns; without an earlier study, ask for a file."""
     store = open_store(current_party().source)
     names = list_consortiums(store)
-    if len(names) != 1 and not request.args.get("consortium"):
+    is_consortium_known = len(names) == 1 or request.args.get("consortium")
+    if not is_consortium_known:
         return render("choose_consortium.html", consortiums=names)
     consortium = _open_consortium()
     schemas = study_source.list_schemas(consortium.studies)

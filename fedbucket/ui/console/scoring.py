@@ -129,6 +129,7 @@ def _open_model(name: str) -> TableModel:
 
 
 def _wants_own_model() -> bool:
+    """Return whether the request asks for the site's personalised model instead of the study's model."""
     return request.values.get("model") == "own"
 
 
@@ -158,7 +159,8 @@ def _describe_early_end(store: Store, settings: FederationSettings) -> str | Non
     plan = kind_of(settings).plan
     # The rounds on held-out rows only evaluate. The model is complete if no other kind of round was left.
     defects = []
-    if not plan or not all(planned.held_out for planned in plan[completed_rounds:]):
+    is_training_complete = plan and all(planned.held_out for planned in plan[completed_rounds:])
+    if not is_training_complete:
         defects.append("is unfinished")
     if plan and not any(planned.held_out for planned in plan[:completed_rounds]):
         defects.append("was never evaluated")

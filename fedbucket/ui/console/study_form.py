@@ -94,7 +94,7 @@ class StudyForm:
         if self._read("privacy") == "none":
             return {"mechanism": "none"}
         epsilon: float | None = suggest_epsilon(self.source, self.kind)
-        if self._read("privacy") == "other":
+        if self._read("privacy") == "other":  # the user entered an ε instead of taking the suggested one
             epsilon = self._read_number("epsilon")
         if epsilon is None:
             raise RequestError("epsilon", "is missing")
@@ -319,7 +319,7 @@ class StudyForm:
         if self.kind == "survival":
             outcomes.append(self._read_column("time"))
         inputs = [name for name in self._read_columns("inputs") if name not in outcomes]
-        if not inputs and self.kind != "survival":
+        if not inputs and self.kind != "survival":  # survival curves need no inputs
             raise RequestError("inputs", "tick at least one besides the outcome")
         if self.kind == "prediction":
             return inputs

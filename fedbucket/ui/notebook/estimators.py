@@ -328,7 +328,8 @@ class FederatedClassifier(ClassifierMixin, _FederatedEstimator):  # type: ignore
         if classes is None:
             classes = _parse_labels(model.classes)
         labels = np.asarray(classes)
-        if len(labels) != len(model.classes) or len(np.unique(labels)) != len(labels):
+        has_distinct_label_per_class = len(labels) == len(model.classes) and len(np.unique(labels)) == len(labels)
+        if not has_distinct_label_per_class:
             raise UnusableInput(f"classes: expected a label for each of {model.classes}, got {labels.tolist()}")
         estimator = cls._wrap(model)
         order = np.argsort(labels)
@@ -427,7 +428,7 @@ def _name_classes(classes: NDArray[Any]) -> list[str]:
     "yes" and "true", the names are "class 0", "class 1" and so on.
     """
     texts = [str(label) for label in classes]
-    keys = {level_key(text) for text in texts} - {""}
+    keys = {level_key(text) for text in texts} - {""}  # a label that is read as missing has the empty key
     is_plain = len(keys) == len(texts) and all(re.fullmatch(r"[\w -]+", text) for text in texts)
     looks_boolean = "yes" in keys or "true" in keys or keys <= _BOOLEAN_SPELLINGS
     # Spellings of a Boolean are never merged in a column with only two levels.

@@ -264,7 +264,7 @@ class CheckingHandler(RequestHandler):  # type: ignore[misc]
         """Return the status for a missing object or a failed precondition; None if the request may proceed."""
         bucket, name, query = target
         resource = self._find_resource(bucket, name)
-        if not resource and self.command not in ("POST", "PUT"):
+        if not resource and self.command not in ("POST", "PUT"):  # only these methods can create an object
             return HTTPStatus.NOT_FOUND
 
         for field in ("Generation", "Metageneration"):

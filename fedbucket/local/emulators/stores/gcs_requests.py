@@ -121,7 +121,8 @@ def select_fields(resource: Any, fields: str) -> Any:
 def filter_response(answer: bytes, fields: str) -> bytes:
     """Return an HTTP response, with its resource reduced to `fields`."""
     head, _, body = answer.partition(b"\r\n\r\n")
-    if not fields or not re.match(rb"HTTP/1.1 2\d\d", head) or b"application/json" not in head:
+    needs_filtering = fields and re.match(rb"HTTP/1.1 2\d\d", head) and b"application/json" in head
+    if not needs_filtering:
         return answer
     body = json.dumps(select_fields(json.loads(body), fields)).encode()
     head = re.sub(rb"(?i)(content-length: )\d+", b"\\g<1>%d" % len(body), head)

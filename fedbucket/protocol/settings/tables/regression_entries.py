@@ -118,7 +118,7 @@ def _find_term_conflicts(table: Table, section: Regression, model: str) -> Itera
         is_exposure = source == name and name == table.exposure  # the exposure cannot be an input, but its log can
         if source not in table.features or is_exposure:
             yield f"table.{model}.inputs: expected names of [table.columns] other than the outcome's, got {name!r}"
-        elif source != name and not isinstance(table.columns[source], Numeric):
+        elif source != name and not isinstance(table.columns[source], Numeric):  # `name` is "log(SOURCE)"
             yield f"table.{model}.inputs: {name} expects a numeric column, which {source!r} is not"
     if section.main_input is not None and section.main_input not in inputs:
         expected = ", ".join(sorted(inputs)) or "there is none"

@@ -86,7 +86,8 @@ def read_deployment(root: Root, record: Record, client: Path) -> tuple[Draft, di
     settings, cards = root.read_outputs("settings", "cards")
     source = root.folder / "client.toml"
     # The deployed settings contain the text of `source`, unless that file has changed since the last apply.
-    if record.consortium not in cards or source.read_bytes().decode("utf-8-sig") not in settings:
+    is_applied = record.consortium in cards and source.read_bytes().decode("utf-8-sig") in settings
+    if not is_applied:
         raise root.not_applied()
     return Draft(client, _HEADING.format(source=source) + settings), cards[record.consortium]
 

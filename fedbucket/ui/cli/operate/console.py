@@ -30,7 +30,8 @@ def command(source: str, port: int, no_browser: bool, origin: str | None, until_
     CLIENT is a member's client.toml, and PARENT_URL the coordinator's bucket. The console listens on this machine only,
     acts with your permissions and keeps no state. Whoever has its link can decide in your organisation's name.
     """
-    if "://" not in source and not (source.endswith(".toml") and Path(source).is_file()):
+    is_url_or_toml_file = "://" in source or (source.endswith(".toml") and Path(source).is_file())
+    if not is_url_or_toml_file:
         raise click.UsageError(f"expected the URL of a shared bucket or a client.toml, got {source!r}")
     with plain_errors("console"):
         from fedbucket.ui.console.server import serve_console  # imports Flask

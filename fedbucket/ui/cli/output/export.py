@@ -121,7 +121,8 @@ def _export_publication(run: str, federation: str | None, form: str, out: str | 
 
 
 def _print_warnings(records: Recorded) -> None:
-    if not records.finished and all(notice.code != "unfinished" for notice in records.result.notices):
+    lacks_notice = not records.finished and all(notice.code != "unfinished" for notice in records.result.notices)
+    if lacks_notice:
         remedy = "Export again after the last round, or add --follow."
         click.echo(Notice("unfinished", ending(records.run), "The export has no results yet.", remedy).line, err=True)
     for line in list_warnings(records.result):

@@ -69,7 +69,9 @@ def command(client: Path, run: str | None, federation: str | None, as_json: bool
             without_dp = list_studies_without_dp(member)
         else:
             without_dp = list_without_dp(state, settings.dataset)
-        if not budget_by_ledger and settings.budget is None and not any(state.list(keys.ledger(settings.dataset))):
+        has_budget = bool(budget_by_ledger) or settings.budget is not None
+        has_budget_or_ledger = has_budget or any(state.list(keys.ledger(settings.dataset)))
+        if not has_budget_or_ledger:
             _echo_without_budget(settings, without_dp, as_json)
             return
 

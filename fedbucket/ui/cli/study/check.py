@@ -77,6 +77,7 @@ def command(client: Path, federation: str | None, as_json: bool, fix: bool = Fal
 def _is_federation(path: Path) -> bool:
     """Return whether a TOML file is a federation.toml rather than a client.toml, judging by its top-level keys."""
     content = read_toml(path)
+    # Only a client.toml has `id`. Without it, any one of these three keys identifies a federation.toml.
     return "id" not in content and not content.keys().isdisjoint({"rounds", "round", "client"})
 
 

@@ -129,7 +129,8 @@ def _parse_clients(pairs: Sequence[str], sites: int | None) -> dict[str, int]:
     examples = {}
     for pair in pairs:
         client, _, number = pair.partition("=")
-        if not number.isdecimal() or not int(number) or client in examples:
+        is_positive_integer = number.isdecimal() and int(number) > 0
+        if not is_positive_integer or client in examples:
             raise click.UsageError(f"--client: expected ID=EXAMPLES, such as north=1200, once per site; got {pair!r}")
         examples[client] = int(number)
     return examples
