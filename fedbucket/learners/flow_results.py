@@ -208,6 +208,7 @@ def _warn_of_left_out_rows(
 
 
 def _describe_absences(absences: Absences) -> str:
+    # "fitting" marks the rounds that determine the result, even in a study that fits nothing.
     fitting_rounds = absences.rounds.get("fitting", 0)
     clauses = []
     for site, missed in absences.missed.items():
@@ -223,7 +224,7 @@ def _describe_absences(absences: Absences) -> str:
 
 
 def _tabulate_absences(absences: Absences) -> ResultTable:
-    fitting_rounds = absences.rounds.get("fitting", 0)
+    fitting_rounds = absences.rounds.get("fitting", 0)  # the rounds that determine the result
     other_rounds = absences.rounds.get("other", 0)
     return ResultTable(
         name="missing-sites",

@@ -101,7 +101,7 @@ def build_matrix(block: Block, knots: Floats, ends: Floats, mass: Floats, noise_
     ranks = rank_knots(np.clip(term.knots(knots), *ends), mass[:KNOTS])
     cosines = np.cos(np.pi * frequencies * ranks[:, None]) / frequencies
     matrix[:KNOTS, :-1] = _centre(cosines, mass[:KNOTS])
-    if uses_last_node or term.column.missing == "column":
+    if uses_last_node or term.column.missing == "column":  # "column" gives missing values their own indicator
         missing_indicator = np.eye(term.size)[:, -1:]
         matrix[:, -1:] = _centre(missing_indicator, mass)
     return matrix

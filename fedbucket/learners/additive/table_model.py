@@ -220,6 +220,7 @@ def _describe_average_site(model: AdditiveModel, state: State) -> Notice:
 
 def _holds_out_groups(table: Table) -> bool:
     """Return whether many rows probably share their inputs, and so are held out together."""
+    # The older hold-out rule "inputs" splits rows by a hash of their inputs, unless the table has a person column.
     if table.holdout != "inputs" or table.person is not None:
         return False
     combinations = 1

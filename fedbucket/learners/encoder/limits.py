@@ -112,7 +112,8 @@ def _list_steps(step: Mapping[str, Any] | None) -> list[Mapping[str, Any]]:
     nested: list[Any] = []
     for name in ("normalizers", "pretokenizers", "processors"):
         nested += step.get(name, ())
-    if step["type"] != "Sequence" and not nested:
+    is_single_step = step["type"] != "Sequence" and not nested
+    if is_single_step:
         return [step]
     steps = []
     for nested_step in nested:

@@ -187,7 +187,7 @@ def _choose_classes(sites: Sites, target: str, counts: ValueCounts) -> list[str]
     rows_by_value = counts.words
     # `holders` counts the persons with a value. `common` lists the values that enough persons share to be published.
     largest = {text for text, _ in rows_by_value.most_common(2) if counts.holders(text) >= _MIN_CLASS_PERSONS}
-    levels = sorted({*counts.common(), *largest} - {""})
+    levels = sorted({*counts.common(), *largest} - {""})  # an empty cell is a missing value, and not a class
     covers_most_rows = 2 * sum(rows_by_value[level] for level in levels) >= rows_by_value.total()
     # Accept a target with few classes even if most rows are in rare classes. Such a data set is small, and the warning
     # about excess noise then asks the user for more rows.

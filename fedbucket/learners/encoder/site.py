@@ -136,7 +136,9 @@ class EncoderSite(SumSite):
         """Return the rows with their texts or paths. The split is empty if an image folder has no image left."""
         source = source or self.source
         folder = Path(source)
-        if self._encoder.reads == "image" and folder.is_dir() and not (has_images(folder) or find_manifest(folder)):
+        is_image_folder = self._encoder.reads == "image" and folder.is_dir()
+        is_emptied = is_image_folder and not (has_images(folder) or find_manifest(folder))
+        if is_emptied:
             return _make_empty_split(self.table)
         return self._table_rows.read_located(source, self.settings).rows.sample()
 

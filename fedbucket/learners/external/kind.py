@@ -63,7 +63,7 @@ class ExternalKind(TaskKind):
 
     def describe(self) -> Description:
         model = "A model that each member trains with its own code"
-        if self.settings.metrics.share == "open":
+        if self.settings.metrics.share == "open":  # metrics are shared without noise
             return super().describe()._replace(model=model)
         return Description(model, ("Only floating-point tensors are uploaded, and no metrics.",))
 

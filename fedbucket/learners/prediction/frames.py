@@ -37,7 +37,7 @@ def frame_blocks(table: Table, frame: Any) -> Iterator[Block]:
             name: _format_cells(table.columns.get(name), values[start : start + _BLOCK_ROWS])
             for name, values in columns.items()
         }
-        if table.version == 1:
+        if table.version == 1:  # version 1 takes cells as text, and version 2 parses them first
             yield block
         else:
             raw = RawBlock({name: RawColumn(cells) for name, cells in block.items()}, separator="")

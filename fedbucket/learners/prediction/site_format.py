@@ -54,7 +54,7 @@ def complete_declaration(source: Source, table: Table) -> tuple[Source, str | No
     Raises:
         FedbucketError: an input's format is ambiguous, as with the date 01/02/2020.
     """
-    if table.version == 1:
+    if table.version == 1:  # the older reading rules, which ignore a declared format
         return source, None
     detection = detect(source, table)
     for name, (reason, setting, guess) in detection.ambiguous.items():

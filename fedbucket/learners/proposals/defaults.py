@@ -64,6 +64,7 @@ def choose_methods(model: str, version: int) -> dict[str, Any]:
     entry = MODELS[model]
     if not entry.uses_sums:
         return {}
+    # The hold-out rule "secret" splits rows by a hash with each site's own key. It needs `version = 2` in [table].
     if entry.is_report or entry.uses_all_rows or version != 2:
         return {"method": NEWEST_METHOD}
     return {"method": NEWEST_METHOD, "holdout": "secret"}

@@ -314,7 +314,8 @@ class ExactLearner(SumLearner):
             updates["model.goodness"] = sums.goodness
 
         # Terms that are aliased from the start are collinear. If they become aliased later, the cause is separation.
-        if aliased.any() and (not fit.fitted_rounds or fit.status == FitStatus.COLLINEAR):
+        is_collinear = aliased.any() and (not fit.fitted_rounds or fit.status == FitStatus.COLLINEAR)
+        if is_collinear:
             return updates | _status_tensor(FitStatus.COLLINEAR) | {"model.flagged": aliased.astype(np.float64)}
         return updates | self._newton_step(fit, sums, inverse, aliased, parameters)
 

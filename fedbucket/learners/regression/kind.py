@@ -131,7 +131,8 @@ class RegressionKind(SumKind):
         Args:
             summary: the sum of `summarize_block` over all blocks of the site's table.
         """
-        if not len(summary) or not summary.all():
+        outcome_varies = len(summary) > 0 and summary.all()
+        if not outcome_varies:
             return rows
         return replace(rows, values={**rows.values, OUTCOME_VARIES: np.ones(len(rows), np.bool_)})
 

@@ -158,7 +158,8 @@ def _find_average_risk(estimates: Estimates, horizon: float | None) -> tuple[flo
     """
     survival = {point.group: point.survival for point in estimates.curves if point.time == horizon}
     rows = {group: count for group, count in estimates.curve_rows.items() if count > 0}
-    if not rows or not rows.keys() <= survival.keys():
+    every_group_has_estimate = bool(rows) and rows.keys() <= survival.keys()
+    if not every_group_has_estimate:
         return None
     survivors = sum(count * survival[group] for group, count in rows.items())
     return (1 - survivors / sum(rows.values()),)

@@ -71,7 +71,8 @@ class StatisticsRequest(ModelRequest):
         by = [match_name(self.by, sites.names)] if self.by else []
         proposal = _propose_columns(sites, scope, by)
         table = self.propose_from_schema(proposal.table, scope)
-        if not scope.is_private and not self.only_counts:
+        has_exact_statistics = not scope.is_private and not self.only_counts
+        if has_exact_statistics:
             table = build_table(add_missing_levels(table.model_dump(mode="json")), fields={"by": "by"})
         if scope.target is None:  # the target is only a placeholder, and excludes no rows
             proposal = replace(proposal, rare=(), unknown=0)  # report no rare classes and no rows without a target

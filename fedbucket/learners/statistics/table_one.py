@@ -103,7 +103,8 @@ class TableOne:
     def figure(self) -> Figure | None:
         """Plot each level's share by group. A table without categories gets plots of its quartiles instead."""
         indices = range(1, len(self.baseline.groups))
-        if not self.baseline.by or not 0 < len(indices) <= _MAX_SERIES:
+        plots_each_group = self.baseline.by and 0 < len(indices) <= _MAX_SERIES
+        if not plots_each_group:
             indices = range(1)  # plot only the group of all rows
         series = tuple(self.name_group(self.baseline.groups[index]) for index in indices)
 

@@ -40,6 +40,7 @@ def list_compared_models(plan: Sequence[SumRound], round_: int) -> list[int]:
 
     They are the models after the first, the middle and the second to last fitting round.
     """
+    # In a study that fits nothing, the last round counts as "fitting", because it determines the result.
     fitting_rounds = [number for number in range(round_) if purpose_of(plan, number) == "fitting"]
     models = [number + 1 for number in fitting_rounds[:-1]]
     if not models:

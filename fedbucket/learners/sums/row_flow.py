@@ -72,6 +72,7 @@ class FlowCountingLearner(SumLearner):
         self.learner = learner
         self._usable_rows = usable_rows
         plan = learner.plan
+        # "fitting" marks the rounds that determine the result: the last round, in a study that fits nothing.
         self._counting_rounds = {round_ for round_ in range(len(plan)) if purpose_of(plan, round_) == "fitting"}
 
         self._count_weights = np.ones(len(FATES))

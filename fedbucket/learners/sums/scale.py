@@ -52,6 +52,7 @@ def judge_size(
         LimitExceeded: the table has more rows than the study can handle.
     """
     table = settings.table
+    # Blocks support neither the older reading rules (version 1) nor an encoder's texts and images.
     if table is None or table.version == 1 or table.encoder:
         return None
     if not is_large(source, len(table.read_columns)):

@@ -165,7 +165,8 @@ class _TaskImporter(MetaPathFinder, Loader):
             # As in Python, only an earlier entry of sys.path takes precedence over a file. Any library takes
             # precedence over a folder without __init__.py.
             preferred_entries = sys.path[:index] if has_file else sys.path
-            if (has_file or self._has_folder(module)) and not self._is_library(top, preferred_entries):
+            is_in_task = has_file or self._has_folder(module)
+            if is_in_task and not self._is_library(top, preferred_entries):
                 return f"{self.package}.{folder.replace('/', '.')}"
         return None
 

@@ -149,6 +149,7 @@ class ValidationLearner(SumLearner):
 
         predictions = predict(table, state, rows, self._is_private, self._client)  # shape (n, 1) or (n, classes)
         predicted_rows = np.flatnonzero(~np.isnan(predictions).any(axis=1))
+        # A Cox model predicts no risks at a site without a baseline hazard. An exact study still ranks its rows.
         if isinstance(self._sums, SurvivalSums) and not self.study.noise_sd and not len(predicted_rows):
             return self._sum_concordance_only(self._sums, state, self.select_scored(state, rows))
         rows = rows.take(predicted_rows)

@@ -23,6 +23,7 @@ def rows_within(values: int, columns: int) -> int:
 def is_large(source: str | Path, columns: int, most_values: int | None = None) -> bool:
     """Return whether `columns` columns of a table hold too many values for memory; raises TaskError if unreadable."""
     path = Path(source)
+    # A "statistical" file is one from SAS, SPSS or Stata.
     if path.is_file() and path.stat().st_size < _SMALL_FILE and detect_kind(path) in ("workbook", "statistical"):
         return False
     max_rows = rows_within(most_values or limits.LARGE_VALUES, columns)

@@ -201,6 +201,7 @@ def open_rows(
     `read_split` describes the other arguments.
     """
     plan = RowPlan(table, per_person, with_persons, holdout_key, own_person, partition_key=holdout_key)
+    # Blocks support neither the older reading rules (version 1) nor an encoder's texts and images.
     # `plan.wanted` lists the columns to read.
     if table.version == 1 or table.encoder is not None or not is_large(source, len(plan.wanted)):
         return MemoryRows(plan.read(source))

@@ -222,7 +222,7 @@ def _match_header(path: str | Path, table: Table) -> tuple[tuple[str, ...], tupl
     if table.person:
         needed.append(table.person)
     in_schema = [*needed, *table.ignore]
-    if table.version == 1:
+    if table.version == 1:  # the older reading rules, under which names must match exactly
         header = read_column_names(Path(path))
         positions = {name: [header.index(name)] for name in in_schema if name in header}
     else:

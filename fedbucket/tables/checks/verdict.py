@@ -38,7 +38,7 @@ _LAYOUT = ("quoting", "multiline", "skip_malformed")
 
 def judge_table(source: str | Path, table: Table, *, holdout_key: bytes = b"") -> Fitness:
     """Return how a table fits the schema of a private study; raises TaskError if it cannot be read at all."""
-    if table.version == 1:
+    if table.version == 1:  # the older reading rules, which ignore a site's declared format
         checked = check(source, table)
         losses = _list_refused_losses(checked, table, FileFormat())
         return Fitness(checked, problems=list(losses.values()), warnings=[])

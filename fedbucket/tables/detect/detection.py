@@ -294,7 +294,8 @@ def _list_unmatched_texts(detection: Detection, table: Table) -> Iterator[tuple[
         _, index_by_key = index_levels(column.levels)
         level_keys = set(index_by_key)
         for text, rows in texts.items():
-            if rows >= detection.least_cells and not text.isascii() and level_key(text) not in level_keys:
+            may_be_garbled = rows >= detection.least_cells and not text.isascii()
+            if may_be_garbled and level_key(text) not in level_keys:
                 yield text, level_keys
 
 

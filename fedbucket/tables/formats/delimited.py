@@ -258,7 +258,8 @@ class _RowSplitter:
         if self._pending and _INSIDE_QUOTES.fullmatch(line):
             self._continue_row(line)
             return
-        if not self._pending and not line.strip(" "):
+        is_blank_between_rows = not self._pending and not line.strip(" ")
+        if is_blank_between_rows:
             if self._width == 1:  # in a table of one column, a blank line is an empty cell unless it ends the file
                 self._blank_lines += 1
             return

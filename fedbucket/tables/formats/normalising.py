@@ -249,7 +249,8 @@ def _arrange_date(parts: re.Match[str], form: str | None) -> date | None:
     else:
         return None
     fields = dict(zip(order, (first, second, third), strict=True))
-    if len(fields["y"]) not in (2, 4) or not (fields["y"] + fields["d"]).isdigit():
+    has_year_and_day = len(fields["y"]) in (2, 4) and (fields["y"] + fields["d"]).isdigit()
+    if not has_year_and_day:
         return None
     year = int(fields["y"])
     if len(fields["y"]) == 2:

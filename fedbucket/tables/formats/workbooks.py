@@ -20,7 +20,8 @@ _OLD_EXCEL_SIGNATURE = b"\xd0\xcf\x11\xe0"
 
 def is_workbook(path: Path, head: bytes) -> bool:
     """Return whether a file that starts with `head` is a workbook."""
-    if not head.startswith(_ZIP_SIGNATURE) or not zipfile.is_zipfile(path):
+    is_zip = head.startswith(_ZIP_SIGNATURE) and zipfile.is_zipfile(path)
+    if not is_zip:
         return head.startswith(_OLD_EXCEL_SIGNATURE)
     with zipfile.ZipFile(path) as archive:
         members = archive.namelist()

@@ -88,7 +88,7 @@ def propose_target(file: Path, name: str, counts: ValueCounts, task: str | None 
     # The two largest classes define the study's question, so they are published with fewer persons than other levels.
     # `holders` counts the persons who have a value, and `common` lists the values that enough persons share.
     largest = {text for text, _ in counts.words.most_common(2) if counts.holders(text) >= MIN_EVIDENCE}
-    common = sorted({*counts.common(), *largest} - {""})
+    common = sorted({*counts.common(), *largest} - {""})  # an empty cell is a missing value, and not a class
     if len(common) < 2:
         raise RequestError(
             "target",

@@ -190,6 +190,7 @@ def _are_codes(values: Sequence[str]) -> bool:
     """Return whether all values are codes with the same letters. Diagnosis codes and dates are not."""
     sample = values[:_SAMPLED_VALUES]
     # A text that starts with a digit may be a date, such as 01-Jan-2026.
-    if not all(_CODE.fullmatch(text) and not re.match(r"\d", text) for text in sample):
+    look_like_codes = all(_CODE.fullmatch(text) and not re.match(r"\d", text) for text in sample)
+    if not look_like_codes:
         return False
     return len({re.sub(r"\d+", "", text) for text in sample}) == 1

@@ -71,7 +71,8 @@ class Sites:
             used = {local_names[name] for name in self.names}
             header = Counter(read_names(detection.source))
             for name, times in header.items():
-                if name not in used and name not in shared:
+                is_shared = name in used or name in shared  # in this file's spelling, or in the first file's
+                if not is_shared:
                     self.partial[name] = "is not in all files" if times == 1 else "is in the header twice"
             if all(not math.isnan(parse_number(name)) for name in header):
                 raise TaskError(

@@ -122,6 +122,7 @@ def count_values(sites: Sites, target: str, person: str | None, coded: Collectio
         _record_persons(sites, person, categories, spellings)
 
     for name, value_counts in counts.items():
+        # A marker such as "none" is a missing value among numbers or dates, and a level in any other column.
         if value_counts.markers and not find_number_range(value_counts) and not propose_date(value_counts):
             counts[name] = value_counts.as_category()
     return counts

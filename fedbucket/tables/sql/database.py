@@ -89,7 +89,8 @@ class Database:
         """Return an engine without connecting; raise FedbucketError for a missing file or driver, or a bad URL."""
         name = self.url.database or ""
         # With the option `uri`, the name can be a URI instead of a path.
-        if self.url.get_backend_name() == "sqlite" and "uri" not in self.url.query and not Path(name).is_file():
+        is_sqlite_path = self.url.get_backend_name() == "sqlite" and "uri" not in self.url.query
+        if is_sqlite_path and not Path(name).is_file():
             raise FedbucketError(f"{name!r}: no such SQLite file. An absolute path follows four slashes: sqlite:////…")
         is_duckdb_file = self.url.get_backend_name() == "duckdb" and name and not name.startswith(":memory:")
         options = {"read_only": True} if is_duckdb_file else {}

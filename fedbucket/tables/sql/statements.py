@@ -237,8 +237,9 @@ def _locate_statements(words: Sequence[_Word], start: int) -> Iterator[int]:
 def _list_quoted_queries(words: Sequence[_Word]) -> Iterator[str]:
     """Yield the SQL that DuckDB's query() would run; raises FedbucketError unless it is one plain string."""
     for index, (word, following) in enumerate(pairwise(words)):
+        looks_like_call = word.text.strip('"') == "QUERY" and following.text == "("
         # After AS or ")", `query(…)` is a table's alias with its column names, and not a call.
-        if word.text.strip('"') != "QUERY" or following.text != "(" or word.previous in ("AS", ")"):
+        if not looks_like_call or word.previous in ("AS", ")"):
             continue
         arguments = []
         for inner in words[index + 2 :]:

@@ -85,7 +85,8 @@ class PairFit:
         The total is not extrapolated, so a round with absent sites takes a shorter step.
         """
         fit = PairState(state)
-        if not fit.residual_squares or not fit.total_slope:
+        was_screened = fit.residual_squares and fit.total_slope
+        if not was_screened:
             return {}
         # Each input's feature covariance is weighted by `mass`, the estimated rows at each node.
         spectra = [decompose(term, fit.pair_basis, fit.mass) for term in self._terms]

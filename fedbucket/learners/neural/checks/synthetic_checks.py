@@ -144,7 +144,8 @@ def _loses_class_weights(task: Task, output: Any, like: Any, generator: torch.Ge
 
     weights = batch_gradient.norm(dim=1) / row_gradient.norm(dim=1)
     is_proportional = torch.allclose(batch_gradient, row_gradient * weights[:, None], rtol=1e-3, atol=1e-6)
-    if not weights.isfinite().all() or not is_proportional:
+    is_reweighted = weights.isfinite().all() and is_proportional
+    if not is_reweighted:
         return False
     first_weights, second_weights = weights.reshape(2, classes)  # each class occurs twice, with different outputs
     depend_on_class = torch.allclose(first_weights, second_weights, rtol=1e-3)

@@ -71,8 +71,9 @@ class Adapted:
         heads = _HEADS.get(self.config.task_type, ())  # PEFT expects them in the file, trained or not
         for name, weight in self.base.named_parameters():
             is_needed = weight.requires_grad or name.partition(".")[0] in heads
+            is_missing = is_needed and weight.data_ptr() not in addresses
             # An `original_module` is a layer that PEFT has replaced with a trained copy.
-            if is_needed and weight.data_ptr() not in addresses and ".original_module." not in name:
+            if is_missing and ".original_module." not in name:
                 saved.setdefault(prefix + name, weight.detach())
         return dict(saved)
 

@@ -76,6 +76,7 @@ def guard_memory(slots: int, parameters: Mapping[str, Tensor], layers: Mapping[s
     try:
         yield
     except RuntimeError as error:
-        if not isinstance(error, torch.OutOfMemoryError) and "DefaultCPUAllocator" not in str(error):
+        is_out_of_memory = isinstance(error, torch.OutOfMemoryError) or "DefaultCPUAllocator" in str(error)
+        if not is_out_of_memory:
             raise
         raise UnsupportedModel(f"micro_batch: {slots} examples do not fit into memory: {_ADVICE} ({error})") from error

@@ -134,7 +134,8 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
             table = _set_grid(table, grid, request, is_chosen=True)
 
         adjusts_for_site = table.survival is not None or self.site_effects is not False
-        if not request.private and not table.has_only_curves and adjusts_for_site:
+        is_exact_fit = not request.private and not table.has_only_curves
+        if is_exact_fit and adjusts_for_site:
             # Without data, an input that is constant within sites cannot be detected. So select the version of the
             # method that gives no estimate for such a term, instead of failing.
             table = change_section(table, version=WITHHOLDING_VERSION)
@@ -315,8 +316,9 @@ def _adjust_for_site(
         return table, []
     inseparable = site_adjustment.find_inseparable_inputs(table, sites)
     cannot_check = request.site_effects and len(sites) == 1  # one file cannot show what is constant within sites
+    may_be_inseparable = inseparable or cannot_check
     # `WITHHOLDING_VERSION` gives no estimate for an inseparable input, instead of failing.
-    if (inseparable or cannot_check) and is_required and not request.private:
+    if may_be_inseparable and is_required and not request.private:
         table = change_section(table, version=WITHHOLDING_VERSION)
     if not inseparable:
         return _propose_site_effects(table, request), []
@@ -374,7 +376,7 @@ def _adapt_files(
     columns = content["columns"]
     numeric_outcomes = {name for name in (request.time, request.exposure) if name and name != target}
     for name, column in columns.items():
-        column.pop("missing", None)
+        column.pop("missing", None)  # proposed for a prediction; a regression leaves out rows with missing values
         # A 0/1 column with a rare value is proposed as a number. Fix its scale, so that it needs no range rounds.
         if column["kind"] == "numeric" and name != target and file_survey.is_flag(sites, name):
             column |= {"centre": 0, "scale": 1}

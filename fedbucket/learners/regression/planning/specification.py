@@ -198,9 +198,9 @@ def _select_inputs(
         inputs.add(request.group)
     sources = {source_column(name, {*columns, *ignored}) for name in inputs}
     _require_inputs("inputs", sorted(sources), columns, ignored)
-    inputs -= outcomes
+    inputs -= outcomes  # a request may list an outcome, which cannot be its own input
     single_level_inputs = {name for name in inputs if len(columns.get(name, {}).get("levels", ())) == 1}
-    inputs = inputs - single_level_inputs
+    inputs = inputs - single_level_inputs  # a constant has no coefficient to estimate
     sources = sources - single_level_inputs
 
     if include is None:

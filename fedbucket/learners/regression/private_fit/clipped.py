@@ -83,7 +83,7 @@ def counts_disagree(table: Table, state: State) -> bool:
     Counts of persons can differ even if no table has changed. The totals count a person only by the share of their rows
     that is complete, whereas the fitting rounds count each person once.
     """
-    if table.has_only_curves or table.regression.version == 1:
+    if table.has_only_curves or table.regression.version == 1:  # version 1 is the older method, which weights rows
         return False
     flow = read_flow(state)  # the fitting rounds' counts of used and of excluded rows
     first_count = float(ClippedState(state).counts.rows)

@@ -345,7 +345,8 @@ class ClippedNewton:
         min_dispersion = 0.0 if family == "gaussian" else 1.0
         # At a dispersion of 1, a unit's whitened score has a mean square of about 1 per parameter.
         dispersion = max(squared_norms / rows / size, min_dispersion)
-        if family in ("binomial", None):  # events may be too few for the histogram to show
+        # Events may be too few for the histogram to show.
+        if family in ("binomial", None):  # None is a survival model
             largest_norm = max(largest_norm, _expected_tail(size, rows, variance))
 
         margin = LATE_MARGIN if is_late else _EARLY_MARGIN
