@@ -74,7 +74,8 @@ def _derive_key(settings: FederationSettings, client: ClientSettings, state: Sto
         state = open_state(client.state, client.identity)
 
     dataset = dataset_for(client, guarantee)
-    is_for_other_unit = dataset != client.dataset  # such a ledger may not have been created yet
+    # A study with another privacy unit or adjacency than the client's budget uses another ledger, which may not exist.
+    is_for_other_unit = dataset != client.dataset
     if is_for_other_unit and not any(state.list(keys.ledger(dataset))):
         return public_key
     genesis = Ledger(state, dataset).chain().genesis
@@ -85,10 +86,12 @@ def _derive_key(settings: FederationSettings, client: ClientSettings, state: Sto
 def preview_holdout_key(settings: FederationSettings, client: ClientSettings) -> bytes:
     """Return the hold-out key with which a data check counts training and held-out rows.
 
-    This is the study's real key if the ledger can already be read, and otherwise the public key.
+    This is the study's real key if the ledger can already be read, and otherwise the public key. For a study outside a
+    consortium, the ledger is read only if it is on a local disk.
     """
     has_local_state = client.state is not None and client.state.startswith("file://")
-    if settings.study is not None or has_local_state:
+    is_consortium_study = settings.study is not None
+    if is_consortium_study or has_local_state:
         with suppress(FedbucketError, OSError):  # `approve` and the first round report an unreadable ledger
             return derive_holdout_key(settings, client)
     return public_holdout_key(client.id, settings.train.seed)

@@ -38,8 +38,8 @@ class Installed(Document):
 def list_task_files(folder: Path) -> dict[str, str]:
     """Return the relative path of each task in `folder`/tasks, by its SHA-256.
 
-    A task's files may lie in tasks/ itself or in a subfolder. Only these tasks may be run before a person has approved
-    their digest.
+    A task's files may lie in tasks/ itself or in a subfolder. Only these tasks may be run in a preflight, before a
+    person has approved their digest.
     """
     tasks = folder / "tasks"
     return _list_tasks(folder, [tasks, *sorted(tasks.glob("*/*.py")), *sorted(tasks.glob("*"))])

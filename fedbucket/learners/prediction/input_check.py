@@ -81,7 +81,7 @@ class InputCheck:
         self._unscored_reasons += reasons
 
     def list_notes(self) -> list[str]:
-        """Return one line for each column and kind of cell that was counted, and one for excluded rows."""
+        """Return one line for each column and kind of cell that was counted, then for unscored and excluded rows."""
         notes = [self._describe(name, kind) for (name, kind), count in self._counts.items() if count]
         if self._unscored_reasons:
             reasons = self._unscored_reasons

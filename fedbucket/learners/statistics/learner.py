@@ -36,7 +36,7 @@ class StatisticsLearner(HistogramLearner):
     the study also measures means: a row adds each of its numeric values, clipped and scaled to −1…1.
     """
 
-    adds_up = True
+    adds_up = True  # a large table can be summed block by block
 
     def __init__(self, study: StudyParameters) -> None:
         super().__init__(study, EQUAL_EDGES if study.table.method == 1 else _MAX_EDGES)
@@ -151,16 +151,17 @@ class StatisticsLearner(HistogramLearner):
         counted_edges = []
         for name in self._numeric:
             if name in learned:
-                equal_bins = int(np.clip(bins // 2, _MIN_BINS - 1, BINS))
-                edges = self._equal_bins(name, learned, equal_bins)
+                # Start with about half of the bins, at equal widths. Splitting the fullest ones adds the rest.
+                shown_bin_count = int(np.clip(bins // 2, _MIN_BINS - 1, BINS))
+                edges = self._equal_bins(name, learned, shown_bin_count)
                 expected = learned[name]
-                min_splits = 2
+                max_edges = max(bins + 1, len(edges) + 2)  # always leave room for two splits
             else:
                 edges = self._equal_bins(name, learned)
-                expected = Distribution(edges, np.ones(BINS))
-                min_splits = 0
+                expected = Distribution(edges, np.ones(BINS))  # assume an even spread over the agreed range
+                max_edges = max(bins + 1, len(edges))
             shown_edges.append(edges)
-            counted_edges.append(split_full_bins(edges, expected, most=max(bins + 1, len(edges) + min_splits)))
+            counted_edges.append(split_full_bins(edges, expected, most=max_edges))
         return {
             "statistics.edges": self._stack_edges(counted_edges),
             "statistics.shown_edges": self._stack_edges(shown_edges),

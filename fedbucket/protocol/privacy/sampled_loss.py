@@ -33,7 +33,8 @@ _SMALLEST_MULTIPLIER = 0.2  # the size of a PLD grows as 1/z²
 _LARGEST_MULTIPLIER = 1e6
 _COARSE_STRIDE = 1.05  # the first factor by which the coarse search moves z
 _MAX_EXPONENT = 700.0  # exp overflows slightly above this
-_COARSE_INTERVAL = 1e-2  # for one client's share of the noise, under which privacy losses are large
+# Privacy losses are large under only one client's share of the noise, so an interval this coarse may be used for them.
+_COARSE_INTERVAL = 1e-2
 _INTERVAL_PER_PRECISION = 4e-4  # times 1/z²: keeps a step's PLD to a few thousand points, however small z is
 
 

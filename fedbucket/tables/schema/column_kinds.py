@@ -110,8 +110,8 @@ def propose_input(
 
     Args:
         files: the number of files that `counts` cover.
-        sampled_from: if `counts` come from a sample, the total number of rows; otherwise 0. Integers that never
-            repeat are taken for row numbers if their range is at most this wide.
+        sampled_from: 0, unless `counts` come from a sample. Then it is the widest range that row numbers can span:
+            the total number of rows, or a multiple of it to allow for gaps.
         is_coded: whether the column is a category even if its cells are numbers or dates.
         is_requested: whether the user has named the column. A category then keeps all its common levels.
     """
@@ -248,7 +248,7 @@ def _is_row_number(counts: ValueCounts, files: int, sampled_from: int) -> bool:
     span = max(values) - min(values) + 1
     expected_repeats = len(values) ** 2 / (2 * span)  # among random integers, as in the birthday problem
     is_improbably_unique = max(counts.words.values()) == 1 and expected_repeats >= _UNLIKELY_REPEATS
-    # A sample of row numbers has gaps, but spans at most the `sampled_from` rows of the whole table.
+    # A sample of row numbers has gaps, but its span is at most `sampled_from` (see `propose_input`).
     return span == len(set(values)) or span <= sampled_from or is_improbably_unique
 
 

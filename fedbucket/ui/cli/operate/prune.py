@@ -43,7 +43,7 @@ def command(parent: str, federation: str | None, before: int | None, keep: int |
         if federation is not None:
             store, name = parent_bucket(parent, federation)
             if before is None:
-                closed_rounds = newest_model(store, name) or 0
+                closed_rounds = newest_model(store, name) or 0  # model n is written after n rounds
                 before = closed_rounds - (keep or 0)
             consortium = consortium_of(name)
             consortiums = [consortium] if consortium else []
