@@ -247,7 +247,7 @@ def verify(store: Store, federation: str, workers: int = 1) -> Iterator[Verdict]
     except FedbucketError as error:
         problem = str(error)
     if problem is not None:
-        yield Verdict(max(0, newest - 1), "bad", problem)
+        yield Verdict(max(0, newest - 1), "bad", problem)  # report it under the last round
 
 
 def _verify_round(store: Store, settings: FederationSettings, round_: int, workers: int) -> Verdict:

@@ -131,7 +131,7 @@ class Unmasking:
         return Binding(self.context or self.settings.sha256, self.cohort.round, self.model_sha256)
 
     def _number_of(self, client: str) -> int:
-        return self.settings.roster.index(client) + 1
+        return self.settings.roster.index(client) + 1  # secret sharing numbers the clients from 1
 
     def _make_request(self, client: str, sealed_shares: Sequence[NDArray[Any]]) -> UnmaskRequest:
         point = self._number_of(client)

@@ -180,6 +180,7 @@ def list_awaited(store: Store, settings: FederationSettings, opening: Opening) -
 def open_study(store: Store, settings: FederationSettings) -> None:
     """Write the opening and global model 0 of a study, unless it still waits for approvals or for a silent client."""
     name = settings.name
+    # Only a consortium's study is opened: once, and after its proposal has been published.
     if settings.study is None or exists(store, str(keys.Model(name, 0))) or not exists(store, proposal_key(name)):
         return
 

@@ -198,7 +198,7 @@ def series(items: Sequence[str]) -> str:
 
 def join_first_few(names: Sequence[str], most: int = 3) -> str:
     """Join all names if they are few, and otherwise the first `most` and the number of the others."""
-    if len(names) <= most + 1:
+    if len(names) <= most + 1:  # the last name is more useful than "and 1 more"
         return series(names)
     return f"{', '.join(names[:most])} and {len(names) - most} more"
 
@@ -229,7 +229,7 @@ def shorten_name(name: str, longest: int = MAX_LABEL_LENGTH) -> str:
     if len(name) <= longest:
         return name
     head = longest // 2 - 1
-    tail = longest - head - 1
+    tail = longest - head - 1  # the ellipsis takes one character
     return f"{name[:head]}…{name[-tail:]}"
 
 

@@ -78,9 +78,9 @@ def select_nearest(
 
     gram = _compute_gram_matrix(model, members, scale, workers)
     squared_norms = np.diagonal(gram)
-    squared_distances = squared_norms[:, None] + squared_norms[None, :] - 2 * gram
+    squared_distances = squared_norms[:, None] + squared_norms[None, :] - 2 * gram  # ‖a − b‖² = ‖a‖² + ‖b‖² − 2a·b
 
-    num_neighbours = len(members) - byzantine - 2
+    num_neighbours = len(members) - byzantine - 2  # n − f − 2, as Krum's score is defined
     scores = []
     for index, row in enumerate(squared_distances.tolist()):
         distances_to_others = sorted(row[:index] + row[index + 1 :])

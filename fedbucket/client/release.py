@@ -49,7 +49,7 @@ def find_release(client: Client, settings: FederationSettings, round_: int) -> t
         if str(release) not in stored_keys:
             continue
         data = client.state.read(str(release), limit=ANY_SIZE)
-        if not release.withdrawn and settings.guarantee is not None:
+        if not release.withdrawn and settings.guarantee is not None:  # only an update with DP has a charge
             # The process that stored the release may have crashed before it recorded the digest.
             snapshot = snapshot_checked_ledgers(client.state, client.entries)
             ledger = Ledger(client.state, client.settings.dataset, client.entries, snapshot)
@@ -132,7 +132,7 @@ def _open_account(client: Client, settings: FederationSettings, round_: int) -> 
     if mechanism is None:
         return None
     account = RoundAccount(client.settings, client.state, settings, round_, mechanism, client.entries)
-    if client.study is None:
+    if client.study is None:  # not a consortium's study
         return account
     return replace(account, check_consortiums=client.study.check_ledger)
 
@@ -189,7 +189,7 @@ class _Training:
         """
         if not is_round_open(self.client, self.parent, self.settings, self.round):
             raise RoundClosed(f"round {self.round} of {self.settings.name} closed; the update is discarded")
-        if self.client.study is not None:
+        if self.client.study is not None:  # a consortium's study
             _require_same_table(self.settings, self.table_sha256, self.client.study.fix_table())
 
     def charge_and_protect(self, model: bytes, learned: Learned) -> bytes:
@@ -214,7 +214,7 @@ class _Training:
             return identity
 
         def is_open() -> bool:
-            if client.study is not None:
+            if client.study is not None:  # a consortium's study
                 _require_same_table(settings, self.table_sha256, client.study.check_table())
             return is_round_open(client, self.parent, settings, self.round)
 

@@ -24,7 +24,7 @@ def is_round_open(client: Client, parent: Store, settings: FederationSettings, r
     """
     if find_newest_model_from(parent, settings.name, round_) != round_:
         return False
-    if client.study is not None and not client.study.is_approved():
+    if client.study is not None and not client.study.is_approved():  # a consortium's study needs a valid approval
         return False
     if client.settings.id not in participants(parent, settings, round_):
         return False

@@ -83,7 +83,7 @@ def train(
         return None  # the client has already revealed its shares for this round
 
     consent.check_round(client.settings, settings, round_)
-    table_sha256 = client.study.check_table() if client.study else ""
+    table_sha256 = client.study.check_table() if client.study else ""  # checked only in a consortium's study
     is_new_federation = consent.bind_settings(client.state, client.settings.id, settings)
     if is_new_federation:
         for warning in consent.list_warnings(client.settings, settings):
@@ -135,7 +135,7 @@ def unmask(client: Client, federation: str, round_: int) -> keys.UnmaskAnswer | 
     settings = read_settings(parent, federation)
     agreement = consent.check(client.settings, federation, settings)
     consent.check_round(client.settings, settings, round_)
-    if client.study is not None:
+    if client.study is not None:  # a consortium's study
         client.study.check_table()
     request = UnmaskRequest.from_bytes(content, str(request_key))
     stated_key = keys.UnmaskRequest(request.federation, request.client, request.round)

@@ -14,7 +14,7 @@ def find_table_name(client: ClientSettings, settings: FederationSettings) -> str
     study cannot select a table that was not offered. Return None if the label is not listed there.
     """
     membership = client.membership_of(keys.consortium_of(settings.name))
-    if membership is None or settings.study is None:
+    if membership is None or settings.study is None:  # not a consortium's study
         return DEFAULT_TABLE
     if settings.study.table is None:
         return membership.default_table or DEFAULT_TABLE

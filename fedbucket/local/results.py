@@ -270,7 +270,7 @@ def _measure_seconds(rounds: Sequence[Mapping[str, Any]]) -> float:
 
 def read_ledgers(federation: FederationFolder, run: RunFolder) -> dict[str, Any]:
     """Return what each client has spent, from its private ledger, which only a local run can read."""
-    if federation.settings.guarantee is None:
+    if federation.settings.guarantee is None:  # without DP, nothing is charged
         return {}
     ledgers = {}
     for client in federation.settings.roster:

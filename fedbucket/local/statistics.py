@@ -95,7 +95,7 @@ def count(folder: FederationFolder, home: Path, settings: FederationSettings, sh
 def read_counts(parent: Store, settings: FederationSettings) -> Counted:
     """Read a finished statistics study from a parent bucket; raises RunStopped if its last round was void."""
     last = newest_model(parent, settings.name) or 0
-    summary = read_summary(parent, settings.name, last - 1)
+    summary = read_summary(parent, settings.name, last - 1)  # round r produces model r + 1
     if summary is None or not summary.averaged:
         withdrawn = ", ".join(summary.withdrawn) if summary else ""
         if withdrawn:
@@ -142,6 +142,7 @@ def describe(
     study = _plan_study(folder.settings, epsilon, baseline, home, per_site=per_site, only_counts=only_counts)
     counted = count(folder, home, study.settings, show)
     table = study.table if only_counts else apply_private_ranges(study, counted.state)
+    # With DP, a client without its own private state is charged to a throwaway ledger.
     scratch = [name for name, client in folder.clients.items() if client.state is None and study.guarantee]
     run = RunFolder(home / study.settings.name)
     content = _build_content(run.parent, study, table)

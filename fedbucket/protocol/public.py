@@ -151,7 +151,7 @@ def is_stopped(store: Store, federation: str) -> bool:
 
 def masking_context(store: Store, settings: FederationSettings) -> str:
     """Return the digest that masks are bound to. It covers the settings and every client's public key."""
-    if settings.study:
+    if settings.study:  # a consortium's study, whose public keys are not in its settings
         return read_opening(store, settings.name).masking_context
     return settings.sha256
 

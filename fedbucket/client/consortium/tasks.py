@@ -83,7 +83,7 @@ def find_task(installed: Installed, settings: FederationSettings) -> str:
     """Return the value of `Agreement.task` for a study; raises ConsentRefused if the installation cannot run it."""
     if settings.is_external:
         return EXTERNAL
-    digest = settings.study.task_sha256 if settings.study else None
+    digest = settings.study.task_sha256 if settings.study else None  # None without a custom task
     if digest is not None and digest not in installed.tasks:
         raise ConsentRefused(
             f"{settings.name} needs the task module with SHA-256 {digest}, which is not installed or has changed. The "

@@ -126,7 +126,7 @@ def _record_if_uncharged(
 
     uncharged = _make_uncharged_record(client, parent, settings, study, uploaded)
     if uncharged is None:
-        if settings.guarantee is None:
+        if settings.guarantee is None:  # without DP, nothing is charged
             client.entries.free_studies[study] = uploaded
         return
     if recorded.covers(study, uncharged.uploaded_rounds):
@@ -144,8 +144,8 @@ def list_uncharged(client: Client) -> list[Uncharged]:
     records = list(_read_records(client))
     if not records:
         return []
-    recorded = _read_ledgers(client)
-    return [record for record in records if not recorded.covers(record.federation, record.uploaded_rounds)]
+    ledgers = _read_ledgers(client)
+    return [record for record in records if not ledgers.covers(record.federation, record.uploaded_rounds)]
 
 
 def describe_uncharged(studies: list[Uncharged]) -> str | None:

@@ -103,7 +103,7 @@ def _read_fresh_ledger(client: Client, settings: FederationSettings) -> Ledger:
         LedgerError: the ledger was truncated, so a new entry would take the position of a lost entry.
     """
     name = _open_ledger(client, settings)
-    if settings.guarantee is not None:
+    if settings.guarantee is not None:  # with DP, this is the data set's privacy ledger
         snapshot = snapshot_checked_ledgers(client.state, client.entries)
     else:
         snapshot = LedgerSnapshot(client.entries)
@@ -128,7 +128,7 @@ def _refuse_lost_state(client: Client, parent: Store, settings: FederationSettin
 def _make_party(
     client: Client, agreement: Agreement, settings: FederationSettings, round_: int, model_sha256: str
 ) -> Party:
-    if client.study:
+    if client.study:  # a consortium's study, whose public keys are not in its settings
         context = client.study.masking_context
         study_keys = client.study.masking_keys
     else:

@@ -127,7 +127,7 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
     if isinstance(tensors, LazyTensors):
         tensors = _read_expected(tensors, global_weights, tied)
     local_weights = _fill_tied_names(_select_floating(tensors, global_weights), tied)
-    if settings.guarantee is not None:
+    if settings.guarantee is not None:  # with differential privacy
         _warn_of_undeclared_ties(local_weights, tied)
     _require_same_tensors(local_weights, global_weights)
 
@@ -143,7 +143,7 @@ def make_update(tensors: Mapping[str, Any], assignment: Assignment) -> Learned:
             name: np.asarray(np.subtract(local_weights[name], global_weights[name], dtype=np.float64))
             for name in distinct
         }
-        if settings.guarantee is not None:
+        if settings.guarantee is not None:  # updates are clipped only with DP
             _warn_of_clipping(difference, settings.guarantee.clip_norm)
     return Learned(difference, tied=tied)
 

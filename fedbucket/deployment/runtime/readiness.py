@@ -30,7 +30,7 @@ def check_header(
     Args:
         cache: the folder that keeps a downloaded table for the study's rounds; None deletes the copy after the check.
     """
-    if settings.table is None:
+    if settings.table is None:  # the task or script reads its own data, without an agreed schema
         return
     site = select_table(client, settings)
     try:

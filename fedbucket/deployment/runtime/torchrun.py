@@ -137,7 +137,7 @@ def find_approved_task(folder: Path, client: ClientSettings, settings: Federatio
     Rank 0 has already made all of a round's checks. The other ranks repeat this check, so that a forged request cannot
     make them run unapproved code.
     """
-    if settings.study is None:
+    if settings.study is None:  # outside a consortium, the agreement in client.toml names the task
         return consent.check(client, settings.name, settings).task
     if not _is_approved(client, settings, settings.study.task_sha256):
         raise ConsentRefused(

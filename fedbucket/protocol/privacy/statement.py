@@ -136,7 +136,7 @@ def _describe_moved_rows(table: Table, guarantee: Guarantee) -> tuple[str, str]:
         return subject, f"{cost}; other added and erased rows, and late outcomes, are covered"
     if table.person:
         cells = "Identifiers"
-    elif table.version == 1:
+    elif table.version == 1:  # version 1 of [table] holds out a row by a hash of its cells
         cells = "Cells"
     else:
         cells = "Inputs"

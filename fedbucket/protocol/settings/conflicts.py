@@ -65,7 +65,7 @@ def _roster_conflicts(settings: FederationSettings) -> Iterator[str]:
 def _trained_model_conflicts(settings: FederationSettings) -> Iterator[str]:
     """Yield the conflicts of a federation whose clients upload trained weights."""
     table = settings.table
-    if settings.guarantee:
+    if settings.guarantee:  # with differential privacy
         if table is not None and table.include:
             yield (
                 f'table.include: a site without included rows cannot train table.model = "{table.model}", and its '
@@ -226,7 +226,7 @@ def _masking_conflicts(settings: FederationSettings) -> Iterator[str]:
             f"strategy: {settings.strategy.name} with weights {weights!r} needs individual updates, which secure "
             "aggregation hides"
         )
-    elif settings.guarantee:
+    elif settings.guarantee:  # with differential privacy
         conflict = settings.guarantee.masking_conflict(settings.train, weights)
         if conflict:
             yield f"secure_aggregation: {conflict}"

@@ -229,7 +229,7 @@ def state_privacy(stated: Mapping[str, Any], settings: FederationSettings | None
     noun_by_unit = {"client": "site"}
     if settings is not None and settings.table is not None:
         noun_by_unit |= {"example": "row", "person": Names(settings).noun}
-    if settings is None or settings.guarantee is None:
+    if settings is None or settings.guarantee is None:  # unknown settings, or no DP
         return read_privacy(stated, noun_by_unit)
     true_bound = None
     if can_cost_both_totals(settings):  # with an outdated hold-out rule, a row can be in training and in evaluation

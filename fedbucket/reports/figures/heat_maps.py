@@ -75,7 +75,7 @@ def _draw_key(limit: float, top: int) -> list[Markup]:
     for step in range(-_KEY_STEPS, _KEY_STEPS + 1):
         left_percent = 48 + 4 * step  # each swatch is 4 % wide, and the swatch of zero is centred at 50 %
         swatches.append(_draw_cell(step / _KEY_STEPS, x=f"{left_percent}%", y=top, width="4%", height=10))
-    baseline = top + 9
+    baseline = top + 9  # 1 px above the swatches' lower edge
     low_label = text(_format_signed(-limit), x="30%", y=baseline, class_="tick end")
     high_label = text(_format_signed(limit), x="70%", y=baseline, class_="tick")
     return [low_label, *swatches, high_label]

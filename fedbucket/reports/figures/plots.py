@@ -164,7 +164,7 @@ def _draw_legend(names: Sequence[str], has_lines: bool, above: int = 0) -> list[
         return []
     entries = []
     for index, name in enumerate(names):
-        y = -above - _LINE_HEIGHT * (len(names) - index) + 2
+        y = -above - _LINE_HEIGHT * (len(names) - index) + 2  # the entry's centre in px; negative is above the plot
         if has_lines:
             sample = tag("line", x1=0, x2=24, y1=y, y2=y, class_="path")
         else:

@@ -117,7 +117,7 @@ def ticks(low: float, high: float, most: int, steps: Sequence[float] = (1, 2, 5)
     high = clamp(high)
     if high - low <= max(SMALLEST, _SMALLEST_RELATIVE_SPAN * max(abs(low), abs(high))):
         return [low]
-    exponent = floor(log10((high - low) / most)) - 1
+    exponent = floor(log10((high - low) / most)) - 1  # start with too fine a spacing, and widen it
     while True:
         for factor in steps:
             step = factor * 10.0**exponent

@@ -175,7 +175,7 @@ def _share_width(columns: Sequence[str], available: int) -> list[int]:
         characters = min(longest_word, _MAX_WORD_LENGTH) + _PADDING_CHARACTERS
         minimums.append(characters * _CHARACTER_WIDTH)
         excess = min(longest_line, _MAX_LINE_LENGTH) - longest_word
-        shares.append(max(excess, 0) + 1)
+        shares.append(max(excess, 0) + 1)  # at least 1, so that the total is never zero
 
     spare = available - sum(minimums)
     if spare < 0:

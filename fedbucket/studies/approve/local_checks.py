@@ -143,7 +143,7 @@ def _try_task(
 
 
 def _count_task_weights(settings: FederationSettings, task: Path | None) -> int | None:
-    if settings.guarantee is None:
+    if settings.guarantee is None:  # the count is needed only to forecast DP noise
         return None
     with redirect_stdout(sys.stderr):  # what a task prints would corrupt --json
         return sum(tensor.count for tensor in layout_of(first_model(task, settings)).floating)
@@ -183,7 +183,7 @@ def _check_data(
         return _report_data_problem("unfit", f"{client.data} is empty")
     if access.sound is False:
         return _report_data_problem("unreadable", access.came)
-    if settings.table is None:
+    if settings.table is None:  # the task or script reads its own data, without an agreed schema
         return LocalChecks(task_problem=None, data="unchecked")
     if access.sound is None:
         return _report_data_problem("unreadable", f"{client.data}: no such file or bucket")
@@ -196,7 +196,7 @@ def _check_data(
         # A model that is fitted from sums needs no task file.
         if task_path is not None or settings.uses_sums:
             site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=key), task_path)
-        judge = judge_table if settings.guarantee else assess
+        judge = judge_table if settings.guarantee else assess  # `judge_table` is the check for a study with DP
         fitness = judge(source, settings.table, holdout_key=key)
         findings = check_table(fitness, client, settings, site, size)
         _require_declared_person(client, settings.table, source)
@@ -288,6 +288,7 @@ def _require_declared_person(client: ClientSettings, table: Table, source: str) 
 
     That can happen although their names match, because names are compared loosely.
     """
+    # Version 1 of the [table] settings has no person column.
     if table.version == 1 or table.person is None or client.person is None:
         return
     names = read_names(source)

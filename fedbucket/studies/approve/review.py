@@ -281,7 +281,7 @@ def _check_terms(
     objection = describe_other_person(select_table(member.client.settings, settings), settings)
     if objection:
         raise ConsentRefused(f"{objection}: use --decline data")
-    if payment is not None or settings.guarantee is None:
+    if payment is not None or settings.guarantee is None:  # skip a study with DP that no budget pays for
         budget = payment.budget if payment else None
         study_settings(member, settings, "", budget)  # called only for its checks, which need no task
 
@@ -299,7 +299,7 @@ def _list_refusals(
         _check_terms(member, settings, members, payment)
     except (ConsentRefused, LedgerError, UpgradeNeeded) as error:
         refusals.append(str(error))
-    if settings.guarantee is not None:
+    if settings.guarantee is not None:  # only a study with DP needs a complete ledger
         uncharged = find_uncharged(member, must_reach=member.membership(settings.name).name)
         missing_charges = describe_uncharged(uncharged)
         if missing_charges:

@@ -47,7 +47,7 @@ def warn_of_custom_code(settings: FederationSettings) -> list[Notice]:
         if settings.protects_examples:
             duties += f" {SCRIPT_DUTIES}."
         return [Notice("custom-code", "Each member runs its own code.", duties)]
-    if settings.study is None or settings.study.task_sha256 is None:
+    if settings.study is None or settings.study.task_sha256 is None:  # no custom task
         return []
     remedy = f"Have it reviewed: its SHA-256 starts with {settings.study.task_sha256[:12]}."
     return [Notice("custom-code", "Custom code runs on our data.", remedy=remedy)]

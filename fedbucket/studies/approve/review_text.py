@@ -175,7 +175,7 @@ def _describe_parties(review: Review, brief: bool) -> Iterator[str]:
         units = "rows" if settings.table else "examples"
     roster = sorted(settings.roster, key=lambda client: client != review.client)  # this member first
     clients = [f"{client} ({settings.declared(client).examples})" for client in roster]
-    most_names = SHEET_NAMES // 2 if brief else sys.maxsize
+    most_names = SHEET_NAMES // 2 if brief else sys.maxsize  # half as many, because each name comes with a size
     yield f"Sites, with their declared {units}: {join_first_few(clients, most_names)}."
     coordinator = describe_coordinator(settings.study.coordinator if settings.study else None)
     yield f"{coordinator} It receives the updates in {review.parent}. Every member can read the models."

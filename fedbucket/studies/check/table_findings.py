@@ -114,7 +114,7 @@ class TableFindings:
         # No row is left to train on, but a model that is fitted from sums can still send empty sums.
         if not settings.uses_sums:
             return False
-        return counts.rows > 0 or settings.guarantee is not None
+        return counts.rows > 0 or settings.guarantee is not None  # with DP, even an empty table fits
 
     @property
     def epsilon_of_most_rows(self) -> float | None:
@@ -219,10 +219,10 @@ def _warn_of_growth(findings: TableFindings) -> Iterator[Notice]:
     """
     settings = findings.settings
     declared = findings.declared
-    if settings.study is None or declared is None:
+    if settings.study is None or declared is None:  # only a consortium's study gets this notice
         return
     size = sum(count_units(findings.checked, settings))
-    if settings.study.table is not None:
+    if settings.study.table is not None:  # the size was declared by `offer`, instead of `join`
         has_grown = size > declared
         command = f"offer client.toml --table {settings.study.table}"
     else:

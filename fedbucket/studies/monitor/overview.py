@@ -225,6 +225,7 @@ def _read_agreed_federation(
         genesis, charges = ledger
         paid_rounds = [charge.round for charge in charges if charge.federation == name]
         warning = None
+        # Only a running federation with DP will spend more of the budget.
         if study.state == "running" and settings is not None and settings.guarantee is not None:
             refuse_other_unit(genesis, f"the study {name}", settings.guarantee)
             first_unpaid = max(paid_rounds, default=-1) + 1

@@ -86,7 +86,7 @@ def _describe_quorum(settings: FederationSettings, option: str) -> str:
     sites = len(settings.client)
     quorum = settings.round.quorum
     consequence = "or the round is void"
-    if settings.guarantee is not None:
+    if settings.guarantee is not None:  # with differential privacy
         consequence += " and still costs the others' budget"
     if quorum < sites:
         return f"{quorum} of {sites} sites must answer each round, {consequence}"

@@ -107,7 +107,7 @@ def count_initial_weights(store: Store, settings: FederationSettings) -> int | N
 
     Return None if the study is not private, if it is fitted from sums, or if `store` lacks the model.
     """
-    if settings.guarantee is None or settings.uses_sums:
+    if settings.guarantee is None or settings.uses_sums:  # no DP noise, or no trained weights
         return None
     try:
         initial = open_weights(store, str(keys.InitialModel(settings.name)))
@@ -121,7 +121,7 @@ def describe_absences(settings: FederationSettings) -> str:
     quorum = settings.round.quorum
     asked = settings.asked
     absent = f"{asked - quorum} of {asked} sites may be absent from a round (quorum {quorum})"
-    if settings.study is None:
+    if settings.study is None:  # not a consortium's study
         return f"{absent}; otherwise the round is void."
     approvals = "Every site" if settings.secure_aggregation else "A quorum"
     return (
@@ -208,10 +208,11 @@ def start(store: Store, settings: FederationSettings, model: bytes) -> list[str]
     problem = describe_learned_columns(settings)
     if problem:
         raise SettingsError(settings.name, [problem])
+    # A stand-alone federation would share its folder with a consortium of the same name.
     if settings.study is None and list_member_lists(store, settings.name):
         raise SettingsError("name", [f"{settings.name} is a consortium in {store.url}: choose another name"])
     try:
-        if settings.study is not None:
+        if settings.study is not None:  # a consortium's study starts only after members approve it
             return propose(store, settings, model, find_required_version(settings, model))
         rounds.start(store, settings, model)
     except DifferentContent as error:

@@ -130,7 +130,7 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
 
     @property
     def statement(self) -> dict[str, Any]:
-        if self.privacy.sampling_probability is None:
+        if self.privacy.sampling_probability is None:  # every round uses all examples
             return super().statement
         return super().statement | {"sampling_probability": self.privacy.sampling_probability}
 

@@ -46,7 +46,7 @@ def count_pair_rounds(settings: FederationSettings) -> int:
     if table.pairs == "auto" and rows < rows_needed:
         return 0
     if rows >= MANY_ROWS:
-        return SCREENING_ROUNDS + 2 * settings.rounds
+        return SCREENING_ROUNDS + 2 * settings.rounds  # a large study gets twice as many fitting rounds
     return SCREENING_ROUNDS + settings.rounds
 
 

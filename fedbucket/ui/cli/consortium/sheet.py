@@ -29,7 +29,7 @@ def command(federation: Path, purpose: str | None, coordinator: str | None, out:
         raise click.UsageError(f"--out: expected a file name that ends in .html, got {str(out)!r}")
     with plain_errors("report"):
         draft = read_federation(federation)
-        if draft.study is not None:
+        if draft.study is not None:  # the draft has a [study] section, which supplies the defaults
             purpose = purpose or draft.study.purpose
             coordinator = coordinator or draft.study.coordinator
         path = out or federation.with_name(f"draft-{draft.name}.html")

@@ -63,7 +63,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
                 lines += _list_table_warnings(run, settings)
             elif assessment:
                 lines += describe_result(read_findings(settings, assessment, outcome.fitted))
-            if settings.guarantee or settings.study or assessment:
+            if settings.guarantee or settings.study or assessment:  # a study with DP, of a consortium, or with results
                 lines.append(f"privacy: {privacy_statement(settings)}")
             click.echo("\n".join(lines))
         raise SystemExit(outcome.exit_status if outcome else AS_INTENDED)

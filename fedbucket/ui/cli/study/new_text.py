@@ -64,7 +64,7 @@ def format_task_study(file: Path, template: TaskTemplate | None) -> Iterator[str
     }
     headline = f"Created {settings.name}: {settings.rounds} rounds of {_name_method(settings)} on synthetic data"
     yield from format_summary(headline, {name: value for name, value in fields.items() if value})
-    if settings.guarantee is not None:
+    if settings.guarantee is not None:  # with differential privacy
         yield from format_notices(list_study_notices(settings))
     elif template is None or template.private:  # the task also has settings for differential privacy
         yield "For differential privacy, create it with --epsilon 4."
@@ -75,7 +75,7 @@ def format_task_study(file: Path, template: TaskTemplate | None) -> Iterator[str
 
 def _name_method(settings: FederationSettings) -> str:
     """Return the phrase that completes "N rounds of …"."""
-    if settings.guarantee is None:
+    if settings.guarantee is None:  # no differential privacy
         return "training"
     if settings.samples_rounds:
         return f"one private step (a share of {settings.guarantee.round_share:g} of the examples)"

@@ -214,7 +214,7 @@ def _publish(parent: str, prepared: PreparedStudy, yes: bool, verbose: bool) -> 
     has_question = bool(outdated_members) or (is_interactive() and prepared.needs_confirmation)
     must_ask = has_question and not yes
     if must_ask:
-        verb = "start" if settings.study is None else "propose"
+        verb = "start" if settings.study is None else "propose"  # a consortium's study is only proposed
         echo_lines(["", *format_proposal(f"About to {verb}", prepared)])
         question = ask_to_propose(outdated_members) if outdated_members else "Publish this?"
         if not is_interactive():

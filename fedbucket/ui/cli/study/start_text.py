@@ -90,7 +90,7 @@ def format_proposal(verb: str, prepared: PreparedStudy) -> Iterator[str]:
     """Yield what the study is, who takes part, its privacy and the notices."""
     settings = prepared.settings
     liveness = prepared.liveness
-    role = "Sites" if settings.study is None else "Members"
+    role = "Sites" if settings.study is None else "Members"  # a consortium's sites are its members
     table = ""
     if settings.study and settings.study.table:
         table = f", each with its table {settings.study.table!r}"
@@ -107,7 +107,7 @@ def format_proposal(verb: str, prepared: PreparedStudy) -> Iterator[str]:
 
 def format_digests(settings: FederationSettings, members: Members | None, task: TaskFiles | None) -> Iterator[str]:
     """Yield the digests that the other parties pin or compare."""
-    if members is None or settings.study is None:
+    if members is None or settings.study is None:  # not a consortium's study
         yield "Each site pins this in its client.toml:"
         yield f'settings_sha256 = "{settings.sha256}"'
         return
@@ -122,7 +122,7 @@ def format_digests(settings: FederationSettings, members: Members | None, task: 
 def format_next_steps(settings: FederationSettings, parent: str) -> Iterator[str]:
     """Yield what the members do, and how the coordinator follows the study."""
     _consortium, _, name = settings.name.rpartition(".")
-    if settings.study is not None:
+    if settings.study is not None:  # a consortium's study
         yield from format_command(
             "Each member decides with: ", ["fedbucket", "approve", "client.toml", "--study", name]
         )
@@ -130,7 +130,7 @@ def format_next_steps(settings: FederationSettings, parent: str) -> Iterator[str
 
 
 def _describe_quorum(settings: FederationSettings) -> str:
-    if settings.study is None:
+    if settings.study is None:  # not a consortium's study
         needed = settings.round.quorum
         verb = "answer each round"
     else:
