@@ -50,7 +50,7 @@ def blocks_of(table: Table, waves: int) -> list[Block]:
     stored_start = 0
     for term in terms_of(table)[:-1]:  # the last term is the target
         if isinstance(term.column, Category):
-            width = term.size - 1
+            width = term.size - 1  # the contrasts between n nodes need n − 1 features
         else:
             width = waves + 1  # the last feature indicates a missing value
         features = slice(feature_start, feature_start + width)
@@ -93,7 +93,7 @@ def build_matrix(block: Block, knots: Floats, ends: Floats, mass: Floats, noise_
     # The small constant ignores rounding error if there is no noise.
     uses_last_node = mass[-1] > _SIGNIFICANT_SDS * noise_sd + 0.01
     if isinstance(term.column, Category):
-        levels = term.size if uses_last_node else term.size - 1
+        levels = term.size if uses_last_node else term.size - 1  # the last node is for unlisted values
         matrix[:levels, : levels - 1] = _INDICATOR_SCALE * _centre(_contrasts(levels), mass[:levels])
         return matrix
 

@@ -48,7 +48,7 @@ class ExactNewton(Newton):
     def own_state(self, start: State) -> State:
         return {
             "fit.threshold": np.array([LARGEST_RESIDUAL]),
-            "fit.penalties": np.append(0.0, np.ones(self.features - 1)),
+            "fit.penalties": np.append(0.0, np.ones(self.features - 1)),  # the constant is not penalised
             "fit.accepted": AdditiveState(start).weights,
             "fit.accepted_loss": np.zeros(1),
         }
@@ -94,6 +94,7 @@ class ExactNewton(Newton):
         """Return the residual variance, or 1 for a classifier. `freedom` has each feature's degrees of freedom."""
         variance = 1.0
         if not self.study.table.classes:
+            # The floor keeps the divisor positive if there are more parameters than rows.
             residual_freedom = max(fit.rows - freedom.sum(), fit.rows / 10)
             variance = 2 * loss / residual_freedom  # the loss is half the squared error, or half the deviance
         if self.study.table.has_log_link:  # the deviance understates the variance of a long tail

@@ -309,10 +309,11 @@ def _tweedie_derivatives(scores: Floats, targets: Floats, state: State, private:
     # `clipping_root` is the r = √prediction at which the residual r − amount / r equals −threshold. For a smaller
     # prediction the residual is clipped, so the loss continues as a straight line.
     clipping_root = 2 * amounts / (threshold + np.sqrt(threshold**2 + 4 * amounts))
+    # A score is log(prediction) = 2·log(r).
     unclipped_scores = np.maximum(scores, 2 * np.log(np.maximum(clipping_root, _SMALLEST_SCALE)))
     losses, residuals, curvatures = measure_tweedie_loss(unclipped_scores, amounts)
     losses += threshold * (unclipped_scores - scores)
     if private:  # the expected curvature has no long tail, and so needs a lower cap
-        curvatures = np.exp(scores / 2)
+        curvatures = np.exp(scores / 2)  # √prediction
     residuals = np.clip(residuals, -threshold, threshold)
     return _Derivatives(losses[:, 0], residuals, curvatures, np.full(len(targets), threshold))

@@ -43,7 +43,7 @@ class Marginals:
         ranges = np.zeros((len(self._terms), 2))
         for index, term in enumerate(self._terms):
             if isinstance(term.column, Category):
-                mass[term.nodes][:-1] = self._rows / (term.size - 1)
+                mass[term.nodes][:-1] = self._rows / (term.size - 1)  # spread evenly over the listed levels
                 continue
             estimate = distributions[term.name]
             knots[term.nodes] = pad(estimate.cuts(KNOTS - 1), term.size)

@@ -193,7 +193,7 @@ class AdditiveModel:
             total = total + term.locate(self.knots, rows).interpolate(self.effects[term.nodes])
         for pair in self.pairs:
             total = total + self.score_pair(pair, rows)[:, None]
-        if self.ceiling is None:
+        if self.ceiling is None:  # only the log link has a ceiling
             return total
         return np.minimum(total, self.ceiling)
 

@@ -141,9 +141,9 @@ def terms_of(table: Table) -> list[Term]:
     for name in (*table.features, table.target):
         column = table.columns[name]
         if isinstance(column, Category):
-            size = len(column.levels) + 1
+            size = len(column.levels) + 1  # the last node is for unlisted values
         else:
-            size = KNOTS + 1
+            size = KNOTS + 1  # the last node is for missing values
         terms.append(Term(name, column, slice(start, start + size), is_offset=name == table.exposure_column))
         start += size
     return terms

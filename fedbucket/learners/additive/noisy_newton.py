@@ -65,15 +65,15 @@ class NoisyNewton(Newton):
         has_curvature = index in curvature_rounds
         gradient_share = (1 - _CURVATURE_SHARE - self.statistic_share) / rounds
         statistic_share = self.statistic_share / rounds
-        curvature_share = _CURVATURE_SHARE / len(curvature_rounds) if has_curvature else 0.0
-        round_share = math.fsum([gradient_share, statistic_share, curvature_share])
+        round_curvature_share = _CURVATURE_SHARE / len(curvature_rounds) if has_curvature else 0.0
+        round_share = math.fsum([gradient_share, statistic_share, round_curvature_share])
         layout = FitLayout(
             self.features,
             self.outputs,
             matrices=1 if has_curvature else 0,
             gradient_weight=math.sqrt(gradient_share / round_share),
             statistic_weight=math.sqrt(statistic_share / round_share),
-            curvature_weight=math.sqrt(curvature_share / round_share),
+            curvature_weight=math.sqrt(round_curvature_share / round_share),
         )
         return layout, round_share
 

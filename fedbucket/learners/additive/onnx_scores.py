@@ -24,7 +24,7 @@ def additive_scores(graph: Graph, model: AdditiveModel, parsed: dict[str, str]) 
         scores = graph.op("Add", scores, _look_up(graph, model, term, parsed, model.effects[term.nodes]))
     for pair in model.pairs:
         scores = graph.op("Add", scores, _score_pair(graph, model, pair, parsed))
-    if model.ceiling is not None:
+    if model.ceiling is not None:  # the model has the log link
         return graph.op("Min", scores, model.ceiling.astype(np.float64))
     if len(model.table.classes) == 2:
         return graph.op("Mul", scores, [0.0, 1.0])  # the first class has the logit 0

@@ -58,7 +58,7 @@ class SiteEffects:
 
     def append_counts(self, marginals: Floats, rows: Columns) -> Floats:
         """Append each site's row count to the sum of the marginal round."""
-        counts = np.bincount(rows.values[SITE], rows.weights, self.count + 1)[:-1]
+        counts = np.bincount(rows.values[SITE], rows.weights, self.count + 1)[:-1]  # drop the count of "no site"
         # The squares of the two factors add up to 1, so a row still adds a norm of at most 1.
         return np.append(math.sqrt(1 - _COUNT_SHARE) * marginals, math.sqrt(_COUNT_SHARE) * counts)
 
@@ -172,6 +172,6 @@ def _shrink(effects: Floats, errors: Floats) -> Floats:
     # `effects` has the shape (sites, outputs), and `variances` (spreads, sites, 1).
     variances = errors**2 + (_CANDIDATE_SPREADS * errors.min())[:, None, None] ** 2
     deviances = (np.log(variances) + effects**2 / variances).sum(axis=(1, 2))
-    likelihoods = np.exp((deviances.min() - deviances) / 2)
+    likelihoods = np.exp((deviances.min() - deviances) / 2)  # a deviance is −2·log(likelihood)
     shrinkage = np.average(errors**2 / variances, axis=0, weights=likelihoods)
     return np.asarray(effects - np.clip(shrinkage * effects, -errors, errors))

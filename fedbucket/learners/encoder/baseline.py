@@ -88,6 +88,6 @@ def _compute_loss_and_gradient(
 
     penalty_factors = np.append(np.ones(len(weights) - 1), _INTERCEPT_PENALTY)
     penalty_gradient = ridge * weights * penalty_factors[:, None]
-    penalty = (penalty_gradient * weights).sum() / 2
+    penalty = (penalty_gradient * weights).sum() / 2  # ½·ridge·weight², summed over the weights
     loss = float(penalty - log_probabilities[rows, targets].sum())
     return loss, features.T @ residuals + penalty_gradient

@@ -49,7 +49,7 @@ class EmbeddingCache:
         """
         self._embeddings[content] = embedding
         self._embeddings[stamp] = embedding
-        if self._parts is not None:
+        if self._parts is not None:  # the cache is also stored, and not only kept in memory
             self._unsaved.append((content + stamp, embedding))
         if len(self._unsaved) >= _PART_ROWS:
             self.save()
@@ -68,6 +68,7 @@ class EmbeddingCache:
         if self._parts is None or not self._unsaved:
             return
         key_pairs, embeddings = zip(*self._unsaved, strict=True)
+        # A content digest and a stamp per row.
         key_matrix = np.frombuffer(b"".join(key_pairs), np.uint8).reshape(-1, 2 * _KEY_BYTES)
         tensors = {"keys": key_matrix, "embeddings": np.array(embeddings)}
         self._parts.append(layout.dump(tensors, {_ENCODER: self._identity}))

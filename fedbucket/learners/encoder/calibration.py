@@ -31,7 +31,7 @@ _LONGEST_STEP = 1.0  # limits one round's change of a bias, and of the factor's 
 
 def size(classes: int) -> int:
     """Return the number of elements in a round's sum."""
-    return 1 + 2 * classes
+    return 1 + 2 * classes  # the confidence gap, and each class's residual and slope
 
 
 def initial_state(classes: int) -> State:

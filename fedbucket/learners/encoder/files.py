@@ -77,8 +77,8 @@ def pin_encoder(name: str, reads: Literal["image", "text"], column: str, image_s
         instructions = {file: _read_optional(name, folder / file) for file in _INSTRUCTIONS}
         size = _choose_tokens(config, instructions)
         prefix = _choose_prefix(instructions[_PROMPTS])
-        pooling = instructions[_POOLING]
-        pools_first_token = pooling.get("pooling_mode_cls_token") or pooling.get("pooling_mode") == "cls"
+        pooling_config = instructions[_POOLING]
+        pools_first_token = pooling_config.get("pooling_mode_cls_token") or pooling_config.get("pooling_mode") == "cls"
     else:
         size = _choose_pixels(config, _read_json(name, files[PREPROCESSOR]), image_side)
         is_convolutional = "hidden_sizes" in config
@@ -240,6 +240,7 @@ def _choose_tokens(config: Mapping[str, Any], instructions: Mapping[str, Mapping
 
     This is the length that the encoder states, or else a default. It never exceeds the number of position embeddings.
     """
+    # The architectures outside `_FULL_POSITIONS` reserve two of these positions.
     positions = config.get("max_position_embeddings", 512)
     stated_length = instructions[_SENTENCES].get("max_seq_length")
     if isinstance(stated_length, int):

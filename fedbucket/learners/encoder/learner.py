@@ -77,7 +77,7 @@ class HeadLearner(SumLearner):
         self._rank = min(_MAX_DAMPED_DIRECTIONS, self._width) if self._whitens else 0
         whiten_share = _WHITEN_SHARE if self._whitens else 0.0
         self._fit_share = 1 - _CENTRE_SHARE - whiten_share - _CALIBRATE_SHARE
-        self._weight_count = (self._width + 1) * self._classes
+        self._weight_count = (self._width + 1) * self._classes  # each class also has an intercept
         self._is_exact = not study.noise_sd
         self._evaluation = RiskSums(self._classes, is_noised=not self._is_exact)
 
@@ -86,9 +86,10 @@ class HeadLearner(SumLearner):
         """All rounds, in the order that the module's docstring gives. A very wide encoder is not whitened."""
         width = self._width
         rounds = self.study.rounds
-        plan = [SumRound("centre", width + 1, _CENTRE_SHARE)]
+        plan = [SumRound("centre", width + 1, _CENTRE_SHARE)]  # the summed embeddings, and the row count
         calibrations = CALIBRATION_ROUNDS
         if self._whitens:
+            # One triangle of a symmetric matrix.
             plan.append(SumRound("whiten", width * (width + 1) // 2, _WHITEN_SHARE))
         else:
             calibrations += 1

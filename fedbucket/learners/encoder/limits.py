@@ -71,7 +71,7 @@ def limit_text_length(tokenizer: Mapping[str, Any], size: int) -> int:
     if max(longest, tokenizer["model"].get("max_input_chars_per_word", 0)) > _MAX_STRING:
         raise ValueError(f"expected tokens and words of at most {_MAX_STRING} characters")
     special_tokens = sum(map(_count_special_tokens, _list_steps(tokenizer.get("post_processor"))))
-    if special_tokens > min(_MAX_SPECIAL_TOKENS, size // 2):
+    if special_tokens > min(_MAX_SPECIAL_TOKENS, size // 2):  # leave at least half of the tokens for the text
         raise ValueError(f"its post-processor adds {special_tokens} tokens to each text")
 
     steps = [*_list_steps(tokenizer.get("normalizer")), *_list_steps(tokenizer.get("pre_tokenizer"))]

@@ -38,4 +38,5 @@ def count_concordant(risks: Floats, times: Floats, events: NDArray[Any]) -> tupl
         return 0.0, 0.0, 0.0
     # Each row's concordant pairs, minus the number that the overall concordance predicts for it.
     influences = concordant - concordant.sum() / pairs.sum() * pairs
+    # Halve the counts, which include each pair twice.
     return float(concordant.sum() / 2), float(pairs.sum() / 2), float(np.square(influences).sum())

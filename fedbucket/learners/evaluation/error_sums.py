@@ -129,5 +129,6 @@ def _find_limit(counts: Floats, noise_sd: float) -> float:
     # Take the lowest edge that clips few enough rows, or a higher edge if its noise is still affordable.
     covering_bin = occupied[0] + int(np.argmax(cumulative >= (1 - _FEW_CLIPPED) * rows))
     affordable_bin = int(np.searchsorted(noise_sd * _ERROR_EDGES**2, _AFFORDABLE_NOISE * rows, "right")) - 1
+    # Never go beyond the last occupied bin, or the last edge.
     limit_bin = min(max(covering_bin, affordable_bin), last, len(_ERROR_EDGES) - 1)
     return float(_ERROR_EDGES[limit_bin])

@@ -99,6 +99,7 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, most: in
         later_noise_sd: the same for a count of the second round. It determines the number of bins: more bins mean more
             noise, and less binning error.
     """
+    # Give the two open-ended outer bins a width of 1, like the others, and divide every bin into cells.
     cell_edges = np.linspace(GRID[0] - 1, GRID[-1] + 1, _CELLS_PER_BIN * (len(GRID) + 1) + 1)
     cell_middles = (cell_edges[1:] + cell_edges[:-1]) / 2
     pooled = counts.sum(axis=(0, 1))
@@ -111,11 +112,13 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, most: in
     rows = (smooth * factors[:, None]).ravel() + _TINY
     positives = rows * expit(cell_middles)  # as the model predicts them, because the counted positives are too noisy
     negatives = rows - positives
+    # Both outcomes get the same weight.
     balanced_cdf = np.cumsum(positives / positives.sum() + negatives / negatives.sum()) / 2
 
     # The rarer outcome limits the precision. n rows with a share p of positives are worth 4·n·p·(1 − p) balanced rows.
     balanced_rows = 4 * positives.sum() * (1 - positives.sum() / rows.sum())
     rows_per_noise = balanced_rows / len(counts) / max(later_noise_sd, _TINY)  # for one output
+    # `most` edges make `most` + 1 bins.
     bins = int(np.clip(round(_BINS_FACTOR * rows_per_noise ** (1 / 3)), _MIN_BINS, most + 1))
     edge_logits = np.interp(np.arange(1, bins) / bins, np.append(0.0, balanced_cdf), cell_edges)
     return expit(edge_logits)

@@ -169,7 +169,7 @@ def _correct_for_ties(binned_auc: float, negatives: Floats, positives: Floats, w
     d_by_width = np.tanh(widths / 6)  # tanh keeps the D of a wide bin within 1
     d_within = np.sign(d_between) * np.minimum(d_by_share, d_by_width)
     d_margins = np.minimum(np.maximum(row_shares, _MIN_D_MARGIN), np.tanh(widths / 2))
-    auc = binned_auc + float(tied_pairs @ d_within) / 2
+    auc = binned_auc + float(tied_pairs @ d_within) / 2  # AUC = (1 + D) / 2
     binning_sd = float(tied_pairs @ d_margins) / 2 / Z  # the margins are half-widths of 95 % intervals of `d_within`
     return auc, binning_sd
 

@@ -67,7 +67,7 @@ class RiskSums:
         self._outputs = 1 if classes == 2 else classes
         self._edges = _NOISED_EDGES if is_noised else _EXACT_EDGES
         self._least_reach = _MIN_REACH if is_noised else _LARGEST_LOSS
-        self._shape = (self._outputs, 2, self._edges + 1)
+        self._shape = (self._outputs, 2, self._edges + 1)  # (outputs, outcomes, bins)
         self.size = math.prod(self._shape) + len(_OFFSET_WEIGHTS)
 
     def initial_state(self) -> State:

@@ -51,14 +51,14 @@ def add_totals(errors: Evaluation, total: Floats, noise_sd: float, cap: float, l
             amounts are very large.
     """
     sums = map(estimate_from_sd, (total / WEIGHTS).tolist(), (noise_sd / WEIGHTS).tolist())
-    rows, predicted, observed, squares, large_amounts, large_predictions = sums
-    share_above = divide_sums(large_amounts, rows)
+    rows, predicted, observed, squares, amounts_above_cap, predictions_above_cap = sums
+    share_above = divide_sums(amounts_above_cap, rows)
     if share_above is None or rows.value < _MIN_ROWS:
         return errors
 
-    is_cut = _is_significant(large_amounts) or bool(lost_share > _MAX_CAPPED_SHARE)
+    is_cut = _is_significant(amounts_above_cap) or bool(lost_share > _MAX_CAPPED_SHARE)
     ratio: Estimate | str = _LARGE_PREDICTIONS
-    if not _is_significant(large_predictions):
+    if not _is_significant(predictions_above_cap):
         ratio = _estimate_ratio(predicted, observed, squares, is_cut)
     metrics = {
         "r2": errors.metrics.get("r2") or _NO_R2,

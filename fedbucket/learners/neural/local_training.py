@@ -86,7 +86,7 @@ class LocalTraining:
         source = self._data.find_source()
         if task.trains_itself:
             return self._evaluate_and_train(task, source, dataset=None, assignment=assignment)
-        if self._ranks is None:
+        if self._ranks is None:  # this process trains alone
             return self._learn_from_examples(task, source, assignment)
         with open_round(self._ranks, assignment, self._client.table_name, source):
             return self._learn_from_examples(task, source, assignment)

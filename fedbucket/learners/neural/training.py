@@ -155,7 +155,7 @@ def _differentiate_batches(
     device: str,
 ) -> Iterator[tuple[float, int]]:
     """Compute each batch's gradient into the weights' `grad`, and yield the batch's mean loss and size."""
-    if settings.micro_batch is None:
+    if settings.micro_batch is None:  # no gradient accumulation
         for parts in load_batches(task, dataset, batch_sampler=sampler, generator=sampler.order):
             module.zero_grad()
             with use_precision(settings, device):
@@ -184,4 +184,4 @@ def _proximal_penalty(module: Module, initial_weights: list[torch.Tensor], mu: f
         return 0.0
     pairs = zip(_list_trained(module), initial_weights, strict=True)
     squared_distances = [((weight - initial) ** 2).sum() for weight, initial in pairs]
-    return mu / 2 * torch.stack(squared_distances).sum()
+    return mu / 2 * torch.stack(squared_distances).sum()  # FedProx: μ/2·‖w − w₀‖²

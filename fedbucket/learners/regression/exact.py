@@ -79,7 +79,7 @@ class ExactLearner(SumLearner):
         super().__init__(study)
         self._table = study.table
         self._design = Design(study.table)
-        self.adds_up = study.table.survival is None
+        self.adds_up = study.table.survival is None  # Cox's risk sets cannot be summed block by block
         self._terms = len(self._design.terms)
         first_free = 1 if study.table.survival else 0  # Cox's model has no intercept
         self._fitted_terms = slice(first_free, self._terms)
@@ -191,7 +191,7 @@ class ExactLearner(SumLearner):
             _, persons = np.unique(rows.persons, return_inverse=True)
         else:
             persons = np.arange(len(rows))
-        person_count = persons.max(initial=-1) + 1 if self._table.person else 0
+        person_count = persons.max(initial=-1) + 1 if self._table.person else 0  # indices start at 0
         person_scores = np.zeros((person_count, self._terms))
         responses = families.response_of(self._design, state, rows.values)
 

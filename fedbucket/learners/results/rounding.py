@@ -30,7 +30,7 @@ def format_number(value: float, decimals: int) -> str:
     """
     needs_many_decimals = decimals > _MAX_DECIMALS and value != 0
     if abs(value) >= _LARGEST_PLAIN or needs_many_decimals:
-        requested_digits = _exponent(value) + decimals + 1
+        requested_digits = _exponent(value) + decimals + 1  # the digits before and after the decimal point
         digits = min(max(requested_digits, 2), _MAX_DIGITS)
         text = f"{value:.{digits}g}"
     else:

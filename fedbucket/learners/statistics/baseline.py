@@ -74,6 +74,7 @@ def baseline_table(study: Counting, state: State, sites: Mapping[str, State] | N
         "by": by,
         "unit": "persons" if study.settings.protects_persons else "rows",
         "counting": describe_counting(study.settings),
+        # With noise, means are measured only if the settings have a [table.baseline] section.
         "measured_means": counted_table.baseline is not None or study.is_exact,
         "exact": study.is_exact,
         "all_rows": not counted_table.holds_out_rows,

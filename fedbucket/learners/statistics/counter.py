@@ -46,8 +46,9 @@ class HistogramLearner(SumLearner):
         self._histogram_sizes = []  # the number of counts of each column
         for column in self._columns.values():
             if isinstance(column, Category):
-                self._histogram_sizes.append(len(column.levels) + 1)
+                self._histogram_sizes.append(len(column.levels) + 1)  # one more for unlisted values
             else:
+                # There is one more bin than edges, and a last count for missing values.
                 self._histogram_sizes.append(most_edges + 2)
         self._by = study.table.baseline.by if study.table.baseline else None  # the column that defines the groups
         self.groups = [0] if self._by is None else study.table.possible_levels(self._by)

@@ -57,7 +57,7 @@ class ExactStatisticsLearner(HistogramLearner):
     @cached_property
     def plan(self) -> tuple[SumRound, ...]:
         search_rounds = self.study.table.exact_extra_rounds
-        share = 1 / (search_rounds + 1)
+        share = 1 / (search_rounds + 1)  # equal shares for the search rounds and the histogram round
         rounds = [SumRound("quantiles", self._search_end, share)] * search_rounds
         rounds.append(SumRound("histograms", self._search_end + len(self.groups) * sum(self._histogram_sizes), share))
         return tuple(rounds)

@@ -97,6 +97,7 @@ class CountsKind(ReportKind):
         answered = {site: site_state for site, site_state in sites.items() if site_state is not None}
         counts = dict.fromkeys(sites) | {site: read_count(site_state) for site, site_state in answered.items()}
         persons = None
+        # Persons are counted beside rows only without differential privacy.
         if self.table.person and self.settings.guarantee is None:
             persons = {site: read_persons(site_state) for site, site_state in answered.items()}
             persons[ALL_SITES] = read_persons(state)

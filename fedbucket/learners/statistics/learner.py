@@ -62,7 +62,7 @@ class StatisticsLearner(HistogramLearner):
     def initial_state(self) -> State:
         state = self._ranges.initial_state()
         counted = {"statistics.counts": np.zeros(sum(self._histogram_sizes)), "statistics.noise_sd": np.zeros(1)}
-        if self.study.table.baseline is not None:
+        if self.study.table.baseline is not None:  # the study also measures means and any groups
             counted["statistics.groups"] = np.zeros((len(self.groups), self._group_size))
         return {**state, **self._choose_edges(state), **counted}
 
@@ -87,7 +87,7 @@ class StatisticsLearner(HistogramLearner):
             updates = self._ranges.step(state, total)
             return {**updates, **self._choose_edges(updates)}
         noise_sd = np.array([self.count_scale * total.noise_sd])
-        if self.study.table.baseline is None:
+        if self.study.table.baseline is None:  # only histograms: no means or groups
             return {"statistics.counts": self._row_norm * total.values, "statistics.noise_sd": noise_sd}
         groups = self._row_norm * total.values.reshape(len(self.groups), self._group_size)
         counts = groups.sum(axis=0)[: sum(self._histogram_sizes)]
@@ -146,20 +146,20 @@ class StatisticsLearner(HistogramLearner):
         if self.study.table.method == 1:
             return {"statistics.edges": self._stack_edges([self._equal_bins(name, learned) for name in self._numeric])}
 
-        bins = self._choose_bin_count(learned)
+        target_bin_count = self._choose_bin_count(learned)
         shown_edges = []
         counted_edges = []
         for name in self._numeric:
             if name in learned:
                 # Start with about half of the bins, at equal widths. Splitting the fullest ones adds the rest.
-                shown_bin_count = int(np.clip(bins // 2, _MIN_BINS - 1, BINS))
+                shown_bin_count = int(np.clip(target_bin_count // 2, _MIN_BINS - 1, BINS))
                 edges = self._equal_bins(name, learned, shown_bin_count)
                 expected = learned[name]
-                max_edges = max(bins + 1, len(edges) + 2)  # always leave room for two splits
+                max_edges = max(target_bin_count + 1, len(edges) + 2)  # always leave room for two splits
             else:
                 edges = self._equal_bins(name, learned)
                 expected = Distribution(edges, np.ones(BINS))  # assume an even spread over the agreed range
-                max_edges = max(bins + 1, len(edges))
+                max_edges = max(target_bin_count + 1, len(edges))
             shown_edges.append(edges)
             counted_edges.append(split_full_bins(edges, expected, most=max_edges))
         return {
@@ -175,10 +175,14 @@ class StatisticsLearner(HistogramLearner):
             rows = float(np.median([distribution.mass.sum() for distribution in learned.values()]))
         noise_sd = self.count_scale * self.study.noise_at(self.plan[-1].share)
         rows_per_noise = rows / max(noise_sd, 1e-9)  # finite even without noise
+        # There is one bin fewer than edges.
         return int(np.clip(_BINS_FACTOR * math.sqrt(rows_per_noise), _MIN_BINS, _MAX_EDGES - 1))
 
     def _equal_bins(self, name: str, learned: dict[str, Distribution], bins: int = BINS) -> Floats:
-        """Return the edges of equal bins over the agreed range, or at round numbers over the estimated range."""
+        """Return the edges of equal bins over the agreed range, or at round numbers over the estimated range.
+
+        The argument `bins` applies only to an estimated range. An agreed range always gets the default number of bins.
+        """
         if name not in learned:
             return agreed_edges(self._numeric[name])
         noise_sd = math.sqrt(len(self._columns)) * self.study.noise_at(self._ranges.shares[-1])

@@ -28,7 +28,7 @@ def narrow_bracket(edges: Floats, below: Floats, rank: int) -> tuple[float, floa
     The value can leave the bracket if a different set of sites answers. The new bracket then reaches from the nearer
     edge to ±`WIDEST`.
     """
-    index = int(np.count_nonzero(below <= rank + 0.5))
+    index = int(np.count_nonzero(below <= rank + 0.5))  # the 0.5 allows for rounding error in the counts
     limits = np.concatenate([[-WIDEST], edges, [WIDEST]])
     return float(limits[index]), float(limits[index + 1])
 

@@ -279,6 +279,7 @@ def _list_histograms(
         rows = []
         counts = _list_bins(name, column, baseline, noise_sd)
         for label, size in counts.items():
+            # A long table omits the counts that are within two standard deviations of 0.
             if len(counts) < _MAX_BINS or size.value > 2 * noise_sd:
                 rows.append(_make_bin_row(label, size, is_exact=not noise_sd))
         notes = []

@@ -80,6 +80,7 @@ class Distribution:
         factors = denoise_counts(inner_counts, expected, noise_sd) / expected
         mass = np.diff(self.rows_below(edges)) * factors[bin_of_cell]
         first, last = occupied_span(inner_counts, noise_sd)
+        # Keep only the occupied bins, and one neighbour at each end.
         mass[(bin_of_cell < first - 1) | (bin_of_cell > last + 1)] = 0.0
 
         # Rows outside the cuts are assumed to lie beyond the known range by at most twice its width. If all known edges
@@ -232,6 +233,7 @@ def _trim(edges: Floats, mass: Floats, noise_sd: float) -> Distribution:
     if not len(inner_cells):
         inner_cells = np.arange(len(mass))
     first, last = inner_cells[[0, -1]]
+    # Keep both edges of the last cell.
     return Distribution(edges[first : last + 2], np.maximum(mass[first : last + 1], _MIN_NOISE_SD**2))
 
 

@@ -48,7 +48,7 @@ def without_negative_amounts(table: Table, rows: Columns) -> Columns:
 def measure_tweedie_loss(log_means: Floats, amounts: Floats) -> tuple[Floats, Floats, Floats]:
     """Return each row's loss, and its first and second derivatives with respect to the log of the prediction."""
     sqrt_means = np.exp(np.clip(log_means, -LARGEST_LOG, LARGEST_LOG) / 2)
-    losses = 2 * (sqrt_means - np.sqrt(amounts)) ** 2 / sqrt_means
+    losses = 2 * (sqrt_means - np.sqrt(amounts)) ** 2 / sqrt_means  # half the Tweedie deviance at power 1.5
     slopes = sqrt_means - amounts / sqrt_means
     curvatures = (sqrt_means + amounts / sqrt_means) / 2
     return losses, slopes, curvatures

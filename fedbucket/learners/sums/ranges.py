@@ -87,7 +87,7 @@ class RangeFinder:
             values = within_agreed_range(column, rows.values[name])
             bins = np.searchsorted(np.sort(cuts), values, "right")
             weights = np.where(np.isnan(values), 0.0, rows.weights)
-            counts.append(np.bincount(bins, weights, minlength=_MAX_EDGES + 1))
+            counts.append(np.bincount(bins, weights, minlength=_MAX_EDGES + 1))  # k edges make k + 1 bins
         scaled_counts = np.array(counts) / self._scales[:, None]  # shape (columns, bins)
         return np.asarray(scaled_counts.ravel(), np.float64)
 

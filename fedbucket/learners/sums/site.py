@@ -139,6 +139,7 @@ class SumSite(Site[Predictor]):
         The held-out fifth alone has too few events. Including the training rows is safe, because a model can hardly
         overfit a mean.
         """
+        # Skip a study without held-out rows, and one of images or texts.
         if not self.kind.holds_out_rows or self.table.encoder is not None:
             return None
         model = self.kind.localize(model, self.id)

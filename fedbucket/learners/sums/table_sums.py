@@ -323,8 +323,8 @@ def _is_counted_differently(settings: FederationSettings, declared: int, trained
     if settings.table is None:
         return False
     if trained > declared:
-        return settings.table.outcome is None
-    return settings.study is not None and bool(settings.table.include)
+        return settings.table.outcome is None  # the study keeps the rows without a target
+    return settings.study is not None and bool(settings.table.include)  # only a consortium's study has `settings.study`
 
 
 def divide_as_declared(settings: FederationSettings, trained: int, held_out: int) -> tuple[int, int]:

@@ -57,7 +57,7 @@ def bins(table: Table) -> dict[str, Bins]:
         column = table.columns[name]
         if isinstance(column, Category):
             edges = np.empty(0)
-            size = len(column.levels) + 1
+            size = len(column.levels) + 1  # one more for unlisted values
         else:
             edges = _edges(column, learned=name in table.learned)  # whether the range came from a client's data
             size = len(edges) + 2  # n edges make n + 1 bins, and missing values have another

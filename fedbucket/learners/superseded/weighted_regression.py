@@ -72,7 +72,7 @@ class PrivateLearner(SumLearner):
         self._terms = len(self._design.terms)
         unscaled = {name: self._design.numbers[name] for name in study.table.unscaled}
         self._ranges = RangeFinder(study, unscaled, _RANGES_SHARE)
-        self._first_fit = study.table.range_rounds + 1
+        self._first_fit = study.table.range_rounds + 1  # the Gram round follows the range rounds
         self._early_rounds = study.rounds // 2
 
     @cached_property
@@ -105,7 +105,7 @@ class PrivateLearner(SumLearner):
         dispersion = _DISPERSION_SHARE if self._table.family == "gaussian" else 0.0
         score = (_SCORES_SHARE - dispersion) / late_rounds
         budgets.append(RoundShares(score, information=_INFORMATION_SHARE))
-        budgets += [RoundShares(score)] * (late_rounds - 2)
+        budgets += [RoundShares(score)] * (late_rounds - 2)  # all late rounds but the first and the last
         budgets.append(RoundShares(score, meat=_MEAT_SHARE, dispersion=dispersion))
         return budgets
 

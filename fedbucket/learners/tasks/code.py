@@ -89,7 +89,7 @@ def read_task(path: Path, expected: str, approved_sha256: str | None) -> TaskSou
 
 def approved_digest(settings: FederationSettings) -> str | None:
     """Return the digest of the task that a study names; None if the settings name none."""
-    if settings.study:
+    if settings.study:  # a consortium's study
         return settings.study.task_sha256
     return None
 

@@ -116,7 +116,7 @@ class StepSums:
 
         width = max(sums.shape[2] for sums in by_column)
         first_cells = nodes * width
-        size = (growth.nodes + 1) * width
+        size = (growth.nodes + 1) * width  # one spare node collects the rows outside the open leaves
         for column, sums in zip(growth.columns, by_column, strict=True):
             cells = first_cells + bins[column][rows]
             for channel, histogram in zip(sums, self._sum_channels(cells, weights, size), strict=True):

@@ -74,7 +74,7 @@ def list_trees(model: BoostedTrees) -> Iterator[Tree]:
                 levels = tuple(np.flatnonzero(goes_right).tolist())
             missing_goes_left = not goes_right[missing_bins[column]]
             left = _find_child(leaves, split, leaf=leaves[split])
-            right = _find_child(leaves, split, leaf=split + 1)
+            right = _find_child(leaves, split, leaf=split + 1)  # split s creates leaf s + 1
             nodes.append(Node(column, threshold, levels, missing_goes_left, left, right))
         if nodes:
             yield Tree(tree, nodes, model.leaf_values[tree, : len(nodes) + 1])

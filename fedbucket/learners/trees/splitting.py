@@ -53,7 +53,7 @@ def choose_splits(histograms: Sequence[Floats], are_categories: Sequence[bool], 
         histograms: one for each column on which the tree may split, shape (channels, nodes, bins).
     """
     totals = histograms[0].sum(axis=2)
-    nodes = np.flatnonzero(totals[_ROWS] >= 2 * SMALLEST_LEAF)
+    nodes = np.flatnonzero(totals[_ROWS] >= 2 * SMALLEST_LEAF)  # enough rows for two leaves
     best: dict[int, NodeSplit] = {}
     for place, (all_nodes, is_category) in enumerate(zip(histograms, are_categories, strict=True)):
         sums = all_nodes[:, nodes]

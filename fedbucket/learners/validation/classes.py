@@ -49,7 +49,7 @@ class ClassSums(OutcomeSums):
         self._evaluation = RiskSums(len(table.classes), is_noised)
         self._thresholds = self.section.thresholds if self._is_binary else ()
         outcomes = 2 if self._is_binary else 1
-        self._cells_shape = (outcomes, len(self._thresholds) + 1)
+        self._cells_shape = (outcomes, len(self._thresholds) + 1)  # k thresholds make k + 1 bands of risk
         self.locating_size = self._evaluation.size
         self._fine_size = fine_auc.SIZE if self._is_binary and not is_noised else 0
         self.size = self._evaluation.size + math.prod(self._cells_shape) + _BRIER_SUMS + self._fine_size

@@ -28,6 +28,7 @@ def count_finely(located: Floats, risks: Floats, outcomes: NDArray[np.intp], wei
     located = np.unique(np.clip(located, 0, 1))
     subdivision = np.interp(np.linspace(0, len(located) - 1, _LOCATED_EDGES), np.arange(len(located)), located)
     bins = np.searchsorted(np.sort(np.append(_FIXED_EDGES, subdivision)), risks, "right")
+    # Outcome 1 fills the second half.
     return np.bincount(bins + outcomes * (SIZE // 2), weights, SIZE).astype(np.float64)
 
 

@@ -93,6 +93,7 @@ class SurvivalSums(OutcomeSums):
         groups = np.searchsorted(self._group_edges[1:-1], risks, "right")
         intervals = np.searchsorted(np.linspace(0, horizon, self._intervals + 1)[1:-1], times)
         reaches_horizon = (times > horizon) | ((times == horizon) & ~events)
+        # A group's cells are its events by interval, its censored rows by interval, and the rows at the horizon.
         cells_before_horizon = np.where(events, intervals, self._intervals + intervals)
         cells = np.where(reaches_horizon, 2 * self._intervals, cells_before_horizon)
         cells_per_group = self._shape[1]

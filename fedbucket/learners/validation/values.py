@@ -153,7 +153,7 @@ def _estimate_mean(
     mean = divide_sums(total, moments.rows, offset=estimate_from_sd(0.0, extra_sd))
     if mean is None or rows < 2:
         return TOO_FEW
-    if clipped.value > _MAX_CLIPPED * rows + 2 * clipped.error:
+    if clipped.value > _MAX_CLIPPED * rows + 2 * clipped.error:  # too many, by more than two standard errors
         return CLIPPED
     if mean.width <= widest:
         return mean

@@ -76,7 +76,7 @@ class Partitioner:
         self._piece_rows = piece_rows
         self._paths = [stem.with_name(f"{stem.name}-{index}") for index in range(count)]
         self._rows = np.zeros(count, np.int64)
-        self.statuses = np.zeros(USED + 1, np.int64)
+        self.statuses = np.zeros(USED + 1, np.int64)  # `USED` is the largest status
 
     def add(self, block: Block) -> None:
         """Add the next rows of the table."""

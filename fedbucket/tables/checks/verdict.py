@@ -126,6 +126,7 @@ def _list_lost_columns(checked: Checked, table: Table) -> Iterator[str]:
             is_lost = table.version > 1 and _is_spelled_otherwise(checked, table, name)
         else:
             unfit = counts.far_outside + counts.unreadable
+            # Frequent, and more than half of the non-missing cells.
             is_lost = unfit >= FREQUENT and 2 * unfit > checked.rows - counts.missing
         if is_lost:
             yield name

@@ -108,7 +108,7 @@ def _find_header(rows: list[list[str]]) -> dict[str, Any]:
     line_numbers = [number for number, row in enumerate(rows) if _count_filled(row)]
     filled_rows = [rows[number] for number in line_numbers]
     for index, row in enumerate(filled_rows[:-1]):
-        if 2 * _count_filled(row) <= width:
+        if 2 * _count_filled(row) <= width:  # at most half of the cells are filled
             continue  # a title
         if _has_number(row):
             break  # a data row

@@ -310,7 +310,7 @@ def has_target(table: Table, block: Block) -> NDArray[np.bool_]:
     """Return which rows of a block have a valid target and an identifier, as far as the table needs them."""
     column = table.columns[table.target]
     cells = block[table.target]
-    if table.outcome is None:
+    if table.outcome is None:  # a descriptive study that keeps the rows without a target
         is_labelled = np.ones(len(cells), np.bool_)
     elif isinstance(column, Category):
         is_labelled = parse_level_indices(column, cells) < len(column.levels)

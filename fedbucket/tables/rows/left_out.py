@@ -62,7 +62,7 @@ class LeftOutCounter:
     def __init__(self, table: Table, per_person: bool) -> None:
         self._table = table
         self._per_person = per_person
-        self._rows_by_status = np.zeros(USED + 1, np.int64)
+        self._rows_by_status = np.zeros(USED + 1, np.int64)  # `USED` is the largest status
         self._status_by_person: dict[str, int] = {}
 
     def add(self, block: Block) -> None:

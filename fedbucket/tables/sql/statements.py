@@ -142,7 +142,7 @@ def _tokenize(text: str, backend: str, quoting: Mapping[str, list[str]]) -> Iter
         comment = _EXECUTABLE_COMMENT.search(text, end, token.start)
         if comment and dialect_name == "mysql":
             _refuse(text.count("\n", 0, comment.start()) + 1, f"a comment that the server executes ({comment[0]})")
-        end = token.end + 1
+        end = token.end + 1  # `token.end` is inclusive
         word = text[token.start : end].upper()
         number = _ATTACHED_NUMBER.match(word)
         if number:
@@ -242,11 +242,11 @@ def _list_quoted_queries(words: Sequence[_Word]) -> Iterator[str]:
         if not looks_like_call or word.previous in ("AS", ")"):
             continue
         arguments = []
-        for inner in words[index + 2 :]:
+        for inner in words[index + 2 :]:  # skip "query" and "("
             if inner.depth <= word.depth:
                 break
             arguments.append(inner.text)
-        closing = index + 2 + len(arguments)
+        closing = index + 2 + len(arguments)  # the index of ")"
         next_two_words = [later.text for later in words[closing + 1 : closing + 3]]
         if next_two_words in (["AS", "("], ["AS", "NOT"]) or word.previous in ("WITH", "RECURSIVE"):
             continue  # a WITH clause names its table "query"

@@ -122,7 +122,7 @@ class AmountRounds:
         # `sum_level` divided each sum by its cap and multiplied it by its weight. Undo both.
         residual_total, predicted_total = fit.level_caps * total.extrapolated.values / _WEIGHTS
         predicted_total = max(predicted_total, _MIN_PREDICTED * fit.rows * fit.mean_amount)
-        factor = float(np.clip(1 + residual_total / predicted_total, *_FACTOR_LIMITS))
+        factor = float(np.clip(1 + residual_total / predicted_total, *_FACTOR_LIMITS))  # observed / predicted
         updates = {
             "model.intercept": fit.intercept + math.log(factor),
             CEILING: state[CEILING] + math.log(factor),

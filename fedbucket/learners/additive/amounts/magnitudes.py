@@ -146,7 +146,7 @@ def describe_amounts(counts: Floats, rows: float, noise_sd: float) -> Amounts:
     # The variance and the deviance are those of value / mean. `_MIN_LOG_SD` adds the spread within a bin.
     variance = float(shares @ (values / mean - 1) ** 2) + _MIN_LOG_SD**2
     losses, _, _ = measure_tweedie_loss(np.zeros(len(values)), values / mean)
-    deviance = 2 * float(shares @ losses) + _MIN_LOG_SD**2
+    deviance = 2 * float(shares @ losses) + _MIN_LOG_SD**2  # Tweedie's loss is half the deviance
     return Amounts(
         mean=mean,
         deviation=mean * math.sqrt(variance),

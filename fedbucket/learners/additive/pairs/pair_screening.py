@@ -53,8 +53,8 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     # Duplicate columns give equal gains. Round to float32, so that their order is the same on every machine.
     ranking = np.argsort(-lower_bounds.astype(np.float32), kind="stable")
     shortlist = ranking[:_CANDIDATES]
-    candidates = np.zeros_like(gains)
-    candidates[first[shortlist], second[shortlist]] = 1.0
+    is_shortlisted = np.zeros_like(gains)
+    is_shortlisted[first[shortlist], second[shortlist]] = 1.0
 
     # Divide a row's squared feature norm among the best pairs, in proportion to their gains. If the gains are
     # uncertain, the pairs together get a smaller part of it.
@@ -65,7 +65,7 @@ def choose_pairs(sums: PairSums, state: State, total: Total, has_classes: bool) 
     shares *= confidence / max(shares.sum(), _TINY)
     shares_by_column = np.bincount(pairs[best].ravel(), np.repeat(shares, 2), len(sums.terms))
     return {
-        "pairs.candidates": candidates,
+        "pairs.candidates": is_shortlisted,
         "model.pair_columns": pairs[best].astype(np.float64),
         "pairs.scales": np.sqrt(shares),
         "pairs.curve_scales": np.sqrt(_PAIRED_CURVE * shares_by_column + _ANY_CURVE / len(sums.terms)),

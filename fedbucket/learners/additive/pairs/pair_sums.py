@@ -70,7 +70,7 @@ class PairSums:
     def __init__(self, terms: list[Term], target: str, sites: int, *, table: Table | None = None) -> None:
         self.terms = terms
         self._target = target
-        self._levels = sites + 1
+        self._levels = sites + 1  # one intercept per site, and the common intercept
         self._table = table  # only the log link needs it
         self.pairs = count_pairs(len(terms))
         self.owners = np.repeat(np.arange(len(terms)), [count_features(term, SCREENED) for term in terms])

@@ -125,7 +125,7 @@ def tally_split(
             output, to_device(batch.targets, device), predicts_next_token(module, batch.inputs)
         )
         if constant is not None:
-            trailing_axes = (1,) * (scores.ndim - 2)
+            trailing_axes = (1,) * (scores.ndim - 2)  # the axes after (rows, classes)
             scores = constant.to(scores).reshape(1, -1, *trailing_axes).expand_as(scores)
         columns = [tally_rows(scores, labels)]
         if isinstance(output, Mapping) and output.get("loss") is not None:

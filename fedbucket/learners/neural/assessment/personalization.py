@@ -172,10 +172,10 @@ class _FineTuner:
 
     def list_steps(self) -> list[int]:
         """Return the candidates' numbers of steps."""
-        max_steps = max(_MAX_STEPS, _MAX_EPOCHS * len(cast(Sized, self._dataset)) // self._batch_size)
+        step_limit = max(_MAX_STEPS, _MAX_EPOCHS * len(cast(Sized, self._dataset)) // self._batch_size)
         candidates = [0]
         steps = _FIRST_STEPS
-        while steps <= max_steps:
+        while steps <= step_limit:
             candidates.append(steps)
             steps *= 2
         return candidates

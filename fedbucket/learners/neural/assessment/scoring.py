@@ -111,7 +111,7 @@ def _best_constant(
     """
     if not target.is_floating_point() and output.ndim == target.ndim + 1 and output.shape[1] > 1:
         log_shares = _log_shares(training_targets, classes=output.shape[1]).to(output.dtype)
-        trailing_axes = (1,) * (output.ndim - 2)
+        trailing_axes = (1,) * (output.ndim - 2)  # the axes after (rows, classes)
         return log_shares.reshape(1, -1, *trailing_axes)
     mean = training_targets.to(output.dtype).mean(dim=0, keepdim=True)
     if not task.has_own_loss:

@@ -101,7 +101,7 @@ def check_order(task: Task, dataset: Dataset[Any], settings: FederationSettings,
 @restores_loss
 def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, client: ClientSettings) -> list[str]:
     """Return notes on a sample of the real rows; raises TaskError if private training could not learn from them."""
-    if settings.guarantee is None:
+    if settings.guarantee is None:  # no differential privacy
         return []
     size = len(cast(Sized, dataset))
     indices = np.linspace(0, size - 1, min(size, _SAMPLED_ROWS)).astype(int)
@@ -122,7 +122,7 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
         total = sum_rows(sample=None, slots=slots, saves=NO_CHECKPOINTS)
     reason = _explain_zeros(task, sum_rows.lazy.error)  # `lazy.error` is the last error that a row raised
     zeros_note = f"{total.non_finite} of {len(sample)} rows that were tried count as 0, {reason}"
-    if 2 * total.non_finite > len(sample):
+    if 2 * total.non_finite > len(sample):  # most rows failed
         raise TaskError(f"{task.path}: {zeros_note}; nothing was charged")
 
     if sum_rows.lazy.singles:  # some rows were computed one at a time, on the general path

@@ -132,7 +132,7 @@ def _loses_class_weights(task: Task, output: Any, like: Any, generator: torch.Ge
         classes = 2
     else:
         classes = max(2, min(_MAX_CLASSES, output[0].numel()))
-    labels = (torch.arange(2 * classes) % classes).reshape(-1, *like.shape[1:]).to(like)
+    labels = (torch.arange(2 * classes) % classes).reshape(-1, *like.shape[1:]).to(like)  # each class occurs twice
     uniforms = torch.rand((len(labels), *output.shape[1:]), generator=generator)
     scores = (0.25 + uniforms / 2).to(output)  # valid as logits and as probabilities
     try:

@@ -86,7 +86,7 @@ class RankWorker:
         check_device(client.device, client.id)
         task = self._load_task(client, settings)
 
-        if self._cache is None:
+        if self._cache is None:  # this rank runs on rank 0's machine, and reads rank 0's copy of the data
             client = client.model_copy(update={"data": request.source})
         source = client_source(self._folder, client, self._cache)
         examples = training_data(task, source, self._folder, may_be_empty=settings.table is not None)

@@ -188,7 +188,7 @@ class ClippedGradients:
         pin_threads()
 
         checkpointed = {**sums, SLOTS: torch.from_numpy(slots.copy())}
-        if self._layers is None:
+        if self._layers is None:  # the layers have not been searched for yet
             self._layers = self._find_tapped_layers(state, inputs, targets)
         # Resuming restores the random state. So it must follow the trial above, which may draw random numbers.
         progress = resume(saves, checkpointed, optimizer=None)

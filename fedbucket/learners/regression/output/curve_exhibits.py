@@ -202,7 +202,7 @@ class Curves:
         return f"{label} (n {sign} {size})"
 
     def _format_count(self, count: float) -> str:
-        if self.names.settings.guarantee is None:
+        if self.names.settings.guarantee is None:  # without differential privacy, counts have no noise
             return format_count(estimate_from_sd(max(count, 0.0), 0.0))
         nearest_ten = max(round(count, -1), 0)
         return f"{nearest_ten:,.0f}"

@@ -290,7 +290,7 @@ def describe_regression(settings: FederationSettings) -> Iterator[str]:
     method, estimates = METHOD_NAMES[table.family]
     terms = int((~Design(table).is_intercept).sum())
     yield f"{method} of {outcome} with {count(terms, 'term')}, for {estimates}"
-    if table.survival and settings.guarantee is None:
+    if table.survival and settings.guarantee is None:  # a Cox model without differential privacy
         yield "The model is stratified by site, so it needs no site effects."
     elif table.regression.site_effects:
         yield "The model is adjusted for site."

@@ -241,7 +241,7 @@ class ClippedSums:
 
         units = None
         weights = rows.weights
-        if rows.persons is not None:
+        if rows.persons is not None:  # the unit of clipping is a person, and not a row
             persons, units = np.unique(rows.persons, return_inverse=True)
             weights = np.ones(len(persons))
         return _Rows(
