@@ -66,6 +66,7 @@ def study_client(member: Member, settings: FederationSettings, approval: Approva
     check_approval(member, settings, approval)
     _check_opening(settings, approval, opening)
     task = find_task(installed_here(member), settings)
+    # `fix_table` checks the table, and also records it as final.
     terms = StudyTerms(
         opening.masking_keys,
         opening.masking_context,

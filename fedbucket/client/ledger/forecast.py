@@ -24,7 +24,8 @@ def forecast(
     unpaid_rounds = [round_ for round_ in range(federation.total_rounds) if round_ not in paid_rounds]
     next_round = min(unpaid_rounds, default=0)
 
-    # Under an outdated hold-out rule, a consortium's study pays for both its training and its evaluation rounds.
+    # Normally, only the larger of the training cost and the evaluation cost counts. Under an outdated hold-out rule, a
+    # row can be used for both, so a consortium's study pays their sum.
     adds_both = federation.study is not None and can_cost_both_totals(federation)
     one_more = _events_after(client, federation, genesis, charges, [next_round], adds_both_totals=adds_both)
     all_rounds = _events_after(client, federation, genesis, charges, unpaid_rounds, adds_both_totals=adds_both)
@@ -82,7 +83,7 @@ def _events_after(
             continue
         spending = spending_of(mechanism, round_)
         if adds_both_totals:
-            spending = replace(spending, held_out=False)
+            spending = replace(spending, held_out=False)  # count an evaluation round as a training round
         # `previous` is normally the last entry's digest. This charge is never stored, so any such value will do.
         planned.append(charge_for(spending, previous=genesis.nonce))
     return events_of([*charges, *planned])

@@ -133,6 +133,7 @@ class Embedder:
         if stamp is not None and not isinstance(base, Path):  # an image from a bucket
             return self.add_downloaded(stamp, content), True
 
+        # The content may be cached without this stamp. A text has no stamp, so its digest serves as one.
         digest = _digest_content(content)
         cached = self._cache.get(digest)
         if cached is not None:

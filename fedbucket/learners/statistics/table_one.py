@@ -102,7 +102,7 @@ class TableOne:
 
     def figure(self) -> Figure | None:
         """Plot each level's share by group. A table without categories gets plots of its quartiles instead."""
-        indices = range(1, len(self.baseline.groups))
+        indices = range(1, len(self.baseline.groups))  # skip the group of all rows
         plots_each_group = self.baseline.by and 0 < len(indices) <= _MAX_SERIES
         if not plots_each_group:
             indices = range(1)  # plot only the group of all rows
@@ -244,7 +244,7 @@ class TableOne:
             return max(decimals_for(largest, 3), 0)
         smallest_sd = min(sd_values)
         if 10 <= smallest_sd < 100:
-            return 1
+            return 1  # a third digit, as in 12.3
         return max(decimals_for(smallest_sd, 2), 0)
 
     def _list_notes(self) -> tuple[str, ...]:
@@ -285,7 +285,10 @@ def _format_level(cell: Cell, size: Estimate | None) -> str:
     most = math.inf
     if size is not None:
         size_low, size_high = size.ends
-        most = round_count(size) if size_low >= 0.5 else size_high
+        if size_low >= 0.5:
+            most = round_count(size)
+        else:  # the group may be empty, so its size is printed as a range from 0
+            most = size_high
     text = format_count(count, most=most)
     if share is None:
         return text

@@ -39,6 +39,6 @@ def make_audited_client(mechanism: Mechanism, client: str, parent: Store, learn:
         learn=learn,
         has_external_weights=mechanism.settings.is_external,
         normals=normals,
-        time_limit=0,
+        time_limit=0,  # no other process trains the same round, so there is none to wait for
         pace=Pace(lambda: 0.0),
     )

@@ -71,6 +71,7 @@ def status_table(found: inspection.Status, by_state: bool = False) -> str:
         lines += _format_approvals(found, by_state)
     else:
         if found.last_void:
+            # `found.round` counts from 0, so it is also the displayed number of the previous round.
             lines.append(f"round {found.round}/{found.rounds} was void: {found.last_void}")
         lines += _format_round(found, by_state)
         lines += list_exceptions(found.decisions, found.missing)

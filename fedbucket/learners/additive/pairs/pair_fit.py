@@ -131,7 +131,8 @@ class PairFit:
         scarcity = max(1.0, _AMPLE_SLOPE / fit.total_slope)
         if self._study.table.classes:
             return float((_PRIOR_RIDGE + _NOISE_RIDGE * noise_variance) * scarcity)
-        # The residuals are in units of the clipping threshold, so their size is small if they are hardly clipped.
+        # For a numeric target, the sampling error grows with the residuals, so its penalty is scaled by twice their
+        # root mean square, up to 1. The residuals are in units of the clipping threshold.
         residual_size = min(1.0, 2 * np.sqrt(fit.residual_squares / fit.rows))
         return float(_PRIOR_RIDGE * residual_size + _NOISE_RIDGE * noise_variance * scarcity)
 

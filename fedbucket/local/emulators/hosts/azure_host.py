@@ -226,7 +226,7 @@ class Server(ThreadingHTTPServer):
 
 
 class WorkerLog(logging.StreamHandler[Any]):
-    """The one handler on the root logger, as in the real worker: it sends each record, formatted, to the host.
+    """The one handler on the root logger, as in the real worker. Here it writes each record to standard error.
 
     An app may set its formatter. The runtime's own informational records do not reach an app's log on Azure.
     """
