@@ -92,7 +92,7 @@ def _holdup_in_open_round(store: Store, settings: FederationSettings, status: St
     # A "late" client is past the deadline and has still uploaded nothing.
     unanswered = [answer.client for answer in status.answers if answer.state in {"waiting", "late"}]
     departed = []
-    if settings.study:  # only a consortium has members, who may leave it
+    if settings.in_consortium:  # only a consortium has members, who may leave it
         departed = list_departed(store, settings.name, status.round, unanswered)
     awaited = [client for client in unanswered if client not in departed]
 

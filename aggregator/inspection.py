@@ -206,7 +206,7 @@ def outcome(store: Store, settings: FederationSettings, rounds: int, reason: str
 
     asked_clients = set(settings.roster)
     # A client may never have been asked: no round sampled it, or a consortium's study started without it.
-    if settings.round.sample or settings.study:
+    if settings.round.sample or settings.in_consortium:
         never_asked = never_averaged - causes.keys()
         asked_clients -= never_asked
 

@@ -220,7 +220,7 @@ def aggregate(parent: Parent, federation: str, round_: int, event_id: str) -> No
         log.info("%s: round %d closes: aggregating %d updates", federation, round_, len(cohort.members))
         _publish_rejections(parent.store, cohort)
         # Only a consortium's study can be abandoned.
-        if settings.study is not None and round_ + 1 < settings.total_rounds:
+        if settings.in_consortium and round_ + 1 < settings.total_rounds:
             abandon_if_blocked(parent.store, settings, round_ + 1)  # before the next round opens
         commit(parent.store, settings, cohort, parent.workers)
 
@@ -392,7 +392,7 @@ def _choose_cohort(
     age = settings.longest_wait if was_clock_set_back else model_info.age
     asked = participants(parent.store, settings, round_)
     receipts = _read_receipts(parent, settings, round_)
-    if settings.study is not None:  # in a consortium, a member that has left counts as withdrawn
+    if settings.in_consortium:  # in a consortium, a member that has left counts as withdrawn
         unanswered = set(asked) - receipts.keys()
         new_withdrawals = record_departures(parent.store, settings.name, round_, unanswered)
         if new_withdrawals:
@@ -401,7 +401,7 @@ def _choose_cohort(
     cohort = close(settings, round_, asked, receipts, age, event_id)
     has_no_updates_to_average = cohort is None or cohort.void
     # Only a consortium's study can be abandoned. A round that closes with updates is averaged first.
-    if settings.study is not None and has_no_updates_to_average:
+    if settings.in_consortium and has_no_updates_to_average:
         overdue_clients: Sequence[str] = ()
         if cohort is not None and age >= settings.longest_wait:
             overdue_clients = cohort.absent
@@ -434,7 +434,7 @@ def _unmask(parent: Parent, settings: FederationSettings, frozen: Frozen[Cohort]
 
     cohort = frozen.record
     outcome = freeze_outcome(parent.store, settings, frozen, event_id, parent.cache)
-    if settings.study is not None and not cohort.stopped:  # only a consortium's study can be abandoned
+    if settings.in_consortium and not cohort.stopped:  # only a consortium's study can be abandoned
         if outcome is None:
             abandon_if_blocked(parent.store, settings, cohort.round)
         elif outcome.record.void_because == "answers":  # too few clients answered the unmasking request

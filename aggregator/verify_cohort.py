@@ -107,7 +107,7 @@ def _find_wrong_receipts(
     pruned_record = read_pruned(store, settings.name, cohort.round)
     pruned_keys = {update.key for update in pruned_record.removed} if pruned_record else set()
     departed = []
-    if settings.study:  # only a consortium has members, who may leave it
+    if settings.in_consortium:  # only a consortium has members, who may leave it
         skipping_clients = [client for client, receipt in receipts.items() if receipt.outcome == "withdrawn"]
         departed = list_departed(store, settings.name, cohort.round, skipping_clients)
 

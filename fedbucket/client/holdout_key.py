@@ -90,8 +90,7 @@ def preview_holdout_key(settings: FederationSettings, client: ClientSettings) ->
     consortium, the ledger is read only if it is on a local disk.
     """
     has_local_state = client.state is not None and client.state.startswith("file://")
-    is_consortium_study = settings.study is not None
-    if is_consortium_study or has_local_state:
+    if settings.in_consortium or has_local_state:
         with suppress(FedbucketError, OSError):  # `approve` and the first round report an unreadable ledger
             return derive_holdout_key(settings, client)
     return public_holdout_key(client.id, settings.train.seed)

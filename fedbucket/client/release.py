@@ -49,7 +49,7 @@ def find_release(client: Client, settings: FederationSettings, round_: int) -> t
         if str(release) not in stored_keys:
             continue
         data = client.state.read(str(release), limit=ANY_SIZE)
-        if not release.withdrawn and settings.guarantee is not None:  # only an update with DP has a charge
+        if not release.withdrawn and settings.uses_dp:  # only an update with DP has a charge
             # The process that stored the release may have crashed before it recorded the digest.
             snapshot = snapshot_checked_ledgers(client.state, client.entries)
             ledger = Ledger(client.state, client.settings.dataset, client.entries, snapshot)

@@ -88,7 +88,7 @@ def describe_flow(
     }
 
     is_counted = counts is not None
-    is_noised = settings.guarantee is not None and is_counted and not is_local
+    is_noised = settings.uses_dp and is_counted and not is_local
     notes = [*_list_notes(settings, is_counted, is_noised), *_list_site_notes(absences, is_counted, is_local)]
     tables = [_tabulate_counts(settings, unit, counts, is_noised, notes, columns)]
     if absences is not None and warning:
@@ -162,7 +162,7 @@ def _list_notes(settings: FederationSettings, is_counted: bool, is_noised: bool)
         yield "The counts are noised within ε. A person is left out only if all their rows are."
     elif is_noised:
         yield "The counts are noised within ε."
-    elif settings.guarantee is not None:  # a local run of a study with differential privacy
+    elif settings.uses_dp:  # a local run of a study with differential privacy
         yield "Counted in the files without noise, which only a local run can do. The counts are not covered by ε."
     if is_noised and settings.table is not None and settings.table.encoder is not None:
         yield "Empty or unreadable held-out inputs are not counted here. `fedbucket check` counts them at each site."

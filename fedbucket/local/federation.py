@@ -156,7 +156,7 @@ class LocalFederation:
 
         A real ledger must exist already, because creating a new one would reset the client's budget.
         """
-        if self._settings.guarantee:  # only a run with DP is charged
+        if self._settings.uses_dp:  # only a run with DP is charged
             for client in self._run.named_state:
                 Ledger(self._run.state(client.id), client.dataset).read()  # raises if it is missing or damaged
         with_real_ledger = {client.id for client in self._run.named_state}

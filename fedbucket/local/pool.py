@@ -142,7 +142,7 @@ def _choose_context(federation: FederationFolder) -> BaseContext:
         return get_context("spawn")
     context = get_context("forkserver")
     shared = [workers.__name__, "numpy.random", *federation.kind.preloads]
-    if federation.settings.guarantee is not None:  # with differential privacy
+    if federation.settings.uses_dp:
         shared.append("scipy.special")  # otherwise each worker would import it when it first draws noise
     context.set_forkserver_preload([*shared, "fedbucket.local.preload"])  # no effect once the server runs
     return context

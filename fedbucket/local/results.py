@@ -102,7 +102,7 @@ def write_results(
     summary.update(federation.kind.read_results(run.parent, finished.round))
     summary.update(more or {})
     # Exact row counts are not private. Add them only without DP, or if the summary has exact scores already.
-    if summary.by_client or settings.guarantee is None:
+    if summary.by_client or not settings.uses_dp:
         summary.update(count_local_rows(federation, run, finished.round))
     if ending.learned and not settings.uses_sums:
         summary.update(measure_gradients(pool, settings, finished.round))
@@ -270,7 +270,7 @@ def _measure_seconds(rounds: Sequence[Mapping[str, Any]]) -> float:
 
 def read_ledgers(federation: FederationFolder, run: RunFolder) -> dict[str, Any]:
     """Return what each client has spent, from its private ledger, which only a local run can read."""
-    if federation.settings.guarantee is None:  # without DP, nothing is charged
+    if not federation.settings.uses_dp:  # without DP, nothing is charged
         return {}
     ledgers = {}
     for client in federation.settings.roster:

@@ -189,7 +189,7 @@ def _print_launch_notes(
             progress.note(notice.line)
 
     has_other_folder = run.path != Path("runs", settings.name).resolve()
-    opens_scratch_ledgers = settings.guarantee is not None and not has_started and not is_charged
+    opens_scratch_ledgers = settings.uses_dp and not has_started and not is_charged
     if opens_scratch_ledgers and has_other_folder:
         progress.note("this run has its own privacy ledgers: the ε of all runs on the same data adds up")
 

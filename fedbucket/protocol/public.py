@@ -53,7 +53,7 @@ def list_federations(store: Store) -> list[str]:
 
 def starting_clients(store: Store, settings: FederationSettings) -> list[str]:
     """Return the clients with which the run started, sorted. In a consortium, only clients that approved it count."""
-    if settings.study is None or settings.secure_aggregation is not None:
+    if not settings.in_consortium or settings.secure_aggregation is not None:
         # A study with secure aggregation starts only if its whole roster has approved it.
         return settings.roster
     opening = read_opening(store, settings.name)
@@ -151,7 +151,7 @@ def is_stopped(store: Store, federation: str) -> bool:
 
 def masking_context(store: Store, settings: FederationSettings) -> str:
     """Return the digest that masks are bound to. It covers the settings and every client's public key."""
-    if settings.study:  # a consortium's study, whose public keys are not in its settings
+    if settings.in_consortium:  # a consortium's study, whose public keys are not in its settings
         return read_opening(store, settings.name).masking_context
     return settings.sha256
 

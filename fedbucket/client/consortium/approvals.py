@@ -134,7 +134,7 @@ def check_mechanism(member: Member, settings: FederationSettings) -> None:
     accepted = member.membership(settings.name).mechanisms
     mechanism = settings.privacy.mechanism
     if accepted is not None and mechanism not in accepted:
-        if settings.guarantee:
+        if settings.uses_dp:
             problem = f"uses the mechanism {mechanism!r}"
         else:
             problem = "has no differential privacy"

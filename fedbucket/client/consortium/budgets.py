@@ -183,7 +183,7 @@ def estimate_cost(ledger: Ledger | None, budget: Budget, client: str, settings: 
 def reserve_cost(member: Member, settings: FederationSettings, approval: Approval) -> None:
     """Reserve the approved rounds of a study in the ledger that pays; raises BudgetExceeded, LedgerError."""
     payer = paying_settings(member.client.settings, settings, approval.other_budget)
-    if settings.guarantee is not None and payer.budget is not None:  # only a study with DP has a cost
+    if settings.uses_dp and payer.budget is not None:  # only a study with DP has a cost
         planned = plan_spending(member.id, settings)[: approval.rounds]
         same_persons = list_same_persons(payer)
         spendings = [replace(spending, same_persons=same_persons) for spending in planned]

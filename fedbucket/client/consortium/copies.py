@@ -66,7 +66,7 @@ def copy_proposal(member: Member, federation: str) -> FederationSettings:
 
 def _read_study_settings(store: Store, federation: str) -> FederationSettings:
     settings = read_settings(store, federation)
-    if settings.name != federation or settings.study is None:
+    if settings.name != federation or not settings.in_consortium:
         raise ConsentRefused(f"{keys.Settings(federation)} in {store.url} holds the settings of {settings.name}")
     return settings
 

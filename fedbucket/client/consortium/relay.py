@@ -341,7 +341,7 @@ def _decide(member: Member, settings: FederationSettings, approval: Approval) ->
     require_bound_table(member, settings)
     task = find_task(installed_here(member), settings)
     study_settings(member, settings, task, approval.other_budget)  # runs the consent checks
-    if settings.guarantee is not None:  # only a study with DP is charged to the ledger
+    if settings.uses_dp:  # only a study with DP is charged to the ledger
         require_complete_ledger(member.client, settings.name)
     if runs_encoder(settings):
         member.load_encoder(settings)

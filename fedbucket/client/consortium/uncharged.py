@@ -120,13 +120,13 @@ def _record_if_uncharged(
     settings_key = str(keys.Settings(study))
     has_copy = exists(client.state, settings_key)
     settings = read_settings(client.state if has_copy else parent, study)
-    if uploaded and settings.guarantee is None and settings.name == study:
+    if uploaded and not settings.uses_dp and settings.name == study:
         # The study has no DP, so it has a note instead of charges. A restored backup may lack that note too.
         record_without_dp(client.state, _find_ledger(client, settings), settings)
 
     uncharged = _make_uncharged_record(client, parent, settings, study, uploaded)
     if uncharged is None:
-        if settings.guarantee is None:  # without DP, nothing is charged
+        if not settings.uses_dp:  # without DP, nothing is charged
             client.entries.free_studies[study] = uploaded
         return
     if recorded.covers(study, uncharged.uploaded_rounds):
@@ -228,7 +228,7 @@ def _make_uncharged_record(
     decision = _read_own_decision(client, parent, study)
     digest = decision.settings_sha256 if decision else settings.sha256
     # Trust settings without DP, unless the client has signed a decision on different settings.
-    if settings.guarantee is None and digest == settings.sha256:
+    if not settings.uses_dp and digest == settings.sha256:
         return None
 
     answers = (keys.Answer(study, client.settings.id, round_) for round_ in uploaded if round_ < settings.total_rounds)

@@ -81,7 +81,7 @@ def _open_ledger(client: Client, settings: FederationSettings) -> str:
     Under differential privacy, this is the data set's ledger. Otherwise, a separate ledger is created for the
     federation on first use.
     """
-    if settings.guarantee is not None:
+    if settings.uses_dp:
         return client.settings.dataset
     name = keys.masks_account(settings.name)
     if exists(client.state, str(keys.LedgerEntry(name, 0))):
@@ -103,7 +103,7 @@ def _read_fresh_ledger(client: Client, settings: FederationSettings) -> Ledger:
         LedgerError: the ledger was truncated, so a new entry would take the position of a lost entry.
     """
     name = _open_ledger(client, settings)
-    if settings.guarantee is not None:  # with DP, this is the data set's privacy ledger
+    if settings.uses_dp:  # with DP, this is the data set's privacy ledger
         snapshot = snapshot_checked_ledgers(client.state, client.entries)
     else:
         snapshot = LedgerSnapshot(client.entries)

@@ -89,7 +89,7 @@ def _encode_update(party: Party, difference: Mapping[str, NDArray[np.float64]], 
             settings, sum_fixed_point(settings, sum_round), difference, scale=1, counts={SUM: sum_round.size}
         )
 
-    if settings.guarantee:  # with differential privacy
+    if settings.uses_dp:
         scale = 1  # the privacy mechanism has already applied the client's weight
     else:
         scale = weight_of(settings, settings.declared(party.client).examples)

@@ -414,7 +414,7 @@ def describe_spending(client: Client, settings: FederationSettings, *, after_upd
             current, and are not requested again.
     """
     budget = client.settings.budget
-    if budget is None or settings.guarantee is None:
+    if budget is None or not settings.uses_dp:
         return ""
     dataset = client.settings.dataset
     snapshot = LedgerSnapshot(client.entries)

@@ -93,7 +93,7 @@ class AdditiveKind(SumKind):
         study = study_of(self.settings)
         notices = [*description.notices, *warn_of_noise(self.table, study.rows, study.noise_sd)]
         if self.has_site_effects:
-            is_exact = self.settings.guarantee is None
+            is_exact = not self.settings.uses_dp
             notices.append(EXACT_SITE_DISCLOSURE if is_exact else NOISED_SITE_DISCLOSURE)
         return Description(model, description.disclosures, tuple(notices))
 
@@ -104,7 +104,7 @@ class AdditiveKind(SumKind):
             "per level for each input. Curves are flat beyond the learned range, and missing values have their "
             "own effect."
         )
-        if self.settings.guarantee:
+        if self.settings.uses_dp:
             clipping = "" if self.table.classes else ", and large residuals were clipped"
             text += f" Each record's influence was bounded{clipping}."
         return text + self._describe_link(names)

@@ -159,7 +159,7 @@ class EncoderSite(SumSite):
             rows = replace(rows, persons=np.concatenate([split.training.persons, split.held_out.persons]))
 
         training_count = len(split.training)
-        if self.settings.guarantee is not None:
+        if self.settings.uses_dp:
             training = rows.take(slice(training_count))
             held_out = rows.take(slice(training_count, None))
             return replace(split, training=training, held_out=held_out)

@@ -95,7 +95,7 @@ def first_model_of(task: Task, settings: FederationSettings, given: Path | None 
         TaskError: `given` has the weights of another model.
     """
     model = _build_first_model(task, settings, given)
-    treatments = count_treatments(layout.layout_of(model).tensors, keeps_statistics=settings.guarantee is not None)
+    treatments = count_treatments(layout.layout_of(model).tensors, keeps_statistics=settings.uses_dp)
     if treatments:
         advice = ""
         if "group" in treatments:  # some layers were converted to GroupNorm
@@ -112,7 +112,7 @@ def _build_first_model(task: Task, settings: FederationSettings, given: Path | N
     adapter = find_adapter(given)
     if adapter is not None:
         model = initial_model(task, settings, load=lambda module: load_adapter(task, module, adapter))
-        if settings.guarantee is not None and is_personalized(adapter):
+        if settings.uses_dp and is_personalized(adapter):
             raise InvalidTensorFile(
                 f"{adapter}: is a personalised model, which is not covered by differential privacy, and all parties "
                 "can read model 0: start from the global model"

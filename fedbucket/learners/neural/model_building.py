@@ -30,7 +30,7 @@ from fedbucket.protocol.weights import layout
 def build_trial_model(task: Task, settings: FederationSettings, device: str) -> tuple[Module, OwnModel]:
     """Return the task's initial model in training mode, and an `OwnModel` that can reload its frozen weights."""
     seed = derive_seed(settings.train.seed, "initial weights")
-    is_private = settings.guarantee is not None
+    is_private = settings.uses_dp
     module = task.model(seed)
     if is_private:
         with task.blamed("model()"):

@@ -121,7 +121,7 @@ class NeuralSite(Site[Module]):
         return notice
 
     def list_model_notices(self) -> list[Notice]:
-        if self.settings.guarantee is None or self.schema is not None or self._task.trains_itself:
+        if not self.settings.uses_dp or self.schema is not None or self._task.trains_itself:
             return []
         try:
             notes = check_lost_state(self._task, self._training_rows(), self.settings, self._device)

@@ -41,7 +41,7 @@ class SiteData:
             return self._cached_examples
 
         # Under DP, an empty table must not raise: the failure would reveal whether it has any usable row.
-        is_private_table = settings is not None and settings.guarantee is not None and settings.table is not None
+        is_private_table = settings is not None and settings.uses_dp and settings.table is not None
         examples = training_data(task, source, self._folder, may_be_empty=is_private_table)
         if self._fits_cache(examples):
             self._cached_source = source

@@ -68,7 +68,7 @@ class RegressionKind(SumKind):
         if table.per_site:
             notices.append(describe_own_fits(table))
         elif table.regression.site_effects:
-            is_private = self.settings.guarantee is not None
+            is_private = self.settings.uses_dp
             notices.append(NOISED_SITE_DISCLOSURE if is_private else SITE_DISCLOSURE)
         return Description(f"{model} of {table.target!r}, on all complete rows", notices=tuple(notices))
 
@@ -119,7 +119,7 @@ class RegressionKind(SumKind):
         other study the result is empty.
         """
         design = Design(self.table)
-        if self.settings.guarantee or not design.sites or self.table.family not in ("binomial", "poisson"):
+        if self.settings.uses_dp or not design.sites or self.table.family not in ("binomial", "poisson"):
             return np.zeros(0)
         responses = response_of(design, state={}, parsed=design.complete_rows(rows).values)
         non_zero = np.count_nonzero(responses)

@@ -31,7 +31,7 @@ class StatisticsKind(ReportKind):
     def describe(self) -> Description:
         baseline = self.table.baseline
         groups = f" by {baseline.by!r}" if baseline and baseline.by else ""
-        if self.settings.guarantee is None and self.table.method > 1:
+        if not self.settings.uses_dp and self.table.method > 1:
             model = f"Exact descriptive statistics (histograms, means, standard deviations and quantiles{groups})"
             revealed = "The search for exact quantiles reveals single values of each column."
             return Description(model, (revealed,), self.per_site_notices)
@@ -98,7 +98,7 @@ class CountsKind(ReportKind):
         counts = dict.fromkeys(sites) | {site: read_count(site_state) for site, site_state in answered.items()}
         persons = None
         # Persons are counted beside rows only without differential privacy.
-        if self.table.person and self.settings.guarantee is None:
+        if self.table.person and not self.settings.uses_dp:
             persons = {site: read_persons(site_state) for site, site_state in answered.items()}
             persons[ALL_SITES] = read_persons(state)
 

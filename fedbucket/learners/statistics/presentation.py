@@ -211,7 +211,7 @@ def _describe_methods(table: TableOne) -> Iterator[str]:
         subject = "Quartiles" if baseline.measured_means else "Means and quartiles"
         yield f"{subject} were estimated from histograms."
     yield from _describe_margins(names.settings, "All figures")
-    if names.settings.guarantee is not None and baseline.consistent:
+    if names.settings.uses_dp and baseline.consistent:
         yield "Counts were adjusted by least squares, so that they add up and none is negative."
     if table.differences:
         yield "The groups were compared by standardised mean differences."
@@ -219,7 +219,7 @@ def _describe_methods(table: TableOne) -> Iterator[str]:
 
 
 def _describe_margins(settings: FederationSettings, subject: str) -> Iterator[str]:
-    if settings.guarantee is not None:
+    if settings.uses_dp:
         yield f"{subject} contain privacy noise, and their 95{SPACE}% margins include no sampling error."
 
 

@@ -84,7 +84,7 @@ class TableOne:
 
     def tabulate(self, name: str, caption: str) -> Table:
         """Return the table, with a column for the noise unless it is exact."""
-        sign = "≈" if self.names.settings.guarantee else "="
+        sign = "≈" if self.names.settings.uses_dp else "="
         head = ["Characteristic"]
         for group, size in zip(self.baseline.groups, self.baseline.lines[0].cells, strict=True):
             size_text = format_count(size.estimate) if size.estimate else NOT_GIVEN

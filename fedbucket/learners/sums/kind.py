@@ -161,14 +161,14 @@ class SumKind(ModelKind):
             return Description(model, notices=self.reconstruction_notices)
         if not table.holds_out_rows:
             return Description(model, notices=(*self.reconstruction_notices, _NO_EVALUATION))
-        protection = "within ε" if self.settings.guarantee else "without noise"
+        protection = "within ε" if self.settings.uses_dp else "without noise"
         disclosure = f"An evaluation on held-out rows is shared, {protection}."
         return Description(model, disclosures=(disclosure,), notices=self.reconstruction_notices)
 
     @property
     def reconstruction_notices(self) -> tuple[Notice, ...]:
         """A warning that the parent could reconstruct rows from exact sums; empty with differential privacy."""
-        if self.settings.guarantee:
+        if self.settings.uses_dp:
             return ()
         return (_RECONSTRUCTION,)
 

@@ -87,7 +87,7 @@ def warn_of_superseded(settings: FederationSettings) -> list[Notice]:
         f"method = {NEWEST_METHOD}": table.method < NEWEST_METHOD,
         'holdout = "secret"': is_evaluated and table.holdout != "secret",
     }
-    if table.has_solver_choice and settings.guarantee is not None:
+    if table.has_solver_choice and settings.uses_dp:
         needs_line[f"solver = {NEWEST_SOLVER}"] = table.solver < NEWEST_SOLVER
     lines = [line for line, is_needed in needs_line.items() if is_needed]
     if not lines:

@@ -39,7 +39,7 @@ class ReportKind(SumKind):
     def per_site_notices(self) -> tuple[Notice, ...]:
         """The notice of per-site results, if the study has them."""
         if self.table.per_site:
-            return (describe_disclosure(is_private=self.settings.guarantee is not None),)
+            return (describe_disclosure(is_private=self.settings.uses_dp),)
         return ()
 
     @property

@@ -252,7 +252,7 @@ class TableSums:
         With differential privacy, a few malformed lines are skipped. Otherwise one record could stop the client, and
         the parent would learn from the silence that the record exists.
         """
-        is_tolerant = settings.guarantee is not None and not declaration_of(path).skip_malformed
+        is_tolerant = settings.uses_dp and not declaration_of(path).skip_malformed
         source = skipping_malformed(path) if is_tolerant else path
         rows = self._open(source, settings)
         skipped = rows.counts.skipped_lines
@@ -324,7 +324,7 @@ def _is_counted_differently(settings: FederationSettings, declared: int, trained
         return False
     if trained > declared:
         return settings.table.outcome is None  # the study keeps the rows without a target
-    return settings.study is not None and bool(settings.table.include)  # only a consortium's study has `settings.study`
+    return settings.in_consortium and bool(settings.table.include)
 
 
 def divide_as_declared(settings: FederationSettings, trained: int, held_out: int) -> tuple[int, int]:

@@ -79,7 +79,7 @@ class TaskKind(ModelKind):
         treatments = read_treatments(store, self.settings, round_)
         if treatments:
             results["batch_norm"] = treatments
-        if self.settings.guarantee is not None:  # the study has differential privacy
+        if self.settings.uses_dp:
             results |= self._read_noise_results(store, round_)
         if self.settings.table is not None:
             absences = read_absences(store, self.settings, plan=(), round_=round_)

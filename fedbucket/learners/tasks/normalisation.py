@@ -44,7 +44,7 @@ def read_treatments(store: Store, settings: FederationSettings, round_: int) -> 
     try:
         last = open_model(store, settings.name, round_)
         variances = [tensor for tensor in last.layout.floating if tensor.name.endswith(_VARIANCE)]
-        keeps_statistics = settings.guarantee is not None and bool(variances)
+        keeps_statistics = settings.uses_dp and bool(variances)
         # Check that the statistics are really unchanged: a NumPy task may train tensors of this name.
         if keeps_statistics:
             first = open_model(store, settings.name, 0)

@@ -86,7 +86,7 @@ class ValidationKind(ReportKind):
         if sha256(data) != pinned.sha256:
             raise SettingsError(str(init), [f"expected the model that the study pins, with SHA-256 {pinned.sha256}"])
         state = {**self.learner.initial_state(), PINNED_MODEL_KEY: pack_file(data)}
-        open_pinned(self.table, state, is_private=self.settings.guarantee is not None)  # validates the model
+        open_pinned(self.table, state, is_private=self.settings.uses_dp)  # validates the model
         return model_file(self.settings, state, {"federation": self.settings.name, "round": "0"})
 
     def extract_init(self, model: bytes) -> bytes | None:
@@ -182,7 +182,7 @@ class ValidationKind(ReportKind):
         """
         counts = super().count_fates(state, own)
         flow = read_flow(state)
-        if counts is None or flow is None or self.settings.guarantee is not None:
+        if counts is None or flow is None or self.settings.uses_dp:
             return counts
         used = counts.pop("used")  # it is added again below, so that it stays the last key
         lost_rows = round(flow["used"].value - own["used"].value)
@@ -241,12 +241,12 @@ class ValidationKind(ReportKind):
         section = section_of(self.table)
         yield f"{self.describe().model}."
         noise = ""
-        if self.settings.guarantee:
+        if self.settings.uses_dp:
             noise = "the privacy noise, the binning and "
         yield f"Intervals include {noise}the sampling of rows."
         if self.settings.protects_persons:
             yield "Each person counts once, however many rows they have."
-        if section.time and self.settings.guarantee is None:
+        if section.time and not self.settings.uses_dp:
             yield "The concordance compares rows within a site and group, over their whole follow-up."
             if section.model is not None and open_pinned(self.table, state, is_private=False).needs_own_rows:
                 yield (

@@ -251,7 +251,7 @@ class _ValidationView:
     def _tabulate_calibration(self, name: str, parts: Mapping[str, Part | None]) -> Table:
         """Return the predicted and observed risk in each risk group, under a heading for each named part."""
         rows = []
-        is_private = self.names.settings.guarantee is not None
+        is_private = self.names.settings.uses_dp
         for label, part in parts.items():
             groups = part.calibration if part else ()
             if label and groups:
@@ -336,7 +336,7 @@ def _format_cell(name: str, part: Part | None) -> str:
 def _describe_methods(names: Names) -> Iterator[str]:
     """Yield the sentences of the methods paragraph."""
     table = names.settings.table
-    is_private = names.settings.guarantee is not None
+    is_private = names.settings.uses_dp
     assert table is not None, "a validation has a schema"
     section = section_of(table)
     if section.model is not None:

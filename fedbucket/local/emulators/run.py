@@ -128,6 +128,6 @@ def _compare_with_local(folder: FederationFolder, run: RunFolder, model: bytes, 
     is_same_model = results.final_model(run) == results.final_model(embedded)
     return {
         # Two private runs draw different noise, so their models cannot be compared.
-        "same_model_as_embedded": is_same_model if folder.settings.guarantee is None else None,
+        "same_model_as_embedded": None if folder.settings.uses_dp else is_same_model,
         "embedded_accuracy": lines[-1]["accuracy"] if lines else None,
     }

@@ -124,7 +124,7 @@ def sum_fixed_point(settings: FederationSettings, planned: SumRound) -> FixedPoi
 
     Words have 64 bits, so that a total does not overflow if the clients have more rows than they declared.
     """
-    if settings.guarantee is None:  # no differential privacy
+    if not settings.uses_dp:
         declared_rows = sum(entry.examples for entry in settings.client)
         sum_exponent = _exponent_above(_NOISELESS_ROW_BOUND * declared_rows)
         return FixedPoint("U64", max(_NOISELESS_EXPONENT, sum_exponent - _MAX_SUM_BITS))
@@ -144,7 +144,7 @@ def largest_total(settings: FederationSettings, planned: SumRound, num_examples:
 
     `largest_sum` is the corresponding bound for model updates, and explains the formula.
     """
-    if settings.guarantee is None:  # no differential privacy
+    if not settings.uses_dp:
         return math.inf
     num_clients = len(num_examples)
     sd = client_noise_sd(settings, planned)

@@ -65,7 +65,7 @@ def can_cost_both_totals(settings: FederationSettings) -> bool:
     - the number of identical rows decides whether a row is held out.
     """
     table = settings.table
-    if settings.guarantee is None or table is None:
+    if not settings.uses_dp or table is None:
         return False
     if not table.uses_sums or table.holdout == "secret":
         return False

@@ -236,7 +236,7 @@ def _key_conflicts(settings: FederationSettings) -> Iterator[str]:
     """Yield the missing and the duplicate public keys. A consortium's members create theirs later."""
     keys = {entry.id: entry.key for entry in settings.client}
     missing = sorted(client for client, key in keys.items() if key is None)
-    if missing and settings.study is None:
+    if missing and not settings.in_consortium:
         yield (
             f"client.key: is missing for {', '.join(missing)}: each site must run `fedbucket keygen` and send the "
             "public key that it prints"

@@ -133,6 +133,16 @@ class FederationSettings(Message):
         return None
 
     @property
+    def uses_dp(self) -> bool:
+        """Whether the federation has a differential privacy guarantee."""
+        return self.guarantee is not None
+
+    @property
+    def in_consortium(self) -> bool:
+        """Whether this is a consortium's study, rather than a stand-alone federation."""
+        return self.study is not None
+
+    @property
     def is_external(self) -> bool:
         """Whether the clients' own code trains, through `fedbucket.connect` or `fedbucket client submit`."""
         return self.trainer == EXTERNAL

@@ -70,7 +70,7 @@ def read_changed_federation(path: Path, changes: Mapping[str, Any]) -> tuple[Fed
             raise
         settings = _validate_changed(without_masks(content), changes, source)
         read_settings_file(FederationSettings, path)  # raises if the mistake is in the file, and not in the changes
-        notice = warn_of_dropped_masks(conflict.problems, is_private=settings.guarantee is not None)
+        notice = warn_of_dropped_masks(conflict.problems, is_private=settings.uses_dp)
         return settings, (notice,)
 
 

@@ -39,7 +39,7 @@ def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dic
     settings = read_settings(store, federation)
     study = None
     newest: int | None
-    if settings.study:  # a consortium's study has a status even before its first model
+    if settings.in_consortium:  # a consortium's study has a status even before its first model
         study = study_status(store, settings)
         newest = study.round
     else:
@@ -81,7 +81,7 @@ def read_bucket(store: Store, federation: str) -> tuple[dict[str, Any], list[dic
 
 def read_assessment(store: Store, settings: FederationSettings, round_: int) -> dict[str, Any]:
     """Return the study's results at global model `round_`, as fields of summary.json; empty if there are none."""
-    if settings.study:  # a consortium's study may have ended without starting
+    if settings.in_consortium:  # a consortium's study may have ended without starting
         has_trained_model = round_ > 0 and exists(store, str(keys.Model(settings.name, round_)))
         if not has_trained_model:
             return {}

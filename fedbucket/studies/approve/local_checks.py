@@ -143,7 +143,7 @@ def _try_task(
 
 
 def _count_task_weights(settings: FederationSettings, task: Path | None) -> int | None:
-    if settings.guarantee is None:  # the count is needed only to forecast DP noise
+    if not settings.uses_dp:  # the count is needed only to forecast DP noise
         return None
     with redirect_stdout(sys.stderr):  # what a task prints would corrupt --json
         return sum(tensor.count for tensor in layout_of(first_model(task, settings)).floating)
@@ -196,7 +196,7 @@ def _check_data(
         # A model that is fitted from sums needs no task file.
         if task_path is not None or settings.uses_sums:
             site = open_site(settings, SiteAccess(client, folder, cache, holdout_key=key), task_path)
-        judge = judge_table if settings.guarantee else assess  # `judge_table` is the check for a study with DP
+        judge = judge_table if settings.uses_dp else assess
         fitness = judge(source, settings.table, holdout_key=key)
         findings = check_table(fitness, client, settings, site, size)
         _require_declared_person(client, settings.table, source)

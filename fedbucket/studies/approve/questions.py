@@ -45,7 +45,7 @@ def list_questions(review: Review) -> list[Question]:
     if rounds is not None and review.approval is None:
         text = f"The budget pays for only {rounds} of {review.settings.total_rounds} rounds. Approve those?"
         questions.append(Question("partial", text))
-    if review.settings.guarantee is None:
+    if not review.settings.uses_dp:
         text = "Accept that this study has no differential privacy?"
         questions.append(Question("no-privacy", text))
     return questions

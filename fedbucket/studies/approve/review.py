@@ -101,7 +101,7 @@ class Review:
     def needs_budget(self) -> bool:
         """Whether the study protects a unit for which nobody has granted a budget."""
         # If the member offers no table for the study, a budget would not help.
-        return self.settings.guarantee is not None and self.payment is None and self.table.current is not None
+        return self.settings.uses_dp and self.payment is None and self.table.current is not None
 
     @property
     def affordable_rounds(self) -> int | None:
@@ -230,7 +230,7 @@ def _compute_study_epsilon(
     member: Member, settings: FederationSettings, payment: Payment | None
 ) -> TotalEpsilon | None:
     budget = payment.budget if payment else member.client.settings.budget
-    if settings.guarantee is None or budget is None or settings.entry(member.id) is None:
+    if not settings.uses_dp or budget is None or settings.entry(member.id) is None:
         return state_total_epsilon(settings)
     return compute_total_epsilon(member.id, settings, budget.delta)
 
@@ -281,7 +281,7 @@ def _check_terms(
     objection = describe_other_person(select_table(member.client.settings, settings), settings)
     if objection:
         raise ConsentRefused(f"{objection}: use --decline data")
-    if payment is not None or settings.guarantee is None:  # skip a study with DP that no budget pays for
+    if payment is not None or not settings.uses_dp:  # skip a study with DP that no budget pays for
         budget = payment.budget if payment else None
         study_settings(member, settings, "", budget)  # called only for its checks, which need no task
 
@@ -299,7 +299,7 @@ def _list_refusals(
         _check_terms(member, settings, members, payment)
     except (ConsentRefused, LedgerError, UpgradeNeeded) as error:
         refusals.append(str(error))
-    if settings.guarantee is not None:  # only a study with DP needs a complete ledger
+    if settings.uses_dp:  # only a study with DP needs a complete ledger
         uncharged = find_uncharged(member, must_reach=member.membership(settings.name).name)
         missing_charges = describe_uncharged(uncharged)
         if missing_charges:

@@ -168,7 +168,7 @@ def _describe_updates(settings: FederationSettings) -> SummaryLine:
     rounds = settings.total_rounds
     times = {1: "once", 2: "twice"}.get(rounds, f"{rounds} times")
     notes = (f"The coordinator sees {_describe_visible_updates(settings)}.",)
-    if settings.guarantee is None:  # no differential privacy
+    if not settings.uses_dp:
         if settings.uses_sums:
             key = "Exact sums"
         else:

@@ -96,7 +96,7 @@ def _declares_whole_table(declared: int, checked: Checked, settings: FederationS
 
     Any size from the training rows alone up to all rows is accepted, with a tolerance at both ends.
     """
-    if settings.study is None or settings.table is None or settings.protects_persons:
+    if not settings.in_consortium or settings.table is None or settings.protects_persons:
         return False
     labelled_rows = checked.rows
     target = checked.columns.get(settings.table.target)
@@ -193,7 +193,7 @@ def _describe_minimum(findings: TableFindings) -> Iterator[str]:
     """Yield how many rows the exact sums would cover, and how that compares with the site's `min_rows`."""
     settings = findings.settings
     min_rows = findings.min_rows
-    if min_rows and settings.guarantee is None and not settings.uses_sums:
+    if min_rows and not settings.uses_dp and not settings.uses_sums:
         yield f"min_rows = {min_rows} does not apply: this model sends trained weights, not sums"
     if not findings.cells:
         return

@@ -114,7 +114,7 @@ class TableFindings:
         # No row is left to train on, but a model that is fitted from sums can still send empty sums.
         if not settings.uses_sums:
             return False
-        return counts.rows > 0 or settings.guarantee is not None  # with DP, even an empty table fits
+        return counts.rows > 0 or settings.uses_dp  # with DP, even an empty table fits
 
     @property
     def epsilon_of_most_rows(self) -> float | None:

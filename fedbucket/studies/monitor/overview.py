@@ -340,7 +340,7 @@ def _read_rejection_codes(store: Store, name: str, client: str) -> dict[int, str
 
 def _count_setting_warnings(store: Store, settings: FederationSettings) -> str | None:
     """Return a phrase that counts the warnings about a consortium study's settings, or the error in finding them."""
-    if settings.study is None:
+    if not settings.in_consortium:
         return None
     try:
         notices = list_study_notices(settings, weights=count_initial_weights(store, settings))

@@ -203,7 +203,7 @@ def _list_site_notices(trial: Trial) -> Iterator[Notice]:
 
 def _list_file_notices(settings: FederationSettings, proposal: SchemaProposal) -> Iterator[Notice]:
     """Yield warnings from reading the tables: unprotected persons, sites without usable rows, doubtful columns."""
-    if settings.guarantee is not None and proposal.table.person and not settings.protects_persons:
+    if settings.uses_dp and proposal.table.person and not settings.protects_persons:
         yield Notice(
             "repeated-identifier",
             "With this model ε protects one row only.",

@@ -71,7 +71,7 @@ def _reveals_sites(earlier: FederationSettings, derived: FederationSettings) -> 
     table = earlier.table
     if table is not None and table.per_site and table.model in REGRESSIONS:
         return False  # a per-site regression has already shown each site's whole fit
-    if derived.guarantee is None:  # without DP, the site effects are exact
+    if not derived.uses_dp:  # without DP, the site effects are exact
         return True
     # Private models have noised site effects by default. So these count as a weakening only if the earlier study was
     # a private model without them, and not if it was a report or had no differential privacy.

@@ -124,7 +124,7 @@ def warn_if_unmasked(plan: StudyPlan) -> StudyPlan:
         return plan
     reasons = [note.removeprefix(_NO_MASKS) for note in plan.notes if note.startswith(_NO_MASKS)]
     notes = tuple(note for note in plan.notes if not note.startswith(_NO_MASKS))
-    is_private = plan.settings.guarantee is not None
+    is_private = plan.settings.uses_dp
     return StudyPlan(plan.settings, notes, notices=(warn_of_dropped_masks(reasons, is_private),))
 
 

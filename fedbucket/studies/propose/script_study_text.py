@@ -52,7 +52,7 @@ def list_script_fields(
 
 def list_script_notices(settings: FederationSettings, weights: Weights) -> list[Notice]:
     """Return the warnings about a private study; none for one without differential privacy."""
-    if settings.guarantee is None:
+    if not settings.uses_dp:
         return []
     dimension = layout.count_floating(weights)
     notices = list(list_study_notices(settings, weights=dimension))
@@ -86,7 +86,7 @@ def _describe_quorum(settings: FederationSettings, option: str) -> str:
     sites = len(settings.client)
     quorum = settings.round.quorum
     consequence = "or the round is void"
-    if settings.guarantee is not None:  # with differential privacy
+    if settings.uses_dp:
         consequence += " and still costs the others' budget"
     if quorum < sites:
         return f"{quorum} of {sites} sites must answer each round, {consequence}"

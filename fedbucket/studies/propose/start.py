@@ -107,7 +107,7 @@ def count_initial_weights(store: Store, settings: FederationSettings) -> int | N
 
     Return None if the study is not private, if it is fitted from sums, or if `store` lacks the model.
     """
-    if settings.guarantee is None or settings.uses_sums:  # no DP noise, or no trained weights
+    if not settings.uses_dp or settings.uses_sums:  # no DP noise, or no trained weights
         return None
     try:
         initial = open_weights(store, str(keys.InitialModel(settings.name)))
@@ -167,7 +167,7 @@ def first_model_with(settings: FederationSettings, carried: bytes | None) -> byt
 
 def describe_learned_columns(settings: FederationSettings) -> str | None:
     """Describe the columns of a private federation whose ranges or levels come from data; None if there are none."""
-    if settings.guarantee is None or settings.table is None or not settings.table.learned:
+    if not settings.uses_dp or settings.table is None or not settings.table.learned:
         return None
     names = settings.table.learned
     named = ", ".join(names[:_MAX_LISTED_COLUMNS])
@@ -209,10 +209,10 @@ def start(store: Store, settings: FederationSettings, model: bytes) -> list[str]
     if problem:
         raise SettingsError(settings.name, [problem])
     # A stand-alone federation would share its folder with a consortium of the same name.
-    if settings.study is None and list_member_lists(store, settings.name):
+    if not settings.in_consortium and list_member_lists(store, settings.name):
         raise SettingsError("name", [f"{settings.name} is a consortium in {store.url}: choose another name"])
     try:
-        if settings.study is not None:  # a consortium's study starts only after members approve it
+        if settings.in_consortium:  # a consortium's study starts only after members approve it
             return propose(store, settings, model, find_required_version(settings, model))
         rounds.start(store, settings, model)
     except DifferentContent as error:

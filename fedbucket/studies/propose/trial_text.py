@@ -62,7 +62,7 @@ def list_fields(trial: Trial) -> dict[str, str]:
         "Sites": join_first_few(sites, _MAX_LISTED) + describe_quorum(settings),
         "Inputs": join_first_few(inputs, _MAX_LISTED),
         "Rows": describe_criteria(table.include),
-        "Persons": _describe_persons(proposal) if settings.guarantee else "",
+        "Persons": _describe_persons(proposal) if settings.uses_dp else "",
         "Privacy": describe_privacy(settings),
     }
     return {name: value for name, value in fields.items() if value}

@@ -129,7 +129,7 @@ def _read_progress(name: str) -> dict[str, Any]:
     if party.is_member and not status.finished:
         client_state = _describe_own_client(details)
     sections = {}
-    if settings.study:  # a consortium's study
+    if settings.in_consortium:
         sections = {"Warnings": notices, **describe_study(settings, brief=True)}
 
     return {

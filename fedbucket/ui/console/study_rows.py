@@ -54,7 +54,7 @@ class StudyRow:
     @property
     def is_exact(self) -> bool:
         """Whether it has no differential privacy."""
-        return self.details.settings is not None and self.details.settings.guarantee is None
+        return self.details.settings is not None and not self.details.settings.uses_dp
 
     @property
     def needs_decision(self) -> bool:

@@ -150,7 +150,7 @@ def check_own_training(task: Task, source: str, settings: FederationSettings) ->
     itself reports a model that did not change.
     """
     module = task.model(derive_seed(settings.train.seed, "initial weights"))
-    if settings.guarantee is not None:
+    if settings.uses_dp:
         convert_batch_norms(module, settings.train.batch_norm)
     elif not list_frozen(module):
         return []
@@ -169,7 +169,7 @@ def check_own_training(task: Task, source: str, settings: FederationSettings) ->
             f"{task.path}: train() changed no weight of the model, so the study would learn nothing. Train "
             "`model` in place, or copy the result into it with load_state_dict(); nothing was charged"
         )
-    if settings.guarantee:
+    if settings.uses_dp:
         return list(note_changed_buffers(compare_buffers(module, buffers)))
     return []
 

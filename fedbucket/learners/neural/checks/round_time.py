@@ -122,7 +122,7 @@ class RoundTimer:
             size = min(_SAMPLE_GROWTH * size, max_rows)
 
     def _fit(self, module: Module, sample: Dataset[Any]) -> None:
-        is_private = self.settings.guarantee is not None
+        is_private = self.settings.uses_dp
         train = limit_micro_batch(self.settings.train, self.client.micro_batch)
         fit(self.task, module, sample, train, seed=0, epochs=1, device=self.client.device, private=is_private)
 

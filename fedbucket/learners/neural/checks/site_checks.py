@@ -50,7 +50,7 @@ def check_site(
     else:
         notes += _try_training(task, examples, settings, client)
     if is_adapted:
-        batch_norm = settings.train.batch_norm if settings.guarantee else None
+        batch_norm = settings.train.batch_norm if settings.uses_dp else None
         notes += warn_of_failing_export(task, batch_norm)
     return PreflightResult(notes, shapes, base_digest)
 

@@ -196,19 +196,19 @@ class Curves:
     def _name_with_size(self, group: str) -> str:
         if group not in self.estimates.curve_rows:
             return self.name_group(group)
-        sign = "≈" if self.names.settings.guarantee else "="
+        sign = "≈" if self.names.settings.uses_dp else "="
         label = shorten_name(self.name_group(group), _MAX_LABEL_CHARACTERS)
         size = self._format_count(self.estimates.curve_rows[group])
         return f"{label} (n {sign} {size})"
 
     def _format_count(self, count: float) -> str:
-        if self.names.settings.guarantee is None:  # without differential privacy, counts have no noise
+        if not self.names.settings.uses_dp:  # without differential privacy, counts have no noise
             return format_count(estimate_from_sd(max(count, 0.0), 0.0))
         nearest_ten = max(round(count, -1), 0)
         return f"{nearest_ten:,.0f}"
 
     def _list_notes(self) -> tuple[str, ...]:
-        is_private = self.names.settings.guarantee is not None
+        is_private = self.names.settings.uses_dp
         if is_private:
             covered = "sampling error and privacy noise"
         else:

@@ -21,7 +21,7 @@ def describe_methods(settings: FederationSettings) -> Iterator[str]:
     """Yield the sentences on the curves, the model, missing values and the intervals."""
     table = settings.table
     names = Names(settings)
-    is_private = settings.guarantee is not None
+    is_private = settings.uses_dp
     assert table is not None, "a regression has a schema"
     if table.survival is not None:
         yield _describe_curves(table, names, is_private)

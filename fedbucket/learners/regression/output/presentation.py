@@ -82,7 +82,7 @@ def _describe_rows(terms: TermTable, summary: Mapping[str, Any]) -> Iterator[str
     estimates = terms.estimates
     table = terms.design.table
     names = terms.names
-    is_private = names.settings.guarantee is not None
+    is_private = names.settings.uses_dp
     counts = read_counts(summary)
     if counts is not None:
         rows = describe_count(counts["used"], names.nouns)
@@ -140,7 +140,7 @@ def _describe_uninformative_sites(terms: TermTable) -> Iterator[str]:
 
 def _format_cases(cases: float, settings: FederationSettings) -> str:
     """Format the number of events, or the total of a count outcome, with the margin of error from any privacy noise."""
-    if settings.guarantee is None:
+    if not settings.uses_dp:
         return format_count(estimate_from_sd(cases, 0.0))
     study = study_of(settings)
     # `noise_in_cases` does not apply to the method of version 1 or to curves alone, so these counts get no margin.
@@ -156,7 +156,7 @@ def _list_warnings(terms: TermTable, curves: Curves | None) -> Iterator[Notice]:
     table = terms.design.table
     names = terms.names
     # Add this warning here, because summaries from early releases do not record it.
-    if names.settings.guarantee is not None and table.regression.version == 1:
+    if names.settings.uses_dp and table.regression.version == 1:
         yield WEIGHTED_ROWS
     if estimates.problem:
         yield Notice("not-converged", estimates.problem)
@@ -232,7 +232,7 @@ def _list_exhibits(terms: TermTable, curves: Curves | None, remarks: tuple[str, 
 
 
 def _list_notes(terms: TermTable) -> Iterator[str]:
-    is_private = terms.names.settings.guarantee is not None
+    is_private = terms.names.settings.uses_dp
     noise = " and privacy noise" if is_private else ""
     yield f"CI, confidence interval, which includes sampling error{noise}."
     adjusted = ""

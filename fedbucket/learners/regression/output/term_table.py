@@ -65,7 +65,7 @@ class TermTable:
     @property
     def is_stratified(self) -> bool:
         """Whether this is a Cox model without differential privacy, in which each site has its own baseline hazard."""
-        return self.design.table.survival is not None and self.names.settings.guarantee is None
+        return self.design.table.survival is not None and not self.names.settings.uses_dp
 
     @cached_property
     def coefficients(self) -> dict[Term, Coefficient]:

@@ -158,7 +158,7 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
 
     def describe(self, settings: FederationSettings) -> Iterator[str]:
         yield from describe_regression(settings)
-        is_stratified = self.time and settings.guarantee is None
+        is_stratified = self.time and not settings.uses_dp
         if self.site_effects is False and len(settings.client) > 1 and not is_stratified:
             yield "The model does not adjust for site, which can confound its estimates."
 
@@ -290,7 +290,7 @@ def describe_regression(settings: FederationSettings) -> Iterator[str]:
     method, estimates = METHOD_NAMES[table.family]
     terms = int((~Design(table).is_intercept).sum())
     yield f"{method} of {outcome} with {count(terms, 'term')}, for {estimates}"
-    if table.survival and settings.guarantee is None:  # a Cox model without differential privacy
+    if table.survival and not settings.uses_dp:  # a Cox model without differential privacy
         yield "The model is stratified by site, so it needs no site effects."
     elif table.regression.site_effects:
         yield "The model is adjusted for site."

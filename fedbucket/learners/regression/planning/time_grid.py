@@ -100,7 +100,7 @@ def warn_of_event_times(settings: FederationSettings) -> Iterator[Notice]:
     This applies if the user asked for a fine grid, or if a fine grid has fewer than ten declared rows per step.
     """
     table = settings.table
-    if table is None or table.survival is None or settings.guarantee is not None:
+    if table is None or table.survival is None or settings.uses_dp:
         return
     steps = len(table.survival.grid)
     rows = sum(entry.examples for entry in settings.client)

@@ -44,11 +44,11 @@ class RegressionEntry(ModelEntry):
         sites = table.regression.site_effects
         setting = f"table.{table.model}.site_effects"
         differs_from_roster = bool(sites) and sorted(sites) != settings.roster
-        if sites and table.survival and settings.guarantee is None:
+        if sites and table.survival and not settings.uses_dp:
             yield f"{setting}: without privacy, Cox's model is stratified by site already: remove it"
         elif sites == AUTO or differs_from_roster:
             yield f"{setting}: expected the id of every site ({', '.join(settings.roster)}), the reference first"
-        if settings.guarantee is not None:
+        if settings.uses_dp:
             yield from _find_privacy_conflicts(settings, table)
 
 

@@ -63,7 +63,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
                 lines += _list_table_warnings(run, settings)
             elif assessment:
                 lines += describe_result(read_findings(settings, assessment, outcome.fitted))
-            if settings.guarantee or settings.study or assessment:  # a study with DP, of a consortium, or with results
+            if settings.uses_dp or settings.in_consortium or assessment:
                 lines.append(f"privacy: {privacy_statement(settings)}")
             click.echo("\n".join(lines))
         raise SystemExit(outcome.exit_status if outcome else AS_INTENDED)
@@ -71,7 +71,7 @@ def command(run: str, federation: str | None, as_json: bool) -> None:
 
 def _list_table_warnings(run: str, settings: FederationSettings) -> list[str]:
     """Return a warning if `run` is a member's client.toml, and its table has changed since it approved the study."""
-    if not is_client_file(run) or settings.study is None:
+    if not is_client_file(run) or not settings.in_consortium:
         return []
     review = review_table(open_member(Path(run)), settings, with_query=True)
     warning = describe_changes(review, settings.name)

@@ -146,7 +146,7 @@ def _check_table(
     holdout_key = preview_holdout_key(settings, client)
     source = client_source(folder, client, cache)
     size_warning = judge_size(source, settings, client)
-    is_private = settings.guarantee is not None
+    is_private = settings.uses_dp
     fitness = assess(source, settings.table, is_private, holdout_key=holdout_key)
     for _ in range(_FIX_PASSES):
         if not fix or fitness.proposed is None:

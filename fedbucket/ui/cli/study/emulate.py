@@ -107,7 +107,7 @@ def _describe_end(local: "LocalCloud", run: EmulatedRun, summary: dict[str, Any]
         if fields.warning:
             yield Notice("abnormal-ending", fields.warning).line
         yield from format_notices(add_study_notices(settings, read_notices(summary)))
-        if settings.guarantee is not None:  # with differential privacy
+        if settings.uses_dp:
             yield SCRATCH_LEDGERS
         yield f"  Model    {_format_path(run.model)}"
         if fields.best is not None:

@@ -41,14 +41,14 @@ def format_table_study(file: Path, request: ModelRequest, trial: Trial, prepared
         yield from wrap(prepared.precision)
     yield from format_notices(prepared.notices)
     has_schema_from_data = bool(proposal.table.learned)
-    if has_schema_from_data and settings.guarantee is not None:
+    if has_schema_from_data and settings.uses_dp:
         yield from wrap(
             f"The ranges and categories in {file} come from these data. Before others see them, agree on public ones, "
             "or replace them by differentially private ones:"
         )
         yield from format_command("  ", ["fedbucket", "statistics", str(file)])
     else:
-        uncovered = ", and ε does not cover them" if settings.guarantee else ""
+        uncovered = ", and ε does not cover them" if settings.uses_dp else ""
         yield from wrap(f"Review {file}: every party will see its column names and categories{uncovered}.")
     yield from format_command("next: ", ["fedbucket", "run", str(file)])
 
@@ -64,7 +64,7 @@ def format_task_study(file: Path, template: TaskTemplate | None) -> Iterator[str
     }
     headline = f"Created {settings.name}: {settings.rounds} rounds of {_name_method(settings)} on synthetic data"
     yield from format_summary(headline, {name: value for name, value in fields.items() if value})
-    if settings.guarantee is not None:  # with differential privacy
+    if settings.uses_dp:
         yield from format_notices(list_study_notices(settings))
     elif template is None or template.private:  # the task also has settings for differential privacy
         yield "For differential privacy, create it with --epsilon 4."

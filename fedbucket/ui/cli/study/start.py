@@ -214,7 +214,7 @@ def _publish(parent: str, prepared: PreparedStudy, yes: bool, verbose: bool) -> 
     has_question = bool(outdated_members) or (is_interactive() and prepared.needs_confirmation)
     must_ask = has_question and not yes
     if must_ask:
-        verb = "start" if settings.study is None else "propose"  # a consortium's study is only proposed
+        verb = "propose" if settings.in_consortium else "start"
         echo_lines(["", *format_proposal(f"About to {verb}", prepared)])
         question = ask_to_propose(outdated_members) if outdated_members else "Publish this?"
         if not is_interactive():
@@ -225,7 +225,7 @@ def _publish(parent: str, prepared: PreparedStudy, yes: bool, verbose: bool) -> 
     published = proposing.publish(store, settings, model)
     if verbose:
         echo_lines(f"{store.url}/{key}" for key in published)
-    action = "Started" if settings.study is None else "Proposed"
+    action = "Proposed" if settings.in_consortium else "Started"
     if must_ask:  # the summary has been printed already
         echo_lines(["", f"{action} {settings.name}"])
     else:

@@ -32,7 +32,7 @@ _LAST_SEEN_WIDTH = 87  # characters: the field "Last seen" is cut to one line, a
 
 def format_disclosures(settings: FederationSettings, facts: Sequence[str]) -> Iterator[str]:
     """Yield what becomes public, and what ε does not cover."""
-    uncovered = ", and ε does not cover it" if settings.guarantee else ""
+    uncovered = ", and ε does not cover it" if settings.uses_dp else ""
     yield from format_list(f"Every party will see the following{uncovered}:", facts)
     yield from format_list("What the study shares:", kind_of(settings).describe().disclosures)
     outside = privacy_statement(settings).outside
@@ -122,7 +122,7 @@ def format_digests(settings: FederationSettings, members: Members | None, task: 
 def format_next_steps(settings: FederationSettings, parent: str) -> Iterator[str]:
     """Yield what the members do, and how the coordinator follows the study."""
     _consortium, _, name = settings.name.rpartition(".")
-    if settings.study is not None:  # a consortium's study
+    if settings.in_consortium:
         yield from format_command(
             "Each member decides with: ", ["fedbucket", "approve", "client.toml", "--study", name]
         )
@@ -130,7 +130,7 @@ def format_next_steps(settings: FederationSettings, parent: str) -> Iterator[str
 
 
 def _describe_quorum(settings: FederationSettings) -> str:
-    if settings.study is None:  # not a consortium's study
+    if not settings.in_consortium:
         needed = settings.round.quorum
         verb = "answer each round"
     else:
