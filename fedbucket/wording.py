@@ -55,7 +55,7 @@ def metric(name: str, value: float) -> str:
         return percent(value)
     if name == "calibration_error":
         value = round(value, 12)  # it is a difference of proportions, so a value below 1e-12 is rounding error
-    digits = 3 if abs(value) >= 0.01 else 1
+    digits = 3 if abs(value) >= 0.01 else 1  # a value near 0 gets one significant digit: 0.123, but 0.004
     return significant(value, digits).replace("-", "\N{MINUS SIGN}")
 
 
@@ -156,8 +156,8 @@ def duration(seconds: float | None) -> str:
     """Format a duration: 110 → 1 min 50 s."""
     if seconds is None:
         return DASH
-    if seconds < 99.5:  # a longer time would round to 100 s
-        digits = 2 if seconds < 9.95 else 3  # from 9.95 on, it rounds to 10
+    if seconds < 99.5:  # use seconds unless they would round to 100 or more
+        digits = 2 if seconds < 9.95 else 3  # add a third digit if two would round to 10 or more
         return f"{significant(seconds, digits)}{SPACE}s"
     minutes, rest = divmod(round(seconds), 60)
     if minutes < 60:

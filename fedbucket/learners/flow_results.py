@@ -191,7 +191,7 @@ def _warn_of_left_out_rows(
     total = estimate_from_sd(left_out_rows, noise_sd)
     included_rows = total.value + counts["used"].value
     lower_bound, _ = total.ends
-    # Less than half a row is rounding error.
+    # Warn only if the left-out rows clearly exceed the tolerated share, and round to at least one row.
     if lower_bound <= max(_MAX_LEFT_OUT_SHARE * included_rows, 0.5):
         return None
 

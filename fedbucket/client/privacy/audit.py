@@ -131,7 +131,8 @@ def _best_threshold(scores_in: NDArray[np.float64], scores_out: NDArray[np.float
     best = float(candidates[np.argmax(mus)])
 
     next_score = float(scores[scores > best].min(initial=math.inf))
-    # Use the middle of the gap to the next score, because new scores would often cross a threshold at its edge.
+    # Use the middle of the gap to the next score, because new scores would often cross a threshold at its edge. Keep
+    # `best` if there is no higher score, or if the middle rounds up to it.
     middle = (best + next_score) / 2
     return middle if middle < next_score else best
 

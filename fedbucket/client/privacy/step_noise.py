@@ -73,7 +73,8 @@ class StepNoise:
             detail = f"Over all steps, the noise is at least {1 / ratio:.2g} times as large."
             remedy = "Train fewer weights (a head or an adapter on a frozen model), or use more examples or a larger ε."
             notices.append(Notice("excess-noise", sentence, detail, remedy))
-        elif ratio * _USUAL_GRADIENT / self.clip_norm < _MIN_SIGNAL_TO_NOISE:  # the ratio for gradients of usual norm
+        # `ratio` assumes gradients as large as the clip norm. Repeat the test for gradients of the usual norm.
+        elif ratio * _USUAL_GRADIENT / self.clip_norm < _MIN_SIGNAL_TO_NOISE:
             detail = f"The noise grows with the clip norm, and few gradients reach a norm of {self.clip_norm:g}."
             remedy = "Lower the clip norm to about the median gradient norm, or to 1."
             notices.append(Notice("excess-noise", sentence, detail, remedy))

@@ -75,13 +75,13 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
     sums = np.array([residual_squares, total_squares])
     variances = np.array([residual_squares_sd**2, total_squares_variance])
 
-    # Without clipping, an extreme outcome would add about the same to both sums of squares. The closer their ratio is
-    # to 1, the less such an outcome would change the ratio.
+    # Scale the clipping error by |r²|. Unclipped, an extreme outcome would add about the same to both sums of squares,
+    # which changes their ratio less the closer that ratio is to 1.
     if total_squares > 0:
         clipping_sensitivity = max(abs(1 - residual_squares / total_squares), _MIN_CLIPPING_SENSITIVITY)
     else:
         clipping_sensitivity = 1.0
-    # Each clipped row has lost an unknown part of its square, and the noise may hide further clipped rows.
+    # Allow for the unknown part that each clipped row has lost, and for further clipped rows that noise may hide.
     clipping_sd = _LOST_SQUARE_SD * clipping_sensitivity * math.hypot(clipped_rows, clipped_rows_sd)
     sampling_sd = 2 * residual_squares / math.sqrt(rows)  # the ratio's relative sampling error is taken to be 2 / √rows
     dividend_error = estimate_from_sd(0.0, math.hypot(sampling_sd, clipping_sd))
@@ -93,6 +93,7 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
 
     least_unexplained, most_unexplained = unexplained.ends
     r2 = estimate_from_bounds(1 - unexplained.value, 1 - most_unexplained, 1 - least_unexplained)
-    if r2.width <= 4 * largest_error:  # a 95 % interval is about four standard errors wide
+    # Report r² only if its standard error, about a quarter of the interval's width, is small enough.
+    if r2.width <= 4 * largest_error:
         return r2.within(most=1)
     return TOO_WIDE

@@ -112,13 +112,14 @@ def place_edges(counts: Floats, noise_sd: float, later_noise_sd: float, most: in
     rows = (smooth * factors[:, None]).ravel() + _TINY
     positives = rows * expit(cell_middles)  # as the model predicts them, because the counted positives are too noisy
     negatives = rows - positives
-    # Both outcomes get the same weight.
+    # Average the two outcomes' cumulative distributions, so that a rare outcome has equal weight in placing the edges.
     balanced_cdf = np.cumsum(positives / positives.sum() + negatives / negatives.sum()) / 2
 
-    # The rarer outcome limits the precision. n rows with a share p of positives are worth 4·n·p·(1 − p) balanced rows.
+    # Choose the number of bins from the size of an equally informative balanced sample, because the rarer outcome
+    # limits the precision. For n rows with a share p of positives, that size is 4·n·p·(1 − p).
     balanced_rows = 4 * positives.sum() * (1 - positives.sum() / rows.sum())
     rows_per_noise = balanced_rows / len(counts) / max(later_noise_sd, _TINY)  # for one output
-    # `most` edges make `most` + 1 bins.
+    # The upper limit is the number of bins that `most` edges delimit.
     bins = int(np.clip(round(_BINS_FACTOR * rows_per_noise ** (1 / 3)), _MIN_BINS, most + 1))
     edge_logits = np.interp(np.arange(1, bins) / bins, np.append(0.0, balanced_cdf), cell_edges)
     return expit(edge_logits)
@@ -140,7 +141,7 @@ def _fit_normal(cell_middles: Floats, counts: Floats, noise_sd: float) -> Floats
     fitted_rows = np.maximum(binned @ counts / np.square(binned).sum(axis=1), noise_sd + 1)
     variance = noise_sd**2 + 1 + (0.1 * counts.max()) ** 2  # the last term allows for log-odds that are not normal
     negative_log_likelihoods = np.square(counts - fitted_rows[:, None] * binned).sum(axis=1) / (2 * variance)
-    # The prior favours broad candidates, because bins that are too wide do less harm than misplaced bins.
+    # Multiply by `sds` as a prior that favours broad candidates: too wide bins do less harm than misplaced bins.
     weights = np.exp(negative_log_likelihoods.min() - negative_log_likelihoods) * sds.ravel()
     return np.asarray((weights * fitted_rows) @ densities / weights.sum())
 

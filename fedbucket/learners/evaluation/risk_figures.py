@@ -114,7 +114,8 @@ def _estimate_mean_auc(total: RiskCounts, largest_error: float) -> Estimate | st
     mean_error = math.hypot(math.sqrt(variances.sum()), binning_sds.sum()) / len(aucs)
     mean = estimate_from_sd(float(aucs.mean()), mean_error).within(0, 1)
 
-    hidden_share = 0.0  # without noise, an invisible class has no rows and no AUC
+    # Find the share of the classes that noise hides. Without noise, an invisible class has no rows, and is ignored.
+    hidden_share = 0.0
     if total.noise_sd:
         hidden_share = 1 - is_visible.mean()
     low, high = mean.ends

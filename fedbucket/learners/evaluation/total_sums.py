@@ -70,7 +70,8 @@ def add_totals(errors: Evaluation, total: Floats, noise_sd: float, cap: float, l
 
 
 def _estimate_ratio(predicted: Estimate, observed: Estimate, squares: Estimate, is_cut: bool) -> Estimate | str:
-    sampling_variance = max(squares.value, 0.0) + squares.error  # noise may have lowered the sum of squares
+    # Add one standard error, in case noise has lowered the sum of squares.
+    sampling_variance = max(squares.value, 0.0) + squares.error
     observed_sd = math.sqrt(observed.error**2 + sampling_variance)
     ratio = divide_sums(predicted, estimate_from_sd(observed.value, observed_sd))
     if ratio is None:

@@ -45,7 +45,8 @@ def pool(figures: Sequence[Estimate], scale: Scale) -> Pooled | None:
     effects, derivatives = _transform(values, scale)
     errors = np.array([figure.error for figure in figures]) / derivatives  # on `scale`, by the delta method
     variances = np.maximum(np.square(errors), _TINY)
-    # A site with an error of 0 would get so large a weight that the other weights would be lost in rounding.
+    # Raise variances that are tiny beside the median. Otherwise a site with an error of 0 would get so large a weight
+    # that the other weights would be lost in rounding.
     variances = np.maximum(variances, _MIN_VARIANCE_RATIO * np.median(variances))
 
     weights = 1 / variances

@@ -94,7 +94,7 @@ def decimals_for_ratio(estimate: Estimate) -> int:
     low, high = estimate.ends
     decimals = 2
     if low >= 10:
-        decimals = 1 if low < 100 else 0
+        decimals = 1 if low < 100 else 0  # as in 12.3 and 123
     elif low > 0 and high < 0.1:  # two decimals would show at most one significant digit
         decimals = decimals_for(high, 2)
     if high > low:
@@ -110,7 +110,9 @@ def format_ratio(estimate: Estimate, interval_name: str = "") -> str:
     def write(number: float) -> str:
         if low > 0 and number < 10.0**-decimals:  # a positive ratio must not print as 0
             return format_number(number, decimals_for(number))
-        if number >= 100 and high > 2 * low:  # decimals mean nothing in such a wide interval
+        # In an interval that spans more than a factor of 2, drop the decimals of a large number. From a million on, use
+        # an exponent.
+        if number >= 100 and high > 2 * low:
             return format_number(number, 0) if number < 1e6 else f"{number:.1e}"
         return format_number(number, decimals)
 
@@ -191,7 +193,7 @@ def format_by_margin(estimate: Estimate) -> str:
     margin = margin_of(estimate)
     if not margin:
         return format_significant(value, 4)
-    if abs(value) < margin / 1000:
+    if abs(value) < margin / 1000:  # the value is negligible beside its margin
         return "0"
     most_decimals = max(decimals_for(value, 4), 0)
     by_margin = min(decimals_for(round_margin(margin)), most_decimals)

@@ -86,7 +86,9 @@ def reconcile_counts(
     z_scores = values / np.array([[count.rows.error for count in level] for level in counts])
     is_present = z_scores.max(axis=1) > threshold
     is_used = np.ones(len(counts), np.bool_)
-    if residual is not None and len(counts) > 1:  # a column's only level must take all its rows
+    # Leave the residual level empty unless it is present, or its count in all rows is significant. A column's only
+    # level is exempt, because it must take all rows.
+    if residual is not None and len(counts) > 1:
         is_used[residual] = is_present[residual] or z_scores[residual, 0] > Z
     values = _project_table(values, np.array([size.value for size in sizes]), is_used)
 
@@ -132,7 +134,8 @@ def _project_cells(cells: Floats, level_totals: Floats, group_totals: Floats) ->
 def _find_shifts(rows: Floats, totals: Floats) -> Floats:
     """Return for each row the shift after which its positive values add up to its total."""
     descending = -np.sort(-rows, axis=1)
-    # Column k − 1 has the shift that would be right if the k largest values stayed positive.
+    # Column k − 1 has the shift at which the k largest values add up to the total. The positive values add up to at
+    # least as much, so no such shift is too small, and the smallest one is the answer.
     shifts = (totals[:, None] - np.cumsum(descending, axis=1)) / np.arange(1, rows.shape[1] + 1)
     return np.asarray(shifts.min(axis=1))
 

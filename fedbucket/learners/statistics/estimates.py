@@ -367,7 +367,8 @@ def _find_occupied_edges(counts: Floats, sd: float) -> range | None:
     inner = counts[1:-2]  # without the bins below the first edge, above the last edge, and for missing values
     if inner.sum() < _SIGNIFICANT_SDS * sd * math.sqrt(len(inner)) and inner.max() < _SIGNIFICANT_SDS * sd:
         return None
-    negligible = min(_EDGE_SDS * sd, inner.sum() / 50)  # at most 2 % of the rows
+    # From each end, drop the bins whose running total could be noise, but no more than 2 % of the rows.
+    negligible = min(_EDGE_SDS * sd, inner.sum() / 50)
     rows_up_to = np.cumsum(inner) + counts[0]
     rows_from_end = np.cumsum(inner[::-1]) + counts[-2]
     first = int(np.argmax(rows_up_to > negligible))

@@ -167,7 +167,7 @@ class ExactStatisticsLearner(HistogramLearner):
 def _summarise(moments: Floats, brackets: Floats) -> NumberSummary:
     """Return one column's mean, standard deviation and quantiles, from its three moments and its brackets."""
     rows, mean, squares = moments.tolist()
-    if rows < 0.5:
+    if rows < 0.5:  # no rows; the count is a float
         return NumberSummary(NO_ROWS, dict.fromkeys(QUANTILES, NO_ROWS), sd=NO_ROWS)
     quantiles = {}
     for share, neighbours in zip(QUANTILES, brackets, strict=True):
@@ -187,6 +187,8 @@ def _interpolate(brackets: Floats, fraction: float) -> Figure:
     first, second = np.array([(neighbour.value, *neighbour.ends) for neighbour in neighbours])
     value, low, high = (first + fraction * (second - first)).tolist()
     quantile = estimate_from_bounds(value, low, high)
-    if high - low <= _EXACT_WIDTH * np.abs(brackets).max() + 1e-290:  # the tiny constant admits a bracket around 0
+    # Report a negligibly narrow interval as exact. The 1e-290 is for a bracket around 0, whose relative width stays
+    # large.
+    if high - low <= _EXACT_WIDTH * np.abs(brackets).max() + 1e-290:
         return quantile.model_copy(update={"error": 0.0})
     return quantile

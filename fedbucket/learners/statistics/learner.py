@@ -175,7 +175,7 @@ class StatisticsLearner(HistogramLearner):
             rows = float(np.median([distribution.mass.sum() for distribution in learned.values()]))
         noise_sd = self.count_scale * self.study.noise_at(self.plan[-1].share)
         rows_per_noise = rows / max(noise_sd, 1e-9)  # finite even without noise
-        # There is one bin fewer than edges.
+        # The upper limit is the number of bins that fit between `_MAX_EDGES` edges.
         return int(np.clip(_BINS_FACTOR * math.sqrt(rows_per_noise), _MIN_BINS, _MAX_EDGES - 1))
 
     def _equal_bins(self, name: str, learned: dict[str, Distribution], bins: int = BINS) -> Floats:

@@ -141,7 +141,7 @@ def _state_answer(table: TableOne) -> Answer:
         size_low, _ = size.ends
         if size_low >= 0.5:  # the group clearly has a row
             groups.append(level)
-    # A person can be divided between groups, whose sizes are then not numbers of persons.
+    # State no share if persons are protected: a person can then be divided between the groups.
     is_divided = names.settings.protects_persons
     is_precise = margin_of(total) < _PRECISE_MARGIN * total.value
     if baseline.by and len(groups) == 2 and is_precise and not is_divided:

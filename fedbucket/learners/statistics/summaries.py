@@ -132,7 +132,9 @@ class BinnedColumn:
         clipped = ClippedRange(float(self.edges[0]), float(self.edges[-1]), outside.within(0, 1))
         _, outside_high = outside.ends
         has_many_outside = outside.value > _MAX_OUTSIDE_SHARE or outside_high > 2 * _MAX_OUTSIDE_SHARE
-        if measured and measured.radius > clipped.high - clipped.low:  # the mean's range is wider than the bins
+        # If the mean was clipped to a much wider range than the bins, report that range. The share of the rows outside
+        # the bins is then only an upper bound on the clipped share.
+        if measured and measured.radius > clipped.high - clipped.low:
             _, most_outside = clipped.outside.ends
             clipped = ClippedRange(
                 low=measured.centre - measured.radius,
@@ -207,7 +209,7 @@ class BinnedColumn:
         # excess = (1 − share) × rows below the edge − share × rows above it, and every bin has independent noise.
         sds = self.noise_sd * np.sqrt((1 - share) ** 2 * bins_below + share**2 * (len(self.counts) - bins_below))
         excess = below - share * total
-        margin = Z * sds + 1  # definitions of a quantile differ by up to one row
+        margin = Z * sds + 1  # add one row, by which definitions of a quantile can differ
 
         # The quantile is where the excess crosses 0. Noise can cause several crossings, so make the excess monotone
         # first, by averaging its upper and lower monotone envelopes.
@@ -226,7 +228,8 @@ class BinnedColumn:
         bin_index = int(np.clip(np.searchsorted(self.edges, value, "right"), 1, len(self.edges) - 1))
         widths = np.diff(self.edges)
         is_narrow = widths[bin_index - 1] <= NARROW * widths.max()
-        if is_narrow and self.counts[bin_index] > _REPEATED_SHARE * total:  # many rows repeat the bin's lower edge
+        # A narrow bin with many rows probably holds one repeated value, so report its lower edge without interpolating.
+        if is_narrow and self.counts[bin_index] > _REPEATED_SHARE * total:
             value = max(low, float(self.edges[bin_index - 1]))
         return estimate_from_bounds(value, low, high)
 

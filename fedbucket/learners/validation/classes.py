@@ -159,7 +159,8 @@ class ClassSums(OutcomeSums):
         if ratio.width > _WIDEST_BRIER:
             return TOO_WIDE
         ratio = ratio.within(0, 1)
-        factor = 1 if self._is_binary else 2  # `measure` halves the sum over the classes
+        # `measure` halves the sum over the classes. That is the usual score for two classes; for more, undo it.
+        factor = 1 if self._is_binary else 2
         return estimate_from_bounds(*(factor * value for value in (ratio.value, *ratio.ends)))
 
 
@@ -176,7 +177,7 @@ def _invert(ratio: Estimate | None) -> Estimate | None:
     if ratio is None:
         return None
     low, high = ratio.ends
-    if low <= 0.5 * ratio.value:  # the inverse's interval would reach twice its value or more
+    if low <= 0.5 * ratio.value:  # too imprecise: the inverse's interval would reach at least twice its value
         return None
     return estimate_from_bounds(1 / ratio.value, 1 / high, 1 / low)
 
@@ -189,7 +190,8 @@ def _allow_for_few_events(figures: dict[str, Figure], events: float, others: flo
     if isinstance(auc, Estimate):
         auc = widen_auc(auc, events, others)
     if isinstance(brier, Estimate) and rarer < FEW_EVENTS:
-        # Poisson's upper limit allows more events than the normal interval. Each could add a squared error of up to 1.
+        # Raise the upper end for the events that Poisson's limit allows beyond the normal interval. Each of them could
+        # add a squared error of up to 1.
         _, poisson_limit = find_poisson_limits(rarer)
         unseen_events = poisson_limit - rarer - Z * math.sqrt(rarer)
         low, high = brier.ends

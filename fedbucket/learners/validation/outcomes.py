@@ -65,6 +65,7 @@ def compare_events(observed: Estimate, expected: Estimate, rows: float) -> tuple
     if ratio is not None:
         return ratio, {"observed_over_expected": approximate_event_ratio(observed, expected, rows)}
     _, most_expected = expected.ends
+    # Even after allowing for noise, there are events (more than 0.5), and more of them than the model can expect.
     if observed.value - _SIGNIFICANT_SDS * observed.error > max(most_expected, 0.5):
         return UNDERESTIMATED, {}
     if observed.error or rows < 0.5:  # the count is noisy, or there are no rows

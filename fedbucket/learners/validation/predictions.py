@@ -187,7 +187,7 @@ def find_unfamiliar(model: TableModel, rows: Columns) -> dict[str, NDArray[np.bo
         unfamiliar[name] = np.isnan(values) & (column.missing is None)
         low, high = ranges.get(name, (-np.inf, np.inf))
         margin = _RANGE_MARGIN * (high - low)
-        if margin > 0:  # under much noise, a learned range can shrink to one value
+        if margin > 0:  # find no outliers if the range is a single value, as heavy noise can make it
             unfamiliar[name] |= (values < low - margin) | (values > high + margin)
     return unfamiliar
 

@@ -177,11 +177,12 @@ class SurvivalSums(OutcomeSums):
         at_risk = exits_from_here_on + reached - censoring_discount * censored
         survivors = at_risk - events
 
-        if at_risk[0] < 0.5:
+        if at_risk[0] < 0.5:  # there are no rows
             return TOO_FEW
         if self.is_noised and survivors.min() <= _SIGNIFICANT_SDS * noise_sd:
             has_mostly_events = events.sum() > max(at_risk[0] / 2, _SIGNIFICANT_SDS * noise_sd * math.sqrt(len(events)))
             return FEW_SURVIVORS if has_mostly_events else TOO_FEW
+        # If no row reaches the horizon, the risk is known only if survival has already fallen to 0.
         if not self.is_noised and reached < 0.5:
             last = np.flatnonzero(at_risk > 0.5)[-1]
             if events[last] > at_risk[last] - 0.5:  # the last rows at risk all had the event
@@ -203,7 +204,7 @@ class SurvivalSums(OutcomeSums):
             # A risk is reported only if the survivors clearly exceed the noise. Widen the error for that selection.
             selection_factor = find_selection_factor(float(survivors.min()) / noise_sd)
             noise_error = selection_factor * noise_sd * float(np.linalg.norm(slopes))
-            # The order of the events and censorings within an interval is unknown.
+            # Add an error for the unknown order of the events and censorings within each interval.
             ordering_error = survival * float(np.abs(greenwood_terms * censored).sum()) / 4
             error = math.hypot(noise_error, ordering_error)
         effective_rows = _count_effective_rows(np.maximum(events, 0), at_risk)
@@ -221,7 +222,7 @@ def _count_effective_rows(events: Floats, at_risk: Floats) -> float:
     prior_rows = 1 / float(np.mean(np.append(1.0, survivals[:-1]) / at_risk))
     event_count = float(events.sum())
     greenwood = float((events / (at_risk * (at_risk - events))).sum())
-    if event_count < 0.5:
+    if event_count < 0.5:  # without events, Greenwood's variance is 0 and implies no sample size
         return prior_rows
     # Solve S(1 − S) / rows = S²·greenwood for the rows, where S is the survival at the horizon.
     observed_rows = float((1 - survivals[-1]) / (survivals[-1] * greenwood))
@@ -269,7 +270,7 @@ def _estimate_concordance(concordant: float, pairs: float, variance: float, even
     # Add the largest variance of a single pair, so that a perfect ranking does not look certain.
     concordant_sd = math.sqrt(max(variance, 0) + 0.25)
     concordance = estimate_from_sd(concordant / pairs, concordant_sd / pairs).within(0, 1)
-    if rows < 0.5:
+    if rows < 0.5:  # there are no Kaplan-Meier counts by which to widen the interval
         return concordance
     # Widen the interval like that of an AUC with the same number of pairs. An event is in at most `rows` pairs, so
     # there are at least pairs / rows events, including those after the horizon.

@@ -95,7 +95,8 @@ class ValueSums(OutcomeSums):
         signed = estimate_from_sd(signed_sum / _SIGNED_WEIGHT, total.noise_sd / _SIGNED_WEIGHT)
         absolute = estimate_from_sd(absolute_sum / _ABSOLUTE_WEIGHT, total.noise_sd / _ABSOLUTE_WEIGHT)
         squared = moments.squared_errors
-        squares_bound = max(squared.value, 0.0) + squared.error  # noise may have lowered the sum of squares
+        # Add one standard error, in case noise has lowered the sum of squares.
+        squares_bound = max(squared.value, 0.0) + squared.error
         if self.is_noised:
             # The fourth powers are not released. The scaled errors lie in −1…1, so their squares are an upper bound.
             mean_square = _estimate_mean(squared, squares_bound, moments, excess=3.0)
@@ -166,6 +167,7 @@ def _has_heavy_tail(moments: ErrorMoments) -> bool:
     In units of the limit, each clipped row adds 1 to that sum.
     """
     fewest_clipped, _ = moments.clipped_rows.ends
+    # The floor of 0.5 requires at least one clipped row.
     return fewest_clipped > max(_MAX_CLIPPED_SQUARES * moments.squared_errors.value, 0.5)
 
 

@@ -103,7 +103,7 @@ def fixed_point_of(settings: FederationSettings) -> FixedPoint:
         raise SettingsError(settings.name, [problem])
 
     magnitude_bits = sum_exponent - exponent
-    if magnitude_bits < 32:  # the sign takes one bit
+    if magnitude_bits < 32:  # the magnitude and one sign bit fit into 32 bits
         return FixedPoint("U32", exponent)
     return FixedPoint("U64", exponent)
 

@@ -102,7 +102,7 @@ def _log_delta(mu: float, epsilon: float) -> float:
     log_ratio = epsilon + _log_normal_cdf(-mu / 2 - epsilon / mu) - log_first_term
     if log_ratio < 0:
         return log_first_term + math.log(-math.expm1(log_ratio))
-    return _LOG_ZERO
+    return _LOG_ZERO  # B ≥ A only through rounding, so treat δ as 0
 
 
 def _log_normal_cdf(value: float) -> float:

@@ -254,6 +254,6 @@ def _arrange_date(parts: re.Match[str], form: str | None) -> date | None:
         return None
     year = int(fields["y"])
     if len(fields["y"]) == 2:
-        year += 1900 if year >= 69 else 2000  # as POSIX does
+        year += 1900 if year >= 69 else 2000  # two digits mean 1969 to 2068, as in POSIX
     month = _MONTHS.get(fields["m"]) or int(fields["m"])
     return date(year, month, int(fields["d"]))

@@ -174,7 +174,9 @@ def propose_sampled_input(
     if proposed == ROW_NUMBER:
         values = count_persons(sites.sources, name)  # counts any column's distinct values and rows
         repeats = values.rows - values.count
-        if repeats > values.rows / (10 * _MAX_SPAN_PER_ROW):  # a fifth of the repeats that random integers would have
+        # If the column has over a fifth of the repeats that random integers would have, judge it again, without
+        # allowing for the gaps that sampling leaves between row numbers.
+        if repeats > values.rows / (10 * _MAX_SPAN_PER_ROW):
             return propose_input(name, counts, files, sampled_from=0, is_coded=is_coded, is_requested=is_requested)
     return proposed
 

@@ -60,8 +60,8 @@ class OrnsteinUhlenbeckMechanism(Mechanism):
 
         metric_multiplier = self.settings.metrics.noise_multiplier
         if metric_multiplier is not None:
-            # This call only raises for a multiplier of 2²⁹ or more. Below that, every integer lies on the lattice, so a
-            # count is not rounded and its sensitivity needs no padding.
+            # Reject a multiplier of 2²⁹ or more; the result is unused. Below that, every integer lies on the lattice,
+            # so a count is not rounded and its sensitivity needs no padding.
             padded_sensitivity(1.0, metric_multiplier, dimension=1)
             largest_count = max(entry.validation_examples or 0 for entry in self.settings.client)
             check_fits_lattice(largest_count, metric_multiplier)
