@@ -65,7 +65,8 @@ def _choose_points(model: AdditiveModel, term: Term) -> np.ndarray:
     rows_below = mass.sum() * (np.arange(_HEAT_MAP_QUANTILES) + 0.5) / _HEAT_MAP_QUANTILES
     quantile_nodes = np.searchsorted(np.cumsum(mass), rows_below)
     points = np.unique(term.knots(model.knots)[quantile_nodes])
-    if len(points) < 3:  # most rows have one value
+    if len(points) < 3:
+        # Most rows share one or two values, so the quantiles coincide. Add both ends of the plotted range.
         points = np.union1d(points, central[[0, -1]])
     gap = float(np.median(np.diff(points))) if len(points) > 1 else 1.0
     decimals = int(np.clip(-np.floor(np.log10(1.5 * gap)), -20, 20))  # about enough to keep the points apart
@@ -119,12 +120,14 @@ def _central_knots(model: AdditiveModel, term: Term) -> Floats:
     fence = _TUKEY_FENCE * (upper_quartile - lower_quartile)
     low = np.clip(lower_quartile - fence, outer_low, sure_low)
     high = np.clip(upper_quartile + fence, sure_high, outer_high)
-    if high - low <= 1e-6 * (outer_high - outer_low):  # most rows have one value
+    if high - low <= 1e-6 * (outer_high - outer_low):
+        # Most rows have one value, so the range has collapsed. Ignore the fences, and plot the tails too.
         low = outer_low
         high = outer_high
 
     learned_low, learned_high = model.ranges[model.terms.index(term)]
     points: Floats = np.unique(knots.clip(low, high).clip(learned_low, learned_high))
+    # If clipping has left a single point, plot all knots instead.
     return points if len(points) > 1 else np.unique(knots)
 
 

@@ -97,7 +97,8 @@ class ExactNewton(Newton):
             # The floor keeps the divisor positive if there are more parameters than rows.
             residual_freedom = max(fit.rows - freedom.sum(), fit.rows / 10)
             variance = 2 * loss / residual_freedom  # the loss is half the squared error, or half the deviance
-        if self.study.table.has_log_link:  # the deviance understates the variance of a long tail
+        if self.study.table.has_log_link:
+            # The deviance understates the variance of a long tail, so multiply by the target's ratio of the two.
             variance *= Amounts.from_state(fit.tensors).dispersion
         return max(variance, _MIN_RESIDUAL_VARIANCE)
 

@@ -100,7 +100,8 @@ def _learned_range(knots: Floats, mass: Floats, noise_sd: float) -> Floats:
     first = int(np.searchsorted(np.cumsum(mass), negligible))
     last = len(mass) - 1 - int(np.searchsorted(np.cumsum(mass[::-1]), negligible))
     margin = _RANGE_MARGIN * (knots[last] - knots[first])
-    if margin == 0:  # nearly all rows have one value, and the others may be anywhere
+    if margin == 0:
+        # Nearly all rows have one value, and the others may be anywhere. Keep the whole span of the knots.
         margin = np.inf
     low = max(knots[first] - margin, knots[0])
     high = min(knots[last] + margin, knots[-1])

@@ -65,7 +65,8 @@ class MulticlassNewton(NoisyNewton):
             state = {**state, **self._update_curvature(AdditiveState(state), curvature[0], curvature_sd)}
         fit = AdditiveState(state)
         gradient = self._penalize(fit, gradient, threshold=1.0)
-        gradient -= gradient.mean(axis=1, keepdims=True)  # a shift of all logits changes no probability
+        # Centre the gradient over the classes, because a common shift of all logits changes no probability.
+        gradient -= gradient.mean(axis=1, keepdims=True)
 
         # The last step subtracted `fit.velocity` from the weights. Add back the part that overshot, and interpolate
         # the gradient at that point.
@@ -74,6 +75,7 @@ class MulticlassNewton(NoisyNewton):
         gradient = kept_share * gradient + (1 - kept_share) * fit.previous_gradient
 
         step, remaining_loss = self._solve(fit, gradient, noise_sd, threshold=1.0, rates=rates)
+        # Shorten each class's step to at most `_LONGEST_STEP`.
         velocity = step * _LONGEST_STEP / np.maximum(np.linalg.norm(step, axis=0), _LONGEST_STEP)
         if fit.fitted_rounds >= PLAIN_STEPS:
             velocity += np.where(kept_share == 1, _MOMENTUM * fit.velocity, 0.0)  # no momentum after an overshoot

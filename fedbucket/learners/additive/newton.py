@@ -136,6 +136,7 @@ def _centre_and_scale(knots: Floats, counts: Floats, noise_sd: float) -> Floats:
     tail = float(np.clip(_TAIL_SDS * noise_sd / counts.sum(), *_TAIL_LIMITS))
     end_nodes = np.searchsorted(np.cumsum(shares), [tail, 1 - tail])
     low, high = knots[np.minimum(end_nodes, KNOTS - 1)]
+    # If most rows are at one knot, clipping would leave no spread, so keep the tails.
     values = np.clip(knots, low, high) if low < high else knots
 
     centre = float(shares @ values)

@@ -141,7 +141,9 @@ class NoisyNewton(Newton):
         """
         ridge = _PRIOR_RIDGE + _RIDGE[self.study.table.task] * self.study.noise_sd
         penalty = fit.feature_norm * threshold**2 * ridge
-        if self.study.table.has_log_link:  # only rows with a positive target come near the threshold
+        if self.study.table.has_log_link:
+            # Lower the penalty: threshold² overstates the variance, as only rows with a positive target come near the
+            # threshold.
             penalty *= math.sqrt(Amounts.from_state(fit.tensors).positive_share)
         return penalty
 
@@ -216,7 +218,8 @@ class NoisyNewton(Newton):
 
     def _target_mean_square(self, fit: AdditiveState) -> float:
         target = float(np.clip(_MEAN_SQUARE_FACTOR * self._noise_per_row(fit) ** (1 / 3), *_MEAN_SQUARE_LIMITS))
-        if self.study.table.has_log_link:  # rows whose target is 0 would shrink the threshold towards 0
+        if self.study.table.has_log_link:
+            # Aim lower if many amounts are 0. Their small residuals would otherwise pull the threshold towards 0.
             target *= _AMOUNT_CLIPPING * Amounts.from_state(fit.tensors).positive_share
         return target
 

@@ -130,11 +130,12 @@ class SiteEffects:
         effects = np.zeros_like(offsets)
         is_known = rows > 0
         effects[is_known] = offsets[is_known] - mean_offset
-        if effects.shape[1] > 1:  # a shift of all logits changes no probability
+        if effects.shape[1] > 1:
+            # Centre each site's effects over the classes, because a common shift of logits changes no probability.
             effects -= effects.mean(axis=1, keepdims=True)
 
         standard_errors = self._estimate_errors(fit, rows)
-        # The exact solver has already shrunk the effects, through the penalty that it estimates.
+        # Shrink only a private fit's effects. The exact solver has already shrunk them through its penalty.
         if self._study.noise_sd and is_known.any():
             effects[is_known] = _shrink(effects[is_known], standard_errors[is_known])
 

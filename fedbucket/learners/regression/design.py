@@ -305,6 +305,7 @@ class Design:
             return column
         if column.centre is None or not column.scale:
             return column
+        # A centre of 0 or less has no logarithm, so the scale stands in as the typical value.
         centre = column.centre if column.centre > 0 else column.scale
         return column.model_copy(update={"centre": math.log(centre), "scale": math.log1p(column.scale / centre)})
 

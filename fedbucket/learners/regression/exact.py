@@ -307,7 +307,8 @@ class ExactLearner(SumLearner):
         if self._withholds_aliased:
             updates["model.withheld"] = self._withhold(fit, aliased, counts)
             aliased &= updates["model.withheld"] == Withheld.GIVEN
-        elif self._design.sites and not has_aliased_slope:  # the intercept of a site without rows is unknown
+        elif self._design.sites and not has_aliased_slope:
+            # Older versions withhold only aliased intercepts, such as that of a site without rows.
             updates["model.withheld"] = np.where(aliased, float(Withheld.NOT_ESTIMABLE), float(Withheld.GIVEN))
             aliased = np.zeros_like(aliased)
         if self._goodness_size:
@@ -332,6 +333,7 @@ class ExactLearner(SumLearner):
         last = fit.last_step
         objective = sums.log_likelihood - self._ridge @ np.square(fit.coefficients) / 2
         is_comparable = not is_first and last.rows == sums.counts.rows
+        # If the last step lowered the objective by more than rounding error, take back half of that step.
         if is_comparable and objective < last.objective - _LIKELIHOOD_TOLERANCE * (1 + abs(last.objective)):
             halfway = (fit.coefficients + fit.accepted_coefficients) / 2
             return _status_tensor(FitStatus.NOT_CONVERGED) | {"model.coefficients": halfway}

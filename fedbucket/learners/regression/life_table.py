@@ -130,6 +130,8 @@ class LifeTable:
             if at_risk <= max(_NO_ROWS, _SIGNIFICANT_SDS * noise_sd * np.sqrt(is_at_risk.sum())):
                 break
             if survivors <= _NO_ROWS:
+                # No row is counted as surviving, so end the curve at 0. log S has no interval there, so keep the
+                # previous upper limit.
                 high = points[-1].high if points else 1.0
                 points.append(SurvivalPoint(time, survival=0.0, low=0.0, high=high, at_risk=at_risk))
                 break

@@ -110,6 +110,7 @@ def from_grid(grid: Floats, counts: Floats, noise_sd: float, rows: int) -> Distr
     noise_sd = max(noise_sd, _MIN_NOISE_SD)
     is_zero = grid[:-1] == 0
     occupancy = _estimate_occupancy(counts, noise_sd, rows, is_zero)
+    # Keep the bins that are more likely occupied than empty, and in any case the most probable bin.
     is_occupied = (occupancy > 0.5) | (occupancy == occupancy.max())
     if counts[is_occupied].sum() < rows - _SIGNIFICANT_SDS * noise_sd:
         # Some rows are unaccounted for, so add the most probable bin, ignoring the bin that starts at 0.
@@ -122,7 +123,8 @@ def from_grid(grid: Floats, counts: Floats, noise_sd: float, rows: int) -> Distr
     mass = np.where(has_mass, np.sqrt(occupancy) * np.maximum(counts, noise_sd / 2), 0.0)
     first, last = np.flatnonzero(has_mass)[[0, -1]]
     edges = grid[first : last + 2]
-    hidden = noise_sd * np.diff(edges) / (edges[-1] - edges[0])  # noise may hide rows between the occupied bins
+    # Noise may hide rows between the occupied bins, so spread `noise_sd` extra rows evenly over the range.
+    hidden = noise_sd * np.diff(edges) / (edges[-1] - edges[0])
     return _trim(edges, mass[first : last + 1] + hidden, noise_sd)
 
 

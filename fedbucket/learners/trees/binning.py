@@ -199,7 +199,7 @@ def choose_cuts(gaps: Floats, counts: Floats, most: int) -> Floats:
         mass_below = np.cumsum(capped_counts)[:-1]
         quantiles = mass_below[-1] * np.arange(1, bins) / bins
         gaps = gaps[np.searchsorted(mass_below, quantiles)]
-    # Rounding must not turn a cut just above 0 into 0, which would join 0 with the values above it.
+    # Round the cuts up to float32. Otherwise a cut just above 0 could become 0, and join 0 with the values above it.
     rounded = gaps.astype(np.float32)
     rounded = np.where(rounded < gaps, np.nextafter(rounded, np.float32(np.inf)), rounded)
     return np.unique(rounded).astype(np.float64)

@@ -74,7 +74,7 @@ def grow(table: Table, schedule: Schedule, state: State, total: Floats) -> State
         is_root = growth.nodes == 1
         are_drawn_categories = [are_categories[column] for column in growth.columns]
         for split in choose_splits(open_nodes, are_drawn_categories, schedule.outputs):
-            # A node other than the root already added its own value to the scores when it was created.
+            # A node below the root took its own step when it was created, so add only each side's difference from it.
             values = split.values if is_root else split.values - split.own_value
             increments = round_increments(rate * values)
             # `split.place` is the position of the split's column among the drawn columns.
@@ -112,7 +112,8 @@ def _adapt_rate(schedule: Schedule, state: State, training: _Losses, is_squared:
     if predicted_decrease <= 0:
         return rate
     actual_decrease = (training.earlier_loss - training.loss) / training.rows
-    lost_share = 1 - actual_decrease / predicted_decrease  # proportional to the rate
+    # The lost share is proportional to the rate, so rescale the rate to make that share 1 − `_AIMED_SHARE`.
+    lost_share = 1 - actual_decrease / predicted_decrease
     factor = min(_MAX_RATE_FACTOR, (1 - _AIMED_SHARE) / max(lost_share, 1e-9))
     return float(np.clip(rate * factor, schedule.rate / _MAX_SLOWDOWN, schedule.rate))
 

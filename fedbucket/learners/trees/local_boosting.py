@@ -118,7 +118,8 @@ def fit_boosting(
     tree_count = round(_FINAL_TREES_FACTOR * int(np.argmin(losses)))
     forest = _build_forest(count_bins(table, cuts), trees[:tree_count], intercepts[0])
     model = BoostedTrees(table, forest, cuts, centre, scale)
-    if table.has_log_link:  # trees that stop early predict too small a total
+    if table.has_log_link:
+        # Trees that stop early predict too small a total, so rescale the predictions to the observed total.
         shift = find_balancing_shift(model.outputs(rows.values), rows.values[table.target])
         model = replace(model, centre=centre + shift)
     # Take the exposures out of the scores, and undo the standardisation of the target.

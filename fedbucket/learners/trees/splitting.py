@@ -98,7 +98,8 @@ def _list_candidates(sums: Floats, is_category: bool, outputs: int) -> Iterator[
     used_bins = np.flatnonzero(sums[_ROWS].any(axis=0))
     order = np.broadcast_to(used_bins, (sums.shape[1], len(used_bins)))
     yield order, sums[:, :, used_bins].cumsum(axis=2)
-    if sums[_ROWS, :, -1].any():  # missing values, in the last bin, may join either side
+    if sums[_ROWS, :, -1].any():
+        # Some values are missing. Also try their bin first instead of last, so that they can join either side.
         yield np.roll(order, 1, axis=1), sums[:, :, np.roll(used_bins, 1)].cumsum(axis=2)
 
 

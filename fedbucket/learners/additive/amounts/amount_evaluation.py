@@ -125,6 +125,8 @@ def warn_of_total(table: Table, state: State, evaluation: Evaluation) -> Iterato
     elif Amounts.from_state(state).estimate_lost_share(fit.residual_cap) > _NOTABLE_LOSS:
         detail = "Its largest amounts exceed what a bounded sum can count, and noise can move their total either way."
         yield Notice("clipped-values", f"{subject} may be too low on average.", detail, _REMEDY)
-    elif low <= 0:  # noise can hide a long tail from the histogram, so the evaluation must confirm the total
+    elif low <= 0:
+        # The held-out ratio is missing, or its interval reaches 0. Warn, because the histogram alone cannot rule out a
+        # long tail that noise hides.
         detail = "The held-out rows could not confirm their total."
         yield Notice("clipped-values", f"{subject} may be off on average.", detail, _REMEDY)

@@ -57,7 +57,7 @@ def _choose_level(sizes: Mapping[str, int], is_ordered: bool) -> str:
         if sizes[levels[0]] >= _MIN_ARBITRARY_RATIO * sizes[largest]:
             return levels[0]
         return largest
-    # With two levels, the other reference would only reverse the comparison, and gain no precision.
+    # Of two levels, keep the natural one even if it is rare: reversing the comparison would gain no precision.
     if len(levels) == 2 or sizes[natural] >= _MIN_NATURAL_RATIO * sizes[largest]:
         return natural
     return largest

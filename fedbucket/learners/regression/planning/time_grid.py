@@ -123,7 +123,7 @@ def _has_enough_events(grid: Sequence[float], events: Sequence[Floats]) -> bool:
     groups = [times for times in events if len(times)]
     for times in groups:
         counts = np.diff(np.searchsorted(np.sort(times), [0, *grid], "right"))
-        # The mean alone would hide a long tail of steps with a single event.
+        # Check the median too, because the mean would hide a long tail of steps with a single event.
         if counts.mean() < _EVENTS_PER_STEP or np.median(counts) < _EVENTS_PER_STEP / 2:
             return False
     return bool(groups)

@@ -172,7 +172,8 @@ class ClippedLearner(SumLearner):
         for share in self._ranges.shares[: self._table.range_rounds]:
             yield "ranges", SumRound("ranges", self._ranges.size, share)
         yield "totals", SumRound("totals", sums.totals_size, totals_share)
-        weights = range(2, self._steps + 2)  # later steps need more precision
+        # The steps divide their budget in the ratio 2 : 3 : 4 : …, because later steps need more precision.
+        weights = range(2, self._steps + 2)
         for weight in weights:
             yield "histogram", SumRound(FIT, len(EDGES), rest * _HISTOGRAMS_SHARE / self._steps)
             yield "step", SumRound(FIT, sums.moments_size(with_meat=False), rest * _STEPS_SHARE * weight / sum(weights))
@@ -242,7 +243,8 @@ class ClippedLearner(SumLearner):
             return updates, FitStatus.TOO_NOISY
 
         updates |= conclude(self._sums, state, solution)
-        if ClippedState(updates).tally.rounds > self._measurements / 2:  # the number of completed late rounds
+        # Give intervals only once more than half of the planned measurements are complete.
+        if ClippedState(updates).tally.rounds > self._measurements / 2:
             return updates, FitStatus.CONVERGED
         return updates, FitStatus.INCOMPLETE
 

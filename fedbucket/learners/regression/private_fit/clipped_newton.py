@@ -149,7 +149,8 @@ class ClippedNewton:
         counted_rows = totals[0]
         responses = totals[1 : 1 + sums.pieces]
         exposures = totals[1 + sums.pieces :]
-        rows = max(float(counted_rows), 10 * self.noise_sd, 1.0)  # noise can make the count tiny or negative
+        # Noise can make the count tiny or negative. Raise it to a floor, because later steps divide by it.
+        rows = max(float(counted_rows), 10 * self.noise_sd, 1.0)
 
         # A count of events is raised to half a standard deviation of its noise, so that its logarithm is finite.
         if sums.design.table.family == "gaussian":
@@ -188,7 +189,8 @@ class ClippedNewton:
             threshold = self._choose_threshold(state, histogram, next_sd, is_late)
             return {"fit.caps": self._complete_caps(state, threshold, next_sd)}
 
-        # The last bin of this histogram counts the clipped units.
+        # Raise the late rounds' threshold to allow for a long tail. This histogram's last bin counts all clipped units,
+        # so read it separately from the bins of norms.
         unclipped = Total(np.append(histogram.values[:-1], 0), histogram.noise_sd)
         _, squared_norms = _read_histogram(unclipped)
         rows = ClippedState(state).scale.rows
@@ -306,13 +308,13 @@ class ClippedNewton:
         inverse = (eigenvectors / floored_eigenvalues) @ eigenvectors.T
         step = self._limit_step(fit, fit.whitening, inverse @ fit.late_score / rounds)
 
-        # The intercepts' columns of the unwhitened information hold the terms' weighted sums.
+        # For `means`, get each term's weighted sum by adding up the intercepts' columns of the unwhitened information.
         unwhitened_vectors = np.linalg.solve(fit.whitening, eigenvectors)  # shape (parameters, eigenvectors)
         slopes = self.sums.slopes
         term_sums = (unwhitened_vectors * floored_eigenvalues) @ unwhitened_vectors[slopes:].sum(axis=0)
 
         # If sites were absent, the totals were extrapolated by dividing them by the coverage. That divides the score's
-        # variance by coverage², but the meat has been divided only once so far.
+        # variance by coverage², but the meat has been divided only once so far. Divide it a second time.
         meat = fit.late_meat / rounds / fit.tally.coverage
         unsqueeze = np.linalg.inv(fit.squeeze)
         if self.sums.allows_for_tail:
@@ -342,10 +344,11 @@ class ClippedNewton:
             return float(_SHRUNK_THRESHOLD * np.sqrt(size / variance))
 
         largest_norm, squared_norms = _read_histogram(histogram)
+        # Estimate the dispersion from the scores. Only a Gaussian model may have a dispersion below 1.
         min_dispersion = 0.0 if family == "gaussian" else 1.0
         # At a dispersion of 1, a unit's whitened score has a mean square of about 1 per parameter.
         dispersion = max(squared_norms / rows / size, min_dispersion)
-        # Events may be too few for the histogram to show.
+        # Rare events may not show in the histogram, so assume at least the norm that their scores should reach.
         if family in ("binomial", None):  # None is a survival model
             largest_norm = max(largest_norm, _expected_tail(size, rows, variance))
 

@@ -56,6 +56,7 @@ def estimate_spread(counts: Floats, noise_sd: float, rows: float) -> Floats:
 def _find_clear(counts: Floats, noise_sd: float) -> NDArray[np.bool_]:
     """Mark the clear bins. An isolated bin needs more evidence, as a false positive would inflate the term's reach."""
     z_scores = counts / noise_sd
+    # A bin counts as a gap only if it misses `_CLEAR_SDS` by at least one standard deviation.
     has_no_gap_so_far = np.logical_and.accumulate(z_scores > _CLEAR_SDS - 1)
     continues_bulk = np.append([True], has_no_gap_so_far[:-1])
     neighbours = np.maximum(np.append(z_scores[1:], 0), np.append(0, z_scores[:-1]))
