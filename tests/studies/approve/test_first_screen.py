@@ -134,7 +134,7 @@ def test_a_review_says_how_many_rows_a_logarithm_leaves_out(alone):
     approved = alone.approve("alder")
     assert approved.exit_code == 0
     assert "'log(age)' leaves out the rows with 0 or less" in text(approved)
-    assert "100 of 300 rows" in text(approved)
+    assert "100 of this site's 300 rows" in text(approved)
 
 
 @pytest.mark.parametrize("released", [0, 1])

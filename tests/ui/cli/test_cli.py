@@ -424,7 +424,10 @@ def test_every_command_has_help(tmp_path: Path) -> None:
         assert "Usage: " in fedbucket(*command, "--help", cwd=tmp_path).stdout
 
 
-def test_the_command_line_imports_where_there_is_no_fcntl() -> None:
+def test_the_command_line_imports_where_there_is_no_fcntl(tmp_path, monkeypatch):
+    # Hide other tests' scratch folders. Cleaning them up needs fcntl, but Windows is refused before that step.
+    for variable in ("FEDBUCKET_SCRATCH", "TMPDIR", "XDG_STATE_HOME"):
+        monkeypatch.setenv(variable, str(tmp_path))
     program = "import sys; sys.modules['fcntl'] = None; from fedbucket.ui.cli import main; main(['run', '--help'])"
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert result.stdout.startswith("Usage: ")
