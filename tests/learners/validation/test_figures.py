@@ -162,3 +162,14 @@ def test_private_rmse_is_withheld_for_a_long_tail(sigma, is_withheld, generator)
     figures = run_study(TABLES["values"](), sites, 2.0, generator)[ALL].figures
     assert isinstance(figures["rmse"], str) == is_withheld
     assert figures["mae"].low < np.abs(costs - predictions).mean() < figures["mae"].high
+
+
+def test_private_intervals_allow_for_clipped_outliers(generator):
+    predictions = generator.normal(size=20_000)
+    outcomes = predictions + generator.normal(size=len(predictions))
+    outcomes[:40] += 16
+    mean_square = np.mean((outcomes - predictions) ** 2)
+    rows = columns_of(y=outcomes, p=predictions, t=0 * outcomes, g=np.zeros(len(outcomes), int))
+    figures = run_study(TABLES["values"](), {"bank": rows}, 2.0, generator)[ALL].figures
+    assert figures["r2"].low < 1 - mean_square / outcomes.var() < figures["r2"].high
+    assert figures["rmse"].low < np.sqrt(mean_square) < figures["rmse"].high
