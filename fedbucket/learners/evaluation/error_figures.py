@@ -30,6 +30,7 @@ _MIN_ROWS = 10
 # Clipping removes an unknown part of a row's squared error and deviation. This is the assumed standard deviation
 # of that part, in units of limit².
 _LOST_SQUARE_SD = 1.0
+_OUTLIER_LOST_SQUARE = 8.0  # what clipping removes from the square of an outlier at three times the limit: 3² − 1
 _MIN_CLIPPING_SENSITIVITY = 0.2  # clipping widens the interval in proportion to |r²|, or to this if |r²| is smaller
 _MAX_CLIPPED_SHARE = 0.05  # r² is withheld if a larger share of the rows is clipped
 _NONE_CLIPPED = 1e-9  # a smaller clipped share counts as 0
@@ -39,7 +40,7 @@ def evaluate_errors(total: ErrorMoments, scale: float = 1.0, largest_error: floa
     """Return r², and how many rows were clipped at which limit.
 
     No bounded sum can show how far a clipped row lies beyond the limit, so r² is computed from the clipped values. Its
-    interval is widened to allow for true values up to about twice the limit.
+    interval is widened to allow for true values up to about three times the limit.
 
     Args:
         scale: the factor that converts `total.limit` to the target's unit.
@@ -95,5 +96,21 @@ def _estimate_r2(total: ErrorMoments, largest_error: float) -> Estimate | str:
     r2 = estimate_from_bounds(1 - unexplained.value, 1 - most_unexplained, 1 - least_unexplained)
     # Report r² only if its standard error, about a quarter of the interval's width, is small enough.
     if r2.width <= 4 * largest_error:
-        return r2.within(most=1)
+        return _allow_for_outliers(r2, total_squares, estimate_lost_squares(total)).within(most=1)
     return TOO_WIDE
+
+
+def estimate_lost_squares(total: ErrorMoments) -> float:
+    """Return how much clipping has removed from a sum of squares if the clipped rows are outliers, in limit²."""
+    return _OUTLIER_LOST_SQUARE * max(total.clipped_rows.value, 0.0)
+
+
+def _allow_for_outliers(r2: Estimate, total_squares: float, lost_squares: float) -> Estimate:
+    """Extend the interval of r² towards 0, to allow for targets far beyond the clipping limit.
+
+    Such a target adds about the same to the residual and the total sum of squares. Their difference stays the same,
+    so r² shrinks by the factor by which the total grows.
+    """
+    shrinkage = total_squares / (total_squares + lost_squares)
+    low, high = r2.ends
+    return estimate_from_bounds(r2.value, min(low, shrinkage * low), max(high, shrinkage * high))

@@ -193,7 +193,8 @@ def _describe_clipping(evaluation: Evaluation) -> Iterator[str]:
         low, high = clipping.share_beyond.ends
         yield (
             f"Errors and deviations from the centre were clipped at {format_significant(clipping.limit)}, which "
-            f"{100 * low:.1f} to {100 * high:.1f}{SPACE}% of the held-out rows exceeded."
+            f"{100 * low:.1f} to {100 * high:.1f}{SPACE}% of the held-out rows exceeded. "
+            "Even a few far larger errors would make the true r² lower."
         )
 
 

@@ -8,7 +8,7 @@ import math
 
 import numpy as np
 
-from fedbucket.learners.evaluation.error_figures import evaluate_errors
+from fedbucket.learners.evaluation.error_figures import estimate_lost_squares, evaluate_errors
 from fedbucket.learners.evaluation.error_sums import (
     LARGEST_VALUE,
     MIN_LIMIT,
@@ -42,7 +42,6 @@ _MEASURING_ROUND = 1
 _EXTRA_SUMS = 3  # after the `ErrorSums`: the signed errors, the absolute errors and their fourth powers
 _MAX_CLIPPED = 0.05  # the mean errors are withheld if a significantly larger share of the rows is clipped
 _MAX_CLIPPED_SQUARES = 0.15  # the RMSE is withheld if clipped rows make up a larger share of the sum of squares
-_LOST_SQUARE = 8.0  # what clipping removes from the square of an error of three times the limit: 3² − 1
 _SKEW = 2.0  # how far `_allow_for_skew` widens an interval; chosen for its coverage on counts with long tails
 
 
@@ -102,7 +101,6 @@ class ValueSums(OutcomeSums):
             # The fourth powers are not released. The scaled errors lie in −1…1, so their squares are an upper bound.
             mean_square = _estimate_mean(squared, squares_bound, moments, excess=3.0)
             mean_square = _widen_mean_square(mean_square, moments)
-            r2 = _widen_r2(r2, moments)
         else:
             mean_square = _allow_for_skew(_estimate_mean(squared, fourth_powers, moments, excess=3.0))
         if isinstance(mean_square, Estimate) and _has_heavy_tail(moments):
@@ -174,33 +172,13 @@ def _has_heavy_tail(moments: ErrorMoments) -> bool:
     return fewest_clipped > max(_MAX_CLIPPED_SQUARES * moments.squared_errors.value, 0.5)
 
 
-def _estimate_lost_squares(moments: ErrorMoments) -> float:
-    """Return how much clipping may have removed from the sum of squared errors, in units of the squared limit."""
-    return _LOST_SQUARE * max(moments.clipped_rows.value, 0.0)
-
-
 def _widen_mean_square(mean: Figure, moments: ErrorMoments) -> Figure:
     """Raise the upper end of a mean square's interval, because clipping can only have lowered the estimate."""
     if isinstance(mean, str):
         return mean
     low, high = mean.ends
-    lost_per_row = _estimate_lost_squares(moments) / moments.rows.value
+    lost_per_row = estimate_lost_squares(moments) / moments.rows.value
     return estimate_from_bounds(mean.value, low, high + lost_per_row)
-
-
-def _widen_r2(r2: Figure, moments: ErrorMoments) -> Figure:
-    """Extend the interval of r² towards 0, to allow for outcomes far beyond the clipping limit.
-
-    Such an outcome adds about the same to the residual and the total sum of squares. Their difference stays the same,
-    so r² shrinks by the factor by which the total grows.
-    """
-    if isinstance(r2, str):
-        return r2
-    rows, deviations, squared_deviations, _, _ = moments.sums.tolist()
-    total_squares = squared_deviations - deviations**2 / rows  # positive, or r² would have been withheld
-    shrinkage = total_squares / (total_squares + _estimate_lost_squares(moments))
-    low, high = r2.ends
-    return estimate_from_bounds(r2.value, min(low, shrinkage * low), max(high, shrinkage * high))
 
 
 def _allow_for_skew(mean: Figure) -> Figure:
