@@ -43,4 +43,5 @@ def estimate_study_noise(table: Table, state: State) -> float:
     else:
         parts = count_outputs(table)
     weight = PART_WEIGHT if table.has_log_link else 1.0
-    return weight * AdditiveState(state).evaluation_noise_sd * math.sqrt(SHARES[-1] / parts)
+    last_round_share = SHARES[-1]
+    return weight * AdditiveState(state).evaluation_noise_sd * math.sqrt(last_round_share / parts)

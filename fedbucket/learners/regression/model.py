@@ -117,7 +117,7 @@ class RegressionModel:
         # `late_information` is the whitened information, summed over all rows in each of the fit's last rounds.
         expected_information = fit.tally.rounds * fit.scale.rows  # `tally.rounds` counts those rounds
         eigenvalues, eigenvectors = np.linalg.eigh(fit.late_information / max(expected_information, 1.0))
-        # Each row writes one slope's error as a combination of independent errors.
+        # Row i of `errors` expresses slope i's estimation error as a linear combination of independent errors.
         errors = fit.whitening.T[: len(is_site)] @ eigenvectors / np.sqrt(np.maximum(eigenvalues, _MIN_INFORMATION))
 
         site_basis, _ = np.linalg.qr(errors[is_site].T)  # shape (parameters, site effects)
@@ -128,7 +128,7 @@ class RegressionModel:
 
     @property
     def goodness(self) -> Goodness | None:
-        """The goodness of fit; None unless this is a converged exact fit of version 2 or later."""
+        """The goodness of fit; None unless this is a converged exact fit with `regression.version` 2 or later."""
         is_measured = "model.goodness" in self.state and not self.is_noised and not self.table.has_only_curves
         if not is_measured or self.status != FitStatus.CONVERGED:
             return None

@@ -140,18 +140,22 @@ def add_counts(counts: Iterable[Estimate]) -> Estimate:
     """Return the sum of counts with independent noise.
 
     A negative noised count may have been raised to 0. The value adds up the raised counts, so that no total is smaller
-    than its parts. The interval is centred on the sum of the original counts, which is unbiased.
+    than its parts. The interval is built around the sum of the original counts, as far as they can be recovered.
     """
     counts = list(counts)
-    unbiased_total = sum(_undo_clipping(count) for count in counts)
+    recovered_total = sum(_undo_clipping(count) for count in counts)
     noise_sd = math.hypot(*(count.error for count in counts))
-    low, high = estimate_from_sd(unbiased_total, noise_sd).within(0).ends
+    low, high = estimate_from_sd(recovered_total, noise_sd).within(0).ends
     value = sum(count.value for count in counts)
     return estimate_from_bounds(value, min(low, value), max(high, value))
 
 
 def _undo_clipping(count: Estimate) -> float:
-    """Return a count as it was before it was raised to 0. The upper end of its interval still reveals that value."""
+    """Recover a count that was raised to 0, from the upper end of its interval.
+
+    `Estimate.within` keeps that end at least one standard error above 0. So the result is never below (1 − Z) standard
+    errors, even if the original count was.
+    """
     if count.value > 0:
         return count.value
     _, high = count.ends

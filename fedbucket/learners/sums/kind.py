@@ -243,6 +243,7 @@ class SumKind(ModelKind):
                 sites[site] = self.count_fates(site_state, known_counts) or known_counts
 
         absences = read_absences(store, self.settings, self.plan, round_)
+        # `absences.missed` has the types of round that each site missed.
         # "fitting" marks the rounds that determine the result, even in a study that fits nothing.
         has_all_sites = absences is not None and not any("fitting" in missed for missed in absences.missed.values())
         rows_changed = has_all_sites and have_rows_changed(store, self.settings.name, self.plan, round_, state)

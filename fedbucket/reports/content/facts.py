@@ -111,7 +111,9 @@ class RunFacts:
         shares_metrics_openly: whether clients upload their metrics without noise.
         is_unfitted: whether the run ended before any fitting round was completed.
         hidden_rounds: the number of closed rounds, if the reader may not read their records. `rounds` is then empty.
-        purpose, waiting, not_taking_part: a study's purpose, whether it awaits approvals, and its absent members.
+        purpose: the study's stated purpose.
+        waiting: whether the study awaits approvals.
+        not_taking_part: the members that do not take part in the study.
     """
 
     name: str

@@ -39,7 +39,8 @@ class CheckedColumn(Document):
     Attributes:
         far_outside: the cells outside the range even after it is widened to powers of ten, or for dates to decades.
         negative: the number of negative values in the target, if the model never predicts a negative value.
-        implausible: if the column's role sets a range, the cells within it that lie outside the `plausible` range.
+        implausible: the cells that are possible, but outside the `plausible` range. They are counted only in a column
+            with hard limits: a risk between 0 and 1, or a number that cannot be negative.
     """
 
     missing: int = 0
@@ -102,9 +103,10 @@ class Checked(Document):
 
     @property
     def indistinguishable(self) -> int:
-        """The maximum number of identical rows that could be one person's without any identifier showing it.
+        """An upper bound on the number of identical rows that may belong to one person, but share no identifier.
 
-        If a column identifies persons, such a group has at most one identified row and all rows without an identifier.
+        Rows with different identifiers belong to different persons, and `people` counts rows with the same identifier.
+        So if a column identifies persons, the group has at most the rows without an identifier, plus one other row.
         """
         if self.unidentified is None:
             return self.alike
