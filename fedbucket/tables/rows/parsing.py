@@ -24,7 +24,10 @@ from fedbucket.tables.formats.raw import RawColumn, Skipped, thousands_mark
 from fedbucket.tables.formats.reading import Block, read_text_blocks, read_text_blocks_to_score
 from fedbucket.tables.formats.sources import RawBlock, declaration_of, read_raw
 
-_BOOLEANS = dict.fromkeys(("true", "t", "yes", "y", "1"), True) | dict.fromkeys(("false", "f", "no", "n", "0"), False)
+BOOLEAN_BY_SPELLING = {
+    **dict.fromkeys(("true", "t", "yes", "y", "1"), True),
+    **dict.fromkeys(("false", "f", "no", "n", "0"), False),
+}
 _cached_day = lru_cache(2**16)(parse_day)
 
 
@@ -260,6 +263,6 @@ def index_levels(levels: tuple[str, ...]) -> tuple[dict[str, int], dict[str, int
             index_by_key[key] = index
     non_empty = {key: index for key, index in index_by_key.items() if key}
     if non_empty.keys() in ({"true", "false"}, {"yes", "no"}, {"0", "1"}):
-        index_by_truth = {_BOOLEANS[key]: index for key, index in non_empty.items()}
-        index_by_key |= {text: index_by_truth[truth] for text, truth in _BOOLEANS.items()}
+        index_by_truth = {BOOLEAN_BY_SPELLING[key]: index for key, index in non_empty.items()}
+        index_by_key |= {text: index_by_truth[truth] for text, truth in BOOLEAN_BY_SPELLING.items()}
     return index_by_text, index_by_key

@@ -24,13 +24,13 @@ from fedbucket.protocol.notices import Notice
 from fedbucket.reports.runs.result import Result, remove_exact_figures
 from fedbucket.tables.formats.normalising import level_key
 from fedbucket.tables.formats.sources import tidy_names
+from fedbucket.tables.rows.parsing import BOOLEAN_BY_SPELLING
 from fedbucket.ui.notebook.arguments import refuse_unsupported, reword_flags
 from fedbucket.ui.notebook.creation import new
 from fedbucket.ui.notebook.study import warn_caller, warn_of
 from fedbucket.wording import count, join_first_few, make_id
 
 _HOW_TO_PASS_SITES = "sites=. In cross-validation, enable metadata routing and score with fedbucket.SiteScorer"
-_BOOLEAN_SPELLINGS = {"yes", "y", "true", "t", "1", "no", "n", "false", "f", "0"}
 _RESERVED_ARGUMENTS = {"epsilon", "privacy", "model", "task", "target", "site", "sites"}
 
 
@@ -430,7 +430,7 @@ def _name_classes(classes: NDArray[Any]) -> list[str]:
     texts = [str(label) for label in classes]
     keys = {level_key(text) for text in texts} - {""}  # a label that is read as missing has the empty key
     is_plain = len(keys) == len(texts) and all(re.fullmatch(r"[\w -]+", text) for text in texts)
-    looks_boolean = "yes" in keys or "true" in keys or keys <= _BOOLEAN_SPELLINGS
+    looks_boolean = "yes" in keys or "true" in keys or keys.issubset(BOOLEAN_BY_SPELLING)
     # Spellings of a Boolean are never merged in a column with only two levels.
     may_have_synonyms = len(texts) != 2 and looks_boolean
     if is_plain and not may_have_synonyms:
