@@ -2,6 +2,10 @@
 
 Each row contributes its *error* (target minus prediction) and its *deviation* (target minus a centre). Both are clipped
 at a *limit*, and divided by it. `error_sums` computes the sums.
+
+The interval allows for two effects of clipping. A row just beyond the limit may lose more of its error or more of its
+deviation, so it can move r² either way: `_estimate_r2` widens both ends for that. A target far beyond the limit loses
+about the same of both, so the true r² is closer to 0: `_allow_for_outliers` extends the interval in that direction.
 """
 
 import math

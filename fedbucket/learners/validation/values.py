@@ -173,7 +173,10 @@ def _has_heavy_tail(moments: ErrorMoments) -> bool:
 
 
 def _widen_mean_square(mean: Figure, moments: ErrorMoments) -> Figure:
-    """Raise the upper end of a mean square's interval, because clipping can only have lowered the estimate."""
+    """Raise the upper end of a mean square's interval, because clipping can only have lowered the estimate.
+
+    `_estimate_mean` allows for errors of about twice the limit. This adds an allowance for larger outliers.
+    """
     if isinstance(mean, str):
         return mean
     low, high = mean.ends
