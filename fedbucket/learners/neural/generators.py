@@ -60,7 +60,7 @@ def seed_numpy_and_python(key: bytes) -> None:
 def describe_numpy_and_python() -> object:
     """Return a value that changes whenever the global generator of NumPy or Python draws."""
     numpy_state: Any = np.random.get_state()
-    _, words, *position = numpy_state
+    _, words, *position = numpy_state  # `position`: the index of the next word, and any cached Gaussian draw
     return random.getstate(), words.tobytes(), tuple(position)
 
 

@@ -74,8 +74,8 @@ class GlobalModels:
         """Return the module with the global weights and, under example-level privacy, the task's initial weights."""
         is_per_example = settings.guarantee is not None and settings.guarantee.unit == "example"
         # The global model records which batch norms became group norms, and a parent could change that between rounds.
-        # So the conversions are part of the cache key. Otherwise a verdict would depend on the round in which its shape
-        # of example first appeared.
+        # A verdict is tested on the converted model, so the conversions are part of the cache key. Otherwise a cached
+        # verdict would depend on the round in which its shape first appeared, and so on the site's other examples.
         conversions = [(name, array.tobytes()) for name, array in layout.load(model).items() if name.endswith(GROUPS)]
         verdicts = None
         if is_per_example:

@@ -189,7 +189,8 @@ def _remove_single_rows(task: Task, source: Path, folder: Path) -> Moved:
         reduced_train, _ = _load(task, write, folder / str(row) / source.name, [int(row)])
         new_rows = reduced_train - train
         unknown_rows = new_rows - held_out  # rows that were in neither split before
-        # A few unknown rows may just have been hidden before. A changed mean alters more than half of all rows.
+        # An unknown row is either a hidden row that has moved into training, or a row whose values have changed. Their
+        # number tells which: a shifted split moves only a few rows, whereas a changed mean alters most rows.
         are_most_new = new_rows.total() > reduced_train.total() / 2
         could_have_been_hidden = has_hidden_rows and not are_most_new
         if unknown_rows and not could_have_been_hidden:

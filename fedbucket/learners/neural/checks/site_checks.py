@@ -1,6 +1,7 @@
 """Run all preflight checks of a PyTorch task at one site.
 
-A model's *base* is its frozen weights, such as a pretrained network under a trainable adapter.
+A model's *base* is its frozen weights, such as a pretrained network under a trainable adapter. `NoExamples` is the
+placeholder data set of a site whose table is empty. The checks that need real rows skip it.
 """
 
 from collections.abc import Sized
@@ -34,7 +35,9 @@ def check_site(
         examples: all training examples; None if the task has its own train().
     """
     if examples is not None:
-        check_order(task, examples, settings, client.device)  # must run before the model sees any real row
+        # This detects state that one example leaves for the next. It must run first: a real row could set such state
+        # once and for all, and the check would then see no change.
+        check_order(task, examples, settings, client.device)
 
     module = task.model(0)
     shapes = {name: tuple(tensor.shape) for name, tensor in module.state_dict().items()}

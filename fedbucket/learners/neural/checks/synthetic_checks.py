@@ -120,8 +120,9 @@ def _loses_gradient(task: Task, module: Module, inputs: Any, output: Any, target
 def _loses_class_weights(task: Task, output: Any, like: Any, generator: torch.Generator) -> bool:
     """Detect class weights in the loss that cancel when every batch is a single row.
 
-    With such weights, a row's gradient in a batch is its single-row gradient times a factor that depends only on the
-    row's class. `like` gives the shape and dtype of the targets.
+    A weighted mean Σ w_i·ℓ_i / Σ w_i is just ℓ_i for a single row. Its signature is that a row's gradient in a batch
+    equals its single-row gradient times the factor w_i / Σ w_i, which depends only on the row's class. `like` gives the
+    shape and dtype of the targets.
     """
     if not isinstance(output, Tensor) or not isinstance(like, Tensor):
         return False
@@ -164,6 +165,7 @@ def _output_gradients(task: Task, output: Any, targets: Any) -> tuple[list[Tenso
     all_rows = torch.arange(len(floating[0]))
     gradients_by_row = [differentiate_rows(row[None]) for row in all_rows]
     batch_gradients = differentiate_rows(all_rows)
+    # A single row's loss has a zero gradient in all other rows, so adding the gradients assembles them into one tensor.
     row_gradients = []
     for gradients in zip(*gradients_by_row, strict=True):
         finite_gradients = torch.stack(gradients).nan_to_num(nan=0, posinf=0, neginf=0)

@@ -47,7 +47,8 @@ def stacks_private_rows(task: Task, dataset: Dataset[Any]) -> bool:
     """Return whether example-level privacy stacks all rows at once, instead of loading each on demand.
 
     Raises:
-        TaskError: tensors in memory differ in shape. Loading them on demand would let one row decide the others' path.
+        TaskError: tensors in memory differ in shape. There is no fallback to loading on demand, because one row of an
+            odd shape would then change how the gradients of all other rows are computed and rounded.
     """
     if task.has_own_collate or not holds_only_tensors(dataset):
         return False

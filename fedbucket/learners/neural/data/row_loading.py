@@ -22,8 +22,11 @@ _COLLATED_BLOCK = 16  # the smallest vectorised block, so that a row of a rare s
 def lazy_rows(task: Task, dataset: Dataset[Any], device: str, micro_batch: int | None) -> LazyRows:
     """Return a data set as rows that are loaded one by one.
 
-    With a custom collate(), row shapes often differ. Rows of different blocks may then share a forward and backward
-    pass, unless the client has set `micro_batch`.
+    Unless the client has set `micro_batch`, two measures avoid batches that are mostly padding:
+
+    - With a custom collate(), row shapes often differ. Rows of one shape may then share a forward and backward pass
+      even if they belong to different blocks.
+    - A row with an unusual length, such as 137 tokens, may be computed on its own instead of in a batch.
     """
     shares_passes = task.has_own_collate and micro_batch is None
     if shares_passes:

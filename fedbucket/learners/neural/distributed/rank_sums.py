@@ -57,7 +57,10 @@ def _request_all(ranks: Ranks, frames: Frames) -> None:
 
 @contextmanager
 def save_if_rank_is_lost(saves: Checkpointer, now: Callable[[], Checkpoint]) -> Iterator[None]:
-    """Save the finished steps before RankLost propagates. The job is then shutting down, so a checkpoint is due.
+    """Save the finished steps before RankLost propagates.
+
+    `saves.step_done` saves only if a checkpoint is due. One is due here, because a job treats a lost rank like SIGTERM.
+    The TrainingPaused that follows the save is suppressed, so that the caller sees RankLost.
 
     Args:
         now: makes a checkpoint of the current progress.

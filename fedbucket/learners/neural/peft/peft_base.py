@@ -57,7 +57,7 @@ def build_plain_base(task: Task) -> Any:
 
     adapted = find_adapted(task, task.model(_OTHER_SEED))
     base = adapted.base
-    for name, layer in reversed(list(base.named_modules())):
+    for name, layer in reversed(list(base.named_modules())):  # unwrap inner layers before the layers that hold them
         if isinstance(layer, BaseTunerLayer):
             if _changes_base(adapted):
                 layer.merge()  # add back the part of the weights that the initialisation moved into the adapter

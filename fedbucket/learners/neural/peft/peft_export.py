@@ -98,6 +98,9 @@ def warn_of_failing_export(task: Task, batch_norm: BatchNormChoice | None = None
 def _write_and_compare(task: Task, adapted: Adapted, folder: Path) -> bool:
     """Write the adapter, and return whether its base must be exported too.
 
+    The adapter is first tried on the base that a user could get without an export: the published model, or a new build
+    by the task. If that does not reproduce the trained model, it is tried on the trained model's own base.
+
     Raises:
         TaskError: the adapter does not reproduce the model, even with an exported base.
     """

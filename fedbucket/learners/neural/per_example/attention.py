@@ -33,7 +33,8 @@ def multi_head_attention(taps: "Taps", *args: Any, **kwargs: Any) -> tuple[Tenso
     heads = call.num_heads
     mask = _combine_masks(call)
     dropout = call.dropout_p if call.training else 0.0
-    # The parts are Q of each head, then K of each head, then V of each head. Slicing them avoids a reordering copy.
+    # With two heads, the parts are Q₀ Q₁ K₀ K₁ V₀ V₁, so `parts[head::heads]` is one head's (Q, K, V). Slicing avoids a
+    # reordering copy.
     parts = projected.chunk(3 * heads, dim=2)
     attended = torch.cat([_attend(parts[head::heads], mask, dropout) for head in range(heads)], dim=2)
     output = taps.linear(attended, call.out_proj_weight, call.out_proj_bias)

@@ -4,9 +4,9 @@ Adding or removing one example changes the sum by at most the clip norm C. An ex
 *counts as 0*: it adds nothing to the sum.
 
 Every gradient is computed under `torch.func.vmap`. The model's code sees one example at a time, so a clipped gradient
-depends only on its own example, whatever the model does. Other examples could affect only its position in the batch,
-and that position is a secret slot (`slots`). Norms and sums use float64, or float32 with a bound on the rounding error
-(`float32_sum`).
+depends only on its own example, whatever the model does. Its rounding also depends on its position in the batch, which
+would shift if an earlier example were removed. So each example gets a secret, random position: its *slot* (`slots`).
+Norms and sums use float64, or float32 with a bound on the rounding error (`float32_sum`).
 
 Common layers are *tapped* (`layer_hooks`): a tensor of zeros, the *tap*, is added to the layer's output, and the
 backward pass computes only the tap's gradient δ. The weight gradients are formed from δ and the layer's input, a few
@@ -295,8 +295,9 @@ class ClippedGradients:
         with state.isolate():
             untapped_gradients, deltas, layer_inputs = self._differentiate(tapped, untapped, taps, inputs, targets)
         self._functions |= taps.functions
-        # `seen` holds the tapped layers' inputs.
-        taps.seen.clear()  # `taps` is in a reference cycle, and would keep these tensors until garbage collection
+        # Release the recorded layer inputs. `taps` is in a reference cycle, and would keep them until garbage
+        # collection.
+        taps.seen.clear()
         if any(taps.calls[name] != 1 for name in layers):
             self._layers = {}  # the model behaved differently in its trial, so tap no layer from now on
             return self._compute_gradients(state, inputs, targets)

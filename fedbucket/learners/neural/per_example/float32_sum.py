@@ -1,7 +1,8 @@
 """Clip and sum large gradients in float32, one example at a time. Conversion to float64 would dominate the run time.
 
 `clipped_sum` uses this in place of `gradients.add_clipped` where `is_supported` allows. It concerns only `Product`
-gradients, which must be multiplied out from a layer's inputs and its output gradients δ.
+gradients, which must be multiplied out from a layer's inputs and its output gradients δ. A *slot* is an example's
+position in the sum. Removing an example leaves its slot empty, and moves no other example.
 
 The rounding error is bounded, and the clip norm C is reduced by the fraction `SLACK` to cover it. With float32's unit
 roundoff u = 2⁻²⁴ (Higham, "Accuracy and Stability of Numerical Algorithms", 2002, sections 3.1 and 4.2):
@@ -11,6 +12,8 @@ roundoff u = 2⁻²⁴ (Higham, "Accuracy and Stability of Numerical Algorithms"
   less than 18·u·16·C. Neighbouring data sets differ in one group, and all other groups have the same bits. So rounding
   moves the two sums apart by less than 2·18·16·u·C = 576·u·C.
 - Underflow loses less than 2⁻¹²⁶ per coordinate or per square. That is less than u·C for any supported C.
+
+Together these errors stay below 710·u·C, and `SLACK` allows for 1024·u·C.
 """
 
 from collections.abc import Sequence

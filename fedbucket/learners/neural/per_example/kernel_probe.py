@@ -43,7 +43,8 @@ OPERATIONS: dict[str, Callable[[Tensor], Tensor]] = {
 }
 """The probed operations by torch's name: each maps rows, shape (n, width), to rows of the same shape."""
 
-# These operations count as used by every model, because layers, losses and derivatives call them unobserved.
+# These operations count as used by every model, because torch's layers, losses and derivatives call them
+# internally, where the calls are not recorded for `needs_single_rows`.
 _ALWAYS_USED = {"exp", "log", "log1p", "sqrt", "sigmoid", "tanh", "softmax", "log_softmax", "layer_norm", "linear"}
 
 

@@ -141,7 +141,9 @@ class Taps(TorchFunctionMode):
 
         zeros = self._zeros.get(name)
         if zeros is not None and zeros.shape != shape:
-            self.calls[name] += 1  # a changed shape invalidates the tap, just as a second call does
+            # The tap no longer fits the output. Count an extra call, because `clipped_sum` repeats the pass without
+            # taps unless each tapped layer was called exactly once.
+            self.calls[name] += 1
             return None
         return zeros
 

@@ -5,12 +5,13 @@ forward and backward pass. The *general path* computes one row at a time instead
 shapes and dtypes. A *span* is the range of slots that one torchrun process (rank) computes at a time.
 
 Slots are processed in blocks of a public size. A pass computes up to one block of rows of one shape, and its other
-positions are padding. A row's position in its pass is its slot modulo the block size. Its gradient therefore depends
-only on the row, its shape and its slot.
+positions are padding. A row's position in its pass affects its rounding, and is fixed as its slot modulo the block
+size. Its gradient therefore depends only on the row, its shape and its slot.
 
 If shapes vary, most positions of a pass would be padding. So rows of different blocks may share a pass, each in its own
-position. The pass that a row joins then depends on other rows, but that changes only the order of a float64 sum.
-`rounding_margin` covers the resulting rounding error.
+position. With blocks of 16, slots 3 and 21 (positions 3 and 5) can share a pass, but slots 3 and 19 cannot. The pass
+that a row joins then depends on other rows, but that changes only the order of a float64 sum. `rounding_margin` covers
+the resulting rounding error.
 
 A row that `path_choice` does not vectorise is left out of all passes, and `general_path` adds its gradient.
 """
@@ -313,8 +314,9 @@ def bind_rows(
 ) -> RowSums:
     """Return the `RowSums` of a data set, given as two tensors or as `LazyRows` in `inputs`.
 
-    With two tensors, all rows have the same shape, so the shape reveals nothing about any single row. If the task fails
-    on every synthetic row of that shape, the error therefore leaks nothing, and is raised here.
+    A row's error is normally suppressed, because a failed round would reveal that row. With two tensors, however, all
+    rows have the same shape. If the task fails on every synthetic row of that shape, the error reveals nothing about
+    any single row, and is raised here.
     """
     own = own or copy_trained(model)
     lazy = LazyClippedGradients(model, loss, clip_norm, own)

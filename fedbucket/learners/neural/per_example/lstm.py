@@ -71,8 +71,9 @@ def _run_direction(
     has_projection = len(optional) % 2 == 1
     projection = optional[-1] if has_projection else None
 
-    # Each step adds the output of the hidden-to-hidden layer to `input_terms`, so both have the same gradient δ. One
-    # tap on `input_terms` therefore serves that layer for all time steps.
+    # A layer can be tapped only once, but the hidden-to-hidden layer runs at every time step. Its output is added to
+    # that step's entry of `input_terms`, and the two terms of a sum have the same gradient δ. So a single tap on
+    # `input_terms` gives that layer's δ for all time steps.
     input_terms = taps.linear(sequence, input_weight, input_bias)
     detached_weight, detached_bias = taps.cut(hidden_weight, hidden_bias)
     if detached_bias is not None:

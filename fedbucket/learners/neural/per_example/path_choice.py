@@ -135,7 +135,8 @@ class PathChooser:
     def _is_unpadded_bag(self, row: Row) -> bool:
         """Return whether the input is an unordered set of vectors without a mask, as in multiple-instance learning.
 
-        Such a bag cannot be padded, so its size varies between examples, and every size counts as rare.
+        Without a mask, the model could not tell padding from real vectors. Such bags are therefore assumed to be
+        unpadded and to vary in size, so even a round size such as 64 counts as rare.
         """
         bag, targets = row
         # Without `_is_common`, every length counts as common, even that of a bag.
@@ -202,7 +203,7 @@ class PathChooser:
             return True  # there is nothing to compare with
         if may_be_random:  # the paths may draw differently, so only a missing gradient shows a fault
             return not _misses_a_weight(actual_parts, expected, norm)
-        actual.mul_(max(norm, 1.0))  # undo the clipping
+        actual.mul_(max(norm, 1.0))  # undo the clipping to norm 1, which divided by this factor
         difference = actual.sub_(expected)
         return measure_norm(difference) <= _TOLERANCE * norm
 
