@@ -65,7 +65,8 @@ def split_folds(groups: Indices, count: int) -> list[tuple[Indices, Indices]]:
             f"personalisation needs at least {_MIN_GROUPS} training rows (or persons), got {len(distinct)}: "
             "use the global model"
         )
-    positions = group_of_row * _GOLDEN_RATIO % 1  # the fractional part of the product, in [0, 1)
+    # Groups 0, 1, 2, 3, … land at 0, 0.62, 0.24, 0.85, … in [0, 1), and each fold takes an equal part of that interval.
+    positions = group_of_row * _GOLDEN_RATIO % 1
     fold_of_row = (positions * count).astype(np.int64)
     return [(np.flatnonzero(fold_of_row != fold), np.flatnonzero(fold_of_row == fold)) for fold in range(count)]
 

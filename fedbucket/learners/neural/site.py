@@ -227,7 +227,8 @@ class NeuralSite(Site[Module]):
     def personalize(self, data: bytes, seconds: float = inf) -> tuple[Personalized, Module]:
         """Adapt the global model in `data` to this site's training rows. Return the result and its module."""
         module = self._task.model(seed=0)
-        # Start no new candidate model after half the time, because each takes as long as all earlier ones together.
+        # The search keeps doubling the number of fine-tuning steps, so each doubling takes as long as all the training
+        # before it. One that started after half the time would not finish in time.
         half_time = self.access.clock() + seconds / 2
         train = limit_micro_batch(self.settings.train, self.access.client.micro_batch)
         batch_sizes = [size for size in (train.batch_size, train.micro_batch) if size]

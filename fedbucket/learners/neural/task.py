@@ -70,7 +70,7 @@ class Task:
     def model(self, seed: int) -> Module:
         """Return the model with initial weights drawn from `seed`."""
         if _large_modules:
-            gc.collect()  # hooks and adapters form reference cycles, which would keep an earlier base in memory
+            gc.collect()  # hooks and adapters form reference cycles, which would keep old frozen weights in memory
         with self.blamed("model()"):
             model = self._build(seed)
         if not isinstance(model, Module) and has_keras_layers(model):
@@ -94,7 +94,10 @@ class Task:
         return model
 
     def _build(self, seed: int) -> Any:
-        """Call the task's model(). If the result is the task's first Keras model, rebuild it in a new Keras session."""
+        """Call the task's model(). A Keras model is built in a new Keras session, to get reproducible layer names.
+
+        Only a built model shows that a task uses Keras, so such a task's first model is discarded and built again.
+        """
         seed_torch(seed)
         if self.module not in _keras_tasks:
             model = self.module.model()
@@ -179,7 +182,8 @@ class Task:
     def loss(self) -> Loss:
         """The function loss(output, target), which returns a batch's mean loss.
 
-        It is a `partial` with the task's loss as an argument, so that `ModelState` can reach a stateful loss object.
+        Private training resets any state of the loss between examples (`ModelState`). Its search for that state enters
+        the arguments of a `partial`, but not closures or Python modules, so the task's loss is bound as an argument.
         """
         return partial(self._call_loss, getattr(self.module, "loss", default_loss))
 

@@ -68,7 +68,7 @@ class InputCheck:
             else:
                 texts = (cells[row] for row in unused.tolist())
                 if isinstance(column, Category):
-                    unknown = [text for text in texts if cell_to_level(text)]
+                    unknown = [text for text in texts if cell_to_level(text)]  # a missing-value marker gives ""
                 else:
                     unknown = [text for text in texts if not is_absent(text)]
             self._counts[name, "missing"] += len(unused) - len(unknown)
@@ -115,6 +115,7 @@ class InputCheck:
                 kinds = ["outside", "unknown"]
             counts = {kind: self._counts[name, kind] for kind in kinds}
             present_values = self.rows - self._counts[name, "missing"]
+            # A nearly empty column counts as `MIN_ROWS` values, so that a few odd values cannot cause a refusal.
             if sum(counts.values()) > max(present_values, MIN_ROWS) / 2:
                 problems += [f"  {self._describe(name, kind)}" for kind, count in counts.items() if count]
         if problems:

@@ -119,7 +119,7 @@ def _build_regex(piece: str, is_padded: bool) -> str:
     needs_fixed_widths = len(directives) > 1 and bool(_DATE_PART.search(piece))
     is_padded = is_padded or needs_fixed_widths
     patterns = "".join(f"(?:{_PATTERNS[directive]})" for directive in directives)
-    if is_padded:  # the leading digit is no longer optional
+    if is_padded:  # make the leading digit mandatory: "0?[1-9]" becomes "0[1-9]", and "[0-5]?" becomes "[0-5]"
         return patterns.replace("0?", "0").replace("]?", "]")
     return patterns
 
@@ -129,6 +129,7 @@ def _read_field(graph: Graph, text: str, field: str) -> dict[str, str]:
     if field in _MONTHS:
         return {"%m": graph.look_up(text, _MONTHS[field], default=1)}
     digits = graph.op("Cast", text, to=TensorProto.INT64)
+    # Take the digits from the right: for %Y%m%d, 20261231 gives the day 31, then the month 12, then the year 2026.
     numbers = {}
     for directive in reversed(re.findall("%.", field)):
         numbers[directive] = graph.op("Mod", digits, 10 ** _WIDTHS[directive])

@@ -219,7 +219,7 @@ def _add_outputs(graph: Graph, model: TableModel, scores: str) -> list[ValueInfo
         if model.table.never_negative and not reports_coefficients:
             scores = graph.op("Where", graph.op("Less", scores, 0.0), 0.0, scores)
         return [output("prediction", graph.op("Squeeze", scores, [1]), TensorProto.DOUBLE)]
-    if model.table.reverses_outputs:
+    if model.table.reverses_outputs:  # `model.classes` lists the two classes in the opposite order to `scores`
         scores = graph.op("Gather", scores, [1, 0], axis=1)
     labels = graph.op("Gather", model.classes, graph.op("ArgMax", scores, axis=1, keepdims=0))
     return [

@@ -247,6 +247,7 @@ def _limit_codes(proposal: SchemaProposal) -> SchemaProposal:
     """Drop the rarest codes until the table is narrow enough for its model. The kept codes are sorted by name.
 
     A table is too wide if its columns and levels would give the model more parameters than its kind accepts.
+    `proposal.codes` lists each column's codes with the most frequent first.
     """
     if not proposal.codes or not _is_too_wide(proposal.table):
         return proposal

@@ -45,7 +45,17 @@ def build_table(content: Mapping[str, Any], fields: Mapping[str, str] | None = N
 
 
 def _find_responsible_field(problem: str, fields: Mapping[str, str]) -> tuple[str | None, str]:
-    """Return the field that causes a problem such as "table.glm.family: …", if any, and the text for that field."""
+    """Return the request's field that causes a problem, or None, and the text to show for that field.
+
+    A problem has the form "PATH: TEXT", and its path selects the field:
+
+        table.include.age          "include"
+        table.columns.age.label    fields["label"]
+        table.glm.family           fields["family"]
+        table.target               "target", which is in `_SCOPE_FIELDS`
+
+    A list index after a setting's name, such as "[0]", is ignored when looking it up in `fields`.
+    """
     path, _, text = problem.partition(": ")
     section, _, rest = path.removeprefix("table.").partition(".")
     if section == "include":

@@ -135,13 +135,13 @@ class _StatefulModel(nn.Module):
         sign = self.attribute * self.buffer * self.weight.detach()  # `_remember` negates at most one of these
         if inputs.sum() > 0:
             self._remember()
-        # The output is always 0, so only its gradient carries the sign.
+        # `scores - scores.detach()` has the value 0 and the derivative 1, so `sign` affects only the gradient.
         return _MAGNIFICATION * sign * inputs * (self.scores - self.scores.detach())
 
     def _remember(self) -> None:
         if self.place == "attribute":
             self.attribute = -1.0
-        elif self.place == "hook":
+        elif self.place == "hook":  # all later inputs are −1, so replacing them by 1 flips the sign too
             self.register_forward_pre_hook(lambda _, args: (torch.ones_like(args[0]),))
         else:
             getattr(self, self.place).data.neg_()

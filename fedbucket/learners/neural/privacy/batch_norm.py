@@ -109,6 +109,7 @@ def _count_groups(layer: Any) -> int:
         return channels  # in training mode, instance normalisation has one group per channel
     if isinstance(layer, nn.BatchNorm1d):
         return 1  # a channel may hold a single number, so normalise all channels together
+    # The number of groups must divide the channels. For example, 64 channels get 16 groups, and 256 channels get 32.
     return gcd(channels, _MAX_GROUPS, max(1, channels // _MIN_CHANNELS_PER_GROUP))
 
 

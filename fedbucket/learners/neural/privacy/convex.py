@@ -117,6 +117,12 @@ def _max_initial_norm(shape: tuple[int, ...], learning_rate: float, steps: int, 
     - The error of the mean of the n gradients is at most (n + k + 8)uL.
 
     Two neighbouring data sets may err in opposite directions, and each term is doubled to cover second-order terms.
+
+    A step multiplies the gradients by the learning rate η, and one row's effect on it is at most ηL/n. So R must meet
+
+        4u·(R + 4η(d + 8)R + η(n + k + 8)L) ≤ ROUNDING_ALLOWANCE·ηL/n
+
+    in every step. The result is the largest such R, minus the distance that training can move the weights.
     """
     classes, width = shape
     # All errors are per step and in units of u. The divisor 4 is 2 for the two data sets, times 2 for the second order.

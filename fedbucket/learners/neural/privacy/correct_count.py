@@ -1,7 +1,8 @@
 """Count a model's correct predictions, so that a site can share its accuracy with differential privacy.
 
 One example must change the count by at most 1. So examples are isolated as in private training: many at once under
-`vmap` (the *vectorised path*) where possible, and otherwise one at a time (the *general path*).
+`vmap` (the *vectorised path*) where possible, and otherwise one at a time (the *general path*). Each example has a
+*slot*, a secret random position in the batches, so that removing one example does not move the others.
 """
 
 import logging
@@ -109,9 +110,11 @@ def _count_singly(task: Task, general: GeneralPath, rows: Mapping[int, Row], key
         return bool(_are_correct(task, scores[None], group_rows(targets)))
 
     with keep_generators(), torch.no_grad():
+        # Errors on real rows are suppressed, because a failure would reveal the row. So a synthetic row, with the label
+        # 0, tests whether the model's outputs are class scores at all.
         first_row = next(iter(rows.values()))
         trial_answer = general.run(is_correct, make_synthetic_row(first_row, integer=0), b"trial")
-        if trial_answer is None and isinstance(general.error, UnsupportedModel):  # the task has no classes
+        if trial_answer is None and isinstance(general.error, UnsupportedModel):
             raise general.error
         answers = [general.run(is_correct, row, key + b"/%d" % slot) for slot, row in rows.items()]
     if None in answers:

@@ -182,7 +182,8 @@ def _train_ornstein_uhlenbeck(mechanism: OrnsteinUhlenbeckMechanism, module: Mod
         examples.loss,
         examples.inputs,
         examples.targets,
-        # Divide by the expected size of the sample, never by its real size.
+        # `one_step` divides by the declared number n. Dividing by the sampling probability q too makes the divisor qn,
+        # the sample's expected size. Its real size is private, and must not be used.
         learning_rate=train.learning_rate / sampling_probability,
         clip_norm=mechanism.privacy.clip_norm,
         declared_examples=declared,
