@@ -88,7 +88,7 @@ def build_matrix(block: Block, knots: Floats, ends: Floats, mass: Floats, noise_
     """
     term = block.term
     matrix = np.zeros((block.term.size, block.features.stop - block.features.start))
-    if term.is_offset:
+    if term.is_offset:  # an exposure, such as the time under observation, has a fixed effect and needs no features
         return matrix
     # The small constant ignores rounding error if there is no noise.
     uses_last_node = mass[-1] > _SIGNIFICANT_SDS * noise_sd + 0.01
@@ -123,7 +123,10 @@ def rank_knots(knots: Floats, mass: Floats) -> Floats:
 
 
 def _contrasts(levels: int) -> Floats:
-    """Return orthonormal Helmert contrasts, shape (levels, levels − 1): indicators without the redundant one."""
+    """Return orthonormal Helmert contrasts, shape (levels, levels − 1).
+
+    Each column compares one level with all earlier levels. For three levels, they are (1, −1, 0)/√2 and (1, 1, −2)/√6.
+    """
     level = np.arange(levels)[:, None]
     contrast = np.arange(1, levels)
     helmert = np.select([level < contrast, level == contrast], [1, -contrast], default=0)

@@ -78,7 +78,8 @@ def _divide_without_pairs(study: StudyParameters) -> BudgetShares:
     if not numeric_columns:
         return BudgetShares(ranges=0.0, marginals=least, fit=1 - least)
 
-    # The numeric columns share a row's norm, so the noise in each column's counts grows with √columns.
+    # A row may add a vector of L2 norm at most 1, so it counts about 1/√columns in each numeric column's histogram.
+    # Relative to the counts, the noise therefore grows with √columns.
     needed_share = _PREPARATION_PER_NOISE * math.sqrt(numeric_columns) * study.noise_sd / study.rows
     preparation = min(max(needed_share, least), most)
     # The marginal counts get half of that share, falling to a fifth if all columns need a range.

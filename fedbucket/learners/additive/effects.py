@@ -42,7 +42,8 @@ def _compute_pair_effect(model: AdditiveModel, pair: Pair) -> PairEffect:
     second = _choose_points(model, pair.second)
     grid = {pair.first.name: np.repeat(first, len(second)), pair.second.name: np.tile(second, len(first))}
     values = model.score_pair(pair, grid).reshape(len(first), -1)
-    # `mass` has the estimated rows at each node. `pair.table` has the shape (first's nodes, second's nodes).
+    # Average the squared effect over the rows, as if the two columns were independent. `pair.table` has the shape
+    # (first's nodes, second's nodes).
     mean_square = pair.first.shares(model.mass) @ pair.table**2 @ pair.second.shares(model.mass)
     return PairEffect(
         columns=(pair.first.name, pair.second.name),
@@ -117,6 +118,7 @@ def _central_knots(model: AdditiveModel, term: Term) -> Floats:
     sure_low, sure_high = np.interp([doubtful_share, 1 - doubtful_share], ranks, knots)
     lower_quartile, upper_quartile = np.interp([0.25, 0.75], ranks, knots)
 
+    # End the plot at the fences, but always include the `sure` range, and never go beyond the `outer` range.
     fence = _TUKEY_FENCE * (upper_quartile - lower_quartile)
     low = np.clip(lower_quartile - fence, outer_low, sure_low)
     high = np.clip(upper_quartile + fence, sure_high, outer_high)

@@ -68,6 +68,7 @@ class ExactNewton(Newton):
         if self.outputs > 1:
             curvature = _MULTICLASS_CURVATURE_FACTOR * curvature
             if layout.matrices == 1:
+                # The clients added up the classes' matrices. Split that sum by each class's share of the variance.
                 curvature = curvature * fit.output_shares[:, None, None]
 
         penalties = fit.penalties
@@ -146,7 +147,8 @@ def _solve(curvature: Floats, gradient: Floats, weights: Floats, penalties: Floa
         inverse = _invert(matrix, penalties + _JITTER)
         penalized_gradient = gradient[:, output] + penalties * weights[:, output]
         next_weights[:, output] = weights[:, output] - inverse @ penalized_gradient
-        # The diagonal of inverse·curvature: 1 if the data alone determine a weight, and 0 if its penalty does.
+        # The degrees of freedom are the diagonal of inverse·curvature = I − inverse·diag(penalties). An element is 1 if
+        # the data alone determine its weight, and 0 if the penalty does.
         freedom += np.clip(1 - penalties * np.diagonal(inverse), 0, 1)
     return next_weights, freedom
 

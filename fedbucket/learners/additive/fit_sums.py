@@ -40,7 +40,8 @@ _DENSE_ROWS = 2048  # the maximum number of rows in a batch, so that one column'
 class FitLayout:
     """The parts of a fitting round's sum (gradient, statistic, curvature, in this order), and the weight of each.
 
-    With differential privacy, the squared weights add up to 1. Without it, every weight is 1.
+    With differential privacy, a row adds a norm of at most 1 to each part. The squared weights add up to 1, so the same
+    bound holds for the whole vector. Without differential privacy, every weight is 1.
 
     Attributes:
         features, outputs: the gradient has shape (features, outputs).
@@ -233,8 +234,9 @@ def fit_sum(
     bounds = derivatives.bound[:, None]
     gradient = design.gradient(weights * derivatives.residuals / (lengths * bounds))
 
-    # Like its gradient, a row's curvature is divided by its length and, in a classifier, by its bound. As ‖x·xᵀ‖ is
-    # length², that leaves the norm `curvatures * lengths`, which is sent in units of the cap and limited to 1.
+    # To match its scaled gradient, a row's curvature matrix is c·x·xᵀ / length, where c is its second derivative (in a
+    # classifier, divided by its bound). That is the number c·length times the matrix x·xᵀ / length², whose norm is 1.
+    # Dividing the number by the cap and limiting it to 1 therefore keeps the row's matrix within norm 1.
     cap = max(fit.curvature_cap, SMALLEST_BOUND)
     if has_classes:
         curvatures = curvatures / bounds
@@ -287,7 +289,7 @@ def _softmax_derivatives(scores: Floats, classes: np.ndarray) -> _Derivatives:
         probabilities = probabilities[:, 1:]
         one_hot = one_hot[:, 1:]
     else:
-        # The residuals are largest if the least probable class is the true one.
+        # ‖p − one_hot‖² = Σp² + 1 − 2·p[true class], which is largest if the least probable class is the true one.
         bound = np.sqrt((probabilities**2).sum(axis=1) + 1 - 2 * probabilities.min(axis=1))
     residuals = probabilities - one_hot
     curvatures = probabilities * (1 - probabilities)
@@ -306,14 +308,16 @@ def _huber_derivatives(scores: Floats, targets: Floats, state: State) -> _Deriva
 def _tweedie_derivatives(scores: Floats, targets: Floats, state: State, private: bool) -> _Derivatives:
     threshold = _read_threshold(state)
     scores, amounts = scale_amounts(scores, targets[:, None], state)  # both of shape (n, 1)
-    # `clipping_root` is the r = √prediction at which the residual r − amount / r equals −threshold. For a smaller
-    # prediction the residual is clipped, so the loss continues as a straight line.
+    # With r = √prediction, the residual is r − amount / r. It equals −threshold at `clipping_root`, the positive root
+    # of r² + threshold·r − amount. For a smaller r the residual is clipped, so the loss continues as a straight line.
     clipping_root = 2 * amounts / (threshold + np.sqrt(threshold**2 + 4 * amounts))
     # A score is log(prediction) = 2·log(r).
     unclipped_scores = np.maximum(scores, 2 * np.log(np.maximum(clipping_root, _SMALLEST_SCALE)))
     losses, residuals, curvatures = measure_tweedie_loss(unclipped_scores, amounts)
     losses += threshold * (unclipped_scores - scores)
-    if private:  # the expected curvature has no long tail, and so needs a lower cap
+    if private:
+        # The curvature (r + amount / r) / 2 has the amounts' long tail. Use its expected value r instead, for which a
+        # lower cap, and so less noise, is enough.
         curvatures = np.exp(scores / 2)  # √prediction
     residuals = np.clip(residuals, -threshold, threshold)
     return _Derivatives(losses[:, 0], residuals, curvatures, np.full(len(targets), threshold))

@@ -182,7 +182,7 @@ class AdditiveLearner(SumLearner):
         return fit_sum(layout, design, state, rows, table.target, private=self.study.noise_sd > 0, table=table)
 
     def step(self, round_: int, state: State, total: Total | None) -> State:
-        """Return the tensors that a round changes. After a void round, the fit continues from earlier estimates."""
+        """Return the tensors that a round changes. If it was void (`total` is None), earlier estimates stay in use."""
         kind = self.plan[round_].kind
         if kind == "ranges":
             return self._step_ranges(round_, state, total)
@@ -236,6 +236,7 @@ class AdditiveLearner(SumLearner):
             noise_sd = marginals.extrapolated.noise_sd  # after scaling up to the rows of all clients
         else:
             noise_sd = self.study.rows / 30  # nothing was counted, so treat the prior histograms as noisy counts
+        # The clients multiplied each column's counts by its weight, so dividing by that weight gives the noise in rows.
         start = dict(self._newton.start(state, noise_sd / self._marginals.weights))
         if self._amounts:
             start |= self._amounts.start({**state, **start})

@@ -31,6 +31,8 @@ class Marginals:
     def __init__(self, terms: list[Term], rows: int) -> None:
         self._terms = terms
         self._rows = rows
+        # A row is counted once per column, with that column's weight. Normalising the weights keeps the row's whole
+        # contribution within L2 norm 1, which the privacy noise assumes.
         weights = np.ones(len(terms))
         weights[-1] = TARGET_WEIGHT
         self.weights: Floats = weights / np.linalg.norm(weights)

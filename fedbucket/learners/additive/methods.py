@@ -36,8 +36,10 @@ def read_figures(table: Table, state: State) -> Evaluation:
 
 def estimate_study_noise(table: Table, state: State) -> float:
     """Estimate `StudyParameters.noise_sd` from the noise that the evaluation has recorded; 0 before the evaluation."""
-    # The recorded noise is larger than the study's for three reasons, which are undone here. The round has only a share
-    # of the budget, a row's norm is divided among several parts of the sum, and the log link scales those parts down.
+    # The study's noise is that of a round that spends the whole privacy budget. Solve this approximation for it:
+    #     recorded noise = study's noise × √(parts / last_round_share) / weight.
+    # The last round has only a share of the budget, which it divides among `parts`, such as the classes' histograms.
+    # Under the log link, the clients also multiply their sums by `weight`.
     if table.method == 1 and not table.classes:
         parts = MOMENTS
     else:

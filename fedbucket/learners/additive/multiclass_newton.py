@@ -90,6 +90,7 @@ class MulticlassNewton(NoisyNewton):
 def _search_line(fit: AdditiveState, gradient: Floats, noise_sd: float) -> tuple[Floats, Floats]:
     """Return for each class the part of its last step to keep, by the secant rule, and its next rate."""
     last_step = fit.velocity  # shape (features, classes), like the gradients
+    # How steeply the loss falls along that step, at its start and at its end. A negative descent means that it rises.
     descent_before = np.maximum((last_step * fit.previous_gradient).sum(axis=0), _MIN_DESCENT)
     descent_after = (last_step * gradient).sum(axis=0)
     noise_margin = _SLOPE_MARGIN_SDS * noise_sd * np.linalg.norm(last_step, axis=0)
@@ -97,6 +98,7 @@ def _search_line(fit: AdditiveState, gradient: Floats, noise_sd: float) -> tuple
     was_too_long = descent_after < -slope_tolerance
     was_too_short = descent_after > slope_tolerance
 
+    # The share of an overshooting step at which the interpolated descent is 0. Descents of 1 and −3 give 1/4.
     secant_root = descent_before / (descent_before + np.abs(descent_after))
     kept_share = np.where(was_too_long, secant_root, 1.0)
     rate_factors = np.where(was_too_short, _RATE_GROWTH, np.maximum(kept_share, _RATE_CUT))
@@ -113,6 +115,7 @@ def find_loss_increase(state: State) -> tuple[float, float] | None:
     noise_sds = noise_sds[is_measured]
     if not len(losses):
         return None
+    # For each round, the highest last loss that would not count as an increase over that round's loss.
     limits = (1 + _INCREASE_MARGIN_SHARE) * losses + _INCREASE_MARGIN_SDS * np.hypot(noise_sds, noise_sds[-1])
     if losses[-1] <= limits.min():
         return None

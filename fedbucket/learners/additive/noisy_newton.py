@@ -194,7 +194,9 @@ class NoisyNewton(Newton):
         cap = fit.curvature_cap
         releases = 1.0 if self.study.table.classes else fit.curvature_releases + 1
         floor_factor = min(_MAX_FLOOR_FACTOR, 1 + _FLOOR_GROWTH[self.study.table.task] * self._noise_per_row(fit))
-        spectral_norm_per_sd = np.sqrt(2 * fit.active.sum() / releases)  # for the symmetric matrix of averaged noise
+        # A symmetric d × d matrix of noise with standard deviation s has a spectral norm of about 2·s·√d. Here s is
+        # noise_sd / √(2·releases): `unpack` divides off-diagonal elements by √2, and `releases` matrices are averaged.
+        spectral_norm_per_sd = np.sqrt(2 * fit.active.sum() / releases)
         # The clients sent the curvature in units of `cap`, so both the matrix and its noise are multiplied by it.
         floor = floor_factor * cap * noise_sd * spectral_norm_per_sd
         return {

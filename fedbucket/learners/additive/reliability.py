@@ -79,8 +79,9 @@ def _find_clipped_tail(model: AdditiveModel, threshold: float) -> int:
     mean_distance = shares @ np.abs(values - median)
     if abs(mean - median) <= _SKEW_THRESHOLD * mean_distance or deviation < _VARIATION_THRESHOLD * abs(mean):
         return 0
-    # A small threshold usually means that the inputs explain the tail. But it is also small if most rows have the same
-    # value. In that case the intercept stays near the median.
+    # The fit adapts the threshold to the size of the residuals, so a small threshold usually means that the inputs
+    # explain the tail. But it is also small if most rows have the same target. The tail is then still clipped, which
+    # shows in an intercept that is nearer to the median than to the mean.
     stays_near_median = abs(model.intercept[0] - median) < abs(model.intercept[0] - mean)
     if stays_near_median or threshold > _UNEXPLAINED_RATIO * mean_distance:
         return int(np.sign(mean - median))

@@ -103,6 +103,7 @@ class SiteEffects:
             curvature_per_row = 1 / fit.feature_norm**2
 
         for site_index in np.flatnonzero(self.find_absent(total)):
+            # Stand in for the site's rows with rows whose only features are the constant and the site's indicator.
             features = np.zeros(layout.features)
             features[0] = 1.0
             features[first_site + site_index] = _INDICATOR_SCALE
@@ -159,7 +160,8 @@ class SiteEffects:
         # The noise in a site's sum of residuals, after undoing the scaling of the residuals and the features.
         noise_sd = self._study.noise_sd * fit.threshold * fit.feature_norm / _INDICATOR_SCALE
         rows = np.maximum(rows, 1.0)
-        # That sum varies by sampling and by noise. Its derivative with respect to the site's effect is rows × slope.
+        # The fit moves a site's effect until that sum is about 0. The effect's error is therefore the sum's error, from
+        # sampling and noise, divided by the sum's derivative with respect to the effect, which is rows × slope.
         gradient_sds = np.sqrt(rows * variance + noise_sd**2)
         return np.asarray(gradient_sds / (rows * slope))[:, None]
 

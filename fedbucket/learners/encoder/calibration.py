@@ -16,8 +16,10 @@ from fedbucket.learners.encoder.state import HeadState
 from fedbucket.protocol.sums import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
-# These weights keep a row's vector (see `sum_rows`) within norm 1. Unweighted, the squared norms are at most 1 for the
-# confidence gap, 2 for the residuals and 1/8 for the slopes. Weighted, they add up to at most 0.3 + 0.55 + 0.15 = 1.
+# These weights keep a row's vector (see `sum_rows`) within norm 1. Let q = Σp² over the row's probabilities p.
+# Unweighted, the squared norms are at most 1 for the confidence gap, 1 + q for the residuals, and (1 − q)/4 for the
+# slopes p·(1 − p), which add up to 1 − q and are each at most 1/4. Weighted, the squared norms add up to at most
+# 0.3 + 0.275·(1 + q) + 0.3·(1 − q) ≤ 0.875.
 _GAP_WEIGHT = math.sqrt(0.3)
 _RESIDUAL_WEIGHT = math.sqrt(0.55 / 2)
 _SLOPE_WEIGHT = math.sqrt(0.15 * 8)

@@ -5,7 +5,9 @@ the other rows unchanged. A library's matrix product rounds a row differently de
 could choose weights that amplify the difference.
 
 Operands are therefore rounded to a fixed-point *grid*: the multiples of a power of two. Every product and partial sum
-is then exact in float64, in any order, for rows of up to 4,096 elements.
+is then exact in float64, in any order, for rows of up to 4,096 elements. In `multiply`, for example, a partial sum is a
+multiple of 2⁻²⁰ × 2⁻¹⁶, and its magnitude is at most ‖row‖ × ‖column of weights‖ ≤ 1 × √4,096 × 2¹⁰ = 2¹⁶. That is at
+most 2⁵² steps, and float64 holds every integer up to 2⁵³.
 """
 
 import numpy as np

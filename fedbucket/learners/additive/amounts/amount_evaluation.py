@@ -95,8 +95,9 @@ def read_amount_figures(state: State) -> Evaluation:
     amounts = Amounts.from_state(state)
     errors = evaluate_errors(read_error_moments(state), amounts.deviation)
     fit = AmountState(state)
+    # Estimate the share of the observed total that the cap removes.
     if not fit.evaluation_noise_sd:
-        lost_share = 0.0  # without noise, the count of the rows above the cap is exact
+        lost_share = 0.0  # no estimate is needed: without noise, `add_totals` sees every row above the cap in its count
     elif fit.magnitudes.any():
         lost_share = amounts.estimate_lost_share(fit.evaluation_cap)
     else:
@@ -113,7 +114,7 @@ def warn_of_total(table: Table, state: State, evaluation: Evaluation) -> Iterato
     min_factor, max_factor = _SETTLED_FACTORS
     is_settled = min_factor < fit.last_level_factor < max_factor
 
-    if not fit.magnitudes.any():
+    if not fit.magnitudes.any():  # the histogram of the training rows' amounts has no significant count
         detail = "Too few positive amounts were counted to estimate their scale."
         yield Notice("excess-noise", f"{subject} can be far off.", detail, "Use more rows or a larger ε.")
     elif high < 1 - _TOTAL_TOLERANCE or low > 1 + _TOTAL_TOLERANCE:

@@ -103,6 +103,8 @@ class AmountRounds:
         factors = {site: math.exp(np.clip(effect[0], *_SITE_EFFECT_LIMITS)) for site, effect in effects.items()}
         factor = factors[client] * len(factors) / sum(factors.values())  # relative to the mean over the sites
         amounts = Amounts.from_state(state)
+        # The fit divides each target by the mean amount, and subtracts `log_exposure` from each log prediction.
+        # Changing both divides targets and predictions by the same factor.
         return {
             **state,
             "amounts.description": np.array(amounts._replace(mean=factor * amounts.mean)),
@@ -142,7 +144,8 @@ class AmountRounds:
             return np.full(len(_WEIGHTS), LARGEST_CAP * mean)
         rows_per_noise = fit.rows / self._study.noise_at(planned.share)
         residual_cap = Amounts.from_state(state).choose_cap(mean, rows_per_noise, _NOISE_LIMITS)
-        # A cap of mean × share × rows_per_noise gives noise of that share of the total amount, ignoring `_WEIGHTS`.
+        # Ignoring `_WEIGHTS`, a sum's noise is cap × noise_sd, and the total amount is mean × rows. Choose the cap at
+        # which their ratio is the lower of `_NOISE_LIMITS`, but at least `_PREDICTION_CAP` times the mean.
         prediction_cap = mean * max(min(_NOISE_LIMITS) * rows_per_noise, _PREDICTION_CAP)
         return np.array([residual_cap, min(residual_cap, prediction_cap)])
 

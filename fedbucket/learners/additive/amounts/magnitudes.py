@@ -2,8 +2,9 @@
 
 An *amount* is a value of a non-negative target, such as a cost. A *cap* limits each amount before it is summed.
 
-The range rounds share their budget among all columns, and can lose the few positive values of a target that is mostly
-0. This round spends its budget on the target alone, so that the target's scale and the later caps have the right size.
+Earlier rounds estimate each numeric column's range. They share their privacy budget among those columns, so their noise
+can hide the few positive values of a target that is mostly 0. This round spends its budget on the target alone, so that
+the target's scale and the later caps have the right size.
 """
 
 import math
@@ -77,7 +78,7 @@ class Amounts(NamedTuple):
         # E[max(amount − cap, 0)] of a log-normal amount.
         excess = log_normal_mean * _NORMAL.cdf(log_sd - cap_z_score) - cap * _NORMAL.cdf(-cap_z_score)
         lost = max(self.positive_share * excess, 0.0)
-        return lost / (lost + max(self.mean, _TINY))
+        return lost / (lost + max(self.mean, _TINY))  # both per row; `mean` stands for the part that the cap keeps
 
     def choose_cap(self, mean: float, rows_per_noise: float, noise_limits: tuple[float, float]) -> float:
         """Return the cap on each amount that best balances a sum's noise against the bias from capping.
@@ -127,7 +128,8 @@ def denoise_magnitudes(total: Total) -> Floats:
 
 def describe_amounts(counts: Floats, rows: float, noise_sd: float) -> Amounts:
     """Describe the target of `rows` rows, from a histogram of its positive values with at least one occupied bin."""
-    # Fit a log-normal distribution through two upper quantiles: the top and the shoulder.
+    # Fit a log-normal distribution by solving log(quantile) = log_median + z·log_sd at two quantiles: the top and the
+    # shoulder. For example, if 1 % of the positive amounts lie above the top, 20 % lie above the shoulder.
     positives = float(counts.sum())
     share_above_top = float(np.clip(_TAIL_SDS * noise_sd / positives, *_TAIL_LIMITS))
     share_above_shoulder = min(2 * math.sqrt(share_above_top), _MAX_SHOULDER)

@@ -57,7 +57,7 @@ def build_basis(terms: list[Term], state: State, waves: Waves) -> Floats:
     amplitudes = frequencies**-waves.decay
     amplitudes *= math.sqrt(_SQUARED_NORM / (amplitudes @ amplitudes))
     for term, learned_range in zip(terms, marginals.ranges, strict=False):
-        if term.is_offset:
+        if term.is_offset:  # an exposure, such as the time under observation, takes part in no interaction
             continue
         shares = term.shares(marginals.mass)  # each node's share of the estimated rows
         if isinstance(term.column, Category):

@@ -138,7 +138,7 @@ class PairFit:
 
     def _row_shares_by_level(self, state: State, absent: tuple[str, ...] = ()) -> Floats:
         """Return the share of the rows to which each of `PairWeights.levels` applies. An absent site gets 0."""
-        if "fit.site_rows" not in state:
+        if "fit.site_rows" not in state:  # without site effects, one intercept applies to all rows
             return np.ones(1)
         rows = PairState(state).site_rows
         is_absent = [site in absent for site in self._study.sites]
@@ -158,9 +158,11 @@ class PairFit:
         slope = PairState(state).total_slope
 
         def estimate_curvature(variances: Floats, caution: float = 1.0) -> Floats:
-            # The clients divide each row by its length, so independent features would give slope × variance / length.
-            # The floor is a share of the total variance, about length², divided in the same way. The ridge adds its own
-            # curvature, `penalty`, and counting it twice shortens the step.
+            # The clients divide each row by its length, so an independent feature has the curvature
+            # slope × variance / length. To allow for correlated features, the variance is replaced by
+            #     _OVERLAP_FACTOR × variance + caution × _VARIANCE_FLOOR × length²,
+            # where length² is about the total variance of all features. The ridge adds its own curvature, `penalty`,
+            # and counting it twice shortens the step.
             return slope * (_OVERLAP_FACTOR * variances / length + caution * _VARIANCE_FLOOR * length) + 2 * penalty
 
         parts = self.sums.split(gradient.copy())

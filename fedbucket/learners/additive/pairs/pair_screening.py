@@ -99,14 +99,16 @@ def _estimate_gains(
     gradient = rotation.T @ gradient @ rotation
 
     product_variances = np.outer(variances, variances) * fit.candidates[np.ix_(sums.owners, sums.owners)]
-    # The clients scaled a typical row's features by `row_scale`. The small constants keep divisors above 0.
+    # The clients divided each row's features by their length, and multiplied them by √(1 − STATISTICS_SHARE).
+    # `row_scale` is the combined factor for a typical row. The small constants keep divisors above 0.
     mean_squared_length = max(product_variances.sum(), 1e-12)
     row_scale = math.sqrt((1 - STATISTICS_SHARE) / mean_squared_length)
     curvature = row_scale * slope * product_variances
     # The gradient's variance if there is no interaction: the sampling variance plus the privacy noise.
     null_variance = row_scale**2 * residual_squares * (product_variances + 1e-6) + total.noise_sd**2
-    # A Newton step gains in proportion to gradient² / curvature. A weight is 1 / curvature, times the share of the
-    # gradient's variance that a typical effect would cause. That effect's gradient is typical_weight × curvature.
+    # A Newton step gains in proportion to gradient² / curvature. Each squared gradient therefore gets the weight
+    #     (1 / curvature) × signal² / (signal² + null_variance),
+    # where signal = typical_weight × curvature is the gradient that a typical interaction would cause.
     weights = typical_weight**2 * curvature / ((typical_weight * curvature) ** 2 + null_variance)
 
     # Add up the directions of each pair of columns.

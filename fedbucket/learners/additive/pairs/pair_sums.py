@@ -143,7 +143,8 @@ class PairSums:
         features = [position.interpolate(matrix) for position, matrix in zip(positions, matrices, strict=False)]
         lengths = self.measure_lengths(state, _square_lengths(features))
         residuals, _ = _differentiate(self._table, self._target, scores, rows, state, THRESHOLD_FACTOR)
-        residuals *= math.sqrt(1 - LEVEL**2) * rows.weights / lengths  # the site's feature takes the rest of the norm
+        # A row's squared norm must not exceed 1. The site's feature takes LEVEL², and pairs and curves take the rest.
+        residuals *= math.sqrt(1 - LEVEL**2) * rows.weights / lengths
         level_residuals, _ = _differentiate(self._table, self._target, scores, rows, state, clipping=1.0)
         gradient = PairWeights(
             pairs=np.array([features[first].T @ (residuals[:, None] * features[second]) for first, second in pairs]),
@@ -156,7 +157,7 @@ class PairSums:
         """Return the norm of each row's fitted features. `squares` has each input's squared norm, shape (n, inputs)."""
         pair_scales, curve_scales = self.read_scales(state)
         first, second = read_pairs(state, len(self.terms)).T
-        # The squared norm has a floor, the columns' own features, and the pairs, whose inputs' squared norms multiply.
+        # A pair's features are the outer product of its two inputs' features, so their squared norms multiply.
         products = squares[:, first] * squares[:, second]
         return np.asarray(np.sqrt(_LENGTH_FLOOR**2 + squares @ curve_scales**2 + products @ pair_scales**2))
 
@@ -177,7 +178,9 @@ def _differentiate(
     targets = rows.values[target]
     if np.issubdtype(targets.dtype, np.integer):
         risks = class_probabilities(scores[:, None])[:, 1]
-        bound = np.maximum(risks, 1 - risks)  # does not depend on the class, so risks stay calibrated
+        # Divide by the largest residual that either class could give. That divisor does not depend on the row's class,
+        # so the expected residual is still 0 at the true risk, and the fitted risks stay calibrated.
+        bound = np.maximum(risks, 1 - risks)
         outcomes = (targets == 1).astype(np.float64)
         # The slope is risks × (1 − risks) / bound, which equals 1 − bound. Doubling scales it to 0…1.
         return (outcomes - risks) / bound, 2 * (1 - bound)
