@@ -73,7 +73,7 @@ def _to_rgb(image: "Image") -> "Image":
     if image.mode.startswith("I;16"):  # Pillow's own conversion would clip at 255
         values = np.asarray(image)
         grey = ((values.astype(np.uint32) + 128) // 257).astype(np.uint8)  # rounds 0–65,535 to 0–255
-        grey[values == image.info.get("transparency", -1)] = 255
+        grey[values == image.info.get("transparency", -1)] = 255  # the file may declare one grey value transparent
         return Image.fromarray(grey).convert("RGB")
     if not image.has_transparency_data:
         return image.convert("RGB")

@@ -210,9 +210,12 @@ class HeadLearner(SumLearner):
         eigenvalues, vectors = np.linalg.eigh(_unpack_triangle(total.values, self._width))
         eigenvalues = eigenvalues[-self._rank :]
         vectors = vectors[:, -self._rank :]  # shape (width, rank): those with the largest eigenvalues
-        noise_edge = total.noise_sd * math.sqrt(2 * self._width)  # the largest eigenvalue of noise alone
+        # The largest eigenvalue of noise alone is about 2·s·√width, where s = noise_sd / √2 is the standard deviation
+        # of an off-diagonal element after unpacking.
+        noise_edge = total.noise_sd * math.sqrt(2 * self._width)
         # Subtract the noise in quadrature. An eigenvalue below the noise's edge has no signal.
         signal = np.sqrt(np.maximum(eigenvalues, noise_edge) ** 2 - noise_edge**2)
+        # Each row has length 1, so all eigenvalues add up to `rows`, and their mean is rows / width.
         ridge = _NOISE_RIDGE * noise_edge + _ROW_RIDGE * rows / self._width
         # Each direction keeps the share √(ridge / (ridge + signal)), so one without signal is left as it is.
         damping = 1 - 1 / np.sqrt(1 + signal / ridge)
@@ -226,7 +229,8 @@ class HeadLearner(SumLearner):
         # One round's noise has the standard deviation noise_sd·√(rounds / fit_share). Summing the noise of all rounds
         # multiplies that by √rounds.
         noise = math.hypot(self.study.noise_sd, _SAMPLING_NOISE) * self.study.rounds / math.sqrt(self._fit_share)
-        # Momentum multiplies each gradient's total effect by 1 / (1 − momentum).
+        # Momentum multiplies each gradient's total effect by 1 / (1 − momentum), so a score ends up with the noise
+        # rate × noise / (1 − momentum). That equals `_SCORE_NOISE` at the rate 1 / noise_term.
         noise_term = noise / (_SCORE_NOISE * (1 - _MOMENTUM))
         # A smooth minimum of two limits on the rate: 1 / noise_term, and `_LARGEST_STEP` / rows.
         rate = 1 / (noise_term + rows / _LARGEST_STEP)

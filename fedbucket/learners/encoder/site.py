@@ -145,9 +145,9 @@ class EncoderSite(SumSite):
     def _embed_split(self) -> Split:
         """Return the training and held-out rows with their embeddings.
 
-        Without differential privacy, a held-out row that cannot be embedded moves to the training set, so that the
-        study's results count it among the excluded rows. With differential privacy the row stays held out. Otherwise a
-        file that is repaired during the study would contribute to both sets.
+        The study's results count a row that cannot be embedded as left out only if it is a training row. Without
+        differential privacy, such a held-out row therefore moves to the training set. With differential privacy the
+        row stays held out. Otherwise a file that is repaired during the study would contribute to both sets.
         """
         self._embedder.prepare()
         # Each use of `self.source` can list a bucket again. Use it once, so that the same version of an image

@@ -15,7 +15,7 @@ from fedbucket.learners.results.intervals import Estimate, estimate_from_sd
 from fedbucket.learners.sums.learner import State, Total
 from fedbucket.tables.rows.encoding import Floats
 
-_ERROR_EDGES = 2.0 ** (np.arange(47) / 2 - 4)  # the first round's bin edges, in standardised units
+_ERROR_EDGES = 2.0 ** (np.arange(47) / 2 - 4)  # the first round's standardised bin edges: 2⁻⁴ to 2¹⁹, by factors of √2
 # One weight for each of `ErrorMoments.sums`. Their squares add up to 1, which keeps a row's vector within norm 1.
 _WEIGHTS = np.sqrt([0.06, 0.1, 0.3, 0.44, 0.1])
 _DEFAULT_LIMIT = 3.0  # the clipping limit if the first round is void
@@ -126,9 +126,10 @@ def _find_limit(counts: Floats, noise_sd: float) -> float:
 
     cumulative = np.cumsum(counts[occupied[0] : last + 1])
     rows = cumulative[-1]
-    # Take the lowest edge that clips few enough rows, or a higher edge if its noise is still affordable.
+    # Bin i ends at edge i. `covering_bin` has the lowest edge that clips few enough rows. `affordable_bin` has the
+    # highest edge with noise_sd × edge² / rows ≤ `_AFFORDABLE_NOISE`.
     covering_bin = occupied[0] + int(np.argmax(cumulative >= (1 - _FEW_CLIPPED) * rows))
     affordable_bin = int(np.searchsorted(noise_sd * _ERROR_EDGES**2, _AFFORDABLE_NOISE * rows, "right")) - 1
-    # Never go beyond the last occupied bin, or the last edge.
+    # Take the higher of the two, but never go beyond the last occupied bin, or the last edge.
     limit_bin = min(max(covering_bin, affordable_bin), last, len(_ERROR_EDGES) - 1)
     return float(_ERROR_EDGES[limit_bin])

@@ -47,7 +47,7 @@ class RiskBins:
     def losses(self) -> Floats:
         """A typical log loss, by outcome. Within a bin, rows with the outcome tend to have the higher predictions."""
         losses = _log_losses_by_outcome(self._typical_logits)  # shape (2, bins, points)
-        likelihoods = np.exp(-losses)
+        likelihoods = np.exp(-losses)  # each outcome's predicted probability at each point: 1 − p and p
         return np.asarray(np.average(losses, axis=2, weights=likelihoods))
 
     @cached_property
@@ -67,6 +67,7 @@ class RiskBins:
 
     @cached_property
     def _typical_logits(self) -> Floats:
+        """Log-odds that stand in for the rows of each bin, shape (k + 1, points)."""
         inner_widths = self.widths[1:-1] if len(self.edges) > 1 else np.ones(1)
         # An open-ended bin is assumed to be a little narrower than its neighbour.
         lower_tail, upper_tail = np.clip(0.8 * inner_widths[[0, -1]], 0.05, _OUTER_SD)

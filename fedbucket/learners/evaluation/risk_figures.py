@@ -165,13 +165,16 @@ def _correct_for_ties(binned_auc: float, negatives: Floats, positives: Floats, w
     tied_pairs = np.clip(positives * negatives, 0, 1)
     row_shares = np.clip((positives + negatives) / 2, 0, 1)
     untied_pairs = max(1 - tied_pairs.sum(), _TINY)
+    # Ties add 0 to the overall D, so dividing it by the share of untied pairs gives the D of those pairs.
     d_between = float(np.clip((2 * binned_auc - 1) / untied_pairs, -1, 1))
     d_by_share = abs(d_between) * row_shares
     d_by_width = np.tanh(widths / 6)  # tanh keeps the D of a wide bin within 1
     d_within = np.sign(d_between) * np.minimum(d_by_share, d_by_width)
+    # The margins are half-widths of 95 % intervals of `d_within`. A fuller bin gets a wider margin, up to a limit that
+    # is about three times `d_by_width` for a narrow bin.
     d_margins = np.minimum(np.maximum(row_shares, _MIN_D_MARGIN), np.tanh(widths / 2))
     auc = binned_auc + float(tied_pairs @ d_within) / 2  # AUC = (1 + D) / 2
-    binning_sd = float(tied_pairs @ d_margins) / 2 / Z  # the margins are half-widths of 95 % intervals of `d_within`
+    binning_sd = float(tied_pairs @ d_margins) / 2 / Z  # Z converts a 95 % margin to a standard deviation
     return auc, binning_sd
 
 
@@ -205,7 +208,11 @@ def _predicted_over_observed(total: RiskCounts, counts: Floats, noise_variance: 
 def _shrink_offset(measured: Estimate | None, binning_sd: float) -> Estimate:
     """Return the correction to a sum that was computed from the bins' typical values.
 
-    The correction is the measured offset. Unless that offset is significant, it is shrunk towards 0.
+    The correction is the measured offset. Unless that offset is significant, it is shrunk towards 0, as the posterior
+    mean under a normal prior.
+
+    Args:
+        binning_sd: a cautious standard deviation of the sum's error if it is not corrected.
     """
     if measured is None:
         return estimate_from_sd(0.0, binning_sd)
@@ -218,6 +225,8 @@ def _shrink_offset(measured: Estimate | None, binning_sd: float) -> Estimate:
 
 
 def _compute_roc_curve(counts: Floats) -> tuple[tuple[float, float], ...]:
+    """Return the points (false positive rate, true positive rate) from counts of shape (2, bins), negatives first."""
+    # Lower the threshold bin by bin, starting at the highest risk.
     shares_above = np.cumsum(counts[:, ::-1], axis=1) / counts.sum(axis=1, keepdims=True).clip(_TINY)
     # Noised counts can be negative, so force the rates to lie in [0, 1] and never to decrease.
     rates = np.maximum.accumulate(np.clip(shares_above, 0, 1), axis=1)

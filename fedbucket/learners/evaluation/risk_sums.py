@@ -108,6 +108,8 @@ class RiskSums:
 
         rows = np.arange(len(risks))
         losses = -np.log(np.maximum(risks[rows, outcomes], MIN_PROBABILITY))
+        # `bins.losses[1, b]` is the typical loss in bin b for a row of the scored class, and `[0, b]` for another row.
+        # With more than two classes, a row's loss is compared with the bin of its own class's risk.
         if is_binary:
             loss_offsets = losses - bins.losses[outcomes, risk_bins[:, 1]]
             risk_offsets = risks[:, 1] - bins.risks[risk_bins[:, 1]]
@@ -176,8 +178,9 @@ def _find_reach(counts: Floats, noise_sd: float, bins: RiskBins) -> float:
     # A bin is occupied if its count exceeds four standard deviations of noise, plus a tolerance for rounding.
     # `counts` has the shape (outputs, 2, bins).
     is_occupied = counts.sum(axis=0) > 4 * noise_sd * math.sqrt(len(counts)) + 1e-3
-    # The largest possible loss in each bin, for rows without the outcome and for rows with it. The log loss of a very
-    # wrong prediction is about the magnitude of its log-odds.
+    # The log loss of a very wrong prediction is about the magnitude of its log-odds, and `GRID` has the bins' edges in
+    # log-odds. So a bin's worst loss is about its upper edge for a row without the outcome, and minus its lower edge
+    # for a row with it. `_LARGEST_LOSS` stands in for the missing edge of an outer bin.
     worst_losses = np.array([np.append(GRID, _LARGEST_LOSS), np.append(_LARGEST_LOSS, -GRID)])
     excess = np.where(is_occupied, worst_losses - bins.losses.max(axis=1, keepdims=True), 0.0)
     if len(counts) > 1:  # with more than two classes, only a row's own class has a loss

@@ -70,7 +70,9 @@ def add_totals(errors: Evaluation, total: Floats, noise_sd: float, cap: float, l
 
 
 def _estimate_ratio(predicted: Estimate, observed: Estimate, squares: Estimate, is_cut: bool) -> Estimate | str:
-    # Add one standard error, in case noise has lowered the sum of squares.
+    """Return predicted over observed, or why it is withheld. `is_cut` makes the interval start at 0."""
+    # Each amount varies around its prediction, so `squares`, which is Σ(prediction − amount)², estimates the sampling
+    # variance of the observed total. Add one standard error, in case noise has lowered that sum.
     sampling_variance = max(squares.value, 0.0) + squares.error
     observed_sd = math.sqrt(observed.error**2 + sampling_variance)
     ratio = divide_sums(predicted, estimate_from_sd(observed.value, observed_sd))

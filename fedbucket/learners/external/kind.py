@@ -50,6 +50,7 @@ class ExternalKind(TaskKind):
                 raise TaskError(f"{init}: train.untrained leaves no weight to train")
             metadata |= read_base(init.read_bytes())  # the digest of the model's frozen weights, if it has any
         elif self.settings.strategy.keeps_state and lacks_names and not untrained:
+            # The strategy has a server optimizer, which must skip running statistics such as batch norm's variances.
             notice = Notice(
                 "unchecked-weights",
                 f"the tensors of {init} have no names, so running statistics cannot be recognised",

@@ -89,7 +89,8 @@ def predictions(task: Task, module: Module, dataset: Dataset[Any], device: str) 
         sizes.append(probe.rows)
 
     with task.blamed("evaluation"):
-        # Mark the lists that have one entry per row in the first batch, so that `join_rows` concatenates them.
+        # Find the lists that have one entry per row, by comparing their lengths with the batches' sizes. Mark them in
+        # the first batch, so that `join_rows` concatenates them.
         outputs[0] = mark_row_lists(sizes, *outputs)
         targets[0] = mark_row_lists(sizes, *targets)
         if not count_rows(targets[0]) and batch_count > 1:

@@ -100,7 +100,8 @@ def personalize_module(
                 return
 
     global_loss = validate([tuner.start] * len(folds))
-    if choose_candidate(global_loss, losses()) is None:
+    # Fine-tuning runs as `choose_candidate` reads `losses()`, and stops once the candidates no longer improve.
+    if choose_candidate(global_loss, losses()) is None:  # no candidate beats the global model
         description = UNCHANGED
         weights = tuner.start
     load_into(module, global_model)  # restores the buffers

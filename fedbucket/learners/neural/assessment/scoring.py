@@ -144,7 +144,7 @@ def _score_with_own_metrics(task: Task, dataset: Dataset[Any], output: Any, targ
         with task.blamed("selecting rows"):  # not every output has one entry per row
             return task.metrics(*select_rows((_without_batch_means(output), target), mask))
 
-    if not count_rows(target):
+    if not count_rows(target):  # the targets cannot be divided into rows, so there is no jackknife
         return Scores(rows=len(cast(Sized, dataset)), metrics=_finite(measure(None)), partial=())
     return _jackknife(_find_examples(task, dataset, count_rows(target)), measure)
 
@@ -166,7 +166,7 @@ def _find_examples(task: Task, dataset: Dataset[Any], rows: int) -> torch.Tensor
         with task.blamed("data()"):
             sizes = [count_rows(batch.targets) for (batch,) in load_batches(task, dataset, batch_size=1)]
         if sum(sizes) == rows:
-            return torch.repeat_interleave(torch.tensor(sizes))
+            return torch.repeat_interleave(torch.tensor(sizes))  # the sizes [2, 1, 3] give [0, 0, 1, 2, 2, 2]
     return torch.arange(rows)
 
 

@@ -24,7 +24,8 @@ def evaluate_global_model(
     The count is exact here, and is noised before it is uploaded.
 
     Args:
-        uniforms: the source of the secret randomness that assigns each row to a slot.
+        uniforms: the source of the secret randomness that assigns each row to a *slot*, its position in the batches.
+            Rounding errors depend on that position, so for privacy it must not depend on the other rows.
     """
     settings = assignment.settings
     share = settings.metrics.share

@@ -1,6 +1,9 @@
 """Explain why a task cannot be trained, in terms of its data(), its model() and its data file.
 
 torch's errors mention only matrices, and the task's author needs to know which tensor is meant.
+
+Private training suppresses an error that a row causes, and uses a gradient of 0 instead, because a visible failure
+could reveal that row. Some checks therefore provoke such errors beforehand.
 """
 
 from collections.abc import Mapping
@@ -135,7 +138,7 @@ def _find_extreme_rows(inputs: Tensor) -> Tensor | None:
         return inputs[torch.cat([lowest_rows, highest_rows])]
     if is_integer:
         flat_positions = torch.stack([inputs.argmin(), inputs.argmax()])
-        return inputs[flat_positions // inputs[0].numel()]
+        return inputs[flat_positions // inputs[0].numel()]  # the examples that contain those two elements
     return None
 
 
@@ -207,7 +210,7 @@ def _describe_target_conflict(output: Tensor, targets: Tensor) -> str | None:
     """Return why cross entropy, the default loss, rejects the output or the targets; None if it accepts them."""
     if output.ndim < 2:
         return f"model() gives an output of shape {tuple(output.shape)}, expected one column per class; or add a loss()"
-    if targets.ndim != output.ndim - 1:
+    if targets.ndim != output.ndim - 1:  # only class indices are checked, and they lack the output's axis of classes
         return None
     if targets.is_floating_point():
         return (

@@ -7,6 +7,7 @@ when a person calls `check`, `approve` or `run`.
 With example-level privacy, training does not stop at a row whose gradient fails or is not finite. It uses zero instead:
 the row *counts as 0*. Without these checks, a broken task could thus spend its budget and learn nothing.
 
+Rows' gradients are either computed in vectorised batches, or one at a time by plain autograd: the *general path*.
 A *synthetic row* has the shapes of a real row, but made-up values. A *note* is a warning for the site's operator.
 """
 
@@ -115,6 +116,7 @@ def check_rows(task: Task, dataset: Dataset[Any], settings: FederationSettings, 
 
     with task.blamed("training"):
         inputs, targets = private_rows(task, sample, client.device, client.micro_batch)
+        # `slots` has the row at each position of the batches: here the rows in order, followed by padding.
         slots = np.arange(count_slots(len(sample)))
         slots[len(sample) :] = PADDING_SLOT
         clip_norm = 1.0

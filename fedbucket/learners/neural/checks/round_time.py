@@ -1,4 +1,9 @@
-"""Estimates a client's computing time per round, by timing a sample of its rows. Nothing is charged or sent."""
+"""Estimates a client's computing time per round, by timing a sample of its rows. Nothing is charged or sent.
+
+With example-level privacy, each row's gradient is clipped separately. The gradients are computed either one at a time,
+on the *general path*, or in batches. A position in those batches is a *slot*. The number of slots follows from the
+declared row count, and slots without a row hold padding.
+"""
 
 from collections.abc import Callable, Sized
 from dataclasses import dataclass
