@@ -51,7 +51,8 @@ def partial_likelihood(
 
     # Sum the hazard (S₀, column 0) and the hazard times the inputs (S₁) over each event's risk set.
     weighted = np.column_stack([hazards, hazards[:, None] * matrix])
-    # The slice drops the rows that were censored before the first event.
+    # Group the rows by the last event time at which they are at risk. The slice drops those censored before any event.
+    # A time's risk set is then its own rows and those of all later times: a cumulative sum from the end.
     by_last_time = _sum_by(times_at_risk, weighted, len(event_times) + 1)[1:]
     at_risk = np.cumsum(by_last_time[::-1], axis=0)[::-1]
     totals = at_risk[group] - departed[:, None] * sum_ties(weighted[event_rows])[group]
@@ -62,6 +63,7 @@ def partial_likelihood(
     increments = np.column_stack([np.ones(len(event_rows)), means]) / totals[:, :1]
     by_time = np.vstack([np.zeros(increments.shape[1]), np.cumsum(sum_ties(increments), axis=0)])
     cumulative = by_time[times_at_risk]
+    # At its own event time, a row is at risk only with the weight 1 − departed, so take back the rest.
     cumulative[event_rows] -= sum_ties(departed[:, None] * increments)[group]
     expected_events, expected_means = np.hsplit(hazards[:, None] * cumulative, [1])
 

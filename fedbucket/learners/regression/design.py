@@ -270,7 +270,8 @@ class Design:
     def _expand_in_plain_terms(self, standardise: Standardise) -> Floats:
         """Return the matrix whose columns write each standardised term as a linear combination of the plain terms.
 
-        The *plain* terms are the terms before `standardise` is applied to their factors.
+        The *plain* terms are the terms before `standardise` is applied to their factors. For example, the column of
+        (age − 50)/10 has 0.1 in the row of age, and −5 in the row of the intercept.
         """
         term_indices = {term: index for index, term in enumerate(self.terms)}
         transform = np.zeros((len(self.terms), len(self.terms)))
@@ -307,6 +308,7 @@ class Design:
             return column
         # A centre of 0 or less has no logarithm, so the scale stands in as the typical value.
         centre = column.centre if column.centre > 0 else column.scale
+        # The new scale is log(centre + scale) − log(centre).
         return column.model_copy(update={"centre": math.log(centre), "scale": math.log1p(column.scale / centre)})
 
     def _read_scalings(self, state: State) -> dict[str, tuple[float, float]]:

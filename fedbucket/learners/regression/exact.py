@@ -269,6 +269,7 @@ class ExactLearner(SumLearner):
             mean = starting_means[family]
             linear = families.link_of(family, mean)
             # The coefficients are still 0, so the first step must also fit this starting value of the linear predictor.
+            # Adding variance × unexplained to the residuals turns the Newton step into that weighted least-squares fit.
             unexplained = linear - offset
 
         variance = families.variance_of(family, mean)
@@ -314,7 +315,8 @@ class ExactLearner(SumLearner):
         if self._goodness_size:
             updates["model.goodness"] = sums.goodness
 
-        # Terms that are aliased from the start are collinear. If they become aliased later, the cause is separation.
+        # Terms that are aliased from the start are collinear. If they become aliased later, the cause is separation:
+        # the information weights each row by its fitted variance, which tends to 0 if the row is predicted perfectly.
         is_collinear = aliased.any() and (not fit.fitted_rounds or fit.status == FitStatus.COLLINEAR)
         if is_collinear:
             return updates | _status_tensor(FitStatus.COLLINEAR) | {"model.flagged": aliased.astype(np.float64)}
@@ -377,7 +379,10 @@ class ExactLearner(SumLearner):
         return np.where(aliased, float(reason), float(Withheld.GIVEN))
 
     def _invert(self, information: Floats) -> tuple[Floats, NDArray[np.bool_], int]:
-        """Return the pseudo-inverse over `_fitted_terms`, a mask of the aliased terms, and the rank."""
+        """Return the pseudo-inverse over `_fitted_terms`, a mask of the aliased terms, and the rank.
+
+        The matrix is first scaled to a unit diagonal, so that one threshold on the eigenvalues suits terms of any size.
+        """
         fitted_block = information[self._fitted_terms, self._fitted_terms]
         diagonal = np.diag(fitted_block)
         has_information = diagonal > _SINGULAR_EIGENVALUE * max(diagonal.max(), 1.0)

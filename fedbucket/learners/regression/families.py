@@ -83,6 +83,8 @@ def sum_goodness(family: Family, response: Floats, linear: Floats) -> Floats:
     # The deviance is twice the gap to a perfect (saturated) fit, whose `log_likelihood` is 0 except for counts.
     if family != "poisson":
         return np.array([likelihood, -2 * likelihood, pearson])
+    # For a count y, `log_likelihood` is y·log(mean) − mean, without the constant −log(y!). The saturated fit has
+    # mean = y. A count of 0 adds nothing to either of the sums below.
     counts, repeats = np.unique(response[response > 0], return_counts=True)
     log_factorials = repeats @ np.array([math.lgamma(min(count, _LARGEST_COUNT) + 1) for count in counts.tolist()])
     saturated_likelihood = repeats @ (counts * np.log(counts) - counts)

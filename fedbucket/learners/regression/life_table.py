@@ -118,6 +118,8 @@ class LifeTable:
         cumulative_hazard = 0.0
         gradient = np.zeros(len(counts))  # the derivative of the cumulative hazard with respect to each count
         count_variances = np.maximum(counts, 0) + noise_sd**2  # a Poisson count's variance, plus the noise
+        # The first `intervals` cells are events, and cell `intervals + k` has the exits at `grid[k]`. A row survives
+        # an interval if its event is in a later interval, or if it exits at the interval's end or later.
         cells = np.arange(len(counts))
         for interval, time in enumerate(self.grid[1:].tolist()):
             is_later_event = (cells > interval) & (cells < intervals)

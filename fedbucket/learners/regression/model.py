@@ -114,10 +114,12 @@ class RegressionModel:
         """
         fit = ClippedState(self.state)
         is_site = self.design.is_intercept[1:]  # a mask over the slopes: all terms after the overall intercept
-        # `late_information` is the whitened information, summed over all rows in each of the fit's last rounds.
-        expected_information = fit.tally.rounds * fit.scale.rows  # `tally.rounds` counts those rounds
+        # The fit has learned a linear map, `whitening`, under which the mean information per row is about the identity.
+        # `late_information` sums that whitened information over all rows, and over the last `tally.rounds` rounds.
+        expected_information = fit.tally.rounds * fit.scale.rows
         eigenvalues, eigenvectors = np.linalg.eigh(fit.late_information / max(expected_information, 1.0))
-        # Row i of `errors` expresses slope i's estimation error as a linear combination of independent errors.
+        # errors·errorsᵀ is the slopes' block of the inverse information, which is proportional to their covariance.
+        # So row i of `errors` expresses slope i's estimation error as a linear combination of independent errors.
         errors = fit.whitening.T[: len(is_site)] @ eigenvectors / np.sqrt(np.maximum(eigenvalues, _MIN_INFORMATION))
 
         site_basis, _ = np.linalg.qr(errors[is_site].T)  # shape (parameters, site effects)
@@ -139,6 +141,7 @@ class RegressionModel:
         if self.table.survival:
             parameters -= 1  # Cox's model has no intercept
         if self.table.family == "gaussian":
+            # Both equal the residual sum of squares. Convert it from the standardised target to the target's own units.
             deviance = pearson = deviance * self.tensors.target_scale**2
             if not 0 < deviance < math.inf:
                 return None

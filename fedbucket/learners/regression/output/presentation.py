@@ -118,7 +118,8 @@ def _warn_if_unadjusted(terms: TermTable) -> Iterator[Notice]:
 def _describe_uninformative_sites(terms: TermTable) -> Iterator[str]:
     """Yield a sentence on the sites that added nothing to the estimates.
 
-    Only site effects or per-site results can reveal such sites.
+    Only per-site results or site effects can reveal such sites. With site effects, such a site's intercept cannot be
+    estimated, and is absent from the coefficients. For the reference site, that is the model's overall intercept.
     """
     design = terms.design
     estimates = terms.estimates

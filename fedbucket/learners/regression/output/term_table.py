@@ -111,7 +111,7 @@ class TermTable:
         spread = self.estimates.spreads.get(name, 1.0)
         column = self.design.inputs[name]
         if isinstance(column, Numeric) and column.centre == 0 and column.scale == 1:
-            # This is how `new` declares a rare 0/1 input. Its spread is small, but it only changes by a whole unit.
+            # This is how `fedbucket new` declares a rare 0/1 input. Its spread is small, but it can only change by 1.
             spread = max(spread, 1.0)
         if isinstance(column, Date):
             if spread > _DAYS_PER_QUARTER:
@@ -119,7 +119,7 @@ class TermTable:
             return EffectUnit(7.0, "per week")
         if 0.1 <= spread < 5:
             size = 1.0
-        else:  # the power of ten of the leading digit of twice the spread
+        else:  # the largest power of ten up to twice the spread: a spread of 7 gives 10, and 0.03 gives 0.01
             size = 10.0 ** -decimals_for(2 * spread)
         amount = format_number(size, decimals_for(size))
         unit = self.names.unit(name)

@@ -59,8 +59,8 @@ def _update_version(content: dict[str, Any], section: dict[str, Any], changed: C
     model = content["table"]["model"]
     has_default_version = section["version"] == 2 and f"table.{model}.version" not in changed
     if section.get("site_effects") == AUTO and not is_private and has_default_version:
-        # The draft was checked on pilot data. In the members' data, an input may be constant within sites. This version
-        # then withholds that term instead of failing.
+        # The draft was checked only on pilot data. In the members' data, an input may be constant within sites, and so
+        # collinear with the sites' intercepts. This version then gives no estimate for that input, instead of failing.
         section["version"] = WITHHOLDING_VERSION
 
 

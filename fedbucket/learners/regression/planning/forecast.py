@@ -165,6 +165,7 @@ def _list_remedies(settings: FederationSettings, fit: PlannedFit, unit: str) -> 
     yield f"about {needed_rows:,.0f} {unit}s"
 
     clients = len(settings.client)
+    # Under secure aggregation, the sites divide the noise among them: the more must answer, the less each one adds.
     could_share_more_noise = settings.secure_aggregation is None or settings.round.quorum < clients
     if clients > 2 and could_share_more_noise:  # with two sites, each could subtract its own part from the sum
         yield "secure aggregation with all sites required"

@@ -136,8 +136,8 @@ class RegressionRequest(RegressionSpecification, ModelRequest):
         adjusts_for_site = table.survival is not None or self.site_effects is not False
         is_exact_fit = not request.private and not table.has_only_curves
         if is_exact_fit and adjusts_for_site:
-            # Without data, an input that is constant within sites cannot be detected. So select the version of the
-            # method that gives no estimate for such a term, instead of failing.
+            # Adjusting for site makes an input inestimable if it is constant within sites, which only data can show. So
+            # select the version of the method that gives no estimate for such a term, instead of failing.
             table = change_section(table, version=WITHHOLDING_VERSION)
         table = _propose_site_effects(table, request)
         return self.adapt_to_roster(table, {_ANY_SITE: 1}, request.private)
@@ -377,7 +377,8 @@ def _adapt_files(
     numeric_outcomes = {name for name in (request.time, request.exposure) if name and name != target}
     for name, column in columns.items():
         column.pop("missing", None)  # proposed for a prediction; a regression leaves out rows with missing values
-        # A 0/1 column with a rare value is proposed as a number. Fix its scale, so that it needs no range rounds.
+        # A 0/1 column with a rare value is proposed as a number. Fix its centre and scale, which a private study
+        # would otherwise have to estimate in extra rounds.
         if column["kind"] == "numeric" and name != target and file_survey.is_flag(sites, name):
             column |= {"centre": 0, "scale": 1}
     columns |= {name: sites.describe_number(name) for name in numeric_outcomes}

@@ -90,7 +90,8 @@ def counts_disagree(table: Table, state: State) -> bool:
     if flow is None or not first_count:  # the round of the totals was void
         return False
     # The state does not record the noise of the totals round, so derive an upper bound. Noise scales with 1/√budget.
-    # The count of incomplete rows spent at most the fit's whole budget, and `first_count` spent a known share of it.
+    # The count of incomplete rows spent at most the fit's whole budget, and `first_count` spent the share
+    # _TOTALS_SHARE / _TOTALS_PARTS of it. The ratio of their noise is therefore at most 1/√share.
     first_sd = flow["incomplete"].error * np.sqrt(_TOTALS_PARTS / _TOTALS_SHARE)
     return bool(abs(first_count - flow["used"].value) > _DISAGREEMENT_SDS * np.hypot(first_sd, flow["used"].error))
 
@@ -166,8 +167,10 @@ class ClippedLearner(SumLearner):
     def _list_stages(self) -> Iterator[tuple[Stage, SumRound]]:
         """Yield each round's stage, with the length of its sum and its share of the privacy budget."""
         sums = self._sums
+        # If the totals round also counts outliers, the totals get only `sums.totals_share` of that round's budget.
+        # Enlarge the round, so that the totals still get `_TOTALS_SHARE` of the fit's budget.
         totals_share = self._fit_share * _TOTALS_SHARE / sums.totals_share
-        # The totals round costs more if it also counts outliers. The later shares shrink to fill the remaining budget.
+        # The later stages' shares add up to 1 − _TOTALS_SHARE. Multiplied by `rest`, they add up to what is left.
         rest = (self._fit_share - totals_share) / (1 - _TOTALS_SHARE)
         for share in self._ranges.shares[: self._table.range_rounds]:
             yield "ranges", SumRound("ranges", self._ranges.size, share)
@@ -252,8 +255,8 @@ class ClippedLearner(SumLearner):
 def _choose_centre_and_scale(quantiles: Floats) -> tuple[float, float]:
     """Return the median and a scale from a column's `_QUANTILES`.
 
-    When in doubt, the scale is chosen small. The next round widens a scale that is too small, but nothing repairs a
-    scale that is far too large.
+    When in doubt, the scale is chosen small. A scale that is too small makes many values look like outliers, and is
+    widened once the totals round has counted those. Nothing repairs a scale that is far too large.
     """
     least, low, median, high, most = quantiles
     central_spread = max((high - low) / 2, _MIN_SPREAD * abs(median))

@@ -119,8 +119,10 @@ def _has_lost_information(fit: ClippedState) -> bool:
 def _has_clipped_events(design: Design, fit: ClippedState, bread: Floats, to_terms: Floats) -> NDArray[np.bool_]:
     """Mark the levels with so few events that each event's score is close to being clipped.
 
-    A level is also marked if its reference level has that few events. The whitened score of such an event is about
-    √(rows × the term's model-based variance).
+    The whitened scores' squares add up to about `rows` in each direction. In the direction of a level with only k
+    events, those events supply most of that sum: about rows / k each. The level's coefficient has a model-based
+    variance of about 1 / k, so an event's whitened score is about √(rows × variance). Few events in the reference level
+    raise that variance too, and so also mark the level.
     """
     # bread·whitening applies the inverse information, which is the model-based covariance of the parameters.
     variances = np.diag(bread @ fit.whitening @ to_terms.T)

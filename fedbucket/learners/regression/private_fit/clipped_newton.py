@@ -15,6 +15,10 @@ A *point* is a vector of parameters: the slopes, followed by the pieces' interce
 The *whitening* is a linear map, learned so that the whitened information is about `rows` times the identity.
 *Squeezing* scales the whitened scores down along heavy-tailed terms before clipping, and is undone after summing.
 
+The information is sent with its off-diagonal elements multiplied by √2 (`pack_symmetric`). Noise of standard deviation
+sd therefore adds a random symmetric matrix with sd/√2 off its diagonal. By Wigner's semicircle law, that matrix's
+largest eigenvalue is about sd·√(2·parameters). Several limits below are derived from this.
+
 The constants are heuristics. They affect the fit's accuracy, but not its privacy.
 """
 
@@ -142,7 +146,8 @@ class ClippedNewton:
     def start(self, state: State, total: Total) -> dict[str, Floats]:
         """Return the intercept-only model and a first whitening, from the totals."""
         sums = self.sums
-        totals, outliers = np.split(total.values, [1 + 2 * sums.pieces])  # `pieces` is the number of intercepts
+        # The layout is the row count, each piece's responses, each piece's exposures, and then the counts of outliers.
+        totals, outliers = np.split(total.values, [1 + 2 * sums.pieces])
         factor = np.sqrt(3 / sums.totals_share)  # `sum_totals` divided each of its three totals by this factor
         sd = factor * total.noise_sd
         totals = factor * totals
@@ -308,7 +313,8 @@ class ClippedNewton:
         inverse = (eigenvectors / floored_eigenvalues) @ eigenvectors.T
         step = self._limit_step(fit, fit.whitening, inverse @ fit.late_score / rounds)
 
-        # For `means`, get each term's weighted sum by adding up the intercepts' columns of the unwhitened information.
+        # The unwhitened information is Σ variance·x·xᵀ, and the intercepts' indicators in x add up to 1. So the sum of
+        # the intercepts' columns is Σ variance·x, the weighted sum of each term that `means` needs.
         unwhitened_vectors = np.linalg.solve(fit.whitening, eigenvectors)  # shape (parameters, eigenvectors)
         slopes = self.sums.slopes
         term_sums = (unwhitened_vectors * floored_eigenvalues) @ unwhitened_vectors[slopes:].sum(axis=0)
@@ -393,6 +399,7 @@ class ClippedNewton:
             if is_main_effect and spread > 1:
                 widenings[term[0].column] = spread
 
+        # The outliers were counted in the old scales. A term shrinks by the widening of each input that it multiplies.
         divisors = np.ones(len(numeric_terms))
         for index, term in enumerate(numeric_terms):
             divisors[index] = math.prod(widenings.get(factor.column, 1.0) for factor in term)
@@ -403,7 +410,10 @@ class ClippedNewton:
 
     @cached_property
     def _damping(self) -> Floats:
-        """The curvature that is added for differences between the pieces' intercepts."""
+        """The curvature that is added for differences between the pieces' intercepts, shape (parameters, parameters).
+
+        `centring` subtracts the intercepts' mean, so a common shift of all intercepts is not damped. Nor are slopes.
+        """
         centring = np.eye(self.sums.pieces) - 1 / self.sums.pieces
         return np.pad(_PIECE_DAMPING * self.noise_sd * centring, (self.sums.slopes, 0))
 
@@ -497,5 +507,5 @@ def _read_histogram(histogram: Total) -> tuple[float, float]:
     largest_norm = EDGES[top] * 2**doublings_above_edge
 
     squares_at_edges = np.where(is_plausible, counts, 0.0) * EDGES**2
-    squares = squares_at_edges[: top + 1].sum() / np.sqrt(2)  # at the bins' geometric centres
+    squares = squares_at_edges[: top + 1].sum() / np.sqrt(2)  # a bin's centre² is its upper edge² / √2
     return float(largest_norm), float(squares)

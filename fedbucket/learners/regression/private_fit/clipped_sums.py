@@ -13,7 +13,8 @@ The parameters are the slopes, followed by one intercept per *piece*. A GLM has 
 piece per interval of the time grid, and is fitted as a Poisson model with one count per interval. Arrays are
 transposed: each row of the table is a column.
 
-Products with the parent's tensors are summed in a fixed order, so a unit's result does not depend on its position.
+Products with the tensors of the coordinator (the *parent*) are summed in a fixed order. If their rounding depended on a
+unit's position in the table, adding one unit could change what the others contribute, and so exceed the norm bound.
 """
 
 from collections.abc import Iterator
@@ -211,6 +212,7 @@ class ClippedSums:
         if table.survival is not None:
             ends = np.array([0.0, *table.survival.grid])
             times = rows.values[table.survival.time]
+            # An event counts in the piece in which the row's follow-up ends. An event after the grid matches no piece.
             last_piece = np.maximum(np.searchsorted(ends, times) - 1, 0)
             is_last = last_piece == np.arange(self.pieces)[:, None]
             time_at_risk = np.clip(times - ends[:-1, None], 0, np.diff(ends)[:, None])
