@@ -63,6 +63,7 @@ def _find_problem(site_model: RegressionModel, index: int) -> str | None:
     has_variance = variance > _MIN_VARIANCE
     if site_model.status == FitStatus.TOO_FEW_ROWS or not has_variance:
         return "too few rows"
+    # `accepted_coefficients` is where the last Newton step started.
     step = abs(fit.coefficients[index] - fit.accepted_coefficients[index])
     has_settled = step < _LARGEST_STEP and variance < _LARGEST_ERROR**2 and not fit.flagged[index]
     if site_model.status == FitStatus.CONVERGED or has_settled:

@@ -47,7 +47,7 @@ def estimate_share(counted: Estimate, others: Estimate) -> Estimate | None:
     noise_sd = math.hypot(counted.error, others.error)
     if rows < 0.5 or rows <= MIN_CLARITY * noise_sd:
         return None
-    # A share is reported only if its noisy divisor is large enough. Widen the interval to allow for that selection.
+    # The check above favours cases in which noise has raised `rows`. Widen the interval to allow for that selection.
     selection_factor = find_selection_factor(rows / noise_sd) if noise_sd else 1.0
     hits_variance = (selection_factor * counted.error) ** 2
     rows_variance = (selection_factor * noise_sd) ** 2
@@ -87,7 +87,10 @@ def estimate_event_ratio(observed: Estimate, expected: Estimate, rows: float) ->
     events_low, events_high = _find_count_limits(events, observed.error, rows)
 
     # The limits are the roots of (events − ratio·divisor)² = (the count's margin)² + ratio²·(the divisor's margin)².
-    # Each term below is estimate² − margin². The divisor's terms are also divided by divisor².
+    # A margin is the distance from an estimate to one of its limits. The ratio's lower limit uses the count's lower and
+    # the divisor's upper limit, and vice versa. With x = ratio·divisor, the equation becomes
+    # divisor_term·x² − 2·events·x + events_term = 0. Each term is estimate² − margin² = limit·(2·estimate − limit), and
+    # the divisor's terms are also divided by divisor². `low` is the smaller root in x, and `high` the larger one.
     events_low_term = events_low * (2 * events - events_low)
     events_high_term = events_high * (2 * events - events_high)
     divisor_low_term = divisor_low / divisor * (2 - divisor_low / divisor)

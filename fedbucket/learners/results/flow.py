@@ -153,8 +153,8 @@ def add_counts(counts: Iterable[Estimate]) -> Estimate:
 def _undo_clipping(count: Estimate) -> float:
     """Recover a count that was raised to 0, from the upper end of its interval.
 
-    `Estimate.within` keeps that end at least one standard error above 0. So the result is never below (1 − Z) standard
-    errors, even if the original count was.
+    That end is normally the original count plus Z standard errors. But `Estimate.within` keeps it at least one standard
+    error above 0. So the result is never below (1 − Z) standard errors, even if the original count was.
     """
     if count.value > 0:
         return count.value

@@ -167,6 +167,7 @@ def format_count(count: Estimate, with_margin: bool = False, most: float = math.
     margin = max(margin, 1.0)
     low, high = count.ends
     may_be_zero = low < 0.5
+    # Also give the interval if the text would imply a negative count, as "15 ± 20" does.
     shows_range = may_be_zero or (with_margin and round_count(count) < margin)
     if shows_range:
         return f"{max(math.floor(low), 0):,} to {math.ceil(min(high, most)):,}"

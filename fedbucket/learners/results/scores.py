@@ -90,6 +90,7 @@ def is_error(metric: str) -> bool:
     words = {word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", metric)}
     if metric.lower().startswith("false"):  # as in "false_negative_rate", where "negative" is a class and not a sign
         return True
+    # A negated loss, such as "neg_log_loss", is better if higher. A negative log-likelihood is itself a loss.
     if words & {"neg", "negative"}:
         return bool(words & {"likelihood", "loglikelihood", "loglik"})
     return bool(words & _ERROR_METRIC_WORDS or _ERROR_METRIC_PATTERN.search(metric.lower()))

@@ -156,6 +156,7 @@ def _level_bins(study: Counting, name: str, overall: Histograms) -> dict[str, li
     """Map each line's label to the bins of a category that it covers.
 
     A level whose name came from the data, and whose count is below the privacy threshold, goes into the "other" line.
+    Such a name is listed only if enough persons have it, so showing it could reveal that one of them is present.
     """
     table = study.table
     counts = overall[name].counts
@@ -183,6 +184,7 @@ def _find_unlisted_line(study: Counting, name: str, levels: Mapping[str, list[in
     column = study.table.columns[name]
     assert isinstance(column, Category), "only a category has levels"
     for index, bins in enumerate(levels.values()):
+        # The bin after the listed levels counts the unlisted values.
         if bins == [len(column.levels)]:
             return index
     return None

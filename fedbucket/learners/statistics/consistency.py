@@ -33,8 +33,11 @@ class Count(NamedTuple):
 def estimate_count(histogram: Floats, bins: Sequence[int], noise_sd: float, size: Estimate) -> Count:
     """Return the best linear unbiased estimate of the rows in some bins. `size` estimates the rows in all bins.
 
-    The bins' deviations from the histogram's mean are independent of every column's total. They are therefore also
-    independent of `size`, which is estimated from those totals.
+    Every column's histogram counts the same rows. `size` pools their totals, and so is less noisy than this histogram's
+    own total. The difference between the two is spread evenly over the bins.
+
+    All bins have independent Gaussian noise of equal variance. Their deviations from the histogram's mean are therefore
+    independent of every column's total, and so of `size`.
     """
     raw_count = float(histogram[list(bins)].sum())
     bin_share = len(bins) / len(histogram) if noise_sd else 0.0  # an exact count needs no adjustment
@@ -119,7 +122,11 @@ def _project_table(values: Floats, sizes: Floats, is_used: NDArray[np.bool_]) ->
 
 
 def _project_cells(cells: Floats, level_totals: Floats, group_totals: Floats) -> Floats:
-    """Return the nearest non-negative cells with these margins, by coordinate ascent on the dual problem."""
+    """Return the nearest non-negative cells with these margins, by coordinate ascent on the dual problem.
+
+    The solution has the form max(cell + its level's shift + its group's shift, 0). The two sets of shifts are fitted in
+    turn, each to match its own totals.
+    """
     group_shifts = np.zeros(len(group_totals))
     for _ in range(_MAX_ITERATIONS):
         level_shifts = _find_shifts(cells + group_shifts, level_totals)
@@ -132,7 +139,10 @@ def _project_cells(cells: Floats, level_totals: Floats, group_totals: Floats) ->
 
 
 def _find_shifts(rows: Floats, totals: Floats) -> Floats:
-    """Return for each row the shift after which its positive values add up to its total."""
+    """Return for each row the shift after which its positive values add up to its total.
+
+    For example, [5, 3, −2] with the total 6 gets the shift −1, because 4 + 2 = 6.
+    """
     descending = -np.sort(-rows, axis=1)
     # Column k − 1 has the shift at which the k largest values add up to the total. The positive values add up to at
     # least as much, so no such shift is too small, and the smallest one is the answer.

@@ -75,7 +75,8 @@ class HistogramLearner(SumLearner):
         histograms = {}
         for name, counts in zip(self._columns, column_counts, strict=True):
             edges = np.empty(0)
-            if name in padded_edges:  # drop the padding, and its empty bins
+            if name in padded_edges:
+                # The last edge is repeated as padding: drop the repeats, and the bins between them.
                 edges = np.unique(padded_edges[name])
                 # The last two counts are the values from the last edge on, and the missing values.
                 counts = np.append(counts[: len(edges)], counts[-2:])

@@ -1,6 +1,7 @@
 """Choose the bin edges of the histograms that a statistics study counts in its last round.
 
-The argument `learned` is a column's expected distribution, usually an estimate from the range rounds.
+The argument `learned` is a column's expected distribution, usually an estimate from the earlier rounds that locate
+each column's values (the *range rounds*).
 """
 
 import math
@@ -31,6 +32,7 @@ def round_edges(column: Numeric | Date, low: float, high: float, bins: int = BIN
     step = round_between(0.6 * width, 1.5 * width)  # a round number near the width
     if isinstance(column, Date):
         step = max(1.0, float(round(step)))
+    # From the last multiple of `step` at or below `low`, to the first one above `high`.
     multiples = range(math.floor(low / step), math.floor(high / step) + 2)
     # Rounding to 15 digits removes floating-point error, as in 3 × 0.1 = 0.30000000000000004.
     return np.array([float(f"{step * multiple:.15g}") for multiple in multiples])

@@ -121,6 +121,7 @@ class ExactStatisticsLearner(HistogramLearner):
         sizes, sums, squares = np.moveaxis(narrow(digits).reshape(*self._shape, 3), -1, 0)
         shifts = sums / np.maximum(sizes, 1)
         means = previous.moments[..., 1] + shifts
+        # Recentre the squares on the new means: Σ (deviation − shift)² = squares − sums·shift.
         moments = np.stack([sizes, means, squares - sums * shifts], axis=-1)
 
         brackets = previous.brackets.copy()
@@ -151,6 +152,7 @@ class ExactStatisticsLearner(HistogramLearner):
     def _choose_edges(self, brackets: Floats) -> Floats:
         """Return equal bins over the agreed range, or from the first to the last quantile of all rows."""
         edges = []
+        # Row set 0 is all rows. `by_quantile[q, side]` brackets the value below (side 0) or above (side 1) quantile q.
         for column, by_quantile in zip(self._numeric.values(), brackets[0], strict=True):
             if column.range is not None:
                 edges.append(agreed_edges(column))
@@ -187,8 +189,8 @@ def _interpolate(brackets: Floats, fraction: float) -> Figure:
     first, second = np.array([(neighbour.value, *neighbour.ends) for neighbour in neighbours])
     value, low, high = (first + fraction * (second - first)).tolist()
     quantile = estimate_from_bounds(value, low, high)
-    # Report a negligibly narrow interval as exact. The 1e-290 is for a bracket around 0, whose relative width stays
-    # large.
+    # Report a negligibly narrow interval as exact. A bracket around 0 is never narrow relative to its own ends, so it
+    # needs the absolute tolerance of 1e-290.
     if high - low <= _EXACT_WIDTH * np.abs(brackets).max() + 1e-290:
         return quantile.model_copy(update={"error": 0.0})
     return quantile

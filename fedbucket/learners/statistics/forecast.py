@@ -33,7 +33,8 @@ def forecast_margins(settings: FederationSettings) -> Forecast:
     by = table.baseline.by if table.baseline else None  # the column that defines the groups
     group_factor = 1.0
     if by is not None:
-        # A group has 1 / levels of the rows, and 1 / √groups of the noise in a count over all groups.
+        # A group has 1 / levels of the rows, and 1 / √groups of the noise in a count over all groups. `groups`
+        # can exceed `levels`, because it may include a group for the values that the schema does not list.
         group_factor = len(table.included_levels(by)) / math.sqrt(len(learner.groups))
         margin_points["in groups of equal size"] = margin_points["overall"] * group_factor
     if table.per_site:

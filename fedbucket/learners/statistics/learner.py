@@ -50,6 +50,7 @@ class StatisticsLearner(HistogramLearner):
 
     @property
     def count_scale(self) -> float:
+        # The sites divide their sums by `_row_norm`, and a count over all groups adds up one noised count per group.
         return self._row_norm * math.sqrt(len(self.groups))
 
     @cached_property
@@ -185,6 +186,7 @@ class StatisticsLearner(HistogramLearner):
         """
         if name not in learned:
             return agreed_edges(self._numeric[name])
+        # At each end, leave about as many rows outside the bins as the noise of the last range round could hide.
         noise_sd = math.sqrt(len(self._columns)) * self.study.noise_at(self._ranges.shares[-1])
         tail_share = float(np.clip(noise_sd / learned[name].mass.sum(), *_TAIL_LIMITS))
         low, high = learned[name].quantiles(np.array([tail_share, 1 - tail_share])).tolist()

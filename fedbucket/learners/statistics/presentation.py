@@ -141,7 +141,8 @@ def _state_answer(table: TableOne) -> Answer:
         size_low, _ = size.ends
         if size_low >= 0.5:  # the group clearly has a row
             groups.append(level)
-    # State no share if persons are protected: a person can then be divided between the groups.
+    # If privacy protects persons, each of a person's k rows counts as 1/k, and those rows may lie in different groups.
+    # A group's size is then not a number of persons, so state no share.
     is_divided = names.settings.protects_persons
     is_precise = margin_of(total) < _PRECISE_MARGIN * total.value
     if baseline.by and len(groups) == 2 and is_precise and not is_divided:

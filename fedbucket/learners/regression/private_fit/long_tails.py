@@ -1,8 +1,9 @@
 """How version 3 of a private regression allows for a long tail in its response. This costs no further budget.
 
-The sites clip each unit's *score*, the gradient of its log-likelihood. `ClippedNewton`, which calls this module,
-chooses the clipping threshold from a noised histogram of the score norms. The docstring of `clipped_newton` defines the
-whitening, the meat, and the early and late rounds. A *level* is one value of a categorical input.
+The sites clip the *score* of each *unit* (a row or a person): the gradient of its log-likelihood. `ClippedNewton`,
+which calls this module, chooses the clipping threshold from a noised histogram of the score norms. The *whitening* is a
+linear map that decorrelates the scores, and the *meat* is Σ score·scoreᵀ. *Early* rounds approach the solution, and
+*late* rounds are averaged into the estimate. A *level* is one value of a categorical input.
 
 A long tail spreads over histogram bins whose counts are each smaller than the noise. A threshold that follows only the
 visible bins would clip the tail, which shifts the estimates and also narrows their intervals. So the tail's end is
@@ -79,7 +80,11 @@ class _FittedResponse:
 
     @cached_property
     def _intercept_information(self) -> Floats:
-        """The intercept's row of the mean information: each term's mean, times the rows' mean variance."""
+        """The intercept's row of the mean information: each term's mean, times the rows' mean variance.
+
+        The whitening W is learned so that W·information·Wᵀ is the identity, which gives information = (WᵀW)⁻¹. The
+        intercept is the last parameter. Its term is always 1, so the row's last element is the mean variance itself.
+        """
         whitening = ClippedState(self.state).whitening
         return np.asarray(np.linalg.inv(whitening.T @ whitening)[-1])
 
@@ -121,8 +126,9 @@ class LongTail(_FittedResponse):
     def least_threshold(self) -> float:
         """The threshold below which clipping would bias every term.
 
-        The clipped units are extrapolated as a Pareto tail of index 2. That tail ends at the norm that only one unit is
-        expected to exceed, or at the largest norm that the agreed bound allows.
+        The clipped units are extrapolated as a Pareto tail of index 2. If k units exceed the early threshold t, then
+        k·(t/x)² exceed x. That tail ends at t·√k, which only one unit is expected to exceed, or at the largest norm
+        that the agreed bound allows.
         """
         extrapolated = self._early_threshold * np.sqrt(self._clearly_clipped)
         at_tail_end = _THRESHOLD_SHARE * self._largest_residual * self._norm_per_residual
@@ -138,7 +144,8 @@ class LongTail(_FittedResponse):
         jumps = np.where(design.has_number, 0.0, np.diag(design.from_balanced()))[1:]
         whitened_jumps = ClippedState(self.state).whitening[:, :-1] * jumps  # shape (parameters, slopes)
         # A jump is the change in a balanced term when its indicator goes from 0 to 1. For a level with a share p of the
-        # rows, the squared whitened jump is 1/(p(1 − p)). Subtracting 3 approximates the level's leverage, (1 − p)/p.
+        # rows, the squared whitened jump is 1/(p(1 − p)). Subtracting 3 approximates the level's leverage, (1 − p)/p:
+        # it is exact at p = ½, and about 1 too low for a rare level. All of these are in units of 1 / variance.
         leverages = np.square(whitened_jumps).sum(axis=0) - 3 / self._variance
         norms = self._largest_residual * np.sqrt(np.maximum(leverages, 0))
         return np.asarray(np.maximum(norms / threshold - _FULLY_COUNTED, 0))

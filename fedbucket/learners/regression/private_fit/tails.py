@@ -12,7 +12,8 @@ from numpy.typing import NDArray
 
 from fedbucket.tables.rows.encoding import Floats
 
-TAIL_EDGES = 3.0 * 2 ** np.array([*range(5), *range(5, 20, 2)])  # the bins' lower ends, in scales from the centre
+# The bins' lower ends, in scales from the centre. They double from 3 to 96, and then quadruple up to about 1.6 million.
+TAIL_EDGES = 3.0 * 2 ** np.array([*range(5), *range(5, 20, 2)])
 _PARETO_INDEX_LIMITS = (2.0, 5.0)
 
 # A bin is *clear*, or significantly occupied, if its count exceeds this many standard deviations of noise.
@@ -29,6 +30,7 @@ def count_outliers(terms: Floats, weights: Floats) -> Floats:
     """
     bins = np.searchsorted(TAIL_EDGES, np.abs(terms), "right")
     outliers_per_row = np.count_nonzero(bins, axis=0)  # bin 0 holds the ordinary values, and is not sent
+    # A row that is an outlier in k terms adds 1/√k to each of k bins, which keeps its L2 norm at 1.
     shares = weights / np.sqrt(np.maximum(outliers_per_row, 1))
     histograms = [np.bincount(term_bins, shares, len(TAIL_EDGES) + 1)[1:] for term_bins in bins]
     return np.array(histograms, np.float64).ravel()
